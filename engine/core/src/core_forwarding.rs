@@ -2,6 +2,10 @@
 //! serves its clients. They are posted once per event loop iteration, in one batch per core, and
 //! the replies return in batches as well.
 //!
+//! A request crosses with its command, token and argument lengths, so it is parsed and hashed only
+//! once. Short arguments and replies are copied into the batch, and large values cross by reference.
+//! A core reuses the buffers of the batches that it receives, so forwarding does not allocate.
+//!
 //! # Invariants
 //!
 //! - Requests to one core are numbered in the order in which they are posted, and start in that
@@ -12,10 +16,13 @@
 
 use std::collections::VecDeque;
 
+use arrayvec::ArrayVec;
+use bytes::Bytes;
 use gridkv_cluster::Token;
+use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use smallvec::SmallVec;
 
-use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplySlot};
 use crate::request::RequestHeader;
 use crate::transaction::execution::TxnMessage;
 
@@ -29,7 +36,10 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 const BATCH_COUNT_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The number of requests whose records are prefetched together.
-const PREFETCH_COUNT: usize = 16;
+const PREFETCH_COUNT: usize = 32;
+/// Maximum number of spare buffers per core, and the capacity of each in bytes.
+const SPARE_COUNT_MAX: usize = 16;
+const SPARE_BYTES_MAX: usize = 128 << 10;
 /// The number of links that one word of [`CoreLinks::dirty`] covers.
 const WORD_BITS: usize = u64::BITS as usize;
 
@@ -37,7 +47,7 @@ const WORD_BITS: usize = u64::BITS as usize;
 pub enum Mail {
     /// For [`Core::serve_batch`](crate::machine::Core::serve_batch).
     Requests(RequestBatch),
-    /// For [`Core::match_replies`](crate::machine::Core::match_replies).
+    /// For [`Core::match_reply`](crate::machine::Core::match_reply).
     Replies(ReplyBatch),
     /// For [`Core::on_transaction_batch`](crate::machine::Core::on_transaction_batch).
     Transactions(TransactionBatch),
@@ -50,6 +60,22 @@ pub struct TransactionBatch(pub(crate) Vec<TxnMessage>);
 struct BatchedRequest {
     header: RequestHeader,
     arg_count: u32,
+    /// True if the arguments are in the next shared buffer, and not in the batch.
+    is_shared: bool,
+}
+
+/// The memory of a batch. Both kinds use the same type, because a core sends about as many batches
+/// as it receives, but not of the same kind.
+#[derive(Default)]
+struct Buffers {
+    requests: Vec<BatchedRequest>,
+    /// The offset and length of each argument.
+    args: Vec<(u32, u32)>,
+    replies: Vec<BatchedReply>,
+    /// The copied arguments or replies.
+    bytes: Vec<u8>,
+    /// The requests or values that are passed by reference.
+    shared: Vec<Bytes>,
 }
 
 /// A batch of requests for keys that the receiving core owns.
@@ -58,11 +84,7 @@ pub struct RequestBatch {
     from: usize,
     /// The number of the first request.
     first_id: u64,
-    requests: Vec<BatchedRequest>,
-    /// The lengths of all arguments, in order.
-    arg_lengths: Vec<u32>,
-    /// The arguments, concatenated.
-    bytes: Vec<u8>,
+    buffers: Buffers,
     cursor: BatchCursor,
 }
 
@@ -71,16 +93,36 @@ pub struct RequestBatch {
 struct BatchCursor {
     request: usize,
     arg: usize,
-    byte: usize,
+    shared: usize,
 }
 
 /// A batch of replies, one per request.
 #[derive(Default)]
 pub struct ReplyBatch {
     from: usize,
-    parts: Vec<BatchedReply>,
-    /// The bytes of the parts, concatenated.
-    bytes: Vec<u8>,
+    buffers: Buffers,
+}
+
+/// A request in a [`RequestBatch`].
+pub(crate) struct ForwardedRequest<'a> {
+    pub(crate) from: usize,
+    pub(crate) id: u64,
+    pub(crate) header: &'a RequestHeader,
+    pub(crate) args: &'a [&'a [u8]],
+    /// The receive buffer that holds the arguments, if they were passed by reference.
+    pub(crate) buffer: Option<&'a Bytes>,
+}
+
+/// A reply in a [`ReplyBatch`].
+pub struct ForwardedReply<'a> {
+    from: usize,
+    id: u64,
+    /// The outcome of the request.
+    pub part: PartOutcome,
+    /// The encoded reply or the text of an error.
+    pub bytes: &'a [u8],
+    /// If present, the reply is this value as a bulk string, and `bytes` is empty.
+    pub value: Option<&'a Bytes>,
 }
 
 struct BatchedReply {
@@ -88,6 +130,8 @@ struct BatchedReply {
     id: u64,
     part: PartOutcome,
     len: u32,
+    /// True if the reply is the next shared value.
+    is_shared: bool,
 }
 
 /// A request that awaits its reply from another core.
@@ -123,6 +167,10 @@ pub(crate) struct CoreLinks {
     /// The count and total size of all outstanding requests.
     outstanding_count: usize,
     outstanding_bytes: usize,
+    /// The emptied buffers of received batches.
+    spares: Vec<Buffers>,
+    /// See [`Core::offer`](crate::machine::Core::offer).
+    pub(crate) offered: Option<Bytes>,
 }
 
 impl CoreLinks {
@@ -160,6 +208,7 @@ impl CoreLinks {
     }
 
     /// Adds a request to the next batch for `core`.
+    #[inline(always)]
     pub(crate) fn send_request(
         &mut self,
         core: usize,
@@ -168,23 +217,17 @@ impl CoreLinks {
         args: &[&[u8]],
     ) {
         assert_ne!(core, self.local_core);
-        let link = self.link_for_write(core);
+        self.link_for_write(core);
+        let link = &mut self.links[core];
         if link.requests.is_full() {
             let next = RequestBatch::new(link.requests.from);
             link.full_batches.push_back(std::mem::replace(&mut link.requests, next));
         }
-        if link.requests.requests.is_empty() {
+        if link.requests.buffers.requests.is_empty() {
             link.requests.first_id = link.first_id + link.outstanding.len() as u64;
+            link.requests.buffers = self.spares.pop().unwrap_or_default();
         }
-        let mut request_bytes = 0;
-        for arg in args {
-            let len = u32::try_from(arg.len()).expect("an argument is below 2 GiB");
-            link.requests.arg_lengths.push(len);
-            link.requests.bytes.extend_from_slice(arg);
-            request_bytes += len;
-        }
-        let arg_count = u32::try_from(args.len()).expect("bounded by the parser");
-        link.requests.requests.push(BatchedRequest { header, arg_count });
+        let request_bytes = link.requests.buffers.push_request(header, args, self.offered.as_ref());
         link.outstanding.push_back(Some(Outstanding { reply_slot, request_bytes }));
         link.outstanding_bytes += request_bytes as usize;
         self.outstanding_bytes += request_bytes as usize;
@@ -193,9 +236,8 @@ impl CoreLinks {
 
     /// Adds a reply to the next batch for `core`.
     pub(crate) fn send_reply(&mut self, core: usize, id: u64, part: PartOutcome, bytes: &[u8]) {
-        let replies = &mut self.link_for_write(core).replies;
-        replies.bytes.extend_from_slice(bytes);
-        replies.push(id, part, bytes.len());
+        self.reply_buffer(core).extend_from_slice(bytes);
+        self.finish_reply(core, id, part, bytes.len());
     }
 
     /// Sends a transaction message to another core.
@@ -210,39 +252,80 @@ impl CoreLinks {
 
     /// Returns the reply buffer of the next batch for `core`. After writing a reply to it, call
     /// [`CoreLinks::finish_reply`].
+    #[inline(always)]
     pub(crate) fn reply_buffer(&mut self, core: usize) -> &mut Vec<u8> {
-        &mut self.links[core].replies.bytes
+        let buffers = &mut self.links[core].replies.buffers;
+        if buffers.bytes.capacity() == 0
+            && buffers.replies.is_empty()
+            && let Some(spare) = self.spares.pop()
+        {
+            *buffers = spare;
+        }
+        &mut buffers.bytes
+    }
+
+    /// Puts back a reply buffer that was taken.
+    #[inline]
+    pub(crate) fn restore_reply_buffer(&mut self, core: usize, bytes: Vec<u8>) {
+        self.links[core].replies.buffers.bytes = bytes;
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
+    #[inline(always)]
     pub(crate) fn finish_reply(&mut self, core: usize, id: u64, part: PartOutcome, len: usize) {
-        self.link_for_write(core).replies.push(id, part, len);
+        let len = u32::try_from(len).expect("a reply is below 4 GiB");
+        assert!(part != PartOutcome::Wait, "a part that must wait is never sent as a reply");
+        let reply = BatchedReply { id, part, len, is_shared: false };
+        self.link_for_write(core).replies.buffers.replies.push(reply);
     }
 
-    /// Matches the replies of a batch with their reply slots.
-    pub(crate) fn match_replies<'a>(
-        &mut self,
-        batch: &'a ReplyBatch,
-    ) -> Vec<(ReplySlot, PartOutcome, &'a [u8])> {
-        let link = &mut self.links[batch.from];
-        let mut replies = Vec::with_capacity(batch.parts.len());
-        self.outstanding_count -= batch.parts.len();
-        let mut bytes = &batch.bytes[..];
-        for &BatchedReply { id, part, len } in &batch.parts {
-            let index =
-                usize::try_from(id - link.first_id).expect("the request index fits into usize");
-            let Outstanding { reply_slot, request_bytes } =
-                link.outstanding[index].take().expect("a request gets only one reply");
-            link.outstanding_bytes -= request_bytes as usize;
-            self.outstanding_bytes -= request_bytes as usize;
-            while let Some(None) = link.outstanding.front() {
-                link.outstanding.pop_front();
-                link.first_id += 1;
-            }
-            let reply = bytes.split_off(..len as usize).expect("a batch contains all its replies");
-            replies.push((reply_slot, part, reply));
+    /// Adds a reply that consists of one value.
+    pub(crate) fn send_value(&mut self, core: usize, id: u64, value: Bytes) {
+        let buffers = &mut self.link_for_write(core).replies.buffers;
+        buffers.replies.push(BatchedReply {
+            id,
+            part: PartOutcome::Reply,
+            len: 0,
+            is_shared: true,
+        });
+        buffers.shared.push(value);
+    }
+
+    /// Completes the request that a reply belongs to, and returns its reply slot.
+    #[inline]
+    pub(crate) fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplySlot {
+        let link = &mut self.links[reply.from];
+        let index =
+            usize::try_from(reply.id - link.first_id).expect("the request index fits into usize");
+        let Outstanding { reply_slot, request_bytes } =
+            link.outstanding[index].take().expect("a request gets only one reply");
+        link.outstanding_bytes -= request_bytes as usize;
+        self.outstanding_bytes -= request_bytes as usize;
+        self.outstanding_count -= 1;
+        while let Some(None) = link.outstanding.front() {
+            link.outstanding.pop_front();
+            link.first_id += 1;
         }
-        replies
+        reply_slot
+    }
+
+    /// Keeps the buffers of a handled batch for reuse.
+    pub(crate) fn recycle(&mut self, mail: Mail) {
+        let (Mail::Requests(RequestBatch { mut buffers, .. })
+        | Mail::Replies(ReplyBatch { mut buffers, .. })) = mail
+        else {
+            return;
+        };
+        let Buffers { requests, args, replies, bytes, shared } = &mut buffers;
+        let capacity = bytes.capacity().max(size_of_val(&args[..])).max(size_of_val(&replies[..]));
+        if self.spares.len() < SPARE_COUNT_MAX && capacity <= SPARE_BYTES_MAX {
+            requests.clear();
+            args.clear();
+            replies.clear();
+            bytes.clear();
+            shared.clear();
+            self.spares.push(buffers);
+        }
     }
 
     /// Abandons all requests to `core`, which has stopped. Returns their reply slots.
@@ -295,14 +378,14 @@ impl CoreLink {
     /// resources.
     fn take_mail(&mut self) -> Option<Mail> {
         let from = self.requests.from;
-        if !self.replies.parts.is_empty() {
+        if !self.replies.buffers.replies.is_empty() {
             let batch = std::mem::replace(&mut self.replies, ReplyBatch::new(from));
             return Some(Mail::Replies(batch));
         }
         if !self.messages.is_empty() {
             return Some(Mail::Transactions(TransactionBatch(std::mem::take(&mut self.messages))));
         }
-        if self.full_batches.is_empty() && !self.requests.requests.is_empty() {
+        if self.full_batches.is_empty() && !self.requests.buffers.requests.is_empty() {
             let batch = std::mem::replace(&mut self.requests, RequestBatch::new(from));
             return Some(Mail::Requests(batch));
         }
@@ -313,7 +396,7 @@ impl CoreLink {
 impl RequestBatch {
     /// Returns the number of requests that have not been served yet.
     pub fn remaining(&self) -> usize {
-        self.requests.len() - self.cursor.request
+        self.buffers.requests.len() - self.cursor.request
     }
 
     /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
@@ -322,32 +405,41 @@ impl RequestBatch {
         &mut self,
         core: &mut W,
         prefetch: impl Fn(&mut W, &[Token]),
-        serve: impl Fn(&mut W, ReplyTo, RequestHeader, &[&[u8]]) -> bool,
+        serve: impl Fn(&mut W, &ForwardedRequest<'_>) -> bool,
     ) {
-        let mut cursor = self.cursor;
-        'batch: for requests in self.requests[cursor.request..].chunks(PREFETCH_COUNT) {
-            let tokens: SmallVec<[Token; PREFETCH_COUNT]> =
-                requests.iter().map(|it| it.header.token).collect();
-            prefetch(core, &tokens);
-            for request in requests {
-                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
-                for &len in &self.arg_lengths[cursor.arg..][..request.arg_count as usize] {
-                    args.push(&self.bytes[cursor.byte..][..len as usize]);
-                    cursor.byte += len as usize;
+        let Self { from, first_id, buffers, cursor } = self;
+        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+        for requests in buffers.requests[cursor.request..].chunks(PREFETCH_COUNT) {
+            if requests.len() > 1 {
+                let tokens: ArrayVec<Token, PREFETCH_COUNT> =
+                    requests.iter().map(|it| it.header.token).collect();
+                prefetch(core, &tokens);
+            }
+            for BatchedRequest { header, arg_count, is_shared } in requests {
+                let buffer = is_shared.then(|| &buffers.shared[cursor.shared]);
+                let bytes: &[u8] = buffer.map_or(&buffers.bytes, |it| it);
+                let spans = &buffers.args[cursor.arg..][..*arg_count as usize];
+                if args.len() < spans.len() {
+                    args.resize(spans.len(), &[]);
                 }
-                let id = self.first_id + cursor.request as u64;
-                cursor.arg += args.len();
+                let args = &mut args[..spans.len()];
+                for (arg, &(offset, len)) in args.iter_mut().zip(spans) {
+                    *arg = &bytes[offset as usize..][..len as usize];
+                }
+                let id = *first_id + cursor.request as u64;
                 cursor.request += 1;
-                if !serve(core, ReplyTo::Core { core: self.from, id }, request.header, &args) {
-                    break 'batch;
+                cursor.arg += spans.len();
+                cursor.shared += usize::from(*is_shared);
+                if !serve(core, &ForwardedRequest { from: *from, id, header, args, buffer }) {
+                    return;
                 }
             }
         }
-        self.cursor = cursor;
     }
 
     fn is_full(&self) -> bool {
-        self.requests.len() >= BATCH_COUNT_MAX || self.bytes.len() >= BATCH_BYTES_MAX
+        self.buffers.requests.len() >= BATCH_COUNT_MAX
+            || self.buffers.bytes.len() >= BATCH_BYTES_MAX
     }
 
     fn new(from: usize) -> Self {
@@ -360,10 +452,52 @@ impl ReplyBatch {
         Self { from, ..Self::default() }
     }
 
-    /// Adds the reply that occupies the last `len` bytes of the buffer.
-    fn push(&mut self, id: u64, part: PartOutcome, len: usize) {
-        let len = u32::try_from(len).expect("a reply is below 4 GiB");
-        assert!(part != PartOutcome::Wait, "a part that must wait is never sent as a reply");
-        self.parts.push(BatchedReply { id, part, len });
+    /// Returns the replies in the order of their completion.
+    #[inline]
+    pub fn iter(&self) -> impl Iterator<Item = ForwardedReply<'_>> {
+        let (mut rest, mut values) = (&self.buffers.bytes[..], self.buffers.shared.iter());
+        self.buffers.replies.iter().map(move |&BatchedReply { id, part, len, is_shared }| {
+            let bytes = rest.split_off(..len as usize).expect("a batch contains all its replies");
+            let value = if is_shared { values.next() } else { None };
+            ForwardedReply { from: self.from, id, part, bytes, value }
+        })
+    }
+}
+
+impl Buffers {
+    /// Adds a request, by reference if it is large and lies in `offered`. Returns its size in bytes.
+    #[inline(always)]
+    fn push_request(
+        &mut self,
+        header: RequestHeader,
+        args: &[&[u8]],
+        offered: Option<&Bytes>,
+    ) -> u32 {
+        let shared = offered.filter(|buffer| {
+            args.iter().all(|arg| buffer.as_ptr_range().contains(&arg.as_ptr()))
+                && args.iter().any(|arg| arg.len() >= SHARED_VALUE_BYTES_MIN)
+        });
+        // The parser keeps a request below 2 GiB, so the casts are lossless.
+        let mut request_bytes = 0;
+        for arg in args {
+            let offset = match shared {
+                Some(buffer) => arg.as_ptr().addr() - buffer.as_ptr().addr(),
+                None => {
+                    self.bytes.extend_from_slice(arg);
+                    self.bytes.len() - arg.len()
+                }
+            };
+            self.args.push((offset as u32, arg.len() as u32));
+            request_bytes += arg.len() as u32;
+        }
+        if let Some(buffer) = shared {
+            self.shared.push(buffer.clone());
+        }
+        self.requests.push(BatchedRequest {
+            header,
+            arg_count: args.len() as u32,
+            is_shared: shared.is_some(),
+        });
+        request_bytes
     }
 }

@@ -34,6 +34,7 @@
 pub mod account;
 #[cfg(feature = "commands")]
 pub mod acl;
+pub mod affinity;
 #[cfg(feature = "commands")]
 pub mod aof;
 pub mod clock;
@@ -60,6 +61,7 @@ pub mod scan;
 pub mod scripts;
 pub mod shard;
 pub mod shards;
+pub mod simple_batch;
 pub mod transaction;
 pub mod views;
 pub mod wait;

@@ -12,6 +12,9 @@ use crate::pubsub::changed::ChangedKeys;
 use crate::shard::{Shard, ShardOptions};
 use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
 
+/// The number of records that are prefetched together.
+const PREFETCH_COUNT: usize = 32;
+
 /// The layout of a node's shards over its cores: contiguous runs, as even as possible.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
@@ -55,6 +58,8 @@ pub struct Shards {
     budget: WorkBudget,
     changed_keys: Rc<ChangedKeys>,
     first_index: u16,
+    /// The number of shards, even while they are lent.
+    owned_count: u16,
     shards: Vec<Shard>,
     /// True if the token key has been replaced.
     was_rekeyed: bool,
@@ -77,6 +82,7 @@ impl Shards {
     ) -> Self {
         let first_index = layout.shards_of(local_core).next().unwrap_or(0);
         assert_eq!(stores.len(), layout.shards_of(local_core).count());
+        let owned_count = u16::try_from(stores.len()).expect("at most the shard count");
         let open = |(index, store)| {
             Shard::new(index, layout.shard_count, store, options.clone(), budget.clone())
         };
@@ -89,6 +95,7 @@ impl Shards {
             token_key,
             budget,
             first_index,
+            owned_count,
             shards,
             was_rekeyed: false,
             next_to_expire: 0,
@@ -123,7 +130,7 @@ impl Shards {
     /// Returns true if this core owns `token`.
     #[inline]
     pub fn owns(&self, token: Token) -> bool {
-        self.core_of(token) == self.local_core
+        self.layout.shard_of(token).wrapping_sub(self.first_index) < self.owned_count
     }
 
     /// Returns the core that owns `token`.
@@ -189,9 +196,15 @@ impl Shards {
             return shard.prefetch(tokens);
         }
         for shard in &self.shards {
-            let owned: SmallVec<[Token; 32]> =
-                tokens.iter().copied().filter(|token| shard.range().contains(*token)).collect();
-            shard.prefetch(&owned);
+            for tokens in tokens.chunks(PREFETCH_COUNT) {
+                let (mut owned, mut count) = ([Token::MIN; PREFETCH_COUNT], 0);
+                // Ownership is unpredictable, so filter without a branch.
+                for token in tokens {
+                    owned[count] = *token;
+                    count += usize::from(shard.range().contains(*token));
+                }
+                shard.prefetch(&owned[..count]);
+            }
         }
     }
 

@@ -134,8 +134,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise \
          portable)";
     "idle": "auto|park|batch:TIME|spin:TIME|poll" = "auto",
-        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under load, \
-         waits to batch requests)";
+        "behaviour of an idle core (auto: spins briefly after in-process calls, and batches \
+         pipelines that span cores; batch: under load, waits to batch requests)";
     "max_clients": "N" = "10000",
         "maximum number of concurrent clients";
     "client_timeout": "TIME" = "0s",

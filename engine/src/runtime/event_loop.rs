@@ -30,6 +30,9 @@ use crate::telemetry::stalls::{Phase, Stopwatch};
 /// Interval at which timers are checked.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The longest wait for a batch of requests with [`Idle::Auto`].
+const AUTO_BATCH_WINDOW: Duration = Duration::from_micros(200);
+
 /// Maximum number of messages handled per iteration, and of requests from other cores in them. The
 /// last message may exceed the request limit.
 const MESSAGE_COUNT_MAX: usize = 256;
@@ -76,6 +79,8 @@ struct EventLoop<'a, D> {
     /// True if the latest iteration served an in-process caller, which may call again immediately.
     has_served_caller: bool,
     caller_spin: AdaptiveSpin,
+    /// Until when the latest in-process call counts as recent, with [`Idle::Auto`].
+    callers_active_until: Instant,
     /// Since when the core has been spinning for a caller, with [`Idle::Auto`].
     spinning_since: Option<Instant>,
 }
@@ -97,6 +102,8 @@ pub(crate) async fn run(
     wake_fds: WakeFds,
     host: Option<Rc<Host>>,
 ) {
+    let (state, ring) = driver.parts();
+    ring.set_siblings(state.node.ports.iter().map(|port| port.doorbell().clone()).collect());
     let next_tick_at = driver.state().now + TICK_INTERVAL;
     let mut event_loop = EventLoop {
         driver,
@@ -114,6 +121,7 @@ pub(crate) async fn run(
         is_stopping: false,
         has_served_caller: false,
         caller_spin: AdaptiveSpin::default(),
+        callers_active_until: next_tick_at,
         spinning_since: None,
     };
     let mut wait = Wait::No;
@@ -213,9 +221,12 @@ impl<D: Driver> EventLoop<'_, D> {
     fn send(&mut self) -> bool {
         routing::route(self.driver);
         self.driver.handle(DriverEvent::BeforePost);
-        let (state, _) = self.driver.parts();
-        let node = &state.node;
-        let has_unposted = state.core.post(|core, mail| node.ports[core].try_post_mail(mail));
+        let (CoreState { core, node, counters, .. }, ring) = self.driver.parts();
+        let has_unposted = core.post(|core, mail| {
+            let rejected = node.ports[core].try_post_mail(mail, || ring.wake(core));
+            counters.core_messages += u64::from(rejected.is_none());
+            rejected
+        });
         self.driver.handle(DriverEvent::Flush);
         has_unposted
     }
@@ -296,7 +307,7 @@ impl<D: Driver> EventLoop<'_, D> {
             }
             Idle::Auto | Idle::Park | Idle::Batch(_) => {}
         }
-        state.port().doorbell().mark_asleep();
+        state.port().doorbell().mark_asleep_in_ring();
         // Check again, because a sender that saw the core awake did not wake it.
         if self.has_mail() {
             self.driver.state().port().doorbell().mark_awake();
@@ -304,8 +315,16 @@ impl<D: Driver> EventLoop<'_, D> {
         }
         let (state, _) = self.driver.parts();
         state.counters.sleeps += 1;
+        let window = match state.settings.idle {
+            Idle::Batch(window) => Some(window),
+            // In-process callers and replicas are never delayed unless the operator asks for it.
+            Idle::Auto if state.now >= self.callers_active_until && !state.is_replicated() => {
+                Some(AUTO_BATCH_WINDOW)
+            }
+            _ => None,
+        };
         // Do not batch while disk I/O is pending, because many clients are waiting for that commit.
-        if let Idle::Batch(window) = state.settings.idle
+        if let Some(window) = window
             && state.io.in_flight() == 0
             && !state.io.has_submissions()
             && let Some(count) = self.driver.expected_batch(window)
@@ -320,6 +339,7 @@ impl<D: Driver> EventLoop<'_, D> {
     fn should_spin(&mut self) -> bool {
         let now = self.driver.state().now;
         if std::mem::take(&mut self.has_served_caller) {
+            self.callers_active_until = now + TICK_INTERVAL;
             if self.spinning_since.take().is_some() {
                 self.caller_spin.record_success();
             }
@@ -444,6 +464,8 @@ impl<D: Driver> EventLoop<'_, D> {
                 if batch.remaining() > 0 {
                     // The rest continues in the next iteration, ahead of later key operations.
                     self.deferred.push_front(Message::Mail(Mail::Requests(batch)));
+                } else {
+                    state.core.recycle(Mail::Requests(batch));
                 }
             }
             Message::Mail(Mail::Replies(batch)) => {

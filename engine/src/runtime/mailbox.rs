@@ -100,12 +100,20 @@ impl Port {
 
     /// Posts a message without waiting. Returns it if the mailbox is full or its core has stopped.
     pub(crate) fn try_post(&self, message: Message) -> Result<(), TrySendError<Message>> {
+        self.try_post_with(message, || self.doorbell.ring())
+    }
+
+    fn try_post_with(
+        &self,
+        message: Message,
+        ring_doorbell: impl FnOnce(),
+    ) -> Result<(), TrySendError<Message>> {
         if self.is_stopped() {
             return Err(TrySendError::Disconnected(message));
         }
         self.sender.try_send(message)?;
         // Ringing includes a fence between the send above and the check below. See `set_stopped`.
-        self.doorbell.ring();
+        ring_doorbell();
         if self.is_stopped() {
             self.discard_messages();
         }
@@ -114,8 +122,8 @@ impl Port {
 
     /// Posts a batch from another core, or returns it if the mailbox is full. A batch for a stopped
     /// core is dropped, because all cores learn of the stop and abandon their requests to it.
-    pub(crate) fn try_post_mail(&self, mail: Mail) -> Option<Mail> {
-        match self.try_post(Message::Mail(mail)) {
+    pub(crate) fn try_post_mail(&self, mail: Mail, ring_doorbell: impl FnOnce()) -> Option<Mail> {
+        match self.try_post_with(Message::Mail(mail), ring_doorbell) {
             Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
             _ => None,
         }

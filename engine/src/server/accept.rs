@@ -83,13 +83,18 @@ impl Server {
         let id = self.ring.adopt(socket);
         let client_id = state.shared.next_client_id.fetch_add(1, Ordering::Relaxed);
         let client = Client::new(client_id, &state.shared.users, state.now, address, local_address);
+        let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_tls);
+        let tls = tls_listener.map(|tls_listener| tls_listener.accept(state.now));
+        self.insert_session(Box::new(Session::new(client, id, tls, state.now)));
+    }
+
+    pub(super) fn insert_session(&mut self, session: Box<Session>) {
+        let id = session.connection;
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
         assert!(self.sessions[id.slot()].is_none(), "a ring slot is reused only after it closed");
-        let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_tls);
-        let tls = tls_listener.map(|tls_listener| tls_listener.accept(state.now));
-        self.put_back(Box::new(Session::new(client, id, tls, state.now)));
+        self.put_back(session);
         self.session_count += 1;
     }
 }

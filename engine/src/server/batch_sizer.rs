@@ -3,6 +3,9 @@
 //! A core that is faster than its clients wakes up every few requests, which costs more than
 //! serving them. Waiting for a batch pays off only if requests arrive soon and from many clients,
 //! because a client that is waiting for a reply sends nothing more.
+//!
+//! [`Idle::Auto`](crate::Idle::Auto) waits only while many clients send pipelines that span cores.
+//! Each such pipeline causes up to three wake-ups, and its client has chosen throughput over latency.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +15,9 @@ const WINDOW: Duration = Duration::from_millis(1);
 /// Waiting for fewer requests saves less than the timer costs.
 const BATCH_SIZE_MIN: u32 = 4;
 
+/// From this many forwarded requests per receive on, the clients count as pipelining.
+const FORWARDED_PER_RECEIVE_MIN: u64 = 3;
+
 /// Derives a batch size from the number of recently active clients and their throughput.
 pub(crate) struct BatchSizer {
     window_start: Instant,
@@ -20,11 +26,22 @@ pub(crate) struct BatchSizer {
     receive_count: u32,
     /// The batch size computed from the previous window.
     batch_size: u32,
+    /// The core's count of forwarded requests at the start of the window.
+    forwarded_total: u64,
+    /// True if the clients of the previous window sent pipelines that span cores.
+    pub(crate) has_spanning_pipelines: bool,
 }
 
 impl BatchSizer {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { window_start: now, active_mask: 0, receive_count: 0, batch_size: 0 }
+        Self {
+            window_start: now,
+            active_mask: 0,
+            receive_count: 0,
+            batch_size: 0,
+            forwarded_total: 0,
+            has_spanning_pipelines: false,
+        }
     }
 
     /// Counts a receive on the connection in `slot`.
@@ -34,14 +51,21 @@ impl BatchSizer {
     }
 
     /// Returns how many receives to wait for within `wait_max`, or `None` to wake on the first.
-    pub(crate) fn batch_size(&mut self, now: Instant, wait_max: Duration) -> Option<u32> {
+    pub(crate) fn batch_size(
+        &mut self,
+        now: Instant,
+        wait_max: Duration,
+        forwarded_total: u64,
+    ) -> Option<u32> {
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= WINDOW {
             let expected = wait_max.div_duration_f32(elapsed) * self.receive_count as f32;
             // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
             // of the clients, so the others keep going.
             let batch_size = ((2.0 * expected) as u32).min(self.active_mask.count_ones() / 2);
-            *self = Self { batch_size, ..Self::new(now) };
+            let has_spanning_pipelines = forwarded_total.saturating_sub(self.forwarded_total)
+                >= FORWARDED_PER_RECEIVE_MIN * u64::from(self.receive_count);
+            *self = Self { batch_size, forwarded_total, has_spanning_pipelines, ..Self::new(now) };
         }
         (self.batch_size >= BATCH_SIZE_MIN).then_some(self.batch_size)
     }
@@ -67,9 +91,22 @@ mod tests {
             let mut sizer = BatchSizer::new(start);
             (0..receive_count).for_each(|number| sizer.record(number % client_count));
             let now = start + WINDOW * millis;
-            let actual = sizer.batch_size(now, WAIT_MAX);
+            let actual = sizer.batch_size(now, WAIT_MAX, 0);
             assert_eq!(actual, expected, "{client_count}, {receive_count}");
-            assert_eq!(sizer.batch_size(now + WINDOW, WAIT_MAX), None, "after a quiet window");
+            assert_eq!(sizer.batch_size(now + WINDOW, WAIT_MAX, 0), None, "after a quiet window");
+        }
+    }
+
+    #[test]
+    fn single_forwarded_requests_are_not_pipelines() {
+        let start = Instant::now();
+        let mut sizer = BatchSizer::new(start);
+        for (window, forwarded_total, expected) in
+            [(1, 100, false), (2, 900, true), (3, 1_000, false)]
+        {
+            (0..100).for_each(|slot| sizer.record(slot));
+            sizer.batch_size(start + WINDOW * window, WAIT_MAX, forwarded_total);
+            assert_eq!(sizer.has_spanning_pipelines, expected, "window {window}");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
 use gridkv_core::account::{ClientMemory, UnreadReplies};
+use gridkv_core::core_forwarding::Mail;
 use gridkv_core::dispatch::LookupStats;
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::pubsub::router::Delivery;
@@ -17,8 +18,10 @@ use gridkv_net::ring::DataRing;
 use super::Server;
 use super::accept::{ClientSocket, post_or_return};
 use super::feed::Feed;
+use super::moves::MovedClient;
 use super::session::ParsedBatch;
 use super::state::ServerState;
+use crate::config::Idle;
 use crate::error::OpenError;
 use crate::peers::PeerState;
 use crate::peers::host::{PeerDriver, PeerHost};
@@ -77,6 +80,8 @@ impl Driver for ServerCore {
             scripts: ScriptCache::default(),
             delay_logged_at: None,
             batch: ParsedBatch::new(),
+            known_token: None,
+            checked_delay: None,
             base,
         };
         Ok(Self { server: Server::new(ring, unread), state })
@@ -147,9 +152,8 @@ impl Driver for ServerCore {
         let Self { server, state } = self;
         match event {
             DriverEvent::Replies(batch) => {
-                for (reply_slot, part, bytes) in state.core.match_replies(&batch) {
-                    server.deliver(state, reply_slot, part, bytes);
-                }
+                server.deliver_batch(state, &batch);
+                state.core.recycle(Mail::Replies(batch));
                 server.wake_stalled(state);
             }
             DriverEvent::Message(message) => self.on_message(message),
@@ -196,11 +200,16 @@ impl Driver for ServerCore {
 
     #[inline]
     fn poll_timeout(&self) -> Option<Instant> {
-        self.state.cluster.as_ref()?.poll_timeout()
+        let cluster = self.state.cluster.as_ref().and_then(|it| it.poll_timeout());
+        let uncork_in =
+            self.server.uncork_at().map(|at| at.saturating_duration_since(self.state.now));
+        cluster.into_iter().chain(uncork_in.map(|it| self.state.instant() + it)).min()
     }
 
     fn expected_batch(&mut self, window: Duration) -> Option<u32> {
-        self.server.batch_sizer.batch_size(self.state.now, window)
+        let (state, sizer) = (&self.state, &mut self.server.batch_sizer);
+        let size = sizer.batch_size(state.now, window, state.counters.forwarded);
+        size.filter(|_| state.settings.idle != Idle::Auto || sizer.has_spanning_pipelines)
     }
 
     fn add_metrics(&self, metrics: &mut CoreMetrics) {
@@ -230,6 +239,10 @@ impl ServerCore {
             Ok(socket) => return self.server.adopt(&self.state, *socket),
             Err(other) => other,
         };
+        let message = match message.downcast::<MovedClient>() {
+            Ok(client) => return self.server.on_moved(&self.state, *client),
+            Err(other) => other,
+        };
         match message.downcast::<Call<Self>>() {
             Ok(call) => call(self),
             Err(other) => {
@@ -246,6 +259,7 @@ impl ServerCore {
         }
         server.ring.resume_accepting();
         server.check_timeouts(state);
+        server.receive_pool.decay();
         if state.client_pause.is_some_and(|it| it.expires_at <= state.now) {
             self.unpause();
         }

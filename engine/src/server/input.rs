@@ -1,6 +1,84 @@
 //! Buffers connection input that cannot be served immediately, usually a partially received
 //! request.
 
+use std::ops::Deref;
+
+use bytes::Bytes;
+use gridkv_storage::ReceiveBuffer;
+
+/// The unserved input of a connection.
+pub(super) enum Input {
+    Growing(Vec<u8>),
+    /// A request with a large value, in memory that a table can adopt.
+    Large(ReceiveBuffer),
+}
+
+impl Default for Input {
+    fn default() -> Self {
+        Self::Growing(Vec::new())
+    }
+}
+
+impl Deref for Input {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Growing(bytes) => bytes,
+            Self::Large(buffer) => buffer.filled(),
+        }
+    }
+}
+
+impl Input {
+    /// Appends a prefix of `bytes` and returns its length. It stops where a large buffer becomes
+    /// full, so that the request in it can be served in place. See [`append`] for `announced_len`.
+    pub(super) fn append(&mut self, bytes: &[u8], announced_len: usize) -> usize {
+        match self {
+            Self::Growing(input) => {
+                append(input, bytes, announced_len);
+                bytes.len()
+            }
+            Self::Large(buffer) => {
+                let len = buffer.spare().len().min(bytes.len());
+                if len == 0 && !bytes.is_empty() {
+                    *self = Self::Growing(self.to_vec());
+                    return self.append(bytes, announced_len);
+                }
+                buffer.spare()[..len].copy_from_slice(&bytes[..len]);
+                buffer.commit(len);
+                len
+            }
+        }
+    }
+
+    /// Returns the input from `consumed` on.
+    pub(super) fn discard(self, consumed: usize) -> Self {
+        match self {
+            _ if consumed == self.len() => Self::default(),
+            Self::Growing(input) => Self::Growing(discard_prefix(input, consumed)),
+            Self::Large(_) if consumed == 0 => self,
+            Self::Large(_) => Self::Growing(self[consumed..].to_vec()),
+        }
+    }
+
+    /// Returns a reference to the input if a table can adopt it.
+    pub(super) fn share(&self) -> Option<Bytes> {
+        match self {
+            Self::Growing(_) => None,
+            Self::Large(buffer) => Some(buffer.share()),
+        }
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Growing(bytes) => bytes.capacity(),
+            Self::Large(_) => self.len(),
+        }
+    }
+}
+
 /// Spare capacity after a large request for the start of the next one, which may arrive with its
 /// end.
 const SLACK_BYTES: usize = 64 << 10;
@@ -14,7 +92,7 @@ const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
 /// twice over, so the capacity grows fourfold, in steps chosen to end at the request's length.
 /// Announcing a large request therefore reserves no more than the next step. The first steps are
 /// powers of four, so that requests of all lengths share few allocator size classes.
-pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
+fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
         // The next power of four.
@@ -32,7 +110,7 @@ pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
 
 /// Returns the bytes from `consumed` on. Does not keep the capacity of a large request for the
 /// start of the next one, because only the length counts towards `input_limit`.
-pub(super) fn discard_prefix(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
+fn discard_prefix(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
     let rest = &input[consumed..];
     if consumed > 0 && rest.len() < input.capacity() / 4 {
         return rest.to_vec();

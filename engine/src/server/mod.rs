@@ -21,9 +21,12 @@ pub(crate) mod feed;
 mod files;
 mod input;
 mod metrics;
+mod moves;
 mod options;
+mod output;
 pub(crate) mod plugin;
 mod pre_auth;
+mod receive;
 mod rewrite;
 pub(crate) mod session;
 mod shared;
@@ -34,42 +37,27 @@ pub(crate) mod users;
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
-use gridkv_core::machine::QueueLengths;
+use gridkv_core::core_forwarding::ReplyBatch;
+use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::reply_to::{PartOutcome, ReplySlot};
-use gridkv_core::resp::peek_key;
 use gridkv_core::transaction::Transaction;
-use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
-use smallvec::SmallVec;
+use gridkv_net::ring::{ConnectionId, DataRing, Event};
+use gridkv_storage::ReceivePool;
 
 use self::batch_sizer::BatchSizer;
-use self::input::{append, discard_prefix};
+use self::moves::PendingMove;
+use self::output::Cork;
+use self::receive::KnownToken;
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::PreAuth;
-use crate::runtime::state::CoreState;
 use crate::server::state::ServerState;
-use crate::telemetry::requests::HeldRequests;
-
-/// Time for which a closing connection may keep sending before it is cut off.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of clients accepted per iteration. A full backlog takes several.
 const ACCEPT_COUNT_MAX: usize = 64;
-
-/// Maximum number of receives per iteration whose records are prefetched together.
-const PREFETCH_COUNT_MAX: usize = 64;
-
-/// Up to this many connections are written with one system call each. A send through the ring needs
-/// another iteration to complete before the core can sleep, which costs more.
-const DIRECT_SEND_COUNT_MAX: usize = 8;
-
-/// Maximum number and size of the empty output buffers pooled for later replies.
-const POOL_COUNT_MAX: usize = 64;
-const POOLED_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// The clients of one core.
 pub(crate) struct Server {
@@ -101,6 +89,14 @@ pub(crate) struct Server {
     awaits_slow_readers: bool,
     tick_started_at: Instant,
     buffer_pool: Vec<Vec<u8>>,
+    receive_pool: ReceivePool,
+    /// True while the receive pool is releasing memory.
+    is_reclaiming: bool,
+    /// The keys that were hashed for this iteration's prefetch, in the order of their events.
+    known_tokens: VecDeque<KnownToken>,
+    /// Connections whose output is held back, oldest first.
+    corked: VecDeque<Cork>,
+    moves: Vec<PendingMove>,
     is_stopping: bool,
     /// The version of the user table that has been applied to all clients.
     users_version: u64,
@@ -127,6 +123,11 @@ impl Server {
             awaits_slow_readers: false,
             tick_started_at: Instant::now(),
             buffer_pool: Vec::new(),
+            receive_pool: ReceivePool::default(),
+            is_reclaiming: false,
+            known_tokens: VecDeque::new(),
+            corked: VecDeque::new(),
+            moves: Vec::new(),
             is_stopping: false,
             users_version: 0,
         }
@@ -151,6 +152,7 @@ impl Server {
             || !self.accepted.is_empty()
             || !self.handshakes.is_empty()
             || self.ring.has_events()
+            || self.is_reclaiming
     }
 
     /// Handles ring events, up to the budget of one iteration. Returns true if there were any.
@@ -166,6 +168,7 @@ impl Server {
             let Some(event) = Self::route_peer_event(state, event) else { continue };
             match event {
                 Event::Received(received) => self.on_received(state, received),
+                Event::Readable(id) => self.on_readable(state, id),
                 Event::Sent(id, buffer) => self.on_sent(state, id, buffer),
                 Event::Eof(id) => self.on_eof(id),
                 Event::Closed(id) => self.on_closed(state, id),
@@ -184,18 +187,6 @@ impl Server {
             self.on_accepted(state, socket, listener);
         }
         self.advance_handshake(state) || has_served
-    }
-
-    /// Prefetches the record for the first request of each client, so that the cache misses of
-    /// clients without pipelining overlap.
-    fn prefetch_received(&self, state: &ServerState) {
-        let shards = &state.core.shards;
-        let mut keys = self.ring.peek_received().take(PREFETCH_COUNT_MAX).filter_map(peek_key);
-        let (Some(first), Some(second)) = (keys.next(), keys.next()) else { return };
-        let keys = [first, second].into_iter().chain(keys);
-        let tokens: SmallVec<[Token; PREFETCH_COUNT_MAX]> =
-            keys.map(|key| shards.token_key().token(key)).collect();
-        shards.prefetch(&tokens);
     }
 
     /// Forwards events on peer connections to the cluster, and returns all others.
@@ -243,46 +234,11 @@ impl Server {
         if session.is_handshaking() {
             return self.put_back(session);
         }
-        let input = std::mem::take(&mut session.input);
-        self.input_bytes -= input.len();
+        self.input_bytes -= session.input.len();
         session.replies.acquire_buffer(&mut self.buffer_pool);
-        let (consumed, pause) = session.advance(state, &input);
-        if consumed < input.len() {
-            session.input = discard_prefix(input, consumed);
-            self.input_bytes += session.input.len();
-        }
+        let pause = session.serve_buffered(state);
+        self.input_bytes += session.input.len();
         self.reschedule(session, pause);
-    }
-
-    fn on_received(&mut self, state: &mut ServerState, received: Received) {
-        let id = received.connection;
-        let Some(mut session) = self.take_session(id) else { return self.ring.recycle(received) };
-        let bytes = self.ring.bytes(&received);
-        state.counters.input_bytes += bytes.len() as u64;
-        session.client.active_at = state.now;
-        self.batch_sizer.record(id.slot());
-        session.replies.acquire_buffer(&mut self.buffer_pool);
-        let previous_len = session.input.len();
-        let pause = if session.is_handshaking() {
-            session.input.extend_from_slice(bytes);
-            Pause::NeedsInput
-        } else {
-            let plaintext = session.decrypt(bytes);
-            serve_input(state, &mut session, &plaintext)
-        };
-        self.ring.recycle(received);
-        self.finish_receive(session, previous_len, pause);
-    }
-
-    /// Accounts for a session's buffered input after a receive, and puts the session back.
-    fn finish_receive(&mut self, mut session: Box<Session>, previous_len: usize, pause: Pause) {
-        self.input_bytes = self.input_bytes - previous_len + session.input.len();
-        self.queue_handshake(&mut session);
-        let (id, has_hung_up) = (session.connection, session.has_close_notify());
-        self.reschedule(session, pause);
-        if has_hung_up {
-            self.on_eof(id);
-        }
     }
 
     /// Puts a session back after serving it, and queues its next step according to `pause`.
@@ -295,7 +251,7 @@ impl Server {
         }
         // Read from the socket only while the session needs input. During the TLS handshake,
         // `queue_handshake` controls reading instead.
-        let should_pause = !needs_input;
+        let should_pause = !needs_input || session.is_moving;
         if session.is_paused != should_pause && !session.is_handshaking() {
             session.is_paused = should_pause;
             if should_pause { self.ring.pause(id) } else { self.ring.resume(id) }
@@ -323,111 +279,6 @@ impl Server {
         if !std::mem::replace(&mut session.is_in_flush_queue, true) {
             self.flush_queue.push(session.connection);
         }
-    }
-
-    /// Sends all ready output and closes finished connections. Called once per iteration, last.
-    pub(crate) fn flush(&mut self, state: &mut ServerState) {
-        // Allow the limit once for replies, and once more for requests that started before it was
-        // reached.
-        let unread_max = state.settings.waiting_limit.saturating_mul(2);
-        if self.unread.bytes() > unread_max {
-            self.disconnect_slow_readers(state, unread_max, state.now);
-        }
-        self.enforce_input_limit(state);
-        state.shared.loads[state.id].set_pre_auth_count(self.unauthenticated.len());
-        state.counters.pre_auth_disconnects = self.unauthenticated.evicted_count();
-        // Connections waiting for a send resume on its ring completion, which starts another
-        // iteration.
-        let may_be_direct =
-            self.flush_queue.len() <= DIRECT_SEND_COUNT_MAX && self.stalled.is_empty();
-        for id in std::mem::take(&mut self.flush_queue) {
-            let Some(mut session) = self.take_session(id) else { continue };
-            session.is_in_flush_queue = false;
-            let output = self.flush_session(state, &mut session);
-            let is_direct = may_be_direct && !session.is_paused;
-            self.put_back(session);
-            match output {
-                Some(output) if is_direct => {
-                    if let Some(buffer) = self.ring.send_now(id, output) {
-                        self.on_sent(state, id, buffer);
-                    }
-                }
-                Some(output) => self.ring.send(id, output),
-                None => {}
-            }
-        }
-    }
-
-    /// Returns the bytes to send.
-    fn flush_session(&mut self, state: &mut ServerState, session: &mut Session) -> Option<Vec<u8>> {
-        let id = session.connection;
-        if self.ring.is_sending(id) {
-            return None;
-        }
-        if let Some(output) = session.take_tls_output() {
-            return Some(output);
-        }
-        if !session.replies.has_output() {
-            if session.is_drained() {
-                self.advance_close(state, session);
-            }
-            return None;
-        }
-        let output = take_output(state, session);
-        if output.is_empty() {
-            register_wal_wait(state, session);
-            return None;
-        }
-        state.counters.output_bytes += output.len() as u64;
-        session.output_progress_at = state.now;
-        let output = session.encrypt(output);
-        if output.is_empty() {
-            // The TLS handshake failed, so the client cannot be sent a reason.
-            self.ring.close(id);
-            return None;
-        }
-        session.sending_bytes = output.capacity();
-        Some(output)
-    }
-
-    /// Advances the shutdown of a closing connection whose replies have all been sent.
-    fn advance_close(&mut self, state: &ServerState, session: &mut Session) {
-        let id = session.connection;
-        match session.phase {
-            Phase::Serving if session.is_eof && session.input.is_empty() => self.ring.close(id),
-            Phase::Closing if session.is_eof => self.ring.close(id),
-            Phase::Closing => {
-                self.ring.shutdown_write(id);
-                session.phase = Phase::Lingering(state.now + LINGER_TIMEOUT);
-                if std::mem::take(&mut session.is_paused) {
-                    self.ring.resume(id);
-                }
-            }
-            Phase::Lingering(deadline) if session.is_eof || deadline <= state.now => {
-                self.ring.close(id);
-            }
-            Phase::Serving | Phase::Lingering(_) => {}
-        }
-    }
-
-    /// Resumes a connection once the WAL sync that held its output has succeeded or failed.
-    pub(crate) fn on_hold_resolved(&mut self, id: ConnectionId) {
-        let Some(mut session) = self.take_session(id) else { return };
-        session.awaited_hold = None;
-        self.queue_flush(&mut session);
-        self.put_back(session);
-    }
-
-    fn on_sent(&mut self, state: &mut ServerState, id: ConnectionId, buffer: Vec<u8>) {
-        if self.buffer_pool.len() < POOL_COUNT_MAX && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX {
-            self.buffer_pool.push(buffer);
-        }
-        if let Some(mut session) = self.take_session(id) {
-            session.sending_bytes = 0;
-            session.output_progress_at = state.now;
-            self.put_back(session);
-        }
-        self.resume(state, id);
     }
 
     /// Resumes a connection that may have been waiting for its replies.
@@ -459,10 +310,15 @@ impl Server {
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(session) = self.take_session(id) else { return };
         session.client.liveness.mark_disconnected();
+        self.forget(state, &session);
+    }
+
+    /// Removes a session that was taken from the accounts of this core.
+    fn forget(&mut self, state: &mut ServerState, session: &Session) {
         state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
         self.pre_auth_bytes -= session.pre_auth_bytes;
-        self.unauthenticated.remove(id);
+        self.unauthenticated.remove(session.connection);
         self.unread.replace(session.charged_bytes, 0);
         self.session_count -= 1;
         state.shared.loads[state.id].remove_client();
@@ -506,21 +362,35 @@ impl Server {
         part: PartOutcome,
         bytes: &[u8],
     ) {
-        let bytes = if part == PartOutcome::Reply {
-            self.publish_attached(state, reply_slot, bytes)
-        } else {
-            bytes
-        };
-        if part == PartOutcome::Failed {
-            state.counters.errors.count(bytes);
-        } else {
-            state.counters.errors.count_reply(bytes);
+        let mut session = self.take_session(reply_slot.connection.into());
+        deliver_part(state, session.as_deref_mut(), reply_slot.sequence, part, bytes);
+        if let Some(session) = session {
+            self.put_back_or_close(state, session, bytes.len());
         }
-        let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
-        if let Some((start, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
-            state.record_completion(start, reply_bytes, &session.client);
+    }
+
+    /// Delivers the replies from another core. Consecutive replies to one client resume it once.
+    pub(crate) fn deliver_batch(&mut self, state: &mut ServerState, batch: &ReplyBatch) {
+        let (mut current, mut longest_bytes) = (None::<Box<Session>>, 0);
+        for reply in batch.iter() {
+            let ReplySlot { connection, sequence } = state.core.match_reply(&reply);
+            if current.as_ref().is_none_or(|it| it.connection != connection.into()) {
+                if let Some(session) = current {
+                    self.put_back_or_close(state, session, longest_bytes);
+                }
+                (current, longest_bytes) = (self.take_session(connection.into()), 0);
+            }
+            longest_bytes = longest_bytes.max(reply.value.map_or(reply.bytes.len(), |it| it.len()));
+            match (current.as_deref_mut(), reply.value) {
+                (Some(session), Some(value)) => {
+                    session.deliver_value(state, sequence, value.clone())
+                }
+                (session, _) => deliver_part(state, session, sequence, reply.part, reply.bytes),
+            }
         }
-        self.put_back_or_close(state, session, bytes.len());
+        if let Some(session) = current {
+            self.put_back_or_close(state, session, longest_bytes);
+        }
     }
 
     /// Puts back a session that received output, closing it if `bytes` exceeds `output_limit`.
@@ -629,43 +499,24 @@ impl Server {
     }
 }
 
-/// Serves a session from its buffered input followed by `bytes`.
-fn serve_input(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
-    if session.input.is_empty() {
-        let (consumed, pause) = session.advance(state, bytes);
-        session.input.extend_from_slice(&bytes[consumed..]);
-        return pause;
+/// Delivers part of a reply. Its messages are published even if the client has disconnected.
+#[inline(always)]
+fn deliver_part(
+    state: &mut ServerState,
+    mut session: Option<&mut Session>,
+    sequence: u64,
+    part: PartOutcome,
+    mut bytes: &[u8],
+) {
+    if part == PartOutcome::Failed {
+        state.counters.errors.count(bytes);
+    } else {
+        let mut detached = Publisher::default();
+        let publisher = session.as_mut().map_or(&mut detached, |it| &mut it.publisher);
+        bytes = state.publish_attached(publisher, bytes);
+        state.counters.errors.count_reply(bytes);
     }
-    let mut input = std::mem::take(&mut session.input);
-    append(&mut input, bytes, session.announced_len());
-    let (consumed, pause) = session.advance(state, &input);
-    if consumed < input.len() {
-        session.input = discard_prefix(input, consumed);
-    }
-    pause
-}
-
-/// Takes the output that is ready to send, and logs requests whose replies were held for long.
-fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
-    session.replies.fill_output(|| state.feed.fanout.chunk_bytes());
-    let CoreState { core, counters, now, recorder, .. } = &mut state.base;
-    let mut longest_wait = Duration::ZERO;
-    let on_release = |held: HeldRequests, count| {
-        recorder.requests.release(held, u32::try_from(count).unwrap_or(u32::MAX));
-        let waited = now.saturating_duration_since(held.at);
-        counters.waits.record(QueueLengths { log: count, ..QueueLengths::default() }, waited);
-        longest_wait = longest_wait.max(waited);
-    };
-    let output = session.replies.take_output(|hold| core.shards.hold_state(hold), on_release);
-    state.log_if_delayed(longest_wait, &[b"(writes that waited for the disk)"], &session.client);
-    output
-}
-
-/// Registers the WAL sync that a connection's output is waiting for.
-fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
-    let Some(hold) = session.replies.first_hold() else { return };
-    if session.awaited_hold != Some(hold) {
-        session.awaited_hold = Some(hold);
-        state.core.hold_connection(hold, session.connection.into());
+    if let Some(session) = session {
+        session.deliver(state, sequence, part, bytes);
     }
 }

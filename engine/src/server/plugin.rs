@@ -63,6 +63,7 @@ impl Plugin for ServerPlugin {
             client_listeners,
             tls_listener,
             admin_address: OnceLock::new(),
+            client_visit_count: 0.into(),
             next_client_id: AtomicU64::new(1),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),

@@ -16,6 +16,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
+use super::input::Input;
 use super::session::{Client, Phase, Session};
 use super::shared::CoreLoad;
 use super::tls::HANDSHAKE_TIMEOUT;
@@ -124,7 +125,7 @@ impl Server {
             bytes -= len;
             count += 1;
             self.input_bytes -= len;
-            session.input = Vec::new();
+            session.input = Input::default();
             session.fail_connection(&Failure::text(message));
             self.queue_flush(&mut session);
             self.put_back(session);

@@ -23,6 +23,8 @@ pub(crate) struct ServerNode {
     /// The address of the admin port, once it is open.
     pub(crate) admin_address: OnceLock<SocketAddr>,
     pub(crate) next_client_id: AtomicU64,
+    /// The number of commands that are visiting all clients. No connection moves meanwhile.
+    pub(crate) client_visit_count: AtomicUsize,
     /// The handlers of commands, by their positions in the command table.
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,

@@ -11,6 +11,9 @@ use crate::server::state::ServerState;
 /// unread replies is blocking another client.
 const BLOCKING_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time after which an inactive client's spare buffers are freed.
+const SHRINK_AFTER: Duration = Duration::from_millis(100);
+
 impl Server {
     /// Disconnects clients that have been inactive since `cutoff`, while the total size of unread
     /// replies exceeds `limit`.
@@ -92,6 +95,9 @@ impl Server {
             }
             // A client that reads is not idle.
             let inactive_for = now.saturating_duration_since(session.inactive_since());
+            if inactive_for > SHRINK_AFTER {
+                session.replies.shrink();
+            }
             let is_idle = !idle_timeout.is_zero()
                 && inactive_for > idle_timeout
                 && !session.client.is_subscribed();

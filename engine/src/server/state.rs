@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::Token;
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
@@ -19,6 +20,7 @@ use crate::peers::PeerState;
 use crate::runtime::clock::wall_time;
 use crate::runtime::state::CoreState;
 use crate::telemetry::requests::RequestStart;
+use crate::telemetry::requests::hot_keys::LARGE_BYTES_MIN;
 use crate::telemetry::requests::redaction::redacted_arguments;
 use crate::telemetry::requests::slowlog::LogKind;
 
@@ -58,8 +60,12 @@ pub(crate) struct ServerState {
     pub(crate) scripts: ScriptCache,
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) delay_logged_at: Option<Instant>,
+    /// The start and end of the latest wait that was compared with the slow log threshold.
+    pub(crate) checked_delay: Option<(Instant, Instant)>,
     /// Buffer for the requests that are parsed together.
     pub(crate) batch: ParsedBatch,
+    /// The address and token of the first key in the current input, if it was hashed for a prefetch.
+    pub(crate) known_token: Option<(usize, Token)>,
 }
 
 impl Deref for ServerState {
@@ -118,7 +124,7 @@ impl ServerState {
     }
 
     /// Logs a request if it or its reply is large.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn log_if_large(
         &mut self,
         sizes: RequestSizes,
@@ -127,13 +133,16 @@ impl ServerState {
     ) {
         let RequestSizes { request_bytes, reply_bytes } = sizes;
         if self.settings.large_request.is_some_and(|limit| request_bytes > limit) {
-            let args = redacted_arguments(arguments);
-            self.add_to_slowlog(LogKind::LargeRequest, request_bytes as u64, &args, client);
+            self.log_size(LogKind::LargeRequest, request_bytes, arguments, client);
         }
         if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
-            let args = redacted_arguments(arguments);
-            self.add_to_slowlog(LogKind::LargeReply, reply_bytes as u64, &args, client);
+            self.log_size(LogKind::LargeReply, reply_bytes, arguments, client);
         }
+    }
+
+    #[cold]
+    fn log_size(&mut self, kind: LogKind, bytes: usize, arguments: &[&[u8]], client: &Client) {
+        self.add_to_slowlog(kind, bytes as u64, &redacted_arguments(arguments), client);
     }
 
     /// Returns true if a request waited too long and is the first such request in this iteration.
@@ -152,19 +161,41 @@ impl ServerState {
     }
 
     /// Updates the statistics and the slow log when a deferred reply is complete.
+    #[inline(always)]
     pub(crate) fn record_completion(
         &mut self,
         start: RequestStart,
         reply_bytes: usize,
         client: &Client,
     ) {
+        if start.command.is_none() {
+            return;
+        }
+        self.recorder.requests.complete(&start, reply_bytes);
+        // The replies of a batch share their start, so one check of the delay covers them all.
+        let is_new_delay =
+            self.checked_delay.replace((start.at, self.base.now)) != Some((start.at, self.now));
+        if is_new_delay || reply_bytes >= self.unremarkable_bytes() {
+            self.log_completion(&start, reply_bytes, client);
+        }
+    }
+
+    /// Returns the size below which a request or reply is neither logged nor tracked as large.
+    #[inline]
+    pub(crate) fn unremarkable_bytes(&self) -> usize {
+        let limit = |it: Option<usize>| it.unwrap_or(usize::MAX);
+        LARGE_BYTES_MIN
+            .min(limit(self.settings.large_request))
+            .min(limit(self.settings.large_reply))
+    }
+
+    fn log_completion(&mut self, start: &RequestStart, reply_bytes: usize, client: &Client) {
         let Some(command) = start.command else { return };
         if self.recorder.requests.hot_keys.is_large(reply_bytes)
             && let Some(key) = start.full_key().filter(|_| command.keys.first > 0)
         {
             self.recorder.requests.hot_keys.record_large(key, reply_bytes);
         }
-        self.recorder.requests.complete(&start, reply_bytes);
         let elapsed = self.now.saturating_duration_since(start.at);
         let is_slow = self.should_log_delay(elapsed);
         let is_large = self.settings.large_reply.is_some_and(|limit| reply_bytes > limit);

@@ -67,7 +67,7 @@ impl Server {
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
         }
-        let pause = super::serve_input(state, &mut session, &plaintext);
+        let pause = session.receive(state, &plaintext, &mut self.receive_pool);
         self.finish_receive(session, ciphertext.len(), pause);
         true
     }

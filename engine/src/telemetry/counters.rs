@@ -14,6 +14,10 @@ pub(crate) struct Counters {
     pub(crate) commands: u64,
     pub(crate) errors: ErrorCounts,
     pub(crate) forwarded: u64,
+    /// Batches of requests, replies or transaction steps posted to other cores.
+    pub(crate) core_messages: u64,
+    /// Connections moved to the core that owns most of their keys.
+    pub(crate) connections_moved: u64,
     pub(crate) input_bytes: u64,
     pub(crate) output_bytes: u64,
     pub(crate) protocol_errors: u64,
@@ -38,6 +42,8 @@ impl Counters {
         self.commands += other.commands;
         self.errors.add(&other.errors);
         self.forwarded += other.forwarded;
+        self.core_messages += other.core_messages;
+        self.connections_moved += other.connections_moved;
         self.input_bytes += other.input_bytes;
         self.output_bytes += other.output_bytes;
         self.protocol_errors += other.protocol_errors;

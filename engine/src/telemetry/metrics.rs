@@ -121,6 +121,12 @@ fn write_counters(out: &mut String, totals: &Totals) {
     counter("commands_total", "Commands started.", counters.commands);
     counter("errors_total", "Error replies.", counters.errors.total);
     counter("forwarded_total", "Requests forwarded to another core.", counters.forwarded);
+    counter("core_messages_total", "Batches sent between cores.", counters.core_messages);
+    counter(
+        "connections_moved_total",
+        "Connections moved between cores.",
+        counters.connections_moved,
+    );
     counter("connections_total", "Connections received.", counters.connections_received);
     let help = "MULTI transactions that ran without isolation.";
     counter("multi_unisolated_total", help, counters.unisolated);

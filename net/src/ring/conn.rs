@@ -10,6 +10,8 @@
 
 use std::os::fd::OwnedFd;
 
+use super::outgoing::PendingSend;
+
 /// Identifies a connection of one ring by its slot and the slot's generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
@@ -39,7 +41,7 @@ impl From<u64> for ConnectionId {
 /// The receive state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiveState {
-    /// A multishot receive is armed.
+    /// A multishot receive is armed, or a poll in [`ReceiveMode::Direct`].
     Armed,
     /// The receive is being cancelled, after which it is paused.
     Cancelling,
@@ -51,9 +53,15 @@ pub(super) enum ReceiveState {
     Ended,
 }
 
-pub(super) struct PendingSend {
-    pub(super) bytes: Vec<u8>,
-    pub(super) sent_bytes: usize,
+/// How the input of a connection reaches the owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReceiveMode {
+    /// In the ring's buffers, with [`Event::Received`](super::Event::Received). This needs no
+    /// system call.
+    Buffered,
+    /// In the owner's buffers, with [`DataRing::read`](super::DataRing::read) after
+    /// [`Event::Readable`](super::Event::Readable). This saves copying large requests.
+    Direct,
 }
 
 /// The socket and I/O state of one connection.
@@ -61,6 +69,9 @@ pub(super) struct Connection {
     pub(super) generation: u32,
     pub(super) socket: OwnedFd,
     pub(super) receive_state: ReceiveState,
+    /// The mode that the owner has chosen, and the mode of the latest receive.
+    pub(super) mode: ReceiveMode,
+    pub(super) armed_mode: ReceiveMode,
     /// False while the owner has paused reading. `receive_state` follows asynchronously.
     pub(super) wants_input: bool,
     pub(super) sending: Option<PendingSend>,
@@ -96,6 +107,8 @@ impl Connections {
             generation,
             socket,
             receive_state: ReceiveState::Paused,
+            mode: ReceiveMode::Buffered,
+            armed_mode: ReceiveMode::Buffered,
             wants_input: true,
             sending: None,
             in_flight: 0,

@@ -12,15 +12,23 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicU8, Ordering, fence};
+use std::sync::{Arc, OnceLock, Weak};
 
 use rustix::event::{EventfdFlags, eventfd};
+
+/// The states of a core.
+const AWAKE: u8 = 0;
+const ASLEEP: u8 = 1;
+const ASLEEP_IN_RING: u8 = 2;
 
 /// A core's doorbell, shared by all threads that can wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
-    is_asleep: AtomicBool,
+    state: AtomicU8,
     event: OwnedFd,
+    /// The core's io_uring, for as long as it exists.
+    ring: OnceLock<Weak<OwnedFd>>,
 }
 
 impl Doorbell {
@@ -31,31 +39,70 @@ impl Doorbell {
     /// Fails if the process has run out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { is_asleep: AtomicBool::new(false), event })
+        Ok(Self { state: AtomicU8::new(AWAKE), event, ring: OnceLock::new() })
     }
 
     /// Wakes the core if it is asleep. Call this after posting the work.
     #[inline]
     pub fn ring(&self) {
-        fence(Ordering::SeqCst);
-        if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::AcqRel) {
-            // The write fails only if the counter is full, in which case the core is being woken
-            // anyway.
-            let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
+        if self.claim() != AWAKE {
+            self.signal();
         }
+    }
+
+    /// Like [`Doorbell::ring`], but if the core sleeps in an io_uring, returns that ring instead.
+    /// The caller must then wake it.
+    pub(super) fn ring_or_claim(&self) -> Option<Arc<OwnedFd>> {
+        let ring = match self.claim() {
+            AWAKE => return None,
+            ASLEEP_IN_RING => self.ring.get().and_then(Weak::upgrade),
+            _ => None,
+        };
+        if ring.is_none() {
+            self.signal();
+        }
+        ring
+    }
+
+    /// Marks the core as awake and returns its previous state, so that only one sender wakes it.
+    #[inline]
+    fn claim(&self) -> u8 {
+        fence(Ordering::SeqCst);
+        if self.state.load(Ordering::Relaxed) == AWAKE {
+            return AWAKE;
+        }
+        self.state.swap(AWAKE, Ordering::AcqRel)
+    }
+
+    pub(super) fn signal(&self) {
+        // This fails only if the counter is full, in which case the core is being woken anyway.
+        let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
+    }
+
+    /// Registers the core's io_uring. If that is replaced later, senders use the eventfd.
+    pub(super) fn attach_ring(&self, ring: &Arc<OwnedFd>) {
+        self.ring.get_or_init(|| Arc::downgrade(ring));
     }
 
     /// Marks the core as asleep. The core must check for work once more after this call.
     #[inline]
     pub fn mark_asleep(&self) {
-        self.is_asleep.store(true, Ordering::Relaxed);
+        self.state.store(ASLEEP, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+    }
+
+    /// Like [`Doorbell::mark_asleep`], for a core that will sleep in
+    /// [`DataRing::tick`](super::DataRing::tick), where other rings can wake it more cheaply.
+    #[inline]
+    pub fn mark_asleep_in_ring(&self) {
+        self.state.store(ASLEEP_IN_RING, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
     /// Marks the core as awake.
     #[inline]
     pub fn mark_awake(&self) {
-        self.is_asleep.store(false, Ordering::Relaxed);
+        self.state.store(AWAKE, Ordering::Relaxed);
     }
 
     /// Returns a descriptor for a core that sleeps outside its ring. It is readable from the moment

@@ -32,8 +32,8 @@ const WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// The `epoll` backend of a data ring.
 pub(super) struct Epoll {
     pub(super) descriptor: OwnedFd,
-    /// The pending requests, by descriptor and user data.
-    pending: BTreeMap<(RawFd, u64), Request>,
+    /// The pending requests with their user data, indexed by descriptor.
+    pending: Vec<Vec<(u64, Request)>>,
     /// The descriptors of the pending requests, by user data.
     descriptors: BTreeMap<u64, RawFd>,
     /// The completions that the next iteration reports.
@@ -44,7 +44,7 @@ impl Epoll {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
             descriptor: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            pending: BTreeMap::new(),
+            pending: Vec::new(),
             descriptors: BTreeMap::new(),
             completions: VecDeque::new(),
         })
@@ -66,10 +66,12 @@ impl Epoll {
                 self.complete(user_data, Ok(0));
             }
             // Most sockets have buffer space, so try to send immediately.
-            Request::Send(..) if self.try_execute(request, user_data, buffers) => {}
+            Request::Send(..) | Request::SendMessage(..)
+                if self.try_execute(request, user_data, buffers) => {}
             Request::Accept(fd)
             | Request::Receive(fd)
             | Request::Send(fd, ..)
+            | Request::SendMessage(fd, _)
             | Request::ReadEventFd(fd, _)
             | Request::Poll(fd, _) => {
                 if let Err(error) = self.add_pending(fd, request, user_data) {
@@ -84,16 +86,16 @@ impl Epoll {
             // Another ring may accept the client first, so the accept must not block.
             rustix::io::ioctl_fionbio(borrow(fd), true)?;
         }
+        self.pending.resize_with(self.pending.len().max(index(fd) + 1), Vec::new);
         let previous = self.interest(fd);
-        self.pending.insert((fd, user_data), request);
+        self.pending[index(fd)].push((user_data, request));
         let replaced = self.descriptors.insert(user_data, fd);
         assert!(replaced.is_none(), "user data identifies a single request");
         self.register(fd, previous)
     }
 
     fn interest(&self, fd: RawFd) -> EventFlags {
-        let requests = self.pending.range((fd, 0)..=(fd, u64::MAX));
-        requests.map(|(_, request)| interest(*request)).collect()
+        self.pending[index(fd)].iter().map(|(_, request)| interest(*request)).collect()
     }
 
     /// Updates the registration of `fd` from the previous flags to those its pending requests need.
@@ -112,7 +114,7 @@ impl Epoll {
     fn complete(&mut self, user_data: u64, result: Result<i32, Errno>) {
         if let Some(fd) = self.descriptors.remove(&user_data) {
             let previous = self.interest(fd);
-            self.pending.remove(&(fd, user_data));
+            self.pending[index(fd)].retain(|(other, _)| *other != user_data);
             // This fails only if the descriptor was never registered.
             let _ = self.register(fd, previous);
         }
@@ -142,15 +144,14 @@ impl Epoll {
         };
         for &mut epoll::Event { flags, data, .. } in events {
             let fd = data.u64() as RawFd;
-            // Executing a request may remove it from `pending`, so iterate by key.
-            let mut cursor = 0;
-            while let Some((&(_, user_data), &request)) =
-                self.pending.range((fd, cursor)..=(fd, u64::MAX)).next()
-            {
-                if flags.intersects(interest(request) | EventFlags::ERR | EventFlags::HUP) {
-                    self.try_execute(request, user_data, buffers);
+            // A request that completes is removed, and the next one takes its position.
+            let mut position = 0;
+            while let Some(&(user_data, request)) = self.pending[index(fd)].get(position) {
+                let is_ready =
+                    flags.intersects(interest(request) | EventFlags::ERR | EventFlags::HUP);
+                if !(is_ready && self.try_execute(request, user_data, buffers)) {
+                    position += 1;
                 }
-                cursor = user_data + 1;
             }
         }
         Ok(())
@@ -186,6 +187,16 @@ impl Epoll {
                 let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
                 Ok(Some(rustix::net::send(borrow(fd), bytes, flags)? as i32))
             }
+            Request::SendMessage(fd, header) => {
+                // SAFETY: as above, for the header and everything that it points to.
+                match unsafe { libc::sendmsg(fd, header, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) }
+                {
+                    -1 => {
+                        Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO))
+                    }
+                    len => Ok(Some(len as i32)),
+                }
+            }
             Request::ReadEventFd(fd, _) => {
                 report(rustix::io::read(borrow(fd), &mut [0; 8])? as i32, None);
                 Err(Errno::AGAIN)
@@ -199,9 +210,15 @@ impl Epoll {
     }
 }
 
+const fn index(fd: RawFd) -> usize {
+    fd.cast_unsigned() as usize
+}
+
 const fn interest(request: Request) -> EventFlags {
     match request {
-        Request::Send(..) | Request::Poll(_, Interest::Writable) => EventFlags::OUT,
+        Request::Send(..) | Request::SendMessage(..) | Request::Poll(_, Interest::Writable) => {
+            EventFlags::OUT
+        }
         _ => EventFlags::IN,
     }
 }

@@ -52,6 +52,9 @@ pub enum Event {
     AcceptFailed(io::Error),
     /// Data has arrived from a client. Recycle its buffer before the next iteration.
     Received(Received),
+    /// A connection in [`ReceiveMode::Direct`](super::ReceiveMode::Direct) has input. The event
+    /// recurs in every iteration until the input has been read.
+    Readable(ConnectionId),
     /// The kernel has accepted all bytes passed to [`DataRing::send`](super::DataRing::send). The
     /// emptied vector is returned for reuse.
     Sent(ConnectionId, Vec<u8>),

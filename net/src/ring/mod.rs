@@ -48,9 +48,13 @@ mod epoll;
 mod event;
 #[expect(unsafe_code, reason = "passes raw pointers to the kernel")]
 mod kernel;
+mod outgoing;
+mod receive;
 mod request;
 mod send;
 mod setup;
+#[expect(unsafe_code, reason = "passes raw descriptors to the kernel")]
+mod wake;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -61,7 +65,7 @@ use std::time::Duration;
 use io_uring::squeue;
 
 use self::buffers::Buffers;
-pub use self::conn::ConnectionId;
+pub use self::conn::{ConnectionId, ReceiveMode};
 use self::conn::{Connections, GENERATION_MASK, ReceiveState};
 pub use self::doorbell::Doorbell;
 use self::enter::Enter;
@@ -71,6 +75,7 @@ use self::kernel::Kernel;
 use self::request::{Completion, Request};
 use self::setup::build;
 pub use self::setup::{Config, SetupError};
+use self::wake::Siblings;
 
 /// The purpose of a submission, in the low byte of its user data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,6 +93,8 @@ enum Operation {
     External = 6,
     /// A readiness poll of a descriptor. The owner's token replaces the slot.
     Watch = 7,
+    /// The wake-up of another ring, whose index replaces the slot. It completes only if it fails.
+    Wake = 8,
 }
 
 impl Operation {
@@ -101,6 +108,7 @@ impl Operation {
             5 => Self::Ignored,
             6 => Self::External,
             7 => Self::Watch,
+            8 => Self::Wake,
             _ => unreachable!("the ring sets the user data of every submission"),
         }
     }
@@ -117,6 +125,14 @@ const DRAIN_TICK_COUNT_MAX: usize = 1_000;
 /// slot (32 bits) | generation (24 bits) | operation (8 bits)
 const fn user_data(operation: Operation, id: ConnectionId) -> u64 {
     (id.slot as u64) << SLOT_SHIFT | (id.generation as u64) << OPERATION_BITS | operation as u64
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
+const fn connection_of(user_data: u64) -> ConnectionId {
+    ConnectionId {
+        slot: (user_data >> SLOT_SHIFT) as u32,
+        generation: (user_data >> OPERATION_BITS) as u32 & GENERATION_MASK,
+    }
 }
 
 const NO_CONNECTION: ConnectionId = ConnectionId { slot: 0, generation: 0 };
@@ -137,8 +153,9 @@ fn listener_id(index: usize) -> ConnectionId {
 
 /// The sockets of one core. It must stay on the thread that created it.
 pub struct DataRing {
-    // Dropped first, so that the kernel releases the memory below before it is freed.
+    // These two are dropped first, so that the kernel releases the memory below before it is freed.
     kernel: Kernel,
+    siblings: Siblings,
     buffers: Buffers,
     connections: Connections,
     /// Connections whose receive found no buffer, in the order in which they are rearmed.
@@ -193,8 +210,10 @@ impl DataRing {
     ) -> io::Result<Self> {
         let submitter = kernel.uring().map(|uring| uring.submitter());
         let buffers = Buffers::register(submitter, config.buffer_count, config.buffer_bytes)?;
+        let siblings = Siblings::new(&mut kernel, &doorbell)?;
         Ok(Self {
             kernel,
+            siblings,
             buffers,
             connections: Connections::default(),
             starved: VecDeque::new(),
@@ -260,25 +279,12 @@ impl DataRing {
         self.connections.get_mut(id).map(|connection| connection.socket.as_fd())
     }
 
-    /// Stops reading from a connection. Data that the kernel has already placed in buffers is still
-    /// delivered.
-    pub fn pause(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get_mut(id) else { return };
-        connection.wants_input = false;
-        if connection.receive_state == ReceiveState::Armed {
-            connection.receive_state = ReceiveState::Cancelling;
-            connection.in_flight += 1;
-            self.push(Request::Cancel(user_data(Operation::Receive, id)), Operation::Cancel, id);
-        }
-    }
-
-    /// Resumes reading from a paused connection.
-    pub fn resume(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get_mut(id) else { return };
-        connection.wants_input = true;
-        if connection.receive_state == ReceiveState::Paused && !connection.is_closing {
-            self.arm_receive(id);
-        }
+    /// Removes a paused connection from the ring and returns its socket, for another ring to adopt.
+    /// No event follows. Returns `None` while operations are in flight, or once the input has ended.
+    pub fn detach(&mut self, id: ConnectionId) -> Option<OwnedFd> {
+        let connection = self.connections.get_mut(id)?;
+        let is_idle = connection.in_flight == 0 && connection.receive_state == ReceiveState::Paused;
+        is_idle.then(|| self.connections.remove(id).socket)
     }
 
     /// Shuts down the write side of a connection and keeps reading.
@@ -367,7 +373,9 @@ impl DataRing {
         if !self.is_doorbell_armed {
             self.arm_doorbell();
         }
-        self.kernel.tick(wait, &mut self.buffers, &mut self.completions)
+        self.kernel.tick(wait, &mut self.buffers, &mut self.completions)?;
+        self.siblings.release_targets(&mut self.kernel);
+        Ok(())
     }
 
     /// Submits the queued operations immediately, ahead of those queued later in this iteration.
@@ -441,14 +449,14 @@ impl DataRing {
         self.buffers.bytes(&received.buffer)
     }
 
-    /// Returns the bytes of the [`Event::Received`] events that have not been taken yet, oldest
-    /// first.
+    /// Returns the connections and bytes of the [`Event::Received`] events that have not been taken
+    /// yet, oldest first.
     #[expect(unsafe_code, reason = "memory is shared with the kernel")]
-    pub fn peek_received(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn peek_received(&self) -> impl Iterator<Item = (ConnectionId, &[u8])> {
         self.completions.iter().filter_map(|entry| {
             let (buffer, len) = (entry.buffer?, u32::try_from(entry.result).ok()?);
             // SAFETY: a buffer can only be recycled after its completion has left this queue.
-            Some(unsafe { self.buffers.filled(buffer, len) })
+            Some((connection_of(entry.user_data), unsafe { self.buffers.filled(buffer, len) }))
         })
     }
 
@@ -474,11 +482,7 @@ impl DataRing {
     /// Translates a completion into an event. Many completions produce none.
     fn on_completion(&mut self, entry: &Completion) -> Option<Event> {
         let data = entry.user_data;
-        #[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
-        let id = ConnectionId {
-            slot: (data >> SLOT_SHIFT) as u32,
-            generation: (data >> OPERATION_BITS) as u32 & GENERATION_MASK,
-        };
+        let id = connection_of(data);
         match Operation::from_user_data(data) {
             Operation::Accept => self.on_accept(id.slot(), entry),
             Operation::Receive => self.on_receive(id, entry),
@@ -489,6 +493,10 @@ impl DataRing {
                 None
             }
             Operation::Ignored => None,
+            Operation::Wake => {
+                self.siblings.on_failure(id.slot());
+                None
+            }
             Operation::External => {
                 self.external_count -= 1;
                 let token = data >> OPERATION_BITS;
@@ -520,43 +528,6 @@ impl DataRing {
         }
     }
 
-    fn on_receive(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
-        let Completion { result, buffer, has_more, .. } = *entry;
-        let mut received = buffer.map(|buffer| {
-            let len = u32::try_from(result).unwrap_or(0);
-            Received { connection: id, buffer: self.buffers.take(buffer, len) }
-        });
-        if let Some(unused) = received.take_if(|_| result < 0) {
-            // A buffer that the kernel reports together with an error is empty.
-            self.recycle(unused);
-        }
-        let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
-        let is_closing = connection.is_closing;
-        if !has_more {
-            connection.in_flight -= 1;
-            connection.receive_state = match -result {
-                libc::ENOBUFS | libc::EINTR | libc::EAGAIN | libc::ENOMEM => ReceiveState::Starved,
-                errno if errno == libc::ECANCELED || result > 0 => ReceiveState::Paused,
-                _ => ReceiveState::Ended,
-            };
-            match connection.receive_state {
-                ReceiveState::Starved => self.starved.push_back(id),
-                ReceiveState::Paused if connection.wants_input && !is_closing => {
-                    self.arm_receive(id);
-                }
-                ReceiveState::Ended if !is_closing => return Some(Event::Eof(id)),
-                _ => {}
-            }
-        }
-        if is_closing {
-            if let Some(received) = received {
-                self.recycle(received);
-            }
-            return self.free_if_idle(id);
-        }
-        received.map(Event::Received)
-    }
-
     fn on_cancel(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get_mut(id).expect("a slot outlives its operations");
         connection.in_flight -= 1;
@@ -571,16 +542,6 @@ impl DataRing {
         }
         drop(self.connections.remove(id));
         Some(Event::Closed(id))
-    }
-
-    /// Starts a multishot receive on a paused connection.
-    fn arm_receive(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get_mut(id) else { return };
-        assert_eq!(connection.receive_state, ReceiveState::Paused);
-        connection.receive_state = ReceiveState::Armed;
-        connection.in_flight += 1;
-        let socket = connection.socket.as_raw_fd();
-        self.push(Request::Receive(socket), Operation::Receive, id);
     }
 
     fn arm_accepts(&mut self) {

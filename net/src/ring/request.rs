@@ -16,6 +16,7 @@ pub(super) enum Request {
     /// A multishot receive into provided buffers.
     Receive(RawFd),
     Send(RawFd, *const u8, u32),
+    SendMessage(RawFd, *const libc::msghdr),
     /// Reads the counter of an eventfd.
     ReadEventFd(RawFd, *mut u64),
     Poll(RawFd, Interest),
@@ -32,6 +33,9 @@ impl Request {
             Self::Receive(fd) => opcode::RecvMulti::new(Fd(fd), BUFFER_GROUP).build(),
             Self::Send(fd, bytes, len) => {
                 opcode::Send::new(Fd(fd), bytes, len).flags(libc::MSG_NOSIGNAL).build()
+            }
+            Self::SendMessage(fd, header) => {
+                opcode::SendMsg::new(Fd(fd), header).flags(libc::MSG_NOSIGNAL as u32).build()
             }
             Self::ReadEventFd(fd, count) => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
             Self::Poll(fd, interest) => {

@@ -2,10 +2,12 @@
 
 use std::os::fd::AsRawFd;
 
+use bytes::Bytes;
 use rustix::net::SendFlags;
 
-use super::conn::{Connection, PendingSend};
-use super::request::{Completion, Request};
+use super::conn::Connection;
+use super::outgoing::PendingSend;
+use super::request::Completion;
 use super::{ConnectionId, DataRing, Event, Operation};
 
 impl DataRing {
@@ -16,7 +18,19 @@ impl DataRing {
     /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
         let Some(connection) = self.writable_connection(id, &bytes) else { return };
-        connection.sending = Some(PendingSend { bytes, sent_bytes: 0 });
+        connection.sending = Some(PendingSend::Contiguous { bytes, sent_bytes: 0 });
+        self.submit_send(id);
+    }
+
+    /// Like [`DataRing::send`], for the concatenation of `parts`. Each part is dropped once the
+    /// kernel has accepted it.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an earlier send is still in flight, or the first part is missing or empty.
+    pub fn send_parts(&mut self, id: ConnectionId, parts: Vec<Bytes>) {
+        let Some(connection) = self.writable_connection(id, &parts[0]) else { return };
+        connection.sending = Some(PendingSend::vectored(parts));
         self.submit_send(id);
     }
 
@@ -36,7 +50,7 @@ impl DataRing {
             bytes.clear();
             return Some(bytes);
         }
-        connection.sending = Some(PendingSend { bytes, sent_bytes: sent });
+        connection.sending = Some(PendingSend::Contiguous { bytes, sent_bytes: sent });
         self.submit_send(id);
         None
     }
@@ -58,7 +72,7 @@ impl DataRing {
     pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
         let connection = self.connections.get_mut(id);
         let sending = connection.and_then(|connection| connection.sending.as_ref());
-        sending.map_or(0, |sending| sending.bytes.len() - sending.sent_bytes)
+        sending.map_or(0, PendingSend::unsent_bytes)
     }
 
     pub(super) fn on_send(&mut self, id: ConnectionId, entry: &Completion) -> Option<Event> {
@@ -70,7 +84,7 @@ impl DataRing {
         }
         let sending = connection.sending.as_mut().expect("a send completes once");
         match usize::try_from(entry.result) {
-            Ok(len) => sending.sent_bytes += len,
+            Ok(len) => sending.advance(len),
             Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
             Err(_) => {
                 // The unsent bytes are lost, so the stream cannot continue.
@@ -79,24 +93,19 @@ impl DataRing {
                 return None;
             }
         }
-        if sending.sent_bytes < sending.bytes.len() {
+        if sending.unsent_bytes() > 0 {
             self.submit_send(id);
             return None;
         }
-        let mut bytes = connection.sending.take().expect("a send is in flight").bytes;
-        bytes.clear();
-        Some(Event::Sent(id, bytes))
+        connection.sending.take().map(|sent| Event::Sent(id, sent.into_buffer()))
     }
 
     fn submit_send(&mut self, id: ConnectionId) {
         let connection = self.connections.get_mut(id).expect("the connection is open");
         connection.in_flight += 1;
         let Connection { socket, sending, .. } = connection;
-        let sending = sending.as_ref().expect("the caller has set up the send");
-        let rest = &sending.bytes[sending.sent_bytes..];
-        // The kernel limits the size of a single send anyway. The rest follows in later sends.
-        let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
-        let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);
+        let sending = sending.as_mut().expect("the caller has set up the send");
+        let send = sending.request(socket.as_raw_fd());
         self.push(send, Operation::Send, id);
     }
 }

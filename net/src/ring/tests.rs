@@ -96,6 +96,95 @@ fn clients_keep_their_listener_until_it_stops() {
 }
 
 #[test]
+fn mode_changes_keep_the_input_in_order() {
+    let (mut server, mut client, id) = Server::with_client();
+    let sent: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
+    let (mut received, mut rng, mut direct_bytes) = (Vec::new(), fastrand::Rng::with_seed(1), 0);
+    server.ring.set_receive_mode(id, ReceiveMode::Direct);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            client.write_all(&sent).unwrap();
+            client.shutdown(Shutdown::Write).unwrap();
+        });
+        loop {
+            match server.next() {
+                Event::Received(event) => {
+                    received.extend_from_slice(server.ring.bytes(&event));
+                    server.ring.recycle(event);
+                }
+                Event::Readable(_) => {
+                    let mut buffer = [0; 700];
+                    let len = server.ring.read(id, &mut buffer);
+                    received.extend_from_slice(&buffer[..len]);
+                    direct_bytes += len;
+                    if len == 0 {
+                        continue;
+                    }
+                }
+                Event::Eof(_) => break,
+                other => panic!("unexpected {other:?}"),
+            }
+            let is_direct = rng.bool() || received.len() > sent.len() / 2;
+            server.ring.set_receive_mode(
+                id,
+                if is_direct { ReceiveMode::Direct } else { ReceiveMode::Buffered },
+            );
+        }
+    });
+    assert!(received == sent && direct_bytes > 0);
+}
+
+#[test]
+fn parts_arrive_intact_across_partial_sends() {
+    let (mut server, mut client, id) = Server::with_client();
+    let parts: Vec<Vec<u8>> =
+        (1..1_500).map(|index| vec![index as u8; index % 5 * 7_001]).collect();
+    let expected = parts.concat();
+    let reader = std::thread::spawn(move || {
+        let mut received = vec![0; expected.len()];
+        client.read_exact(&mut received).unwrap();
+        (received == expected, client)
+    });
+    server.ring.send_parts(id, parts.into_iter().map(Into::into).collect());
+    assert!(matches!(server.next(), Event::Sent(..)));
+    assert!(reader.join().unwrap().0);
+}
+
+#[test]
+fn detached_socket_continues_on_another_ring() {
+    let (mut server, mut client, id) = Server::with_client();
+    server.ring.pause(id);
+    assert!(server.ring.detach(id).is_none(), "the receive is still in flight");
+    let socket = loop {
+        server.ring.tick(Wait::No).unwrap();
+        assert!(server.ring.next_event().is_none() && server.started_at.elapsed() < TIMEOUT);
+        if let Some(socket) = server.ring.detach(id) {
+            break socket;
+        }
+    };
+    client.write_all(b"hello").unwrap();
+    drop(server);
+    let mut other = Server::new();
+    other.ring.adopt(socket);
+    assert_eq!(other.receive(5), b"hello");
+}
+
+#[test]
+fn sibling_wakes_a_sleeping_ring() {
+    for mark_asleep in [Doorbell::mark_asleep, Doorbell::mark_asleep_in_ring] {
+        let (mut sender, mut sleeper) = (Server::new().ring, Server::new().ring);
+        sender.set_siblings(vec![Arc::clone(&sleeper.doorbell)]);
+        sleeper.tick(Wait::No).unwrap();
+        assert!(!sleeper.has_events());
+        mark_asleep(&sleeper.doorbell);
+        sender.wake(0);
+        sender.tick(Wait::No).unwrap();
+        sleeper.tick(Wait::AtMost(TIMEOUT)).unwrap();
+        assert!(sleeper.has_events() && !sender.has_events());
+    }
+}
+
+#[test]
 fn bytes_arrive_in_order() {
     let (mut server, mut client, id) = Server::with_client();
     client.write_all(b"hello").unwrap();
@@ -161,9 +250,9 @@ fn peek_shows_pending_receives() {
             assert!(server.started_at.elapsed() < TIMEOUT);
         }
     }
-    assert!(server.ring.peek_received().eq([b"one", b"two"]));
+    assert!(server.ring.peek_received().map(|(_, bytes)| bytes).eq([b"one", b"two"]));
     assert_eq!(server.receive(3), b"one");
-    assert!(server.ring.peek_received().eq([b"two"]));
+    assert!(server.ring.peek_received().map(|(_, bytes)| bytes).eq([b"two"]));
 }
 
 #[test]
@@ -553,5 +642,9 @@ fn portable_ring_behaves_the_same() {
     half_closed_client_still_gets_its_reply();
     doorbell_ends_a_wait();
     activity_descriptor_signals_only_when_enabled();
+    mode_changes_keep_the_input_in_order();
+    parts_arrive_intact_across_partial_sends();
+    detached_socket_continues_on_another_ring();
+    sibling_wakes_a_sleeping_ring();
     IS_PORTABLE.set(false);
 }

@@ -248,9 +248,11 @@ impl Core {
                 }
             }
             Mail::Replies(batch) => {
-                for (reply_slot, part, bytes) in self.machine.match_replies(&batch) {
-                    self.effects.push_back(replied(reply_slot, part, bytes.to_vec()));
+                for reply in batch.iter() {
+                    let reply_slot = self.machine.match_reply(&reply);
+                    self.effects.push_back(replied(reply_slot, reply.part, reply.bytes.to_vec()));
                 }
+                self.machine.recycle(Mail::Replies(batch));
             }
             Mail::Transactions(steps) => self.machine.on_transaction_batch(steps),
         }

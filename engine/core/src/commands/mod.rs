@@ -41,6 +41,7 @@ pub mod unsupported;
 
 use std::fmt;
 
+use bytes::Bytes;
 use gridkv_cluster::Token;
 use gridkv_cluster::wire::pubsub::TopicKind;
 use smallvec::SmallVec;
@@ -138,6 +139,8 @@ pub struct Command {
     pub uses: AccessSpec,
     /// The flags, as listed by `COMMAND INFO`.
     pub flags: &'static [Flag],
+    /// One bit for each of `flags`.
+    flag_bits: u16,
     /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
     pub group: &'static str,
     /// The Redis or Valkey version that introduced the command.
@@ -192,6 +195,19 @@ pub struct KeyCall<'a, 'r> {
     /// All arguments, starting with the command's name.
     pub(crate) args: &'a [&'a [u8]],
     pub(crate) reply: Reply<'r>,
+    /// See [`ReplySink::value`].
+    pub(crate) value: Option<&'r mut Option<Bytes>>,
+}
+
+/// The destination of the reply to a single-key command.
+pub struct ReplySink<'r> {
+    /// Receives the encoded reply, or the text of an error.
+    pub out: &'r mut Vec<u8>,
+    /// The protocol of the reply.
+    pub protocol: Protocol,
+    /// If present, a reply that consists of one large value may be stored here by reference, and
+    /// nothing is appended to `out`.
+    pub value: Option<&'r mut Option<Bytes>>,
 }
 
 impl fmt::Debug for Command {
@@ -204,7 +220,7 @@ impl Command {
     /// Returns true if the command has `flag`.
     #[inline]
     pub fn has(&self, flag: Flag) -> bool {
-        self.flags.contains(&flag)
+        self.flag_bits & 1 << flag as u16 != 0
     }
 
     /// Returns false if a request with `arg_count` arguments only checks that its keys exist or
@@ -247,6 +263,7 @@ impl Command {
     }
 
     /// Returns the kind of access that the command makes to a replicated key.
+    #[inline]
     pub(crate) fn access(&self) -> Access {
         if self.has(Flag::ReadOnly) { Access::Read } else { Access::Write }
     }
@@ -347,25 +364,46 @@ impl Command {
         out: &mut Vec<u8>,
         protocol: Protocol,
     ) -> PartOutcome {
+        self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
+    }
+
+    /// Like [`Command::run_part`], for a caller that may accept a value by reference. The value is
+    /// meaningful only with [`PartOutcome::Reply`].
+    #[inline(always)]
+    pub(crate) fn run_part_into(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        sink: ReplySink<'_>,
+    ) -> PartOutcome {
+        let ReplySink { out, protocol, value } = sink;
         let start_len = out.len();
-        let result = match self.run {
+        match self.run {
             Run::Key(run) => {
                 let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                run(&mut KeyCall { shard, key, args, reply }).map(|()| PartOutcome::Reply)
+                match run(&mut KeyCall { shard, key, args, reply, value }) {
+                    Ok(()) => PartOutcome::Reply,
+                    Err(failure) => fail_part(&failure, out, start_len),
+                }
             }
-            Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol),
+            Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol)
+                .unwrap_or_else(|failure| fail_part(&failure, out, start_len)),
             _ => unreachable!("the command has no single-key parts"),
-        };
-        result.unwrap_or_else(|failure| {
-            out.truncate(start_len);
-            if failure == Failure::Store(Error::Busy) {
-                return PartOutcome::Wait;
-            }
-            out.extend_from_slice(failure.to_string().as_bytes());
-            PartOutcome::Failed
-        })
+        }
     }
+}
+
+/// Replaces the partial reply after `start_len` with the text of `failure`.
+#[cold]
+fn fail_part(failure: &Failure, out: &mut Vec<u8>, start_len: usize) -> PartOutcome {
+    out.truncate(start_len);
+    if *failure == Failure::Store(Error::Busy) {
+        return PartOutcome::Wait;
+    }
+    out.extend_from_slice(failure.to_string().as_bytes());
+    PartOutcome::Failed
 }
 
 /// Parses an integer argument with the rules of Redis.

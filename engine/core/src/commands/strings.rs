@@ -1,6 +1,9 @@
 //! String commands, such as GET and SET.
 
+use std::ops::Range;
+
 use gridkv_cluster::WallTime;
+use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use rust_decimal::Decimal;
 
 use super::conditional::Condition;
@@ -8,11 +11,31 @@ use super::failure::{Failure, Result};
 use super::key_use::{KeyUses, SETS, UPDATES};
 use super::{KeyCall, integer, is_keyword};
 use crate::error::Error;
+use crate::resp::header::write_bulk;
 use crate::shard::Expiry;
 
 /// `GET key`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
-    call.reply.bulk_or_null(call.shard.read(call.key)?.map(|record| record.value));
+    match call.shard.read_inlined(call.key)? {
+        Some(value) if value.len() >= SHARED_VALUE_BYTES_MIN && call.value.is_some() => {
+            let addresses = value.as_ptr_range();
+            return get_large(call, &addresses);
+        }
+        Some(value) => write_bulk(call.reply.buffer(), value),
+        None => call.reply.null(),
+    }
+    Ok(())
+}
+
+/// Replies with the value that was just read at `addresses`, by reference if the store allows it.
+#[cold]
+fn get_large(call: &mut KeyCall<'_, '_>, addresses: &Range<*const u8>) -> Result {
+    // The stored bytes differ from the value if they include receipts.
+    let shared = call.shard.share(call.key).filter(|it| it.as_ptr_range() == *addresses);
+    match &mut call.value {
+        Some(value) if shared.is_some() => **value = shared,
+        _ => call.reply.bulk_or_null(call.shard.peek(call.key)?.map(|record| record.value)),
+    }
     Ok(())
 }
 

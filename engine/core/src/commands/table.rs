@@ -63,7 +63,12 @@ const fn command(
     summary: &'static str,
 ) -> Command {
     let uses = AccessSpec { broadest: &[], by_args: None };
-    Command { name, arity, keys: NO_KEYS, uses, flags, group, since, summary, run }
+    let (mut flag_bits, mut rest) = (0, flags);
+    while let [flag, others @ ..] = rest {
+        flag_bits |= 1 << *flag as u16;
+        rest = others;
+    }
+    Command { name, arity, keys: NO_KEYS, uses, flags, flag_bits, group, since, summary, run }
 }
 
 impl Command {
@@ -648,6 +653,7 @@ pub fn all() -> &'static [Command] {
 }
 
 /// Returns the index of a command, which must be a reference into the table.
+#[inline]
 pub fn index_of(command: &Command) -> usize {
     (std::ptr::from_ref(command).addr() - all().as_ptr().addr()) / size_of::<Command>()
 }

@@ -1,16 +1,17 @@
 //! The path of a single-key request. It runs immediately, or queues behind earlier work and the
 //! disk. Its reply is then held until the write-ahead log is durable.
 
+use bytes::Bytes;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 
 use super::branches::lock_key;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
-use crate::commands::Flag;
 use crate::commands::failure::Failure;
+use crate::commands::{Command, Flag, ReplySink};
 use crate::commit_queue::HeldReplies;
-use crate::core_forwarding::{ReplyBatch, RequestBatch};
+use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch};
 use crate::disk_queue::{DiskQueue, QueueId, Work};
 use crate::dispatch::QueuedRequest;
 use crate::error::Error;
@@ -18,11 +19,12 @@ use crate::job::{Access, Job};
 use crate::locks::{Locks, Waiter};
 use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
+use crate::resp::Reply;
 use crate::shard::{Key, Shard};
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
-#[inline]
+#[inline(always)]
 pub(super) fn must_wait(queue: &DiskQueue, locks: &Locks, token: Token, access: Access) -> bool {
     queue.contains(token) || locks.conflicts(token, access)
 }
@@ -31,8 +33,6 @@ impl Core {
     /// Runs the single-key part of a request on whichever core or node is responsible. If it
     /// completes immediately, the reply is appended to `out`. Otherwise returns `None`, and the
     /// reply is sent to `reply_to` later.
-    // Returning the result through memory would add 5% to the time of a pipelined GET.
-    #[inline(always)]
     pub fn run(
         &mut self,
         header: RequestHeader,
@@ -41,22 +41,57 @@ impl Core {
         out: &mut Vec<u8>,
     ) -> Option<Completed<PartOutcome>> {
         let RequestHeader { command, protocol, token, .. } = header;
-        if self.shards.owns(token) {
-            let run = |shard: &mut Shard| command.run_part(shard, token, args, out, protocol);
-            // The access matters only for lock conflicts, so skip its lookup without locks.
-            let access = if self.has_locks() { command.access() } else { Access::Write };
-            if let Some(done) = self.try_run(token, access, run) {
-                return Some(done);
-            }
+        let done =
+            self.try_run_request(command, token, args, ReplySink { out, protocol, value: None });
+        if done.is_none() {
+            self.forward_or_queue(header, args, reply_to);
         }
-        self.forward_or_queue(header, args, reply_to);
-        None
+        done
+    }
+
+    /// The first half of [`Core::run`]: runs a request if it can complete now and on this core.
+    /// After `None`, a request for a key of this core must be passed to [`Core::forward_or_queue`].
+    /// A reply that is held for the write-ahead log is never a reference.
+    // Returning the result through memory would add 5% to the time of a pipelined GET.
+    #[inline(always)]
+    pub fn try_run_request(
+        &mut self,
+        command: &Command,
+        token: Token,
+        args: &[&[u8]],
+        sink: ReplySink<'_>,
+    ) -> Option<Completed<PartOutcome>> {
+        if !self.shards.owns(token) {
+            return None;
+        }
+        let ReplySink { out, protocol, mut value } = sink;
+        let sink = ReplySink { out, protocol, value: value.as_deref_mut() };
+        let done = self.try_run(
+            token,
+            command.access(),
+            #[inline(always)]
+            |shard| command.run_part_into(shard, token, args, sink),
+        );
+        if !matches!(done, Some(Completed { result: PartOutcome::Reply, hold: None }))
+            && let Some(value) = value.and_then(Option::take)
+            && let Some(Completed { result: PartOutcome::Reply, .. }) = done
+        {
+            Reply::new(out, protocol).bulk(&value);
+        }
+        done
+    }
+
+    /// Names the receive buffer that holds the following requests, until it is withdrawn with `None`.
+    /// A large value in it is then forwarded and stored by reference.
+    pub fn offer(&mut self, buffer: Option<&Bytes>) {
+        self.shards.iter_mut().for_each(|shard| shard.offer(buffer.cloned()));
+        self.links.offered = buffer.cloned();
     }
 
     /// Runs work on a key of this core, unless it must wait for replicas, earlier work, a lock or
     /// the disk. After `None`, nothing has changed and the caller must queue the same work, for
     /// example with [`Core::defer_job`].
-    #[inline]
+    #[inline(always)]
     pub fn try_run<T>(
         &mut self,
         token: Token,
@@ -70,14 +105,14 @@ impl Core {
     }
 
     /// Returns true if new work on the key must queue.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_blocked(&self, token: Token, access: Access) -> bool {
         must_wait(&self.disk_queue, &self.locks, token, access)
     }
 
     /// Forwards a request to the core that owns its key, passes it to replication, or queues it
     /// behind earlier work.
-    fn forward_or_queue(&mut self, header: RequestHeader, args: &[&[u8]], reply_to: ReplyTo) {
+    pub fn forward_or_queue(&mut self, header: RequestHeader, args: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
             let ReplyTo::Client(slot) = reply_to else {
@@ -140,10 +175,10 @@ impl Core {
     /// driver must offer the remainder again before any later batch.
     pub fn serve_batch(&mut self, batch: &mut RequestBatch) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
-        batch.serve_each(self, prefetch, |core, reply_to, header, args| {
-            let started_at =
-                (!header.command.has(Flag::Fast)).then(|| core.budget().clock().monotonic());
-            core.serve_one(reply_to, header, args);
+        batch.serve_each(self, prefetch, |core, request| {
+            let started_at = (!request.header.command.has(Flag::Fast))
+                .then(|| core.budget().clock().monotonic());
+            core.serve_one(request);
             core.budget().add(WorkBudget::REQUEST);
             if let Some(started_at) = started_at {
                 core.budget().add_since(started_at);
@@ -152,35 +187,46 @@ impl Core {
         });
     }
 
-    fn serve_one(&mut self, reply_to: ReplyTo, header: RequestHeader, args: &[&[u8]]) {
-        let ReplyTo::Core { core, id } = reply_to else {
-            unreachable!("a batch comes from a core")
-        };
-        // Write directly into the reply batch, so that the value is copied only once.
+    #[inline(always)]
+    fn serve_one(&mut self, request: &ForwardedRequest<'_>) {
+        let &ForwardedRequest { from: core, id, header, args, buffer } = request;
+        let reply_to = ReplyTo::Core { core, id };
+        if buffer.is_some() {
+            self.offer(buffer);
+        }
+        // Write directly into the reply batch.
         let mut out = std::mem::take(self.links.reply_buffer(core));
-        let start_len = out.len();
+        let (start_len, mut value) = (out.len(), None);
+        let sink = ReplySink { out: &mut out, protocol: header.protocol, value: Some(&mut value) };
         self.shards.changed_keys().set_noloop_client(header.noloop_client);
-        let done = self.run(header, args, reply_to, &mut out);
+        let done = self.try_run_request(header.command, header.token, args, sink);
         self.shards.changed_keys().set_noloop_client(0);
-        match done {
-            None => {}
-            Some(Completed { result, hold: None }) => {
+        match (done, value) {
+            (None, _) => self.forward_or_queue(*header, args, reply_to),
+            (_, Some(value)) => self.links.send_value(core, id, value),
+            (Some(Completed { result, hold: None }), None) => {
                 self.links.finish_reply(core, id, result, out.len() - start_len);
             }
-            Some(done) => {
+            (Some(done), None) => {
                 self.reply_when_durable(reply_to, &done, &out[start_len..]);
                 out.truncate(start_len);
             }
         }
-        *self.links.reply_buffer(core) = out;
+        self.links.restore_reply_buffer(core, out);
+        if buffer.is_some() {
+            self.offer(None);
+        }
     }
 
-    /// Matches the replies from another core with the clients that wait for them.
-    pub fn match_replies<'a>(
-        &mut self,
-        batch: &'a ReplyBatch,
-    ) -> Vec<(ReplySlot, PartOutcome, &'a [u8])> {
-        self.links.match_replies(batch)
+    /// Returns the destination of a reply from another core. Call this once for each reply.
+    #[inline]
+    pub fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplySlot {
+        self.links.match_reply(reply)
+    }
+
+    /// Takes a batch that has been handled completely, to reuse its memory.
+    pub fn recycle(&mut self, mail: Mail) {
+        self.links.recycle(mail);
     }
 
     /// Runs the entries of a queue in order, until one has to wait.

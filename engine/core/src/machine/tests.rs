@@ -31,6 +31,17 @@ fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
     (table::lookup(&args).unwrap(), args)
 }
 
+fn header(command: &'static Command, key: &[u8]) -> RequestHeader {
+    RequestHeader {
+        command,
+        protocol: Protocol::Resp2,
+        token: token_key().token(key),
+        level: Level::One,
+        client: 0,
+        noloop_client: 0,
+    }
+}
+
 fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
     core_with_clock(id, disk, Rc::new(ManualClock::default()))
 }
@@ -67,7 +78,7 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
         id,
         layout: LAYOUT,
         stores: vec![store],
-        shards: ShardOptions::new(token_key(), 1 << 10),
+        shards: ShardOptions::new(token_key(), 1 << 20),
         waiting_bytes_max: usize::MAX,
         clock,
         replication: None,
@@ -96,15 +107,8 @@ impl Pair {
 
     fn send(&mut self, line: &str) {
         let (command, args) = parse(line);
-        let token = token_key().token(args[1]);
-        let header = RequestHeader {
-            command,
-            protocol: Protocol::Resp2,
-            token,
-            level: Level::One,
-            client: 0,
-            noloop_client: 0,
-        };
+
+        let header = header(command, args[1]);
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
         if let Some(done) = self.cores[0].run(header, &args, reply_to, &mut out) {
             self.cores[0].reply_when_durable(reply_to, &done, &out);
@@ -157,8 +161,9 @@ impl Pair {
                 Mail::Transactions(steps) => self.cores[1 - id].on_transaction_batch(steps),
                 Mail::Requests(mut batch) => self.cores[1 - id].serve_batch(&mut batch),
                 Mail::Replies(batch) => {
-                    for (slot, _, bytes) in self.cores[0].match_replies(&batch) {
-                        self.receive(slot, bytes);
+                    for reply in batch.iter() {
+                        let slot = self.cores[0].match_reply(&reply);
+                        self.receive(slot, reply.value.map_or(reply.bytes, |it| it));
                     }
                 }
             }
@@ -374,4 +379,61 @@ fn scripts_in_a_transaction_allocate_linearly() {
     };
     let (few, many) = (allocated_bytes(250), allocated_bytes(1_000));
     assert!(many < 5 * few, "{few} bytes for 250 scripts, {many} for 1,000");
+}
+
+/// Forwards `count` copies of a request for a key of core 1. Returns the last value that came back
+/// by reference.
+fn round_trip(
+    pair: &mut Pair,
+    args: &[&[u8]],
+    header: RequestHeader,
+    count: u64,
+) -> Option<bytes::Bytes> {
+    let ([first, second], mut value) = (&mut pair.cores, None);
+    for sequence in 0..count {
+        first.forward_or_queue(
+            header,
+            args,
+            ReplyTo::Client(ReplySlot { connection: 0, sequence }),
+        );
+    }
+    first.post(|_, mut mail| {
+        let Mail::Requests(batch) = &mut mail else { panic!("expected requests") };
+        second.serve_batch(batch);
+        second.recycle(mail);
+        None
+    });
+    second.post(|_, mail| {
+        let Mail::Replies(batch) = &mail else { panic!("expected replies") };
+        assert!(batch.iter().map(|it| first.match_reply(&it).sequence).eq(0..count));
+        value = batch.iter().last().and_then(|it| it.value.cloned());
+        first.recycle(mail);
+        None
+    });
+    assert_eq!(first.queue_lengths().cores, 0);
+    value
+}
+
+#[test]
+fn forwarding_does_not_allocate() {
+    let (mut pair, (command, args)) = (Pair::new(None), parse("GET a"));
+    let header = header(command, b"a");
+    let mut run = || (0..4).for_each(|_| drop(round_trip(&mut pair, &args, header, 100)));
+    run();
+    assert_eq!(allocation_counter::measure(run).count_total, 0);
+}
+
+#[test]
+fn large_value_crosses_cores_without_a_copy() {
+    let (mut pair, mut buffer) =
+        (Pair::new(None), gridkv_storage::ReceivePool::default().allocate(100_000, 4));
+    buffer.spare()[..4].copy_from_slice(b"SETa");
+    buffer.commit(100_000);
+    let request = buffer.share();
+    pair.cores[0].offer(Some(&request));
+    let args = [&request[..3], &request[3..4], &request[4..]];
+    round_trip(&mut pair, &args, header(parse("SET").0, b"a"), 2);
+    let (command, args) = parse("GET a");
+    let value = round_trip(&mut pair, &args, header(command, b"a"), 2).unwrap();
+    assert_eq!(value.as_ptr_range(), request[4..].as_ptr_range());
 }

@@ -9,11 +9,14 @@
 //! for another core or the disk, each later reply is kept in a slot until all earlier ones are
 //! complete.
 //!
+//! Short replies that wait share one staging buffer, so forwarding a request allocates nothing.
+//!
 //! A large reply is not appended to another. It stays in its slot until the output has been sent. A
 //! reply that was built in chunks is sent chunk by chunk. While a client does not read, later
 //! replies go into additional slots, so that a long output is never reallocated.
 //!
-//! A message for several subscribers is queued as a reference to a [`shared`] frame.
+//! A message for several subscribers is queued as a reference to a [`shared`] frame, and a large
+//! value as a reference into its table.
 //!
 //! # Held replies
 //!
@@ -26,12 +29,16 @@ mod marks;
 pub mod shared;
 
 use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
 
 use self::marks::HoldMarks;
 use self::shared::SharedFrame;
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::reply_to::PartOutcome;
+use crate::resp::header::write_header;
 use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, Reply};
 use crate::wait::{DurablePoint, HoldState};
@@ -56,30 +63,30 @@ const COPIED_BYTES_MAX: usize = 4_096;
 /// An output of at least this many bytes is not reallocated to append more.
 const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
 
+/// No reply is added to a staging buffer of this many bytes.
+const STAGED_BYTES_MAX: usize = 64 << 10;
+
 /// After this many bytes of replies, the next reply starts a new slot.
 const SLOT_BYTES: usize = 256 << 10;
 
 enum QueuedReply<B, H> {
     Ready(Vec<u8>, HoldMarks<H>),
-    /// The remaining chunks of a complete reply, and their total length.
-    Chunks(VecDeque<Vec<u8>>, usize),
+    /// Short replies without holds, as a range of the staging buffer.
+    Staged(Range<usize>),
+    /// A value that is sent as a bulk string.
+    Value(Bytes),
+    /// The remaining chunks of a complete reply.
+    Chunks(VecDeque<Vec<u8>>),
     /// Like `Chunks`, for a reply that is still being produced.
-    Streamed(VecDeque<Vec<u8>>, usize, PendingReply<B>),
+    Streamed(VecDeque<Vec<u8>>, Box<PendingReply<B>>),
     Waiting(PendingReply<B>),
     /// A shared frame, and the number of its bytes already copied to the output.
     Shared(SharedFrame, usize),
 }
 
-impl<B, H> QueuedReply<B, H> {
-    /// Returns the number of bytes that are ready to be sent.
-    fn len(&self) -> usize {
-        match self {
-            Self::Ready(bytes, _) => bytes.len(),
-            Self::Chunks(_, len) | Self::Streamed(_, len, _) => *len,
-            Self::Waiting(_) => 0,
-            Self::Shared(frame, offset) => frame.bytes().len() - offset,
-        }
-    }
+/// Returns the length of a non-empty value when it is encoded as a bulk string.
+fn bulk_len(value: &[u8]) -> usize {
+    "$0\r\n\r\n".len() + value.len().ilog10() as usize + value.len()
 }
 
 /// A deferred reply whose parts are still being collected.
@@ -106,12 +113,18 @@ pub struct ReplyQueue<B, H> {
     output: Vec<u8>,
     marks: HoldMarks<H>,
     slots: VecDeque<QueuedReply<B, H>>,
+    /// The replies after the last slot, and their holds. Empty while there are no slots.
+    tail: Vec<u8>,
+    tail_marks: HoldMarks<H>,
+    /// The bytes of the staged slots. It is cleared when `staged_count` returns to zero.
+    staged: Vec<u8>,
+    staged_count: usize,
     first_sequence: u64,
     /// The number of waiting slots. `waiting_value_count` counts those whose reply may be as large
     /// as a value.
     waiting_count: usize,
     waiting_value_count: usize,
-    /// The ready bytes in all slots except the last, which may still grow.
+    /// The ready bytes in all slots.
     queued_bytes: usize,
     /// The number of slots with shared frames. `shared_bytes` counts their remaining bytes.
     shared_count: usize,
@@ -124,6 +137,10 @@ impl<B, H> Default for ReplyQueue<B, H> {
             output: Vec::new(),
             marks: HoldMarks::default(),
             slots: VecDeque::new(),
+            tail: Vec::new(),
+            tail_marks: HoldMarks::default(),
+            staged: Vec::new(),
+            staged_count: 0,
             first_sequence: 0,
             waiting_count: 0,
             waiting_value_count: 0,
@@ -138,37 +155,56 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// Prepares for a new reply. Call this before writing to the [`ReplyQueue::buffer`].
     #[inline]
     pub fn begin(&mut self) {
-        if self.slots.back().map_or(self.output.len(), QueuedReply::len) >= SLOT_BYTES {
+        if self.buffer().len() >= SLOT_BYTES {
             self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
         }
     }
 
+    #[inline(always)]
     fn push(&mut self, slot: QueuedReply<B, H>) {
-        self.queued_bytes += self.slots.back().map_or(0, QueuedReply::len);
+        if !self.tail.is_empty() {
+            self.seal_tail();
+        }
         self.slots.push_back(slot);
+    }
+
+    /// Moves the tail into a slot.
+    fn seal_tail(&mut self) {
+        self.queued_bytes += self.tail.len();
+        if self.tail_marks.is_empty() && self.can_stage(self.tail.len()) {
+            let start = self.staged.len();
+            self.staged.append(&mut self.tail);
+            self.staged_count += 1;
+            self.slots.push_back(QueuedReply::Staged(start..self.staged.len()));
+        } else {
+            let (bytes, marks) =
+                (std::mem::take(&mut self.tail), std::mem::take(&mut self.tail_marks));
+            self.slots.push_back(QueuedReply::Ready(bytes, marks));
+        }
+    }
+
+    const fn can_stage(&self, len: usize) -> bool {
+        len <= COPIED_BYTES_MAX && self.staged.len() < STAGED_BYTES_MAX
+    }
+
+    /// Appends a non-empty value as a bulk string, without copying it.
+    pub fn push_value(&mut self, value: Bytes) {
+        self.queued_bytes += bulk_len(&value);
+        self.push(QueuedReply::Value(value));
     }
 
     /// Returns the buffer for the reply to the current request.
     #[inline]
     pub fn buffer(&mut self) -> &mut Vec<u8> {
-        if self.slots.is_empty() {
-            return &mut self.output;
-        }
-        if !matches!(self.slots.back(), Some(QueuedReply::Ready(..))) {
-            self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
-        }
-        match self.slots.back_mut() {
-            Some(QueuedReply::Ready(bytes, _)) => bytes,
-            _ => unreachable!("a ready slot was just pushed"),
-        }
+        if self.slots.is_empty() { &mut self.output } else { &mut self.tail }
     }
 
     /// Holds the reply that was just written to the [`ReplyQueue::buffer`] at offset `start`.
     pub fn hold(&mut self, start: usize, hold: DurablePoint, context: H) {
-        let (bytes, marks) = match self.slots.back_mut() {
-            None => (&self.output, &mut self.marks),
-            Some(QueuedReply::Ready(bytes, marks)) => (&*bytes, marks),
-            Some(_) => unreachable!("a reply was just written"),
+        let (bytes, marks) = if self.slots.is_empty() {
+            (&self.output, &mut self.marks)
+        } else {
+            (&self.tail, &mut self.tail_marks)
         };
         if bytes.len() > start {
             marks.add(start, bytes.len(), hold, context);
@@ -179,17 +215,18 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// reply is written first.
     #[inline]
     pub fn next_sequence(&self) -> u64 {
-        self.first_sequence + self.slots.len() as u64 - u64::from(self.has_unused_slot())
+        self.first_sequence + self.slots.len() as u64 + u64::from(!self.tail.is_empty())
     }
 
-    /// Returns true if the last slot is an empty buffer for a reply that turned out to be deferred.
+    /// Returns true until the reply `sequence` and all earlier ones have reached the output.
     #[inline]
-    fn has_unused_slot(&self) -> bool {
-        matches!(self.slots.back(), Some(QueuedReply::Ready(bytes, _)) if bytes.is_empty())
+    pub const fn is_queued(&self, sequence: u64) -> bool {
+        sequence >= self.first_sequence
     }
 
     /// Reserves a slot for a deferred reply that arrives in `part_count` parts. Returns its
     /// sequence number.
+    #[inline(always)]
     pub fn reserve(
         &mut self,
         gather: Gather,
@@ -199,10 +236,6 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         context: B,
     ) -> u64 {
         assert!(part_count > 0);
-        if self.has_unused_slot() {
-            self.slots.pop_back();
-            self.queued_bytes -= self.slots.back().map_or(0, QueuedReply::len);
-        }
         self.waiting_count += 1;
         if gather == Gather::Value {
             self.waiting_value_count += 1;
@@ -225,6 +258,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     }
 
     /// Adds one part of a reply. The last part completes the reply.
+    #[inline(always)]
     pub fn deliver(
         &mut self,
         sequence: u64,
@@ -232,6 +266,44 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         bytes: &[u8],
     ) -> Option<CompletedReply<B>> {
         let index = self.slot_index(sequence);
+        let is_short_reply = part == PartOutcome::Reply && self.can_stage(bytes.len());
+        let (gather, context) = match &self.slots[index] {
+            QueuedReply::Waiting(it) if is_short_reply && it.is_verbatim() => {
+                (it.gather, it.context.clone())
+            }
+            _ => return self.gather_part(index, part, bytes),
+        };
+        if index == 0 && self.fits_output(bytes.len()) {
+            self.output.extend_from_slice(bytes);
+            self.end_wait(gather);
+            self.pop_slot();
+            self.flush();
+        } else {
+            let start = self.staged.len();
+            self.staged.extend_from_slice(bytes);
+            self.staged_count += 1;
+            self.fill(index, QueuedReply::Staged(start..self.staged.len()), bytes.len());
+        }
+        Some((context, bytes.len()))
+    }
+
+    /// Completes a reply of one part with a non-empty value, which is sent as a bulk string.
+    pub fn deliver_value(&mut self, sequence: u64, value: Bytes) -> Option<CompletedReply<B>> {
+        let (index, len) = (self.slot_index(sequence), bulk_len(&value));
+        let context = match &self.slots[index] {
+            QueuedReply::Waiting(it) if it.is_verbatim() => it.context.clone(),
+            _ => return self.gather_part(index, PartOutcome::Reply, &[]),
+        };
+        self.fill(index, QueuedReply::Value(value), len);
+        Some((context, len))
+    }
+
+    fn gather_part(
+        &mut self,
+        index: usize,
+        part: PartOutcome,
+        bytes: &[u8],
+    ) -> Option<CompletedReply<B>> {
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
@@ -251,7 +323,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         }
         let reply = waiting.complete();
         let completed = (waiting.context.clone(), reply.len());
-        self.fill(index, QueuedReply::Ready(reply, HoldMarks::default()));
+        self.fill(index, QueuedReply::Ready(reply, HoldMarks::default()), completed.1);
         Some(completed)
     }
 
@@ -260,14 +332,17 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         let index = self.slot_index(sequence);
         let (mut all, waiting) = match &mut self.slots[index] {
             QueuedReply::Waiting(waiting) => (VecDeque::new(), waiting),
-            QueuedReply::Streamed(chunks, _, waiting) => (std::mem::take(chunks), waiting),
+            QueuedReply::Streamed(chunks, waiting) => {
+                self.queued_bytes -= chunks.iter().map(Vec::len).sum::<usize>();
+                (std::mem::take(chunks), &mut **waiting)
+            }
             _ => panic!("a reply is completed once"),
         };
         assert_eq!(waiting.gather, Gather::One, "a gathered reply comes in parts");
         all.extend(if waiting.is_muted { Vec::new() } else { chunks });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
         let completed = (waiting.context.clone(), reply_bytes);
-        self.fill(index, QueuedReply::Chunks(all, reply_bytes));
+        self.fill(index, QueuedReply::Chunks(all), reply_bytes);
         completed
     }
 
@@ -275,88 +350,112 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     pub fn stream(&mut self, sequence: u64, chunk: Vec<u8>) {
         let index = self.slot_index(sequence);
         if let QueuedReply::Waiting(waiting) = &self.slots[index] {
-            self.slots[index] = QueuedReply::Streamed(VecDeque::new(), 0, waiting.clone());
+            self.slots[index] = QueuedReply::Streamed(VecDeque::new(), Box::new(waiting.clone()));
         }
-        let QueuedReply::Streamed(chunks, len, waiting) = &mut self.slots[index] else {
+        let QueuedReply::Streamed(chunks, waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         if chunk.is_empty() || waiting.is_muted {
             return;
         }
-        let added = chunk.len();
-        *len += added;
+        self.queued_bytes += chunk.len();
         chunks.push_back(chunk);
-        if index + 1 < self.slots.len() {
-            self.queued_bytes += added;
-        }
         self.flush();
     }
 
-    /// Stores a complete reply in its reserved slot.
-    fn fill(&mut self, index: usize, slot: QueuedReply<B, H>) {
-        let (QueuedReply::Waiting(waiting) | QueuedReply::Streamed(_, _, waiting)) =
-            &self.slots[index]
-        else {
-            unreachable!("the slot is waiting for its reply");
-        };
-        self.waiting_count -= 1;
-        if waiting.gather == Gather::Value {
-            self.waiting_value_count -= 1;
+    /// Stores a complete reply of `len` bytes in its reserved slot.
+    fn fill(&mut self, index: usize, slot: QueuedReply<B, H>, len: usize) {
+        match &self.slots[index] {
+            QueuedReply::Waiting(waiting) => self.end_wait(waiting.gather),
+            QueuedReply::Streamed(_, waiting) => self.end_wait(waiting.gather),
+            _ => unreachable!("the slot is waiting for its reply"),
         }
-        if index + 1 < self.slots.len() {
-            self.queued_bytes = self.queued_bytes - self.slots[index].len() + slot.len();
-        }
+        self.queued_bytes += len;
         self.slots[index] = slot;
         self.flush();
     }
 
-    /// Moves the leading complete replies to the output. Stops at a large reply unless the output
-    /// is empty.
+    #[inline]
+    fn end_wait(&mut self, gather: Gather) {
+        self.waiting_count -= 1;
+        self.waiting_value_count -= usize::from(gather == Gather::Value);
+    }
+
+    /// Removes the first slot. The caller must then call [`ReplyQueue::flush`].
+    #[inline]
+    fn pop_slot(&mut self) {
+        self.slots.pop_front();
+        self.first_sequence += 1;
+        if self.slots.is_empty() && !self.tail.is_empty() {
+            self.seal_tail();
+        }
+    }
+
+    /// Returns true if adding `len` bytes to the output copies neither a large reply nor a long output.
+    #[inline]
+    const fn fits_output(&self, len: usize) -> bool {
+        let used = self.output.len();
+        let would_reallocate =
+            used >= OUTPUT_BYTES_MOVED_MAX && len > self.output.capacity() - used;
+        used == 0 || (len <= COPIED_BYTES_MAX && !would_reallocate)
+    }
+
+    /// Moves the leading complete replies to the output, for as long as they fit.
+    #[inline]
     fn flush(&mut self) {
         loop {
-            let len = self.output.len();
-            let spare_bytes = self.output.capacity() - len;
-            let must_stay = |bytes: &Vec<u8>| {
-                let would_reallocate = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
-                len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_reallocate)
-            };
-            let is_last = self.slots.len() == 1;
-            let (bytes, marks) = match self.slots.front_mut() {
-                None | Some(QueuedReply::Waiting(_) | QueuedReply::Shared(..)) => return,
-                Some(QueuedReply::Ready(bytes, _)) if must_stay(bytes) => return,
-                Some(QueuedReply::Ready(bytes, marks)) => {
-                    let ready = (std::mem::take(bytes), std::mem::take(marks));
-                    self.slots.pop_front();
-                    self.first_sequence += 1;
-                    ready
+            match self.slots.front() {
+                None | Some(QueuedReply::Waiting(_)) => return,
+                Some(QueuedReply::Staged(range)) if self.fits_output(range.len()) => {
+                    self.output.extend_from_slice(&self.staged[range.clone()]);
+                    self.queued_bytes -= range.len();
+                    self.staged_count -= 1;
+                    if self.staged_count == 0 {
+                        self.staged.clear();
+                    }
+                    self.pop_slot();
                 }
-                Some(QueuedReply::Streamed(chunks, ..)) if chunks.is_empty() => return,
-                Some(
-                    QueuedReply::Chunks(chunks, remaining)
-                    | QueuedReply::Streamed(chunks, remaining, _),
-                ) => match chunks.front() {
-                    Some(chunk) if must_stay(chunk) => return,
-                    Some(chunk) => {
-                        *remaining -= chunk.len();
-                        (chunks.pop_front().unwrap_or_default(), HoldMarks::default())
+                Some(_) => {
+                    if !self.flush_buffer() {
+                        return;
                     }
-                    None => {
-                        self.slots.pop_front();
-                        self.first_sequence += 1;
-                        continue;
-                    }
-                },
-            };
-            if !is_last {
-                self.queued_bytes -= bytes.len();
-            }
-            self.marks.append(marks, self.output.len());
-            if self.output.is_empty() && bytes.len() > COPIED_BYTES_MAX {
-                self.output = bytes;
-            } else {
-                self.output.extend_from_slice(&bytes);
+                }
             }
         }
+    }
+
+    /// Moves one buffer of the first slot to the output. Returns false if there was no progress.
+    fn flush_buffer(&mut self) -> bool {
+        let next = match &self.slots[0] {
+            QueuedReply::Ready(bytes, _) => Some(bytes.len()),
+            QueuedReply::Chunks(chunks) => Some(chunks.front().map_or(0, Vec::len)),
+            QueuedReply::Streamed(chunks, _) => chunks.front().map(Vec::len),
+            _ => None,
+        };
+        if next.is_none_or(|len| !self.fits_output(len)) {
+            return false;
+        }
+        let (bytes, is_done) = match &mut self.slots[0] {
+            QueuedReply::Ready(bytes, marks) => {
+                self.marks.append(std::mem::take(marks), self.output.len());
+                (std::mem::take(bytes), true)
+            }
+            QueuedReply::Chunks(chunks) => {
+                (chunks.pop_front().unwrap_or_default(), chunks.is_empty())
+            }
+            QueuedReply::Streamed(chunks, _) => (chunks.pop_front().unwrap_or_default(), false),
+            _ => unreachable!("the slot has a buffer"),
+        };
+        self.queued_bytes -= bytes.len();
+        if bytes.len() > COPIED_BYTES_MAX {
+            self.output = bytes;
+        } else {
+            self.output.extend_from_slice(&bytes);
+        }
+        if is_done {
+            self.pop_slot();
+        }
+        true
     }
 
     /// Returns the number of outstanding replies.
@@ -372,12 +471,13 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// Returns the number of bytes that are ready to be sent or are queued behind earlier replies.
     #[expect(clippy::len_without_is_empty, reason = "callers compare it with bounds")]
     pub fn len(&self) -> usize {
-        self.output.len() + self.queued_bytes + self.slots.back().map_or(0, QueuedReply::len)
+        self.output.len() + self.queued_bytes + self.tail.len()
     }
 
     /// Returns true if there are bytes to send, either now or once their hold is released.
     pub fn has_output(&self) -> bool {
-        !self.output.is_empty() || matches!(self.slots.front(), Some(QueuedReply::Shared(..)))
+        !self.output.is_empty()
+            || matches!(self.slots.front(), Some(QueuedReply::Shared(..) | QueuedReply::Value(_)))
     }
 
     /// Returns true if no reply is outstanding or unsent.
@@ -415,6 +515,29 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         output
     }
 
+    /// Takes the value that directly follows the output taken so far, if there is one, and appends
+    /// its header to `output`. The next output starts with the value's line ending.
+    #[inline]
+    pub fn take_value(&mut self, output: &mut Vec<u8>) -> Option<Bytes> {
+        let value = match self.slots.front_mut() {
+            Some(QueuedReply::Value(value)) if self.output.is_empty() => std::mem::take(value),
+            _ => return None,
+        };
+        write_header(output, b'$', value.len());
+        self.output.extend_from_slice(b"\r\n");
+        self.queued_bytes -= bulk_len(&value);
+        self.pop_slot();
+        self.flush();
+        Some(value)
+    }
+
+    /// Frees the buffers for waiting replies, unless they are in use.
+    pub fn shrink(&mut self) {
+        if self.slots.is_empty() {
+            (self.slots, self.tail, self.staged) = Default::default();
+        }
+    }
+
     /// Returns the first hold in the output, if any.
     pub fn first_hold(&self) -> Option<DurablePoint> {
         self.marks.first()
@@ -423,11 +546,21 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// Returns the memory used in bytes, excluding shared frames.
     pub fn memory_bytes(&self) -> usize {
         self.output.capacity() + self.len() - self.output.len() - self.shared_bytes
+            + self.staged.capacity()
             + self.slots.capacity() * size_of::<QueuedReply<B, H>>()
     }
 }
 
 impl<B> PendingReply<B> {
+    /// Returns true if the next part is the entire reply.
+    #[inline]
+    fn is_verbatim(&self) -> bool {
+        matches!(self.gather, Gather::One | Gather::Value)
+            && self.parts_left == 1
+            && !self.is_muted
+            && self.bytes.is_empty()
+    }
+
     fn complete(&mut self) -> Vec<u8> {
         if self.is_muted {
             return Vec::new();
@@ -446,196 +579,4 @@ impl<B> PendingReply<B> {
 }
 
 #[cfg(test)]
-mod tests {
-    use gridkv_storage::LogPosition;
-
-    use super::*;
-
-    type TestQueue = ReplyQueue<u8, u8>;
-
-    fn wait(replies: &mut TestQueue, gather: Gather, part_count: u32, is_muted: bool) -> u64 {
-        replies.reserve(gather, Protocol::Resp2, part_count, is_muted, 0)
-    }
-
-    fn output(replies: &mut TestQueue) -> String {
-        String::from_utf8(replies.take_output(|_| HoldState::Waiting, |_, _| {})).unwrap()
-    }
-
-    #[test]
-    fn replies_are_sent_in_request_order() {
-        let mut replies = TestQueue::default();
-        replies.buffer().extend_from_slice(b"a");
-        let first = wait(&mut replies, Gather::One, 1, false);
-        replies.buffer().extend_from_slice(b"c");
-        let second = wait(&mut replies, Gather::One, 1, false);
-        replies.buffer().extend_from_slice(b"e");
-        assert!(replies.deliver(second, PartOutcome::Reply, b"d").is_some());
-        assert_eq!(output(&mut replies), "a");
-        assert!(replies.deliver(first, PartOutcome::Reply, b"b").is_some());
-        assert_eq!(output(&mut replies), "bcde");
-        assert!(replies.is_drained());
-        replies.buffer().extend_from_slice(b"f");
-        assert_eq!(output(&mut replies), "f");
-    }
-
-    #[test]
-    fn parts_are_counted() {
-        let mut replies = TestQueue::default();
-        let sequence = wait(&mut replies, Gather::Count, 3, false);
-        assert!(replies.deliver(sequence, PartOutcome::Count(true), b"").is_none());
-        assert!(replies.deliver(sequence, PartOutcome::Count(false), b"").is_none());
-        assert!(replies.deliver(sequence, PartOutcome::Count(true), b"").is_some());
-        assert_eq!(output(&mut replies), ":2\r\n");
-    }
-
-    #[test]
-    fn first_failed_part_is_the_reply() {
-        let mut replies = TestQueue::default();
-        let sequence = wait(&mut replies, Gather::Ok, 3, false);
-        replies.deliver(sequence, PartOutcome::Reply, b"");
-        replies.deliver(sequence, PartOutcome::Failed, b"OOM no");
-        replies.deliver(sequence, PartOutcome::Failed, b"ERR other");
-        assert_eq!(output(&mut replies), "-OOM no\r\n");
-    }
-
-    #[test]
-    fn abandoned_reply_becomes_an_error_in_order() {
-        let mut replies = TestQueue::default();
-        let first = wait(&mut replies, Gather::Count, 2, false);
-        replies.buffer().extend_from_slice(b"+NEXT\r\n");
-        replies.deliver(first, PartOutcome::Count(true), b"");
-        replies.deliver(first, PartOutcome::Failed, b"ERR the core has stopped");
-        assert!(output(&mut replies).ends_with("+NEXT\r\n"));
-        assert!(replies.is_drained());
-    }
-
-    /// Writes a reply that is held until the log of shard 0 is durable up to `position`.
-    fn held(replies: &mut TestQueue, text: &str, position: u64) {
-        let start = replies.buffer().len();
-        replies.buffer().extend_from_slice(text.as_bytes());
-        replies.hold(start, DurablePoint { shard: 0, position: LogPosition(position) }, 0);
-    }
-
-    /// Returns the output that is released when the log is durable up to `position`.
-    fn durable(replies: &mut TestQueue, position: u64) -> String {
-        let hold_state = |hold: DurablePoint| match hold.position.0 <= position {
-            true => HoldState::Durable,
-            false => HoldState::Waiting,
-        };
-        String::from_utf8(replies.take_output(hold_state, |_, _| {})).unwrap()
-    }
-
-    #[test]
-    fn held_reply_holds_back_what_follows_it() {
-        let mut replies = TestQueue::default();
-        replies.buffer().extend_from_slice(b"a");
-        held(&mut replies, "b", 1);
-        held(&mut replies, "c", 1);
-        replies.buffer().extend_from_slice(b"d");
-        held(&mut replies, "e", 2);
-        replies.buffer().extend_from_slice(b"f");
-        assert_eq!(durable(&mut replies, 0), "a");
-        assert_eq!(durable(&mut replies, 0), "");
-        assert!(replies.has_output());
-        assert_eq!(durable(&mut replies, 1), "bcd");
-        held(&mut replies, "g", 3);
-        assert_eq!(durable(&mut replies, 3), "efg");
-        assert!(!replies.has_output());
-        assert_eq!(replies.first_hold(), None);
-    }
-
-    #[test]
-    fn held_reply_behind_forwarded_one_stays_held() {
-        let mut replies = TestQueue::default();
-        replies.buffer().extend_from_slice(b"a");
-        let sequence = wait(&mut replies, Gather::One, 1, false);
-        held(&mut replies, "c", 1);
-        replies.buffer().extend_from_slice(b"d");
-        held(&mut replies, "e", 1);
-        replies.deliver(sequence, PartOutcome::Reply, b"b");
-        assert_eq!(durable(&mut replies, 0), "ab");
-        assert_eq!(durable(&mut replies, 1), "cde");
-    }
-
-    #[test]
-    fn failed_log_turns_held_replies_into_errors() {
-        let mut replies = TestQueue::default();
-        held(&mut replies, "+OK\r\n", 1);
-        replies.buffer().extend_from_slice(b"+PONG\r\n");
-        held(&mut replies, "+OK\r\n", 2);
-        held(&mut replies, "+OK\r\n", 2);
-        replies.buffer().extend_from_slice(b"$1\r\nx\r\n");
-        let hold_state = |hold: DurablePoint| match hold.position.0 {
-            1 => HoldState::Durable,
-            _ => HoldState::Lost,
-        };
-        let output = String::from_utf8(replies.take_output(hold_state, |_, _| {})).unwrap();
-        let error =
-            "-UNKNOWN the write-ahead log could not be made durable: the write may be lost\r\n";
-        assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
-    }
-
-    #[test]
-    fn reply_pieces_are_sent_in_order_uncopied() {
-        let mut replies = TestQueue::default();
-        replies.buffer().extend_from_slice(b"a");
-        let sequence = wait(&mut replies, Gather::One, 1, false);
-        let next = wait(&mut replies, Gather::One, 1, false);
-        let (large, larger) = (vec![b'x'; 70_000], vec![b'y'; 80_000]);
-        let addresses = [large.as_ptr(), larger.as_ptr()];
-        replies.deliver_chunks(sequence, vec![b"head".to_vec(), large, larger]);
-        assert_eq!(replies.len(), 5 + 150_000);
-        assert!(replies.deliver(next, PartOutcome::Reply, b"b").is_some());
-        replies.buffer().extend_from_slice(b"c");
-        assert_eq!(output(&mut replies), "ahead");
-        for address in addresses {
-            let chunk = replies.take_output(|_| HoldState::Waiting, |_, _| {});
-            assert_eq!(chunk.as_ptr(), address);
-        }
-        assert_eq!(output(&mut replies), "bc");
-        assert!(replies.is_drained());
-        assert_eq!(replies.len(), 0);
-        let muted = wait(&mut replies, Gather::One, 1, true);
-        replies.deliver_chunks(muted, vec![b"nothing".to_vec()]);
-        assert_eq!((output(&mut replies), replies.len()), (String::new(), 0));
-    }
-
-    /// For a client that does not read, replies accumulate in slots of bounded size and are sent in
-    /// order.
-    #[test]
-    fn unread_replies_are_counted_and_never_moved() {
-        let mut replies = TestQueue::default();
-        let mut written = Vec::new();
-        for number in 0..40_u8 {
-            let sequence = (number % 7 == 3).then(|| wait(&mut replies, Gather::Value, 1, false));
-            if let Some(sequence) = sequence {
-                assert_eq!((replies.waiting_count(), replies.waiting_value_count()), (1, 1));
-                replies.deliver(sequence, PartOutcome::Reply, &[number; 9]);
-                written.extend([number; 9]);
-            }
-            replies.begin();
-            replies.buffer().extend_from_slice(&[number; 50_000]);
-            written.extend([number; 50_000]);
-            assert_eq!(replies.len(), written.len());
-        }
-        assert_eq!(replies.waiting_count(), 0);
-        let (mut remaining, mut output_count) = (Vec::new(), 0);
-        while !replies.is_drained() {
-            let output = replies.take_output(|_| HoldState::Waiting, |_, _| {});
-            assert!(output.len() < SLOT_BYTES + 60_000 && !output.is_empty());
-            remaining.extend(output);
-            output_count += 1;
-            assert_eq!(replies.len(), written.len() - remaining.len());
-        }
-        assert!(remaining == written, "everything leaves, in order");
-        assert!((7..=20).contains(&output_count), "{output_count} outputs");
-    }
-
-    #[test]
-    fn muted_reply_produces_no_output() {
-        let mut replies = TestQueue::default();
-        let sequence = wait(&mut replies, Gather::One, 1, true);
-        assert!(replies.deliver(sequence, PartOutcome::Reply, b"+OK\r\n").is_some());
-        assert!(!replies.has_output());
-    }
-}
+mod tests;

@@ -139,6 +139,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// later, chunk by chunk.
     pub fn share(&mut self, frame: &SharedFrame) {
         self.shared_bytes += frame.bytes().len();
+        self.queued_bytes += frame.bytes().len();
         self.shared_count += 1;
         self.push(QueuedReply::Shared(frame.clone(), 0));
     }
@@ -155,7 +156,6 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
 
     fn copy_shared(&mut self, bytes_max: usize) {
         while self.output.len() < bytes_max {
-            let is_last = self.slots.len() == 1;
             let spare_bytes = bytes_max - self.output.len();
             let reserve_len = spare_bytes.min(self.len() - self.output.len());
             let Some(QueuedReply::Shared(frame, offset)) = self.slots.front_mut() else { return };
@@ -165,10 +165,9 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             self.output.extend_from_slice(&rest[..len]);
             *offset += len;
             self.shared_bytes -= len;
-            self.queued_bytes -= if is_last { 0 } else { len };
+            self.queued_bytes -= len;
             if len == rest.len() {
-                self.slots.pop_front();
-                self.first_sequence += 1;
+                self.pop_slot();
                 self.shared_count -= 1;
                 self.flush();
             }
@@ -199,9 +198,8 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
                 *slot = QueuedReply::Ready(Vec::new(), HoldMarks::default());
             }
         }
-        self.shared_bytes = 0;
+        self.queued_bytes -= std::mem::take(&mut self.shared_bytes);
         self.shared_count = 0;
-        self.queued_bytes = self.slots.iter().rev().skip(1).map(QueuedReply::len).sum();
         self.flush();
     }
 }

@@ -24,8 +24,8 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
 }
 
 /// Returns the header length and the bulk length if `rest` starts with a complete bulk header of
-/// one to three digits.
-#[inline]
+/// one to four digits.
+#[inline(always)]
 pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
     match *rest {
@@ -36,8 +36,26 @@ pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
         [b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', b'\n', ..] => {
             Some((6, digit(a) * 100 + digit(b) * 10 + digit(c)))
         }
+        [
+            b'$',
+            a @ b'1'..=b'9',
+            b @ b'0'..=b'9',
+            c @ b'0'..=b'9',
+            d @ b'0'..=b'9',
+            b'\r',
+            b'\n',
+            ..,
+        ] => Some((7, digit(a) * 1_000 + digit(b) * 100 + digit(c) * 10 + digit(d))),
         _ => None,
     }
+}
+
+/// Splits `input` into a complete bulk string of less than 10,000 bytes and the rest.
+#[inline(always)]
+pub(crate) fn split_short_bulk(input: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (header_len, len) = parse_short_bulk_header(input)?;
+    let (bulk, rest) = input[header_len..].split_at_checked(len)?;
+    Some((bulk, rest.strip_prefix(b"\r\n")?))
 }
 
 /// Returns the second argument of the request that `input` appears to start with, if the request
@@ -46,31 +64,33 @@ pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
 #[inline]
 pub fn peek_key(input: &[u8]) -> Option<&[u8]> {
     let [b'*', b'2'..=b'9', b'\r', b'\n', name @ ..] = input else { return None };
-    let (header_len, len) = parse_short_bulk_header(name)?;
-    let key = name.get(header_len + len + 2..)?;
+    let (_, key) = split_short_bulk(name)?;
     let (header_len, len) = parse_short_bulk_header(key)?;
     key.get(header_len..header_len + len)
 }
 
 /// Appends `kind`, `number` and CRLF.
-#[inline]
-pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
-    // The remainder is a single digit, so the cast is lossless.
-    let digit = |value: usize| b'0' + (value % 10) as u8;
+#[inline(always)]
+pub(crate) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
     if number < 10 {
-        out.extend_from_slice(&[kind, digit(number), b'\r', b'\n']);
+        out.extend_from_slice(&[kind, b'0' + number as u8, b'\r', b'\n']);
     } else if number < 100 {
-        out.extend_from_slice(&[kind, digit(number / 10), digit(number), b'\r', b'\n']);
+        let (tens, ones) = (number as u8 / 10, number as u8 % 10);
+        out.extend_from_slice(&[kind, b'0' + tens, b'0' + ones, b'\r', b'\n']);
     } else {
-        out.push(kind);
-        out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-        out.extend_from_slice(b"\r\n");
+        write_long_header(out, kind, number);
     }
 }
 
+fn write_long_header(out: &mut Vec<u8>, kind: u8, number: usize) {
+    out.push(kind);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(b"\r\n");
+}
+
 /// Appends a bulk string.
-#[inline]
-pub(super) fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+#[inline(always)]
+pub(crate) fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     // 24 bytes cover the header and the final CRLF.
     out.reserve(bytes.len() + 24);
     write_header(out, b'$', bytes.len());

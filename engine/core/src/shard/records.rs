@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 
+use bytes::Bytes;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, WallTime, receipts};
 use gridkv_storage::{Lookup, Record};
@@ -37,7 +38,7 @@ impl RecordDecoder<'_> {
                 (record.value_type, record.value, _) =
                     receipts::split(record.value_type, record.value);
             }
-            record.expires_at = self.key_expiry(key, record);
+            record.expires_at = Self::key_expiry(self.changed_keys, self.now, key, record);
         }
         record
     }
@@ -45,10 +46,15 @@ impl RecordDecoder<'_> {
     /// Returns the expiry of the key and sets the timer for client-side caches. Kept out of line,
     /// so that reads of plain strings do not pay for it.
     #[inline(never)]
-    fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
+    fn key_expiry(
+        changed_keys: &ChangedKeys,
+        now: WallTime,
+        key: &[u8],
+        record: Record<'_>,
+    ) -> Option<WallTime> {
         let hash = (record.value_type == ValueType::Hash).then_some(record.value);
-        if self.changed_keys.directory().is_tracked() {
-            self.changed_keys.on_cached(key, hash, record.expires_at, self.now);
+        if changed_keys.directory().is_tracked() {
+            changed_keys.on_cached(key, hash, record.expires_at, now);
         }
         // If the record has no expiry, neither has the key.
         let expires_at = Some(record.expires_at?);
@@ -63,6 +69,26 @@ impl Shard {
     #[inline]
     pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         require_string(self.lookup::<true>(key)?)
+    }
+
+    /// Like `read`, for the hottest caller. Returns only the value.
+    #[inline(always)]
+    pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
+        match self.lookup::<true>(key)? {
+            Some(Record { value, value_type: ValueType::String, .. }) => Ok(Some(value)),
+            Some(_) => Err(Error::WrongType),
+            None => Ok(None),
+        }
+    }
+
+    /// See [`gridkv_storage::Records::share`].
+    pub(crate) fn share(&mut self, key: Key<'_>) -> Option<Bytes> {
+        self.replica.store_mut().share(key.token, key.bytes)
+    }
+
+    /// See [`gridkv_storage::Records::offer`].
+    pub(crate) fn offer(&mut self, buffer: Option<Bytes>) {
+        self.replica.store_mut().offer(buffer);
     }
 
     /// Like `read`, but treats other types as absent, as multi-key reads do.

@@ -462,7 +462,7 @@ impl Shard {
 
     /// Runs a call. Returns `None` if it must wait for a record or for space, in which case it has
     /// changed nothing and must be retried.
-    #[inline]
+    #[inline(always)]
     pub fn try_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Completed<T>> {
         let result = work(self);
         let hold = self.take_hold();

@@ -260,6 +260,8 @@ fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "acl_access_denied_channel", acl_log.count(Reason::Channel));
     field(report, "client_output_buffer_limit_disconnections", counters.output_disconnects);
     field(report, "forwarded_requests", counters.forwarded);
+    field(report, "core_messages", counters.core_messages);
+    field(report, "moved_connections", counters.connections_moved);
 }
 
 /// Writes the waiting times and the longest event loop iterations by cause, which have no Redis

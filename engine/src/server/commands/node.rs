@@ -13,6 +13,7 @@ use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
 use crate::server::driver::ServerCore;
+use crate::server::moves::on_all_clients;
 use crate::server::session::{Client, Session};
 
 const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);
@@ -217,7 +218,8 @@ pub(super) async fn client_list(call: TaskCall) -> Result {
         }
         lines
     };
-    let mut lines = call.handle.on_all_cores(list).await?.into_iter().flatten().collect::<Vec<_>>();
+    let mut lines =
+        on_all_clients(&call.handle, list).await?.into_iter().flatten().collect::<Vec<_>>();
     lines.sort_unstable();
     let is_listed = |id: u64| {
         ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
@@ -297,7 +299,7 @@ pub(super) async fn client_kill(call: TaskCall) -> Result {
     };
     let caller = call.client_id;
     let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, caller);
-    let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
+    let killed: usize = on_all_clients(&call.handle, kill).await?.into_iter().sum();
     match (is_legacy_form, killed) {
         (true, 0) => return Err(Failure::text("ERR No such client")),
         (true, _) => call.reply_ok(),

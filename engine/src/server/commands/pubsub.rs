@@ -16,6 +16,7 @@ use super::session::parse_on_off;
 use super::{Result, SessionCall, TaskCall};
 use crate::server::driver::ServerCore;
 use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
+use crate::server::moves::on_all_clients;
 
 /// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;
@@ -75,7 +76,8 @@ pub(super) async fn tracking(call: TaskCall) -> Result {
     let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
     if let Some(id) = redirect.map(i64::cast_unsigned) {
         let find = move |host: &mut ServerCore| host.server.register_redirect(&mut host.state, id);
-        let core = call.handle.on_all_cores(find).await?.into_iter().position(|is_found| is_found);
+        let core =
+            on_all_clients(&call.handle, find).await?.into_iter().position(|is_found| is_found);
         let message = "ERR The client ID you want redirect to does not exist";
         let core = core.ok_or_else(|| Failure::text(message))?;
         if let Some(options) = &mut options {

@@ -18,7 +18,7 @@ use gridkv_core::pubsub::tracking::TrackingTable;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
-use super::session::{Client, Phase, Session};
+use super::session::{Client, ClientProfile, Phase, Session};
 use crate::api::changes::Changes;
 use crate::server::state::ServerState;
 
@@ -36,6 +36,10 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
+    pub(crate) fn is_redirect_target(&self, client: u64) -> bool {
+        self.redirect_targets.contains_key(&client)
+    }
+
     pub(crate) fn new(core: usize, directory: Arc<Directory>, budget: WorkBudget) -> Self {
         Self {
             core,
@@ -104,7 +108,7 @@ impl Feed {
 
     /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
-        let Client { id, user, .. } = client;
+        let ClientProfile { id, user, .. } = &client.profile;
         let subscriptions = &self.fanout.subscriptions;
         user.has_all_permissions()
             || subscriptions.all_allowed(*id, |kind, name| user.may_subscribe(kind, name))

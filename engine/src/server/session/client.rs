@@ -1,5 +1,6 @@
 //! The state of a client.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,9 +27,9 @@ pub(crate) enum ReplyMode {
     Skip,
 }
 
-/// The identity and settings of one client connection.
+/// The identity and settings of a client connection, which move with it between cores.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ClientProfile {
     pub(crate) id: u64,
     pub(crate) address: ClientAddress,
     pub(crate) local_address: Option<ClientAddress>,
@@ -52,6 +53,12 @@ pub(crate) struct Client {
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
     pub(crate) consistency: Level,
+}
+
+/// A [`ClientProfile`], to which it dereferences, with the state that belongs to one core.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) profile: ClientProfile,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: ScopeCell,
     /// The numbers of channels, patterns and shard channels that it subscribes to.
@@ -64,6 +71,36 @@ pub(crate) struct Client {
     pub(crate) liveness: Liveness,
 }
 
+impl From<ClientProfile> for Client {
+    fn from(profile: ClientProfile) -> Self {
+        Self {
+            profile,
+            scope: ScopeCell::default(),
+            subscription_counts: [0; 3],
+            tracking: None,
+            multi: None,
+            watches: Watches::default(),
+            liveness: Liveness::default(),
+        }
+    }
+}
+
+impl Deref for Client {
+    type Target = ClientProfile;
+
+    #[inline]
+    fn deref(&self) -> &ClientProfile {
+        &self.profile
+    }
+}
+
+impl DerefMut for Client {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut ClientProfile {
+        &mut self.profile
+    }
+}
+
 impl Client {
     /// Creates the state of a new connection, as the default user.
     pub(crate) fn new(
@@ -73,7 +110,7 @@ impl Client {
         remote: ClientAddress,
         local: Option<ClientAddress>,
     ) -> Self {
-        Self {
+        Self::from(ClientProfile {
             id,
             address: remote,
             local_address: local,
@@ -95,13 +132,16 @@ impl Client {
             last_command: "NULL",
             wants_close: false,
             consistency: Level::Quorum,
-            scope: ScopeCell::default(),
-            subscription_counts: [0; 3],
-            tracking: None,
-            multi: None,
-            watches: Watches::default(),
-            liveness: Liveness::default(),
-        }
+        })
+    }
+
+    /// Returns true if the profile is all of the client's state, so that it may move to another core.
+    pub(crate) fn is_movable(&self) -> bool {
+        self.is_authenticated
+            && !self.is_subscribed()
+            && self.tracking.is_none()
+            && self.multi.is_none()
+            && self.watches.is_empty()
     }
 
     /// Returns the ID of the client that receives its invalidations: 0 for itself, or -1 if

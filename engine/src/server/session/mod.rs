@@ -13,23 +13,27 @@
 
 mod admission;
 mod client;
+mod deferred;
 mod once;
 mod pubsub;
 mod reads;
+mod receive;
 mod run;
+mod simple;
 mod transaction;
 
 use std::time::Instant;
 
 use gridkv_cluster::Token;
 use gridkv_core::account::WorkBudget;
+use gridkv_core::affinity::Affinity;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag};
 use gridkv_core::pubsub::router::Publisher;
+use gridkv_core::replies::ReplyQueue;
 use gridkv_core::replies::shared::DeferredPushes;
-use gridkv_core::replies::{CompletedReply, ReplyQueue};
-use gridkv_core::reply_to::PartOutcome;
+
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::wait::DurablePoint;
@@ -40,10 +44,11 @@ use self::reads::ReadBatch;
 use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
+use crate::server::input::Input;
 use crate::server::state::{RequestSizes, ServerState};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
 
-pub(crate) use self::client::{Client, ReplyMode};
+pub(crate) use self::client::{Client, ClientProfile, ReplyMode};
 
 /// Maximum arguments of an atomic command. Longer `MSET`, `MGET` and `DEL` requests run key by key.
 const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
@@ -138,7 +143,11 @@ pub(crate) struct Session {
     pub(super) connection: ConnectionId,
     pub(super) phase: Phase,
     pub(super) tls: Option<Box<TlsConnection>>,
-    pub(super) input: Vec<u8>,
+    pub(super) input: Input,
+    /// Bytes received on this core, excluding those read directly into a large buffer.
+    received_bytes: usize,
+    /// The number of reads without a large value until the socket is no longer read directly.
+    pub(super) direct_reads_left: u8,
     pub(super) is_eof: bool,
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
@@ -165,6 +174,13 @@ pub(crate) struct Session {
     pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
     /// The WAL sync that the output is waiting for, as registered with the core.
     pub(super) awaited_hold: Option<DurablePoint>,
+    pub(super) affinity: Affinity,
+    /// True while the connection is being drained for a move to another core.
+    pub(super) is_moving: bool,
+    /// The latest request that was forwarded to another core since the output was last corked.
+    pub(super) last_forwarded: Option<u64>,
+    /// The reply for which short output is held back.
+    pub(super) corked_until: Option<u64>,
     parser: Parser,
     incremental: Option<Box<IncrementalCommand>>,
     /// Requests to serve before further input, and a flag set while one of them is being served.
@@ -191,7 +207,13 @@ impl Session {
             connection,
             phase: Phase::Serving,
             tls,
-            input: Vec::new(),
+            input: Input::default(),
+            direct_reads_left: 0,
+            received_bytes: 0,
+            affinity: Affinity::default(),
+            is_moving: false,
+            last_forwarded: None,
+            corked_until: None,
             is_eof: false,
             is_paused: false,
             is_in_flush_queue: false,
@@ -260,7 +282,9 @@ impl Session {
                 return (input.len(), Pause::NeedsInput);
             }
             // With no input left, avoid pausing the socket, which costs two ring operations.
-            if consumed == input.len() && self.barrier.is_some() {
+            if consumed == input.len()
+                && (self.barrier.is_some() || self.replies.waiting_count() >= self.window)
+            {
                 return (consumed, Pause::NeedsInput);
             }
             if let Some(pause) = self.pause_reason(state) {
@@ -278,6 +302,13 @@ impl Session {
                 };
                 consumed += len;
                 self.end_request();
+                continue;
+            }
+            if consumed == input.len() {
+                return (consumed, Pause::NeedsInput);
+            }
+            if let len @ 1.. = self.serve_simple(state, &input[consumed..]) {
+                consumed += len;
                 continue;
             }
             let mut batch = std::mem::take(&mut state.batch);
@@ -387,11 +418,6 @@ impl Session {
             state.core.shards.prefetch(&tokens);
         }
         (count, consumed, stop)
-    }
-
-    /// See [`Parser::announced_len`].
-    pub(super) fn announced_len(&self) -> usize {
-        self.parser.announced_len()
     }
 
     fn limits(&self, state: &ServerState) -> Limits {
@@ -538,7 +564,7 @@ impl Session {
         if let Some(tracking) = &mut self.client.tracking {
             // `CLIENT CACHING` applies to the next request, or to all requests of a transaction.
             tracking.has_caching_override &=
-                self.client.multi.is_some() || self.client.last_command == "client|caching";
+                self.client.multi.is_some() || self.client.profile.last_command == "client|caching";
         }
         match self.client.reply_mode {
             ReplyMode::SkipNext => self.client.reply_mode = ReplyMode::Skip,
@@ -548,34 +574,6 @@ impl Session {
         if self.client.wants_close && self.phase == Phase::Serving {
             self.phase = Phase::Closing;
         }
-    }
-
-    /// Delivers part of a reply from another core, the disk or a task.
-    pub(super) fn deliver(
-        &mut self,
-        sequence: u64,
-        part: PartOutcome,
-        bytes: &[u8],
-    ) -> Option<CompletedReply<RequestStart>> {
-        let fitting_count = WINDOW_BYTES / bytes.len().max(1);
-        self.window = (self.window + 1).min(WINDOW_MAX).min(fitting_count.max(1));
-        let completed = self.replies.deliver(sequence, part, bytes);
-        if completed.is_some() && self.barrier == Some(sequence) {
-            self.barrier = None;
-        }
-        completed
-    }
-
-    /// Delivers the complete reply of a task.
-    pub(super) fn deliver_chunks(
-        &mut self,
-        sequence: u64,
-        chunks: Vec<Vec<u8>>,
-    ) -> CompletedReply<RequestStart> {
-        if self.barrier == Some(sequence) {
-            self.barrier = None;
-        }
-        self.replies.deliver_chunks(sequence, chunks)
     }
 
     /// Reloads the client's user if the user table has changed. Returns `false` if the client is
@@ -668,6 +666,6 @@ impl Session {
         let replay_bytes = self.replay.as_ref().map_or(0, |replay| replay.bytes.len());
         let output_bytes =
             self.replies.memory_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes;
-        size_of::<Self>() + self.input.capacity() + replay_bytes + output_bytes
+        size_of::<Self>() + self.input.memory_bytes() + replay_bytes + output_bytes
     }
 }

@@ -7,7 +7,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::quorum::OpError;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::index_of;
-use gridkv_core::commands::{Command, Flag, KeyOp, Run, text};
+use gridkv_core::commands::{Command, Flag, KeyOp, ReplySink, Run, text};
 use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
@@ -124,7 +124,7 @@ impl Session {
     }
 
     #[inline]
-    pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
+    pub(super) fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
         // Client IDs start at 1, so 0 matches no client.
         let noloop_client = match &self.client.tracking {
             Some(tracking) if tracking.skips_own_writes => self.client.id,
@@ -211,20 +211,50 @@ impl Session {
     /// Runs a single-key request, or a part of a request that has its own reply.
     #[inline]
     fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, args: &[&[u8]]) {
-        let reply_slot = self.reply_slot(self.replies.next_sequence());
+        let mut value = None;
+        let shared = (!self.is_muted()).then_some(&mut value);
         let out = self.replies.buffer();
         let start = out.len();
-        if let Some(Completed { result, hold }) =
-            state.core.run(header, args, ReplyTo::Client(reply_slot), out)
-        {
-            return self.complete_local(state, start, result, hold);
+        let sink = ReplySink { out, protocol: header.protocol, value: shared };
+        let done = state.core.try_run_request(header.command, header.token, args, sink);
+        let Some(Completed { result, hold }) = done else {
+            return self.defer_key(state, header, args);
+        };
+        self.affinity.record_local(1);
+        match value {
+            Some(value) => self.replies.push_value(value),
+            None => self.complete_local(state, start, result, hold),
         }
-        state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
-        let reserved = self.defer_reply(state, header.command.gather(args), 1, args);
-        assert_eq!(reserved, reply_slot, "a deferred reply uses the slot passed to the core");
+    }
+
+    /// Forwards or queues a single-key request that cannot complete now.
+    #[inline(always)]
+    pub(super) fn defer_key(
+        &mut self,
+        state: &mut ServerState,
+        header: RequestHeader,
+        args: &[&[u8]],
+    ) {
+        let request_start = state.recorder.requests.defer_reply(args);
+        let gather = header.command.gather(args);
+        let sequence =
+            self.replies.reserve(gather, header.protocol, 1, self.is_muted(), request_start);
+        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_slot(sequence)));
+        self.record_owner(state, header.token, sequence);
         if header.command.may_outgrow_values(args) {
-            self.barrier = Some(reserved.sequence);
+            self.barrier = Some(sequence);
         }
+    }
+
+    /// Records which core serves a part of the reply `sequence`.
+    #[inline]
+    fn record_owner(&mut self, state: &mut ServerState, token: Token, sequence: u64) {
+        if state.core.shards.owns(token) {
+            return self.affinity.record_local(1);
+        }
+        state.counters.forwarded += 1;
+        self.affinity.record_forwarded(state.core.shards.core_of(token));
+        self.last_forwarded = Some(sequence);
     }
 
     /// Runs one part of the reply `sequence`.
@@ -237,8 +267,9 @@ impl Session {
     ) {
         let reply_to = ReplyTo::Client(self.reply_slot(sequence));
         let mut out = Vec::new();
+        self.record_owner(state, header.token, sequence);
         match state.core.run(header, args, reply_to, &mut out) {
-            None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
+            None => {}
             Some(Completed { result, hold: None }) => {
                 if let Some((start, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
                     state.record_completion(start, reply_bytes, &self.client);

@@ -133,7 +133,7 @@ impl Session {
             };
             if let Some(text) = error {
                 multi.transaction = Transaction::multi();
-                multi.memory = state.accounts_for(&self.client.user).charge();
+                multi.memory = state.accounts_for(&self.client.profile.user).charge();
                 return self.reject(state, &Failure::text(text));
             }
             multi.transaction.push(command, original, args);

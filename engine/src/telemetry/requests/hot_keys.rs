@@ -27,7 +27,7 @@ const WINDOW: Duration = Duration::from_secs(5);
 /// Number of large keys tracked.
 const LARGE_COUNT: usize = 64;
 /// Minimum size of a request or reply, in bytes, for its key to count as large.
-const LARGE_BYTES_MIN: usize = 1 << 10;
+pub(crate) const LARGE_BYTES_MIN: usize = 1 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyCount {
@@ -42,16 +42,26 @@ struct KeyCount {
 #[derive(Debug, Default)]
 struct Summary {
     keys: Vec<KeyCount>,
+    /// The position and former count of the key that was replaced last. No count is lower.
+    replaced: (usize, u32),
 }
 
 impl Summary {
+    #[inline(never)]
     fn record(&mut self, token: Token, key: &[u8]) {
         if let Some(tracked) = self.keys.iter_mut().find(|it| it.token == token && it.key == key) {
             tracked.count += 1;
         } else if self.keys.len() < KEY_COUNT {
             self.keys.push(KeyCount { token, key: key.to_vec(), count: 1, error: 0 });
         } else {
-            let rarest = self.keys.iter_mut().min_by_key(|it| it.count).expect("keys is full");
+            // Another key with the same count usually follows, which saves a full search.
+            let (position, count) = self.replaced;
+            let position = (position..KEY_COUNT)
+                .find(|it| self.keys[*it].count == count)
+                .or_else(|| (0..KEY_COUNT).min_by_key(|it| self.keys[*it].count))
+                .expect("keys is full");
+            let rarest = &mut self.keys[position];
+            self.replaced = (position, rarest.count);
             rarest.token = token;
             rarest.error = rarest.count;
             rarest.count += 1;
@@ -93,13 +103,19 @@ impl HotKeys {
     }
 
     /// Records a request for a key. `bytes` is the size of the request or its reply.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn record(&mut self, token: Token, key: &[u8], bytes: usize) {
-        if self.should_sample() {
-            self.windows.current.record(token, key);
-        }
+        self.sample(token, || key);
         if self.is_large(bytes) {
             self.record_large(key, bytes);
+        }
+    }
+
+    /// Like [`HotKeys::record`], for a request that is known to be small.
+    #[inline(always)]
+    pub(crate) fn sample<'k>(&mut self, token: Token, key: impl FnOnce() -> &'k [u8]) {
+        if self.should_sample() {
+            self.windows.current.record(token, key());
         }
     }
 

@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use gridkv_core::commands::table::{all, index_of};
 use gridkv_core::commands::{Command, Flag, Run};
 use hdrhistogram::Histogram;
-use smallvec::SmallVec;
 
 use self::hot_keys::HotKeys;
 use self::slowlog::Slowlog;
@@ -45,19 +44,19 @@ pub(crate) struct RequestStart {
     /// `None` for all but the first part of a request that was split.
     pub(crate) command: Option<&'static Command>,
     pub(crate) at: Instant,
-    key: SmallVec<[u8; KEY_PREFIX_BYTES]>,
+    key_prefix: [u8; KEY_PREFIX_BYTES],
     key_len: usize,
 }
 
 impl RequestStart {
     /// Returns the key, unless it was truncated.
     pub(crate) fn full_key(&self) -> Option<&[u8]> {
-        (self.key_len > 0 && self.key_len == self.key.len()).then_some(&self.key[..])
+        self.key_prefix.get(..self.key_len).filter(|key| !key.is_empty())
     }
 
     /// Returns the key as shown in the slow log.
     pub(crate) fn key(&self) -> Vec<u8> {
-        slowlog::truncated(&self.key, self.key_len)
+        slowlog::truncated(&self.key_prefix[..self.key_len.min(KEY_PREFIX_BYTES)], self.key_len)
     }
 }
 
@@ -218,20 +217,33 @@ impl Requests {
     }
 
     /// Called when the current request has run and written `reply_bytes` of reply.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
         self.stats.requests.record(request_bytes);
         let Some(command) = self.current.take() else { return };
         self.stats.replies.record(reply_bytes);
+        self.count(command, 1);
+        if has_failed {
+            self.latency(index_of(command)).failed_count += 1;
+        }
+    }
+
+    /// Records the sizes of a request that succeeded immediately. Together with [`Requests::count`],
+    /// this replaces `begin` and `end`.
+    #[inline(always)]
+    pub(crate) fn record_sizes(&mut self, request_bytes: usize, reply_bytes: usize) {
+        self.stats.requests.record(request_bytes);
+        self.stats.replies.record(reply_bytes);
+    }
+
+    /// Counts requests that have completed in the iteration that read them.
+    #[inline]
+    pub(crate) fn count(&mut self, command: &Command, count: u32) {
         let index = index_of(command);
-        let count = &mut self.counts[index];
-        if *count == 0 {
+        if self.counts[index] == 0 && count > 0 {
             self.counted.push(index);
         }
-        *count += 1;
-        if has_failed {
-            self.latency(index).failed_count += 1;
-        }
+        self.counts[index] += count;
     }
 
     /// Called when the reply to the current request is written but held until a WAL sync.
@@ -242,19 +254,22 @@ impl Requests {
 
     /// Called when the reply to the current request is deferred. `arguments` are those of the
     /// request or of one of its parts.
+    #[inline(always)]
     pub(crate) fn defer_reply(&mut self, arguments: &[&[u8]]) -> RequestStart {
         let command = self.current.take();
         // The arguments of a command without keys could be anything, including a password.
         let loggable = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
         let index = |it: &Command| match it.run {
             Run::PerKey(_) => 0,
+            Run::Key(_) => it.keys.first,
             // Skip the command and subcommand names.
             _ => it.keys.first.max(1 + it.name.matches('|').count()),
         };
         let key = loggable.and_then(|it| arguments.get(index(it)));
         let key = key.copied().unwrap_or_default();
-        let key_prefix = SmallVec::from_slice(&key[..key.len().min(KEY_PREFIX_BYTES)]);
-        RequestStart { command, at: self.iteration_start, key: key_prefix, key_len: key.len() }
+        let (mut key_prefix, len) = ([0; KEY_PREFIX_BYTES], key.len().min(KEY_PREFIX_BYTES));
+        key_prefix[..len].copy_from_slice(&key[..len]);
+        RequestStart { command, at: self.iteration_start, key_prefix, key_len: key.len() }
     }
 
     /// Called when held replies are released to be sent at the end of this iteration.
@@ -265,10 +280,15 @@ impl Requests {
     }
 
     /// Called when a deferred reply is complete.
+    #[inline(always)]
     pub(crate) fn complete(&mut self, start: &RequestStart, reply_bytes: usize) {
         if let Some(command) = start.command {
             self.stats.replies.record(reply_bytes);
-            self.deferred.push((index_of(command), start.at, 1));
+            let index = index_of(command);
+            match self.deferred.last_mut() {
+                Some((last, at, count)) if (*last, *at) == (index, start.at) => *count += 1,
+                _ => self.deferred.push((index, start.at, 1)),
+            }
         }
     }
 

@@ -201,6 +201,9 @@ impl Connection {
                 return None;
             }
             bytes.extend(replies.take_output(|hold| core.shards.hold_state(hold), |(), _| {}));
+            if let Some(value) = replies.take_value(&mut bytes) {
+                bytes.extend(value);
+            }
             *is_held =
                 replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();
             replies.is_drained().then_some(())

@@ -259,12 +259,20 @@ impl Node {
                 core.serve_batch(&mut batch);
                 if batch.remaining() > 0 {
                     self.mailboxes[to][from].push_front(Envelope::Mail(Mail::Requests(batch)));
+                } else {
+                    core.recycle(Mail::Requests(batch));
                 }
             }
             Envelope::Mail(Mail::Replies(batch)) => {
-                for (slot, part, bytes) in core.match_replies(&batch) {
-                    self.socket(slot.connection).replies.deliver(slot.sequence, part, bytes);
+                for reply in batch.iter() {
+                    let slot = self.core(to).match_reply(&reply);
+                    let replies = &mut self.socket(slot.connection).replies;
+                    match reply.value {
+                        Some(value) => replies.deliver_value(slot.sequence, value.clone()),
+                        None => replies.deliver(slot.sequence, reply.part, reply.bytes),
+                    };
                 }
+                self.core(to).recycle(Mail::Replies(batch));
             }
         }
     }

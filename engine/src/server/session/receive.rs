@@ -1,0 +1,83 @@
+//! Joins received bytes with a session's buffered input.
+
+use gridkv_storage::{ReceivePool, SHARED_VALUE_BYTES_MIN};
+
+use super::{Pause, Session};
+use crate::server::input::Input;
+use crate::server::state::ServerState;
+
+/// Space in a large buffer for the arguments after the value, such as `PX 60000 NX`.
+const TRAILING_BYTES: usize = 96;
+
+/// A client can announce a value without sending it, so it gets a large buffer only after it has
+/// sent a proportional amount of data.
+const RESERVED_PER_RECEIVED_BYTE: usize = 8;
+
+impl Session {
+    /// Serves the buffered input followed by `bytes`, and buffers what remains.
+    pub(in crate::server) fn receive(
+        &mut self,
+        state: &mut ServerState,
+        mut bytes: &[u8],
+        pool: &mut ReceivePool,
+    ) -> Pause {
+        self.received_bytes = self.received_bytes.saturating_add(bytes.len());
+        loop {
+            let pause = if self.input.is_empty() {
+                let (consumed, pause) = self.advance(state, bytes);
+                if consumed == bytes.len() {
+                    return pause;
+                }
+                self.input = Input::Growing(std::mem::take(&mut bytes)[consumed..].to_vec());
+                pause
+            } else {
+                bytes = &bytes[self.input.append(bytes, self.parser.announced_len())..];
+                self.serve_buffered(state)
+            };
+            self.prepare_large_value(state, pool);
+            if bytes.is_empty() {
+                return pause;
+            }
+        }
+    }
+
+    /// Serves the buffered input.
+    pub(in crate::server) fn serve_buffered(&mut self, state: &mut ServerState) -> Pause {
+        let input = std::mem::take(&mut self.input);
+        let shared = if input.len() >= self.parser.announced_len() { input.share() } else { None };
+        if shared.is_some() {
+            state.core.offer(shared.as_ref());
+        }
+        let (consumed, pause) = self.advance(state, &input);
+        if shared.is_some() {
+            state.core.offer(None);
+        }
+        self.input = input.discard(consumed);
+        pause
+    }
+
+    /// Moves a request whose first large value has begun to arrive into a buffer of its final size.
+    /// `input_limit` also bounds the total capacity of these buffers.
+    pub(in crate::server) fn prepare_large_value(
+        &mut self,
+        state: &ServerState,
+        pool: &mut ReceivePool,
+    ) {
+        let Input::Growing(input) = &self.input else { return };
+        let end = self.parser.announced_len();
+        if end < SHARED_VALUE_BYTES_MIN || input.is_empty() || input.len() > end / 2 {
+            return;
+        }
+        let Some((_, value_len, _)) = self.parser.pending_argument(input) else { return };
+        let (value_offset, capacity) = (end - value_len - "\r\n".len(), end + TRAILING_BYTES);
+        if value_len >= SHARED_VALUE_BYTES_MIN
+            && value_offset < SHARED_VALUE_BYTES_MIN
+            && end / RESERVED_PER_RECEIVED_BYTE <= self.received_bytes
+            && pool.filling_bytes() + capacity <= state.settings.input_limit
+        {
+            let mut large = Input::Large(pool.allocate(capacity, value_offset));
+            large.append(input, end);
+            self.input = large;
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Tests that a connection moves to the core that owns its keys, unnoticed by its client.
+
+use gridkv_tests::client::{Client, bulk, integer, text};
+use gridkv_tests::node::Node;
+use gridkv_tests::wait_for;
+
+use super::info;
+
+/// Increments `key` in a pipeline, and checks that the replies are consecutive.
+fn increment(client: &mut Client, key: &str) {
+    let replies = client.pipeline((0..2_000).map(|_| format!("INCR {key}")));
+    assert!(
+        replies.iter().zip(integer::<u64>(&replies[0])..).all(|(it, n)| integer::<u64>(it) == n)
+    );
+}
+
+/// Uses `key` until no request is forwarded.
+fn follow(client: &mut Client, key: &str) {
+    wait_for("the connection to move", || {
+        let before = info(client, "forwarded_requests");
+        increment(client, key);
+        info(client, "forwarded_requests") == before
+    });
+}
+
+#[test]
+fn connection_follows_its_keys_with_its_settings() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.cmd_ok("ACL SETUSER app on >secret ~* +@all -del");
+    client.cmd("HELLO 3 AUTH app secret SETNAME mover");
+    let id = client.cmd("CLIENT ID");
+    for key in node.key_per_shard().iter().cycle().take(6) {
+        follow(&mut client, key);
+        assert_eq!(client.cmd("CLIENT ID"), id);
+        assert_eq!(client.cmd("CLIENT GETNAME"), bulk("mover"));
+        client.assert_error("DEL a", "NOPERM");
+        assert_eq!(info(&mut client, "connected_clients"), 1);
+    }
+    assert!(info(&mut client, "moved_connections") >= 5);
+}
+
+#[test]
+fn connection_with_core_state_stays() {
+    let node = Node::on_two_cores();
+    for setup in ["WATCH w", "CLIENT TRACKING ON", "SUBSCRIBE channel", "PING"] {
+        let (mut client, mut other) = (node.connect(), node.connect());
+        client.cmd("HELLO 3");
+        client.cmd(setup);
+        if setup == "PING" {
+            let id: u64 = integer(&client.cmd("CLIENT ID"));
+            other.cmd_ok(&format!("CLIENT TRACKING ON REDIRECT {id}"));
+        }
+        node.key_per_shard().iter().for_each(|key| increment(&mut client, key));
+        assert_eq!(info(&mut other, "moved_connections"), 0, "{setup}");
+    }
+}
+
+#[test]
+fn moving_client_is_listed_exactly_once() {
+    let node = Node::on_two_cores();
+    let (mut client, mut observer, keys) = (node.connect(), node.connect(), node.key_per_shard());
+    client.cmd_ok("CLIENT SETNAME mover");
+    std::thread::scope(|scope| {
+        let mover =
+            scope.spawn(|| keys.iter().cycle().take(40).for_each(|it| increment(&mut client, it)));
+        while !mover.is_finished() {
+            assert_eq!(text(&observer.cmd("CLIENT LIST")).matches("name=mover").count(), 1);
+            observer.cmd("PING");
+        }
+    });
+}
