@@ -37,7 +37,25 @@ const YIELD_TIMEOUT: Duration = Duration::from_millis(200);
 thread_local! {
     /// Number of application task steps started on this thread.
     static STEP_COUNT: Cell<u64> = const { Cell::new(0) };
+    /// True while a [`StepGuard`] exists on this thread.
     static IS_IN_STEP: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Marks this thread as running one step (poll) of an application task, until it returns or panics.
+struct StepGuard;
+
+impl StepGuard {
+    fn enter() -> Self {
+        STEP_COUNT.set(STEP_COUNT.get() + 1);
+        IS_IN_STEP.set(true);
+        Self
+    }
+}
+
+impl Drop for StepGuard {
+    fn drop(&mut self) {
+        IS_IN_STEP.set(false);
+    }
 }
 
 /// Inside an application task, yields once to verify that the task really yields. A `block_on` in
@@ -117,11 +135,8 @@ impl Tasks {
         let work = async move {
             let mut work = std::pin::pin!(work);
             let step = |context: &mut Context<'_>| {
-                STEP_COUNT.set(STEP_COUNT.get() + 1);
-                IS_IN_STEP.set(true);
-                let polled = work.as_mut().poll(context);
-                IS_IN_STEP.set(false);
-                polled
+                let _step = StepGuard::enter();
+                work.as_mut().poll(context)
             };
             std::future::poll_fn(step).await;
             drop(guard);
