@@ -15,7 +15,8 @@
 //! | `range_scan` | scans in key order |
 //! | `scan` | scans in token order |
 //! | `store` | the `Storage` implementation |
-//! | `threads` | all blocking work |
+//! | `threads` | the writer and reader threads |
+//! | `trees` | the fjall database |
 //!
 //! No in-memory structure grows with the number of keys, so only the disk knows whether a key
 //! exists. Until its record has been read, a lookup of a key that was not used recently returns
@@ -41,6 +42,7 @@ mod resident;
 mod scan;
 mod store;
 mod threads;
+mod trees;
 
 #[cfg(test)]
 mod tests;
@@ -59,7 +61,8 @@ use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
-use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, Trees, Writer};
+use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
+use self::trees::Trees;
 use crate::backend::{
     DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer, Options,
     ReadError, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
@@ -191,7 +194,7 @@ impl LsmStorage {
         let record_cache_bytes = disk.cache_bytes_max / RECORD_CACHE_DIVISOR;
         // The size of the block cache is fixed when the trees are opened.
         let allowed_bytes = options.memory_bytes_max.unwrap_or(u64::MAX) / BLOCK_CACHE_DIVISOR;
-        let trees = Trees::open(
+        let trees = threads::open_trees(
             &directory,
             (disk.cache_bytes_max - record_cache_bytes).min(allowed_bytes),
         )?;
@@ -425,17 +428,18 @@ impl LsmStorage {
     fn on_completion(&mut self, completion: Completion) {
         self.loads.count_reply(&completion);
         match completion {
-            Completion::Written { through, is_durable, free_bytes, is_job, nanos } => {
+            Completion::Written { through, kind, free_bytes, nanos } => {
                 self.free_bytes = free_bytes;
-                if is_job {
+                if kind != WriteKind::TimedSync {
                     self.is_writing = false;
                 }
-                if is_durable {
+                if kind != WriteKind::BufferedJob {
+                    self.durable = self.durable.max(through);
                     self.log_counters.sync_count += 1;
                     self.log_counters.sync_nanos_last = nanos;
                     self.log_counters.sync_nanos_max = self.log_counters.sync_nanos_max.max(nanos);
                 }
-                self.on_written(through, is_durable);
+                self.on_written(through);
             }
             Completion::Read { token, key, result } => self.on_read(token, &key, result),
             Completion::Cached { ticket, result } => {
@@ -463,10 +467,7 @@ impl LsmStorage {
     }
 
     /// Records that the trees have all writes up to `through`, and wakes their waiters.
-    fn on_written(&mut self, through: LogPosition, is_durable: bool) {
-        if is_durable {
-            self.durable = self.durable.max(through);
-        }
+    fn on_written(&mut self, through: LogPosition) {
         self.written = through;
         if !self.is_writing
             && let Some(expiry) = self.in_flight_expiry_min.take()

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{TokenKey, Version, WallTime};
 
 use super::record::{self, RecordMeta, tree_key};
-use super::threads::{ReadRequest, Trees};
+use super::threads::ReadRequest;
+use super::trees::Trees;
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 

@@ -7,7 +7,8 @@ use gridkv_cluster::{Token, WallTime};
 use super::LsmStorage;
 use super::loads::LoadKey;
 use super::record::{DecodeError, RecordMeta, StoredRecord, split_expiry_key, split_tree_key};
-use super::threads::{ReadRequest, Trees};
+use super::threads::ReadRequest;
+use super::trees::Trees;
 use crate::backend::{Step, Ticket};
 
 /// Maximum number of records visited in one step of a scan.

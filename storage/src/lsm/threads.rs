@@ -18,15 +18,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use fjall::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
-use fjall::{
-    Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, OwnedWriteBatch, PersistMode,
-    Readable,
-};
+use fjall::{OwnedWriteBatch, PersistMode};
 use gridkv_cluster::Token;
 
 use super::range_scan::{Listing, Query};
-use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
+use super::record::StoredRecord;
+use super::trees::Trees;
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -39,148 +36,24 @@ pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
 pub(super) const DELETION_FREE_BYTES_MIN: u64 = 4 << 20;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between attempts to reclaim space on a full disk, and the time that an attempt waits
-/// for its flush.
+/// Interval between attempts to reclaim space on a full disk.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
-const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
 /// Minimum free space required for such an attempt.
 const FLUSH_BYTES_MIN: u64 = 64 << 20;
 /// Nice value of the flush and compaction threads.
 const BACKGROUND_NICE: i32 = 10;
-/// Bits per key in the Bloom filters.
-const FILTER_BITS: f32 = 10.0;
 
-/// The LSM trees of a store.
-#[derive(Clone)]
-pub(super) struct Trees {
-    pub(super) database: Database,
-    pub(super) records: Keyspace,
-    pub(super) values: Keyspace,
-    pub(super) expiries: Keyspace,
-    pub(super) names: Keyspace,
-    /// The store's state, under a single key.
-    pub(super) state: Keyspace,
-}
-
-impl Trees {
-    /// Opens the trees in a directory, creating them if necessary.
-    pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
-        let directory = directory.to_owned();
-        // fjall's threads inherit the affinity and priority of the thread that opens the database.
-        let opener = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
-            reset_affinity();
-            // If the priority cannot be changed, they run at normal priority.
-            let _ = rustix::process::nice(BACKGROUND_NICE);
-            Self::open_database(&directory, cache_bytes)
-        })?;
-        opener.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
-    }
-
-    fn open_database(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
-        let database =
-            Database::builder(directory).cache_size(cache_bytes).worker_threads(2).open()?;
-        let options = || {
-            let bits = BloomConstructionPolicy::BitsPerKey(FILTER_BITS);
-            KeyspaceCreateOptions::default()
-                .manual_journal_persist(true)
-                .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(bits)))
-                .filter_block_pinning_policy(PinningPolicy::all(false))
-                .index_block_pinning_policy(PinningPolicy::all(false))
-        };
-        let separated = || options().with_kv_separation(Some(KvSeparationOptions::default()));
-        let records = database.keyspace("records", options)?;
-        let values = database.keyspace("values", separated)?;
-        let expiries = database.keyspace("expiries", options)?;
-        let names = database.keyspace("names", options)?;
-        let state = database.keyspace("state", options)?;
-        Ok(Self { database, records, values, expiries, names, state })
-    }
-
-    /// Reads the store's state. Returns `None` for a new store.
-    pub(super) fn read_state(&self) -> fjall::Result<Option<StoreState>> {
-        let Some(bytes) = self.state.get(STATE_KEY)? else { return Ok(None) };
-        let state = StoreState::decode(&bytes);
-        // fjall detects corruption earlier, so a decoding failure means an unsupported format.
-        state.map(Some).map_err(|_| {
-            io::Error::other("the store was written by an incompatible version of GridKV").into()
-        })
-    }
-
-    /// Returns the free disk space in bytes, or `u64::MAX` if it cannot be determined.
-    pub(super) fn free_bytes(&self) -> u64 {
-        let space = rustix::fs::statvfs(self.records.path());
-        space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
-    }
-
-    /// Removes all records.
-    pub(super) fn clear(&self) -> fjall::Result<()> {
-        self.records.clear()?;
-        self.values.clear()?;
-        self.expiries.clear()?;
-        self.names.clear()
-    }
-
-    /// Reclaims the space of deleted records, on a disk with `free_bytes` free. Without new writes,
-    /// fjall would keep its journals and the files that hold the deleted values.
-    pub(super) fn reclaim(&self, free_bytes: u64) -> fjall::Result<()> {
-        // One compaction detects a file whose values are all dead, and the next removes it.
-        for _ in 0..2 {
-            self.flush()?;
-            let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
-            if live_bytes >= free_bytes / 4 {
-                return Ok(());
-            }
-            // Rewrites the live data and removes all other files.
-            self.all().iter().try_for_each(|tree| tree.major_compact())?;
-        }
-        // Removes the journals whose records are now in the trees.
-        self.state.rotate_memtable().map(drop)
-    }
-
-    fn all(&self) -> [&Keyspace; 5] {
-        [&self.records, &self.values, &self.expiries, &self.names, &self.state]
-    }
-
-    /// Flushes the memtables to disk.
-    fn flush(&self) -> fjall::Result<()> {
-        // fjall keeps what the last batch deleted for readers of the preceding snapshot, until
-        // further writes follow.
-        if let Some(state) = self.state.get(STATE_KEY)? {
-            for _ in 0..2 {
-                self.state.insert(STATE_KEY, state.clone())?;
-            }
-        }
-        // Compaction does not run without a new write, so delete a key that is too short to belong
-        // to a record.
-        self.values.remove(STATE_KEY)?;
-        for tree in self.all() {
-            tree.rotate_memtable()?;
-        }
-        let deadline = Instant::now() + FLUSH_TIME_MAX;
-        let is_flushed = || self.all().iter().all(|tree| tree.sealed_memtable_count() == 0);
-        while !is_flushed() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(10));
-        }
-        Ok(())
-    }
-
-    /// Reads the record of a key, including its value.
-    pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<StoredRecord>> {
-        let (_, key) = split_tree_key(tree_key).ok_or(DecodeError)?;
-        let Some(record) = self.records.get(tree_key)? else { return Ok(None) };
-        let stored = StoredRecord::decode(record, key)?;
-        if !stored.meta(key.len()).is_separated() {
-            return Ok(Some(stored));
-        }
-        // The writer may replace the record at any time, so read it and its value from a snapshot.
-        let snapshot = self.database.snapshot();
-        let Some(record) = snapshot.get(&self.records, tree_key)? else { return Ok(None) };
-        let mut stored = StoredRecord::decode(record, key)?;
-        if stored.meta(key.len()).is_separated() {
-            stored.value = Some(snapshot.get(&self.values, tree_key)?.ok_or(DecodeError)?);
-        }
-        Ok(Some(stored))
-    }
+/// Opens the trees on a temporary low-priority thread, because fjall's threads inherit the affinity
+/// and priority of the thread that opens the database.
+pub(super) fn open_trees(directory: &Path, cache_bytes: u64) -> fjall::Result<Trees> {
+    let directory = directory.to_owned();
+    let opener = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
+        reset_affinity();
+        // If the priority cannot be changed, the threads run at normal priority.
+        let _ = rustix::process::nice(BACKGROUND_NICE);
+        Trees::open(&directory, cache_bytes)
+    })?;
+    opener.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
 }
 
 /// Runs a call into fjall and converts a panic into an error, so that the store waiting for this
@@ -233,17 +106,21 @@ pub(super) enum ReadRequest {
     Range { query: Query, ticket: Ticket },
 }
 
+/// The kind of work that the writer has completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    /// A job whose writes are not durable yet.
+    BufferedJob,
+    /// A job that made all writes durable.
+    DurableJob,
+    /// A sync at the deadline of [`SyncPolicy::Within`]. A job may still be queued.
+    TimedSync,
+}
+
 /// A completion reported by a background thread.
 pub(super) enum Completion {
     /// A job or a timed sync has completed.
-    Written {
-        through: LogPosition,
-        is_durable: bool,
-        free_bytes: u64,
-        /// False for a timed sync, which the store did not request.
-        is_job: bool,
-        nanos: u64,
-    },
+    Written { through: LogPosition, kind: WriteKind, free_bytes: u64, nanos: u64 },
     /// The reply to [`ReadRequest::Record`].
     Read { token: Token, key: Box<[u8]>, result: fjall::Result<Option<StoredRecord>> },
     /// The reply to [`ReadRequest::Blocks`].
@@ -333,7 +210,7 @@ impl WriterState {
             };
             let result = match job {
                 Ok(job) => catch_panic(|| self.execute(job)),
-                Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(false)),
+                Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(WriteKind::TimedSync)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.trees.database.persist(PersistMode::SyncAll) {
                         tracing::error!(
@@ -355,8 +232,12 @@ impl WriterState {
         match job {
             Job::Write { batch, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
-                let is_durable = sync == SyncPolicy::Now;
-                let mode = if is_durable { PersistMode::SyncData } else { PersistMode::Buffer };
+                let (mode, kind) = match sync {
+                    SyncPolicy::Now => (PersistMode::SyncData, WriteKind::DurableJob),
+                    SyncPolicy::Within(_) | SyncPolicy::Deferred => {
+                        (PersistMode::Buffer, WriteKind::BufferedJob)
+                    }
+                };
                 batch.durability(Some(mode)).commit()?;
                 self.written = through;
                 self.sync_deadline = match sync {
@@ -364,7 +245,7 @@ impl WriterState {
                     SyncPolicy::Within(time) => self.sync_deadline.or(Some(started_at + time)),
                     SyncPolicy::Deferred => self.sync_deadline,
                 };
-                self.report_written(is_durable, true, started_at);
+                self.report_written(kind, started_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
                 }
@@ -374,19 +255,19 @@ impl WriterState {
                 intent.durability(Some(PersistMode::SyncData)).commit()?;
                 self.trees.clear()
             }
-            Job::Sync => self.sync(true),
+            Job::Sync => self.sync(WriteKind::DurableJob),
         }
     }
 
-    fn sync(&mut self, is_job: bool) -> fjall::Result<()> {
+    fn sync(&mut self, kind: WriteKind) -> fjall::Result<()> {
         let started_at = Instant::now();
         self.trees.database.persist(PersistMode::SyncData)?;
         self.sync_deadline = None;
-        self.report_written(true, is_job, started_at);
+        self.report_written(kind, started_at);
         Ok(())
     }
 
-    fn report_written(&mut self, is_durable: bool, is_job: bool, started_at: Instant) {
+    fn report_written(&mut self, kind: WriteKind, started_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
         let free_bytes = match self.space_check {
@@ -398,7 +279,7 @@ impl WriterState {
             }
         };
         let through = self.written;
-        self.replies.send(Completion::Written { through, is_durable, free_bytes, is_job, nanos });
+        self.replies.send(Completion::Written { through, kind, free_bytes, nanos });
     }
 
     /// Returns the free disk space. If it is low, first reclaims the space of recent deletions.

@@ -1,0 +1,136 @@
+//! The fjall database of one store. Any operation on it may block on the disk.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use fjall::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Readable};
+
+use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
+
+/// Maximum time to wait for the memtables to be flushed.
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
+/// Bits per key in the Bloom filters.
+const FILTER_BITS: f32 = 10.0;
+
+/// The LSM trees of a store. See [`record`](super::record) for their contents.
+#[derive(Clone)]
+pub(super) struct Trees {
+    pub(super) database: Database,
+    pub(super) records: Keyspace,
+    pub(super) values: Keyspace,
+    pub(super) expiries: Keyspace,
+    pub(super) names: Keyspace,
+    /// The store's state, under a single key.
+    pub(super) state: Keyspace,
+}
+
+impl Trees {
+    /// Opens the trees in a directory, creating them if necessary.
+    pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
+        let database =
+            Database::builder(directory).cache_size(cache_bytes).worker_threads(2).open()?;
+        let options = || {
+            let bits = BloomConstructionPolicy::BitsPerKey(FILTER_BITS);
+            KeyspaceCreateOptions::default()
+                .manual_journal_persist(true)
+                .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(bits)))
+                .filter_block_pinning_policy(PinningPolicy::all(false))
+                .index_block_pinning_policy(PinningPolicy::all(false))
+        };
+        let separated = || options().with_kv_separation(Some(KvSeparationOptions::default()));
+        let records = database.keyspace("records", options)?;
+        let values = database.keyspace("values", separated)?;
+        let expiries = database.keyspace("expiries", options)?;
+        let names = database.keyspace("names", options)?;
+        let state = database.keyspace("state", options)?;
+        Ok(Self { database, records, values, expiries, names, state })
+    }
+
+    /// Reads the store's state. Returns `None` for a new store.
+    pub(super) fn read_state(&self) -> fjall::Result<Option<StoreState>> {
+        let Some(bytes) = self.state.get(STATE_KEY)? else { return Ok(None) };
+        let state = StoreState::decode(&bytes);
+        // fjall detects corruption earlier, so a decoding failure means an unsupported format.
+        state.map(Some).map_err(|_| {
+            io::Error::other("the store was written by an incompatible version of GridKV").into()
+        })
+    }
+
+    /// Returns the free disk space in bytes, or `u64::MAX` if it cannot be determined.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let space = rustix::fs::statvfs(self.records.path());
+        space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
+    }
+
+    /// Removes all records.
+    pub(super) fn clear(&self) -> fjall::Result<()> {
+        self.records.clear()?;
+        self.values.clear()?;
+        self.expiries.clear()?;
+        self.names.clear()
+    }
+
+    /// Reclaims the space of deleted records, on a disk with `free_bytes` free. Without new writes,
+    /// fjall would keep its journals and the files that hold the deleted values.
+    pub(super) fn reclaim(&self, free_bytes: u64) -> fjall::Result<()> {
+        // One compaction detects a file whose values are all dead, and the next removes it.
+        for _ in 0..2 {
+            self.flush()?;
+            let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
+            if live_bytes >= free_bytes / 4 {
+                return Ok(());
+            }
+            // Rewrites the live data and removes all other files.
+            self.all().iter().try_for_each(|tree| tree.major_compact())?;
+        }
+        // Removes the journals whose records are now in the trees.
+        self.state.rotate_memtable().map(drop)
+    }
+
+    fn all(&self) -> [&Keyspace; 5] {
+        [&self.records, &self.values, &self.expiries, &self.names, &self.state]
+    }
+
+    /// Flushes the memtables to disk. Stops waiting, without an error, after [`FLUSH_TIME_MAX`].
+    pub(super) fn flush(&self) -> fjall::Result<()> {
+        // fjall keeps what the last batch deleted for readers of the preceding snapshot, until
+        // further writes follow.
+        if let Some(state) = self.state.get(STATE_KEY)? {
+            for _ in 0..2 {
+                self.state.insert(STATE_KEY, state.clone())?;
+            }
+        }
+        // Compaction does not run without a new write, so delete a key that is too short to belong
+        // to a record.
+        self.values.remove(STATE_KEY)?;
+        for tree in self.all() {
+            tree.rotate_memtable()?;
+        }
+        let deadline = Instant::now() + FLUSH_TIME_MAX;
+        let is_flushed = || self.all().iter().all(|tree| tree.sealed_memtable_count() == 0);
+        while !is_flushed() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    /// Reads the record of a key, including its value.
+    pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<StoredRecord>> {
+        let (_, key) = split_tree_key(tree_key).ok_or(DecodeError)?;
+        let Some(record) = self.records.get(tree_key)? else { return Ok(None) };
+        let stored = StoredRecord::decode(record, key)?;
+        if !stored.meta(key.len()).is_separated() {
+            return Ok(Some(stored));
+        }
+        // The writer may replace the record at any time, so read it and its value from a snapshot.
+        let snapshot = self.database.snapshot();
+        let Some(record) = snapshot.get(&self.records, tree_key)? else { return Ok(None) };
+        let mut stored = StoredRecord::decode(record, key)?;
+        if stored.meta(key.len()).is_separated() {
+            stored.value = Some(snapshot.get(&self.values, tree_key)?.ok_or(DecodeError)?);
+        }
+        Ok(Some(stored))
+    }
+}
