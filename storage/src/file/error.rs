@@ -15,6 +15,14 @@ pub enum RecoveryError {
         /// The underlying error.
         source: io::Error,
     },
+    /// Recovered data could not be made durable.
+    #[error("cannot sync {file}")]
+    Sync {
+        /// Name of the file.
+        file: String,
+        /// The underlying error.
+        source: io::Error,
+    },
     /// The file has a format that this version cannot read.
     #[error(
         "{file} has format {format}, but this version reads formats {FORMAT_MIN} to {FORMAT}: use \

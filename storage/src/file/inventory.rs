@@ -2,13 +2,13 @@
 
 use gridkv_cluster::Version;
 
+use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
     DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
     SegmentId, Trailer, parse_header, read_trailer, u64_at,
 };
 use super::log::{FileMeta, FileState};
-use super::recover::{Damage, ONE_HEADER};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
 
 /// A segment found in a file.
@@ -143,13 +143,13 @@ impl Inventory {
                 (FileState::Releasing, None)
             }
             HeaderState::Damaged => {
-                let part = "the header of the segment";
+                let part = DamagedPart::BothHeaders;
                 self.damages.push(Damage::new(name.clone(), None, 0, DATA_START, part));
                 (FileState::Damaged, None)
             }
             HeaderState::OneCorrupt(header) => {
-                let damage = Damage::new(name.clone(), header.segment, 0, BLOCK_BYTES, ONE_HEADER);
-                self.damages.push(damage);
+                let part = DamagedPart::OneHeader;
+                self.damages.push(Damage::new(name.clone(), header.segment, 0, BLOCK_BYTES, part));
                 (FileState::Free, Some(header))
             }
             HeaderState::Intact(header) | HeaderState::OneBlank(header) => {
@@ -197,7 +197,7 @@ impl Inventory {
                 let duplicate =
                     FileMeta::new(FileState::Damaged, SegmentId(0), segment.bytes as u32);
                 self.files[segment.file.0 as usize] = Some(duplicate);
-                let part = "the segment number, which another file also has";
+                let part = DamagedPart::DuplicateSegment;
                 let name = disk.name(segment.file);
                 self.damages.push(Damage::new(name, Some(segment.id), 0, 0, part));
             }
@@ -215,8 +215,12 @@ pub(super) fn read<D: Disk>(
 ) -> Result<Buffer, RecoveryError> {
     let mut buffer = zeroed(len);
     disk.read_blocking(file, offset, &mut buffer)
-        .map_err(|source| RecoveryError::Read { file: disk.name(file), source })?;
+        .map_err(|source| read_error(disk, file, source))?;
     Ok(buffer)
+}
+
+pub(super) fn read_error<D: Disk>(disk: &D, file: FileId, source: std::io::Error) -> RecoveryError {
+    RecoveryError::Read { file: disk.name(file), source }
 }
 
 #[cfg(test)]

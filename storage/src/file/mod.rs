@@ -42,6 +42,7 @@
 
 mod checkpoint;
 mod compact;
+mod damage;
 mod error;
 pub(crate) mod format;
 pub(crate) mod index;
@@ -75,6 +76,7 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
+pub use self::damage::{Damage, DamagedPart};
 pub use self::error::RecoveryError;
 use self::format::{Kind, record_bytes};
 use self::index::{Index, KeyId, Location, RecordMeta};
@@ -85,7 +87,7 @@ pub use self::offline::{
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;
-pub use self::recover::{Damage, RecoveryReport};
+pub use self::recover::RecoveryReport;
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{

@@ -8,6 +8,7 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 
+use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
     DATA_START, HeaderBlock, Kind, LogLocation, Record, SegmentId, TocEntry, parse_header,
@@ -16,7 +17,7 @@ use super::format::{
 use super::index::Location;
 use super::inventory::read;
 use super::log::FileMeta;
-use super::recover::{Damage, RECORDS, RecoveryOptions, RecoveryReport};
+use super::recover::{RecoveryOptions, RecoveryReport};
 use super::scan::{Scan, scan, scan_records};
 use super::{FileOptions, FileStorage};
 use crate::backend::{
@@ -133,7 +134,7 @@ fn open_disk(path: &Path, method: SyncMethod) -> Result<DirectDisk, OfflineError
         .map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
 }
 
-pub(super) fn open_read_only(
+pub(super) fn recover_shard(
     directory: &Directory,
     index: u16,
     cut: Timestamp,
@@ -142,7 +143,7 @@ pub(super) fn open_read_only(
     let options = options(directory, index);
     let recovery = RecoveryOptions { cut, is_offline: true };
     let disk = open_disk(&path, SyncMethod::Dsync)?;
-    FileStorage::open_read_only(disk, file_options(directory, &path), &options, recovery)
+    FileStorage::recover(disk, file_options(directory, &path), &options, recovery)
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
@@ -164,7 +165,7 @@ pub fn is_file_backend(directory: &Directory) -> bool {
 /// [`OfflineError`] if the shard cannot be read at all. Corruption is listed in the report and is
 /// not an error.
 pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, OfflineError> {
-    let (mut store, recovered) = open_read_only(directory, index, Timestamp(u64::MAX))?;
+    let (mut store, recovered) = recover_shard(directory, index, Timestamp(u64::MAX))?;
     let totals = store.index.totals();
     let stats = store.log_stats().unwrap_or_default();
     let mut report = ShardReport {
@@ -228,7 +229,7 @@ impl<D: Disk> FileStorage<D> {
         let scanned = scan(id, &bytes, &self.token_key);
         report.record_count += scanned.entries.len() as u64;
         let name = self.log.disk.name(file);
-        let damage = |offset: usize, bytes: usize, part: &'static str| {
+        let damage = |offset: usize, bytes: usize, part: DamagedPart| {
             Damage::new(name.clone(), Some(id), offset, bytes, part)
         };
         let mut holes: Vec<(usize, usize)> =
@@ -237,14 +238,15 @@ impl<D: Disk> FileStorage<D> {
             holes.push((scanned.end, bytes.len() - scanned.end));
         }
         if holes.is_empty() && !self.toc_matches(file, &bytes, &scanned)? {
-            let part = "the table of contents, which does not match the segment's records";
+            let part = DamagedPart::MismatchedToc;
             report.damages.push(damage(self.log.file(file).bytes as usize, 0, part));
         }
         for (offset, bytes) in holes {
-            let is_same =
-                |it: &Damage| it.file == name && it.offset == offset as u64 && it.part == RECORDS;
+            let is_same = |it: &Damage| {
+                it.file == name && it.offset == offset as u64 && it.part == DamagedPart::Records
+            };
             if !report.damages.iter().any(is_same) {
-                report.damages.push(damage(offset, bytes, RECORDS));
+                report.damages.push(damage(offset, bytes, DamagedPart::Records));
             }
         }
         Ok(())
@@ -398,7 +400,7 @@ pub fn restore(
     let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
-        open: &|number| open_read_only(shards[number].0, shards[number].1, window.cut),
+        open: &|number| recover_shard(shards[number].0, shards[number].1, window.cut),
         includes: &|_, _| true,
     };
     source.restore_into(window, to, method)
@@ -429,7 +431,7 @@ pub fn read_copies<D: Disk + Clone>(
     let open = |number: usize| {
         let ShardCopy { disk, setup, options } = &copies[number];
         let recovery = RecoveryOptions { cut: window.cut, is_offline: true };
-        FileStorage::open_read_only(disk.clone(), setup.clone(), options, recovery)
+        FileStorage::recover(disk.clone(), setup.clone(), options, recovery)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
     let includes = &|_, _: &[u8]| true;
@@ -447,7 +449,7 @@ pub(super) struct MergeSource<'a, D> {
     pub(super) shard_count: usize,
     /// True if several shards may be replicas of the same key.
     pub(super) are_replicas: bool,
-    /// Opens a shard read-only. The previous shard is closed before the next is opened.
+    /// Recovers a shard. The previous shard is closed before the next is opened.
     pub(super) open: &'a dyn Fn(usize) -> Result<(FileStorage<D>, RecoveryReport), OfflineError>,
     /// Returns true if the given shard's records of the given key are included.
     pub(super) includes: &'a dyn Fn(usize, &[u8]) -> bool,

@@ -25,18 +25,19 @@ use gridkv_cluster::{Timestamp, Version, WallTime};
 
 use super::checkpoint::{self, Checkpoint};
 use super::compact::Compaction;
+use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, read_key, read_toc,
     record_bytes, record_bytes_max, size_u32, toc_bytes,
 };
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
-use super::inventory::{Inventory, SegmentInfo, read, take_inventory};
+use super::inventory::{Inventory, SegmentInfo, read, read_error, take_inventory};
 use super::log::{FileState, RecoveredWal, Wal};
 use super::purge::PurgeMap;
 use super::read_ahead::{ByteRange, ReadAhead};
 use super::reads::Reads;
-use super::scan::{Hole, Scan, scan};
+use super::scan::{Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
 use super::{FileOptions, FileStorage};
@@ -48,46 +49,6 @@ use crate::memory::MemoryStorage;
 const BATCH_LEN_MAX: usize = 1 << 23;
 /// Progress is logged if a store has at least this many segments.
 const PROGRESS_SEGMENTS_MIN: usize = 16;
-
-/// A corrupt region of a WAL.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    /// Name of the file.
-    pub file: String,
-    /// Number of the segment, if it is known.
-    pub segment: Option<u32>,
-    /// Offset in the file, in bytes.
-    pub offset: u64,
-    /// Length in bytes; 0 if unknown.
-    pub bytes: u64,
-    /// Description of the damaged part.
-    pub part: &'static str,
-}
-
-/// Corruption of records, which are lost.
-pub(super) const RECORDS: &str = "records";
-/// Corruption of the table of contents, which can be rebuilt from the records.
-const TOC: &str = "the table of contents of the segment";
-/// Corruption of one header copy, which the other copy makes up for.
-pub(super) const ONE_HEADER: &str = "one of the two headers of the segment";
-
-impl Damage {
-    pub(super) fn new(
-        file: String,
-        segment: Option<SegmentId>,
-        offset: usize,
-        bytes: usize,
-        part: &'static str,
-    ) -> Self {
-        let segment = segment.map(|id| id.0);
-        Self { file, segment, offset: offset as u64, bytes: bytes as u64, part }
-    }
-
-    /// Returns true if records may have been lost without any other trace.
-    fn loses_records(&self) -> bool {
-        ![TOC, ONE_HEADER].contains(&self.part)
-    }
-}
 
 /// The result of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,14 +87,15 @@ impl<D: Disk> FileStorage<D> {
         now: WallTime,
     ) -> Result<(Self, RecoveryReport), RecoveryError> {
         let all = RecoveryOptions { cut: Timestamp(u64::MAX), is_offline: false };
-        let (mut store, report) = Self::open_read_only(disk, file_options, options, all)?;
+        let (mut store, report) = Self::recover(disk, file_options, options, all)?;
         store.now = now;
         store.start_run()?;
         Ok((store, report))
     }
 
-    /// Rebuilds the index without starting a new segment.
-    pub(super) fn open_read_only(
+    /// Rebuilds the index, and syncs the segments whose data may not be durable. Starts no new
+    /// segment, so the store cannot accept writes yet.
+    pub(super) fn recover(
         mut disk: D,
         file_options: FileOptions,
         options: &Options,
@@ -310,8 +272,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
             if let Some(entries) = scanned.remove(&segment.id) {
                 self.replay_segment(segment, entries.into_iter());
             } else {
+                let disk = &mut self.store.log.disk;
                 let bytes =
-                    tocs.next(&mut self.store.log.disk).map_err(RecoveryError::StartSegment)?;
+                    tocs.next(disk).map_err(|source| read_error(disk, segment.file, source))?;
                 self.load_sealed(segment, bytes.as_deref())?;
                 bytes.into_iter().for_each(|bytes| tocs.recycle(bytes));
             }
@@ -370,7 +333,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let disk = &mut self.store.log.disk;
         run_blocking(disk, Op::Sync { file })
             .map(|_| ())
-            .map_err(|source| RecoveryError::Read { file: disk.name(file), source })
+            .map_err(|source| RecoveryError::Sync { file: disk.name(file), source })
     }
 
     /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
@@ -395,7 +358,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                     self.replay_segment(segment, entries);
                     return Ok(());
                 }
-                None => self.report_damage(segment, segment.bytes, 0, TOC),
+                None => self.report_damage(segment, segment.bytes, 0, DamagedPart::Toc),
             }
         }
         let entries = self.scan_sealed(segment)?;
@@ -430,11 +393,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let bytes = read(&mut self.store.log.disk, segment.file, 0, len)?;
         let scanned = scan(segment.id, &bytes, &self.store.token_key);
         for hole in &scanned.holes {
-            self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
+            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
         }
         // A scan reports a missing commit only if a valid one follows it.
         if scanned.end < len {
-            self.report_damage(segment, scanned.end, len - scanned.end, RECORDS);
+            self.report_damage(segment, scanned.end, len - scanned.end, DamagedPart::Records);
         }
         Ok(scanned.entries)
     }
@@ -444,12 +407,12 @@ impl<'a, D: Disk> Recovery<'a, D> {
         segment: &SegmentInfo,
         offset: usize,
         bytes: usize,
-        part: &'static str,
+        part: DamagedPart,
     ) {
         let file = self.store.log.disk.name(segment.file);
         tracing::error!(
             directory = %self.store.directory, file, segment = segment.id.0, offset, bytes,
-            what = part, "the write-ahead log is damaged"
+            what = %part, "the write-ahead log is damaged"
         );
         self.store.log.file_mut(segment.file).state = FileState::Damaged;
         self.report.damages.push(Damage::new(file, Some(segment.id), offset, bytes, part));
@@ -467,7 +430,14 @@ impl<'a, D: Disk> Recovery<'a, D> {
             return Vec::new();
         }
         self.report.scanned_count += 1;
-        let entries = self.classify(segment, scan);
+        let end = match self.known_end(segment.id) {
+            Some(known_end) => self.check_earlier_run(segment, &scan, known_end),
+            None => self.check_last_run(segment, &scan),
+        };
+        self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
+        self.store.log.file_mut(segment.file).data_end = size_u32(end);
+        let mut entries = scan.entries;
+        entries.retain(|entry| (entry.offset as usize) < end);
         entries.iter().for_each(|entry| self.store.purges.replay(entry));
         if self.store.log.file(segment.file).state != FileState::Damaged {
             self.store.log.seal_recovered(segment.file, &entries);
@@ -491,7 +461,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if count > 0 {
             if segment.has_blank_copy {
                 let file = self.store.log.disk.name(segment.file);
-                let damage = Damage::new(file, Some(segment.id), 0, BLOCK_BYTES, ONE_HEADER);
+                let damage =
+                    Damage::new(file, Some(segment.id), 0, BLOCK_BYTES, DamagedPart::OneHeader);
                 self.report.damages.push(damage);
             }
             let end = LogLocation::new(segment.id, self.store.log.file(segment.file).data_end);
@@ -510,34 +481,43 @@ impl<'a, D: Disk> Recovery<'a, D> {
         })
     }
 
-    /// Distinguishes torn writes from corruption, and returns the valid entries.
-    fn classify(&mut self, segment: &SegmentInfo, scan: Scan) -> Vec<TocEntry> {
-        let durable_end = self.durable_ends.get(&segment.id).map_or(0, |offset| *offset as usize);
+    /// Returns the highest offset of a segment that a commit reports as durable.
+    fn durable_end(&self, id: SegmentId) -> usize {
+        self.durable_ends.get(&id).map_or(0, |offset| *offset as usize)
+    }
+
+    /// Returns the end of the valid data in a segment that an earlier recovery has examined. All
+    /// data before `known_end` was durable, so any gap in it is reported as corruption.
+    fn check_earlier_run(&mut self, segment: &SegmentInfo, scan: &Scan, known_end: usize) -> usize {
+        for hole in scan.holes.iter().filter(|hole| hole.offset < known_end) {
+            self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+        }
+        let durable_end =
+            if known_end <= segment.bytes { known_end } else { self.durable_end(segment.id) };
+        if scan.end < durable_end {
+            self.report_damage(segment, scan.end, durable_end - scan.end, DamagedPart::Records);
+        }
+        scan.end.min(known_end)
+    }
+
+    /// Returns the end of the valid data in a segment of the last run. A gap in durable data is
+    /// reported as corruption. Any other is a torn write, and the WAL ends before its commit.
+    fn check_last_run(&mut self, segment: &SegmentInfo, scan: &Scan) -> usize {
+        let durable_end = self.durable_end(segment.id);
         let is_later_durable = self.durable_ends.keys().any(|id| *id > segment.id);
-        let known_end = self.known_end(segment.id);
-        let was_durable = |hole: &Hole| match known_end {
-            Some(end) => hole.offset < end,
-            None => hole.offset < durable_end || (is_later_durable && hole.has_successor),
-        };
-        // The end of the valid data. It never lies inside a commit.
-        let mut end = match known_end {
-            Some(end) => scan.end.min(end),
-            None if self.is_truncated => DATA_START,
-            None => scan.end,
-        };
-        let durable_end = known_end.filter(|end| *end <= segment.bytes).unwrap_or(durable_end);
+        let mut end = if self.is_truncated { DATA_START } else { scan.end };
         for hole in &scan.holes {
-            if was_durable(hole) {
-                self.report_damage(segment, hole.offset, hole.bytes, RECORDS);
-            } else if known_end.is_none() {
+            if hole.offset < durable_end || (is_later_durable && hole.has_successor) {
+                self.report_damage(segment, hole.offset, hole.bytes, DamagedPart::Records);
+            } else {
                 end = end.min(hole.commit_at);
                 self.is_truncated = true;
             }
         }
-        if scan.end < durable_end || (scan.has_damaged_tail && known_end.is_none()) {
-            self.report_damage(segment, scan.end, durable_end.saturating_sub(scan.end), RECORDS);
-            end = end.min(scan.end);
-        } else if end < scan.end && known_end.is_none() {
+        if scan.end < durable_end || scan.has_damaged_tail {
+            let missing_bytes = durable_end.saturating_sub(scan.end);
+            self.report_damage(segment, scan.end, missing_bytes, DamagedPart::Records);
+        } else if end < scan.end {
             self.report.torn_bytes += (scan.end - end) as u64;
             tracing::info!(
                 directory = %self.store.directory,
@@ -545,9 +525,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 "truncating a torn write that was never acknowledged as durable"
             );
         }
-        self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
-        self.store.log.file_mut(segment.file).data_end = size_u32(end);
-        scan.entries.into_iter().filter(|entry| (entry.offset as usize) < end).collect()
+        end
     }
 
     /// Applies an entry's side effects, and returns its record if it may be its key's newest.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::{ShardRange, Slot};
 
-use super::offline::{MergeSource, OfflineError, RestoreStats, RestoreWindow, open_read_only};
+use super::offline::{MergeSource, OfflineError, RestoreStats, RestoreWindow, recover_shard};
 use crate::directory::Directory;
 use crate::disk::SyncMethod;
 
@@ -54,7 +54,7 @@ pub fn restore_slots(
         open: &|number| {
             let (index, shard) = shards[number];
             fetch(index, shard).map_err(OfflineError::Fetch)?;
-            open_read_only(from[index].snapshot, shard, window.cut)
+            recover_shard(from[index].snapshot, shard, window.cut)
         },
         includes: &|number, key| from[shards[number].0].slots.contains(&Slot::for_key(key)),
     };

@@ -61,7 +61,7 @@ fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let cut = gridkv_cluster::Timestamp(u64::MAX);
     let extent = recover::RecoveryOptions { cut, is_offline: true };
     let (mut store, recovered) =
-        FileStorage::open_read_only(disk.clone(), small_options(), &options, extent).unwrap();
+        FileStorage::recover(disk.clone(), small_options(), &options, extent).unwrap();
     let mut report = ShardReport { damages: recovered.damages, ..ShardReport::default() };
     for file in store.segment_files() {
         store.check_file(file, &mut report).unwrap();
@@ -77,7 +77,7 @@ fn sealed_segment_with_damaged_contents_is_scanned() {
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
     let mut fx = fx.reopen(disk);
-    let part = "the table of contents of the segment";
+    let part = DamagedPart::Toc;
     let damage =
         Damage::new(file.name(), Some(SegmentId(segment)), SEGMENT_BYTES as usize, 0, part);
     assert_eq!(fx.recovered.damages, [damage]);
@@ -94,7 +94,10 @@ fn damaged_value_fails_its_reads_and_no_others() {
     disk.flip_bit(file, offset + 500, 3);
     let found = check_offline(&disk);
     let found = only_damage(&found);
-    assert_eq!((&found.file, found.offset, found.part), (&file.name(), offset, "records"));
+    assert_eq!(
+        (&found.file, found.offset, found.part),
+        (&file.name(), offset, DamagedPart::Records)
+    );
     let mut fx = fx.reopen(disk);
     assert_eq!(fx.recovered.damages, [], "values are not read at the start");
     let error = fx.read(&key(3)).unwrap_err();
@@ -118,7 +121,7 @@ fn damage_in_open_segment_spares_the_rest() {
     let mut fx = fx.reopen(disk);
     let found = only_damage(&fx.recovered.damages);
     assert_eq!((&found.file, found.segment, found.offset), (&file.name(), Some(segment), offset));
-    assert_eq!((found.part, fx.recovered.torn_bytes), ("records", 0));
+    assert_eq!((found.part, fx.recovered.torn_bytes), (DamagedPart::Records, 0));
     assert_eq!(fx.stats().lost_count, 1);
     model.remove(&key(7));
     fx.assert_contents(&model);
@@ -179,7 +182,7 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
         } else {
             disk.flip_bit(file, at + 24, 0);
         }
-        let part = "one of the two headers of the segment";
+        let part = DamagedPart::OneHeader;
         let damage = Damage::new(file.name(), Some(SegmentId(1)), 0, BLOCK_BYTES, part);
         assert_eq!(check_offline(&disk), std::slice::from_ref(&damage));
         let mut fx = fx.reopen(disk.clone());
@@ -208,7 +211,7 @@ fn segment_without_headers_is_quarantined() {
     flip_headers(&disk, file);
     let quarantined_bytes = disk.bytes(file);
     let mut fx = fx.reopen(disk.clone());
-    let damage = Damage::new(file.name(), None, 0, DATA_START, "the header of the segment");
+    let damage = Damage::new(file.name(), None, 0, DATA_START, DamagedPart::BothHeaders);
     assert_eq!(fx.recovered.damages, [damage]);
     assert_eq!(fx.stats().lost_count, 1);
     lost.iter().for_each(|number| assert!(model.remove(&key(*number)).is_some()));
@@ -369,7 +372,7 @@ fn check_finds_mismatched_contents() {
     let found = check_offline(&disk);
     let damage = only_damage(&found);
     assert_eq!(damage.file, file.name());
-    assert_eq!(damage.part, "the table of contents, which does not match the segment's records");
+    assert_eq!(damage.part, DamagedPart::MismatchedToc);
 }
 
 #[test]
@@ -441,7 +444,7 @@ fn duplicate_segment_is_harmless() {
         let mut fx = fx.reopen(disk.clone());
         let found = only_damage(&fx.recovered.damages);
         assert_eq!(found.file, copy.name());
-        assert_eq!(found.part, "the segment number, which another file also has");
+        assert_eq!(found.part, DamagedPart::DuplicateSegment);
         fx.assert_contents(&model);
         disk.crash();
         assert_eq!(disk.bytes(copy), Some(bytes), "it is kept");

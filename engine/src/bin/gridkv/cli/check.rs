@@ -133,16 +133,17 @@ fn describe_torn_tail(report: &ShardReport) -> String {
 }
 
 fn describe_damage(shard: u16, damage: &Damage) -> String {
-    let Damage { file, segment, offset, bytes, part: what } = damage;
+    let Damage { file, segment, offset, bytes, part } = damage;
     let segment = segment.map_or_else(|| "unknown".to_owned(), |it| it.to_string());
     format!(
-        "shard {shard}: damage in {file}, segment {segment}, offset {offset}, {bytes} bytes: {what}"
+        "shard {shard}: damage in {file}, segment {segment}, offset {offset}, {bytes} bytes: {part}"
     )
 }
 
 fn to_json(reports: &[ShardReport]) -> Value {
     let damage = |damage: &Damage| {
-        let Damage { file, segment, offset, bytes, part: what } = damage;
+        let Damage { file, segment, offset, bytes, part } = damage;
+        let what = part.to_string();
         json!({ "file": file, "segment": segment, "offset": offset, "bytes": bytes, "what": what })
     };
     let shard = |report: &ShardReport| {
