@@ -86,7 +86,14 @@ pub enum CallReply {
     /// The node's health report.
     Report(Report),
     /// The number of pending comparisons, and the reasons why others were abandoned.
-    Repair(u64, Vec<String>),
+    Repair { pending: u64, problems: Vec<String> },
+}
+
+impl CallReply {
+    /// The reply to a [`Call::Snapshot`] that was accepted.
+    pub const SNAPSHOT_STARTED: Self = Self::Bool(true);
+    /// The reply to [`Call::SnapshotStatus`] while the snapshot is in progress.
+    pub const SNAPSHOT_PENDING: Self = Self::Bool(false);
 }
 
 macro_rules! impl_codec {

@@ -16,7 +16,9 @@ use gridkv_cluster::Timestamp;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_core::error::Error;
 
+use super::calls::call;
 use crate::api::handle::Handle;
 use crate::backup::snapshot::start;
 use crate::runtime::clock::wall_time;
@@ -28,37 +30,58 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that a member waits per preceding member before it starts a scheduled snapshot itself.
 const STAGGER_DELAY: Duration = Duration::from_secs(2);
 
-/// Takes a snapshot with this name on all members, blocking until done. Returns one line per
-/// member, with its name and snapshot directory. On failure, completed snapshots are kept.
-pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, String> {
+type Result<T> = std::result::Result<T, ClusterSnapshotError>;
+
+/// The reason why a cluster-wide snapshot failed. Parts that have started continue, and are kept.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClusterSnapshotError {
+    #[error("this node is not part of a cluster; run `gridkv snapshot` without --cluster")]
+    Standalone,
+    #[error("{member} is unreachable and may have writes that the other members are missing")]
+    Unreachable { member: String },
+    #[error("{member}: {reason}")]
+    Failed { member: String, reason: String },
+    #[error("unexpected reply from {member}: {reply:?}")]
+    UnexpectedReply { member: String, reply: CallReply },
+    #[error(transparent)]
+    Engine(#[from] Error),
+}
+
+impl ClusterSnapshotError {
+    /// Converts a reply that does not indicate success.
+    fn from_reply(member: &Member, reply: CallReply) -> Self {
+        let member = member.name.clone();
+        match reply {
+            CallReply::Failed(reason) => Self::Failed { member, reason },
+            reply => Self::UnexpectedReply { member, reply },
+        }
+    }
+}
+
+/// One member's completed part of a snapshot.
+pub(crate) struct MemberSnapshot {
+    pub(crate) member: String,
+    /// The snapshot's directory on that member.
+    pub(crate) path: String,
+}
+
+/// Takes a snapshot with this name on all members, blocking until done.
+pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<Vec<MemberSnapshot>> {
     if !handle.is_replicated() {
-        return Err("this node is not part of a cluster; run `gridkv snapshot` without --cluster"
-            .to_owned());
+        return Err(ClusterSnapshotError::Standalone);
     }
     let state = require_all_alive(handle)?;
     start_on_all_members(handle, &state, name)?;
-    let mut lines = String::new();
-    for member in &state.topology.members {
-        let path = loop {
-            match call_member(handle, member, Call::SnapshotStatus(name.to_owned()))? {
-                CallReply::Path(path) => break path,
-                CallReply::Bool(false) => std::thread::sleep(POLL_INTERVAL),
-                other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
-            }
-        };
-        lines.push_str(&format!("{} {path}\n", member.name));
-    }
-    Ok(lines.trim_end().to_owned())
+    state.topology.members.iter().map(|member| wait_for_member(handle, member, name)).collect()
 }
 
 /// Starts a snapshot on all members, after giving each preceding member time to do so first.
-/// Does nothing if `is_cancelled` becomes true in the meantime. Blocks. On failure, snapshots that
-/// have already started continue.
+/// Does nothing if `is_cancelled` becomes true in the meantime. Blocks.
 pub(crate) fn start_staggered_snapshots(
     handle: &Handle,
     name: &dyn Fn() -> String,
     is_cancelled: &dyn Fn() -> bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let state = require_all_alive(handle)?;
     let members = state.topology.members.iter();
     let preceding = members.take_while(|it| Some(it.node()) != state.local);
@@ -73,49 +96,54 @@ pub(crate) fn start_staggered_snapshots(
 }
 
 /// Returns the cluster state, or an error if a member is unreachable.
-fn require_all_alive(handle: &Handle) -> Result<ClusterState, String> {
-    let state = block_on(handle.cluster_state()).map_err(|error| error.to_string())?;
+fn require_all_alive(handle: &Handle) -> Result<ClusterState> {
+    let state = block_on(handle.cluster_state())?;
     let members = &state.topology.members;
     if let Some(member) = members.iter().find(|it| !state.alive.contains(&it.node())) {
-        let problem = "is unreachable and may have writes that the other members are missing";
-        return Err(format!("{} {problem}", member.name));
+        return Err(ClusterSnapshotError::Unreachable { member: member.name.clone() });
     }
     Ok(state)
 }
 
 /// Asks every member to start a snapshot at a common cut. Does not wait for completion.
-fn start_on_all_members(handle: &Handle, state: &ClusterState, name: &str) -> Result<(), String> {
+fn start_on_all_members(handle: &Handle, state: &ClusterState, name: &str) -> Result<()> {
     let drift_max = handle.node().config.cluster.clock_drift_max;
     let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
     for member in &state.topology.members {
-        match call_member(handle, member, Call::Snapshot { name: name.to_owned(), cut: cut.0 })? {
-            CallReply::Bool(true) => {}
-            other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
+        let request = Call::Snapshot { name: name.to_owned(), cut: cut.0 };
+        match block_on(call(handle, member.node(), request))? {
+            CallReply::SNAPSHOT_STARTED => {}
+            reply => return Err(ClusterSnapshotError::from_reply(member, reply)),
         }
     }
     Ok(())
 }
 
-/// Calls a member and blocks until it replies. A failure reply becomes an error.
-fn call_member(handle: &Handle, member: &Member, call: Call) -> Result<CallReply, String> {
-    match block_on(super::calls::call(handle, member.node(), call)) {
-        Ok(CallReply::Failed(reason)) => Err(format!("{}: {reason}", member.name)),
-        result => result.map_err(|error| error.to_string()),
+/// Polls a member until its part of the snapshot is complete.
+fn wait_for_member(handle: &Handle, member: &Member, name: &str) -> Result<MemberSnapshot> {
+    loop {
+        match block_on(call(handle, member.node(), Call::SnapshotStatus(name.to_owned())))? {
+            CallReply::Path(path) => {
+                return Ok(MemberSnapshot { member: member.name.clone(), path });
+            }
+            CallReply::SNAPSHOT_PENDING => std::thread::sleep(POLL_INTERVAL),
+            reply => return Err(ClusterSnapshotError::from_reply(member, reply)),
+        }
     }
 }
 
 /// Starts this node's part of a cluster-wide snapshot.
 pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
     match start(handle, Some(name), Some(cut)) {
-        Ok(_) => CallReply::Bool(true),
+        Ok(_) => CallReply::SNAPSHOT_STARTED,
         Err(error) => CallReply::Failed(error.to_string()),
     }
 }
 
-/// Returns the outcome of this node's part of a snapshot, or `Bool(false)` if there is none yet.
+/// Returns the status of this node's part of a snapshot.
 pub(super) fn local_snapshot_outcome(handle: &Handle, name: &str) -> CallReply {
     match handle.node().snapshots.part_result(name) {
-        None => CallReply::Bool(false),
+        None => CallReply::SNAPSHOT_PENDING,
         Some(Ok(path)) => CallReply::Path(path),
         Some(Err(reason)) => CallReply::Failed(reason),
     }

@@ -97,6 +97,7 @@ impl Cluster for ClusterOps {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(), String> {
         backup::start_staggered_snapshots(handle, name, is_cancelled)
+            .map_err(|error| error.to_string())
     }
 
     /// Transfers this node's role as proposer to other nodes and notifies the members that it is

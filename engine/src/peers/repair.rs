@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::anti_entropy::RepairFailure;
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::topology::Member;
 use gridkv_cluster::wire::VERSION_REPAIR;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
@@ -16,33 +18,59 @@ use crate::api::handle::Handle;
 /// The status of a repair. It has succeeded when nothing is pending and there are no problems.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RepairStatus {
-    /// Anti-entropy sessions that may still succeed, summed over all members.
+    /// Number of anti-entropy sessions that may still succeed.
     pending: u64,
-    /// The reasons why replicas may still differ, each prefixed with a member name.
+    /// The reasons why replicas may still differ.
     problems: Vec<String>,
 }
 
-/// Starts the repair `id` on every member that has not started it, and returns its status.
+/// The reason why a member's progress is unknown. The message follows the member's name.
+#[derive(Debug, thiserror::Error)]
+enum PollError {
+    #[error("is unreachable")]
+    Unreachable,
+    #[error("runs an older protocol; run `gridkv repair` there")]
+    Outdated,
+    #[error("did not respond")]
+    NoResponse,
+}
+
+/// Starts the repair `id` on every member that has not started it, and returns its status. Each
+/// problem begins with the name of the member that has it.
 pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Error> {
     let state = handle.cluster_state().await?;
-    let mut status = RepairStatus::default();
+    let mut total = RepairStatus::default();
     for member in state.topology.active_members() {
-        let is_self = state.local == Some(member.node());
-        let problems = if !is_self && !state.alive.contains(&member.node()) {
-            vec!["is unreachable".to_owned()]
-        } else if !is_self && member.version < VERSION_REPAIR {
-            vec!["runs an older protocol; run `gridkv repair` there".to_owned()]
-        } else if let Ok(CallReply::Repair(pending, problems)) =
-            super::calls::call(handle, member.node(), Call::Repair(id)).await
-        {
-            status.pending = status.pending.saturating_add(pending);
-            problems
-        } else {
-            vec!["did not respond".to_owned()]
-        };
-        status.problems.extend(problems.iter().map(|it| format!("{} {it}", member.name)));
+        let name = &member.name;
+        match poll_member(handle, &state, member, id).await {
+            Ok(status) => {
+                total.pending = total.pending.saturating_add(status.pending);
+                total.problems.extend(status.problems.iter().map(|it| format!("{name} {it}")));
+            }
+            Err(error) => total.problems.push(format!("{name} {error}")),
+        }
     }
-    Ok(status)
+    Ok(total)
+}
+
+/// Asks one member to start the repair `id` if necessary, and returns that member's status.
+async fn poll_member(
+    handle: &Handle,
+    state: &ClusterState,
+    member: &Member,
+    id: u64,
+) -> Result<RepairStatus, PollError> {
+    let is_remote = state.local != Some(member.node());
+    if is_remote && !state.alive.contains(&member.node()) {
+        return Err(PollError::Unreachable);
+    }
+    if is_remote && member.version < VERSION_REPAIR {
+        return Err(PollError::Outdated);
+    }
+    match super::calls::call(handle, member.node(), Call::Repair(id)).await {
+        Ok(CallReply::Repair { pending, problems }) => Ok(RepairStatus { pending, problems }),
+        _ => Err(PollError::NoResponse),
+    }
 }
 
 /// Starts or polls this node's part of the repair `id`.
@@ -58,7 +86,7 @@ pub(super) async fn repair_local(handle: &Handle, id: u64) -> Result<CallReply, 
         .filter_map(|(peer, failure)| Some(describe(*failure, &topology.by_node(*peer)?.name)))
         .collect();
     let pending = cores.iter().map(|core| core.pending_count as u64).sum();
-    Ok(CallReply::Repair(pending, problems.into_iter().collect()))
+    Ok(CallReply::Repair { pending, problems: problems.into_iter().collect() })
 }
 
 fn describe(failure: RepairFailure, peer: &str) -> String {

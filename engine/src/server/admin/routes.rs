@@ -112,7 +112,13 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
 
 fn snapshot(handle: &Handle, name: Option<String>) -> Response {
     let Some(name) = name else { return Response::line(400, "missing parameter name=NAME") };
-    Response::from_outcome(backup::snapshot_cluster(handle, &name))
+    match backup::snapshot_cluster(handle, &name) {
+        Ok(parts) => {
+            let lines = parts.iter().map(|part| format!("{} {}", part.member, part.path));
+            Response::line(200, lines.collect::<Vec<_>>().join("\n"))
+        }
+        Err(error) => Response::line(409, error),
+    }
 }
 
 fn set_draining(handle: &Handle, is_draining: bool) -> Result<Response, Error> {
