@@ -2,7 +2,7 @@
 //!
 //! A `Suspicion` exists from the first failed probe until the member refutes it or is declared
 //! dead. With Lifeguard, the timeout starts long and shrinks with each independent confirmation. A
-//! node that is itself degraded, and whose suspicions nobody confirms, is therefore slow to declare
+//! node that is itself degraded, and whose suspicions are unconfirmed, is therefore slow to declare
 //! others dead.
 
 use std::collections::BTreeSet;

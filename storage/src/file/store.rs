@@ -405,7 +405,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
         self.now = now;
-        // Samples are interchangeable, so use any that has been loaded, whoever requested it.
+        // Samples are interchangeable, so use any that has been loaded, even for another request.
         let is_loaded = |key_id: &KeyId| {
             self.find_live(*key_id, now).is_some_and(|meta| self.is_key_resident(*key_id, &meta))
         };

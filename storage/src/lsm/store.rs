@@ -424,7 +424,7 @@ impl Keyspace for LsmStorage {
         if key_count == 0 {
             return Step::Done(None);
         }
-        // Samples are interchangeable, so use any that has been loaded, whoever requested it.
+        // Samples are interchangeable, so use any that has been loaded, even for another request.
         let loaded =
             self.pending_samples.iter().position(|sample| self.loads.has_blocks(sample.from));
         let sample = loaded.and_then(|at| self.pending_samples.remove(at)).unwrap_or_else(|| {
