@@ -43,7 +43,8 @@ fn client_waits_for_two_commits_at_most() {
         }
         fx.tick();
         let (durable, sync_count) = (fx.store.durable(), fx.stats().sync_count);
-        while let Some((_, before)) = waiting.pop_front_if(|(position, _)| *position <= durable) {
+        let durable_count = waiting.partition_point(|(position, _)| *position <= durable);
+        for (_, before) in waiting.drain(..durable_count) {
             assert!(sync_count <= before + 2, "it waited for {} syncs", sync_count - before);
         }
         let oldest = waiting.front().map_or(sync_count, |(_, before)| *before);
@@ -207,7 +208,9 @@ impl SteadyWriter {
         self.now += Self::TICK;
         self.fx.tick_after(Self::TICK);
         let durable = self.fx.store.durable();
-        while self.pending.pop_front_if(|(position, _)| *position <= durable).is_some() {}
+        while self.pending.front().is_some_and(|(position, _)| *position <= durable) {
+            self.pending.pop_front();
+        }
     }
 }
 
