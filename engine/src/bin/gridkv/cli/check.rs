@@ -6,7 +6,7 @@
 //! | 1 | the data is damaged; each location is listed |
 //! | 2 | the directory is unreadable: in use, missing, or in another format |
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -54,19 +54,24 @@ fn is_intact(reports: &[ShardReport]) -> bool {
 }
 
 fn open(path: &Path) -> Result<Directory, String> {
-    let opened = if Directory::is_snapshot(path) {
-        Directory::open_snapshot(path).map(|(directory, _)| directory)
-    } else {
-        Directory::open(path).map(|directory| {
-            // A cluster node derives its tokens from the cluster's secret.
-            let persisted = std::fs::read(path.join(TOPOLOGY)).ok();
-            match persisted.and_then(|persisted| persisted_token_secret(&persisted)) {
-                Some(secret) => directory.with_token_secret(secret),
-                None => directory,
-            }
-        })
-    };
-    opened.map_err(|error| error_chain(&error))
+    if Directory::is_snapshot(path) {
+        let (directory, _) = Directory::open_snapshot(path).map_err(|error| error_chain(&error))?;
+        return Ok(directory);
+    }
+    let directory = Directory::open(path).map_err(|error| error_chain(&error))?;
+    Ok(match read_token_secret(&path.join(TOPOLOGY))? {
+        Some(secret) => directory.with_token_secret(secret),
+        None => directory,
+    })
+}
+
+/// Reads the secret from which a cluster derives its tokens. A standalone node has none.
+fn read_token_secret(topology_file: &Path) -> Result<Option<[u8; 16]>, String> {
+    match std::fs::read(topology_file) {
+        Ok(persisted) => Ok(persisted_token_secret(&persisted)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(format!("cannot read {}: {error}", topology_file.display())),
+    }
 }
 
 /// Rejects a directory written by another backend, which would otherwise appear intact and empty.
@@ -157,4 +162,18 @@ fn to_json(reports: &[ShardReport]) -> Value {
         })
     };
     json!({ "sound": is_intact(reports), "shards": reports.iter().map(shard).collect::<Vec<_>>() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_topology_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(TOPOLOGY);
+        assert_eq!(read_token_secret(&path), Ok(None));
+        std::fs::create_dir(&path).unwrap();
+        assert!(read_token_secret(&path).unwrap_err().starts_with("cannot read"));
+    }
 }
