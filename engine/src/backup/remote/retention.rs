@@ -55,12 +55,21 @@ pub(super) fn prune(
     files.retain(|id, _| local_parts.iter().all(|part| part.id != *id));
     for (id, paths) in files {
         let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
-        // The listing may be truncated, so also request the receipt by name.
-        if store.get(&part.receipt_key()).is_err() {
+        let damaged = UploadedPart { is_damaged: true, ..part.clone() };
+        // The listing of all receipts may be truncated, so look for this one individually.
+        if !has_receipt(store, &part)? && !has_receipt(store, &damaged)? {
             remove_files(store, &part, &paths)?;
         }
     }
     Ok(removed)
+}
+
+/// Returns true if the store has the receipt of `part`. A store reports a missing file like any
+/// other read error, so only a successful listing of the receipt's folder proves its absence.
+fn has_receipt(store: &dyn Store, part: &UploadedPart) -> Result<bool, String> {
+    let key = part.receipt_key();
+    let (folder, name) = key.rsplit_once('/').expect("a receipt is in a folder");
+    Ok(store.get(&key).is_ok() || store.list(folder)?.iter().any(|path| path == name))
 }
 
 fn list_files(store: &dyn Store, owner: &str) -> Result<Files, String> {

@@ -7,8 +7,10 @@ use super::*;
 #[derive(Default)]
 struct MemoryStore {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// Keys that contain this string are omitted from listings.
+    /// Keys that contain this string are omitted from listings of top-level folders.
     hidden: Option<&'static str>,
+    /// Keys that contain this string cannot be read.
+    unreadable: Option<&'static str>,
 }
 
 impl Store for MemoryStore {
@@ -18,12 +20,16 @@ impl Store for MemoryStore {
     }
 
     fn get(&self, key: &str) -> Result<Vec<u8>, String> {
+        if self.unreadable.is_some_and(|it| key.contains(it)) {
+            return Err("timed out".to_owned());
+        }
         self.files.lock().unwrap().get(key).cloned().ok_or_else(|| "not there".to_owned())
     }
 
     fn list(&self, folder: &str) -> Result<Vec<String>, String> {
         let (files, prefix) = (self.files.lock().unwrap(), format!("{folder}/"));
-        let visible = files.keys().filter(|key| self.hidden.is_none_or(|it| !key.contains(it)));
+        let hidden = self.hidden.filter(|_| !folder.contains('/'));
+        let visible = files.keys().filter(|key| hidden.is_none_or(|it| !key.contains(it)));
         Ok(visible.filter_map(|key| key.strip_prefix(&prefix)).map(str::to_owned).collect())
     }
 
@@ -104,6 +110,19 @@ fn retention_survives_a_truncated_listing() {
         store.upload_complete("named", 1);
         store.upload_complete("auto-x", 2);
         assert_eq!(prune(&store, &part("a", "auto-x", 2), 1).is_err(), is_refused);
+        assert_eq!(store.cuts_of("a"), [1, 2]);
+    }
+}
+
+#[test]
+fn retention_keeps_a_snapshot_with_unreadable_receipt() {
+    for is_damaged in [false, true] {
+        let receipts = Some(if is_damaged { "damaged/named" } else { "complete/named" });
+        let store =
+            MemoryStore { hidden: receipts, unreadable: receipts, ..MemoryStore::default() };
+        store.upload(&UploadedPart { is_damaged, ..part("a", "named", 1) });
+        store.upload_complete("auto-x", 2);
+        prune(&store, &part("a", "auto-x", 2), 1).unwrap();
         assert_eq!(store.cuts_of("a"), [1, 2]);
     }
 }
