@@ -1,6 +1,6 @@
 //! Connections to a running node, and requests to its admin port.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -124,6 +124,13 @@ pub(super) fn get(address: &str, target: &str) -> Result<String, String> {
 /// Sends a POST request to the node's admin port and returns the response body.
 pub(super) fn post(address: &str, target: &str) -> Result<String, String> {
     send_request(address, &POST, target)
+}
+
+/// Returns true if the node's host refuses connections to the admin port, as it does after an exit.
+pub(super) fn is_closed(address: &str) -> bool {
+    let address = address.trim_start_matches("https://");
+    let address = address.rsplit_once('@').map_or(address, |(_, address)| address);
+    TcpStream::connect(address).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 fn send_request(address: &str, method: &Method, target: &str) -> Result<String, String> {

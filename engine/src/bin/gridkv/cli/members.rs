@@ -15,6 +15,8 @@ use super::{flag, optional, print_line, required, switch};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default time to wait for clients to disconnect from a draining node.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a leaving node may fail to report its status, as it does during shutdown.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn commands() -> [Command; 8] {
     let member =
@@ -103,7 +105,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
             let timeout = matches.get_one::<Duration>("wait").copied();
             wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT));
         }
-        "leave" if !is_set("no-wait") => wait_until_left(address),
+        "leave" if !is_set("no-wait") => wait_until_exited(address, STATUS_TIMEOUT)?,
         _ => {}
     }
     Ok(())
@@ -165,16 +167,47 @@ fn repair(address: &str, should_wait: bool) -> Result<(), String> {
     }
 }
 
-/// Prints the migration progress of a leaving node until it stops responding.
-fn wait_until_left(address: &str) {
+/// Prints the migration progress of a leaving node until it exits. Fails if the node may still be
+/// running but has not reported its status for `timeout`.
+fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
     let mut last_printed = None;
-    while let Ok(text) = admin::get(address, "/status") {
-        let status: Value = serde_json::from_str(&text).unwrap_or_default();
-        let moving = status["moving"].as_u64().unwrap_or_default();
-        if last_printed.replace(moving) != Some(moving) && moving > 0 {
-            print_line(&format!("{moving} slots are migrating"));
+    let mut responded_at = Instant::now();
+    loop {
+        match admin::get(address, "/status") {
+            Ok(text) => {
+                responded_at = Instant::now();
+                let status: Value = serde_json::from_str(&text).unwrap_or_default();
+                let moving = status["moving"].as_u64().unwrap_or_default();
+                if last_printed.replace(moving) != Some(moving) && moving > 0 {
+                    print_line(&format!("{moving} slots are migrating"));
+                }
+            }
+            Err(_) if admin::is_closed(address) => break,
+            Err(error) if responded_at.elapsed() >= timeout => {
+                return Err(format!("the node may not have left the cluster: {error}"));
+            }
+            Err(_) => {}
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    print_line("the node has left the cluster");
+    // A crash also closes the port.
+    print_line("the node has exited; confirm its departure with `gridkv status` on another member");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leave_succeeds_only_after_the_port_closes() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = format!("ops@{}", listener.local_addr().unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| drop(listener.accept()));
+            assert!(wait_until_exited(&address, Duration::ZERO).is_err());
+        });
+        drop(listener);
+        assert_eq!(wait_until_exited(&address, Duration::ZERO), Ok(()));
+    }
 }
