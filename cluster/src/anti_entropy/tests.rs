@@ -489,11 +489,13 @@ fn next_replica_takes_over_stalled_backfill() {
     cluster.local = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
     cluster.set_unreachable(&[]);
     cluster.advance(RECONNECT_DELAY);
-    cluster.topology = cluster.topology.apply(&Change::SetReplicas(3, 0)).unwrap().unwrap();
+    cluster.topology =
+        cluster.topology.apply(&Change::SetReplicas { count: 3, acks_min: None }).unwrap().unwrap();
     cluster.set_unreachable(&[]);
     cluster.advance(RECONNECT_DELAY);
     // Earlier comparisons are invalidated, but this node is not required to repeat them.
-    cluster.topology = cluster.topology.apply(&Change::Flush(77, 1)).unwrap().unwrap();
+    cluster.topology =
+        cluster.topology.apply(&Change::Flush { timestamp: 77, node: 1 }).unwrap().unwrap();
     cluster.set_unreachable(&[]);
     cluster.advance(RECONNECT_DELAY);
     let count = cluster.filled.len();

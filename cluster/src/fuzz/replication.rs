@@ -1,6 +1,7 @@
 //! Fuzzes coordinators and replicas with arbitrary messages from cluster members.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,9 +50,9 @@ fn next_view(source: &mut Source<'_>, previous: &View) -> View {
     let member = member(number);
     let change = match source.below(8) {
         0 | 1 => Change::Join(member),
-        2 => Change::Remove(member.id),
-        3 => Change::SetReplicas(1 + source.byte() % 4, 1),
-        4 => Change::Flush(wall_time(source).as_millis(), number),
+        2 => Change::Remove { id: member.id },
+        3 => Change::SetReplicas { count: 1 + source.byte() % 4, acks_min: NonZeroU8::new(1) },
+        4 => Change::Flush { timestamp: wall_time(source).as_millis(), node: number },
         5 | 6 => Change::Backfilled(
             migrations(topology).map(|(filled, _)| (member.id, filled)).collect(),
         ),

@@ -373,7 +373,7 @@ impl Member {
             return;
         }
         let Some((id, since)) = self.unreachable().min_by_key(|(_, since)| *since) else { return };
-        let change = Change::Evict(id.0);
+        let change = Change::Evict { id: id.0 };
         if now.at.saturating_since(since) >= timeout
             && matches!(topology.apply(&change), Ok(Some(_)))
             && topology.slots_lost_by(&change) == 0

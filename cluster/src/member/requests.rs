@@ -51,7 +51,7 @@ impl Member {
 
     /// Returns true if the request would evict a member that this node can reach.
     fn would_evict_live_member(&self, request: &Request) -> bool {
-        let Request::Accept { change: Change::Evict(id), .. } = request else { return false };
+        let Request::Accept { change: Change::Evict { id }, .. } = request else { return false };
         !self.unreachable.contains_key(&MemberId(*id))
     }
 }

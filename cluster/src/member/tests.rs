@@ -266,7 +266,7 @@ fn joining_node_uses_updated_seeds() {
 #[test]
 fn survey_freezes_writes_until_the_decision() {
     let mut net = Net::default().with_nodes(3);
-    net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Flush(1, 2)));
+    net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 1, node: 2 }));
     net.run(Duration::from_secs(2));
     assert!(net.state(1).topology.flush_cutoff() > crate::Version::ZERO);
     let observed = &net.nodes[&address(1)].observed;
@@ -407,7 +407,8 @@ fn outputs_wait_for_the_state_on_disk() {
     let mut net = Net::default().with_nodes(3);
     let epoch = net.state(1).topology.epoch;
     net.is_disk_slow = true;
-    net.handle(address(1), Input::ChangeRequest(Tag(1), Change::SetReplicas(2, 0)));
+    let change = Change::SetReplicas { count: 2, acks_min: None };
+    net.handle(address(1), Input::ChangeRequest(Tag(1), change));
     net.run(Duration::from_secs(1));
     // No vote is durable yet on any node.
     assert!((1..=3).all(|number| net.state(number).topology.epoch == epoch));
@@ -463,9 +464,9 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
     assert_eq!(members(&net).len(), 3, "the member count stays at the replication factor");
     // With data, the second eviction waits until the first member's data is re-replicated.
     let five = topology::tests::topology(5, 3);
-    let one = five.apply(&Change::Evict(five.members[4].id)).unwrap().unwrap();
+    let one = five.apply(&Change::Evict { id: five.members[4].id }).unwrap().unwrap();
     assert_eq!(one.gone, [5]);
-    assert_eq!(one.apply(&Change::Evict(five.members[3].id)), Err(Refusal::Busy));
+    assert_eq!(one.apply(&Change::Evict { id: five.members[3].id }), Err(Refusal::Busy));
 }
 
 #[test]
@@ -477,7 +478,7 @@ fn eviction_spares_members_that_most_voters_reach() {
     // The first node believes that the member is dead and proposes to evict it.
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    member.send_to_consensus(now, consensus::Input::Propose(Change::Evict(fourth)));
+    member.send_to_consensus(now, consensus::Input::Propose(Change::Evict { id: fourth }));
     member.drain(now);
     member.defer_outputs();
     net.drain(address(1));
@@ -509,7 +510,8 @@ fn topology_is_published_only_when_durable() {
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let epoch = |member: &Member| member.state().map(|state| state.topology.epoch);
     let before = epoch(member);
-    let next = member.state().unwrap().topology.apply(&Change::SetReplicas(2, 0)).unwrap().unwrap();
+    let change = Change::SetReplicas { count: 2, acks_min: None };
+    let next = member.state().unwrap().topology.apply(&change).unwrap().unwrap();
     let update = Request::Learn(TopologyUpdate::Snapshot(Box::new(next)));
     member.handle(now, Input::Request(ReplyTo(77), Sender::Unverified, update));
     while member.poll_output().is_some() {}
@@ -531,7 +533,7 @@ fn impersonated_requests_are_refused() {
     let ballot = consensus::Ballot { timestamp: u64::MAX / 4, proposer: victim.id };
     let moved = topology::Member { address: address(9), ..victim.clone() };
     let replaces = String::new();
-    let change = Change::Remove(victim.id);
+    let change = Change::Remove { id: victim.id };
     let requests = [
         Request::Prepare { update: TopologyUpdate::UpToDate, base, ballot, must_freeze: false },
         Request::Accept { update: TopologyUpdate::UpToDate, base, ballot, change },

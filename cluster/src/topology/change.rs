@@ -4,6 +4,7 @@
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use std::net::SocketAddr;
+use std::num::NonZeroU8;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -22,26 +23,30 @@ const REPLICATION_FACTOR_MAX: u8 = 16;
 pub enum Change {
     /// A no-op that only increments the epoch.
     Noop,
-    /// A node joins, or returns with a different address, weight or store. Its number is 0 if it is
-    /// new and its previous number otherwise, so a node that was removed in the meantime cannot
-    /// rejoin as a new one by mistake.
+    /// A node joins, or returns with a different address, weight or store. A returning node states
+    /// its [number](Member::node), so it cannot rejoin as a new node if it was removed meanwhile.
     Join(Member),
-    /// A node joins in place of the member with this identity, which is removed.
-    Replace(Member, u64),
+    /// A node joins in place of the member with the identity `old_id`, which is removed.
+    Replace { joiner: Member, old_id: u64 },
     /// Decommissions the member with this identity: it leaves once its data has been transferred.
     /// `is_forced` allows the member count to drop below the replication factor.
     Leave { id: u64, is_forced: bool },
     /// The member with this identity is permanently gone. Its data is re-replicated from the other
     /// replicas.
-    Remove(u64),
+    Remove { id: u64 },
     /// Like [`Change::Remove`], but proposed automatically after the member has been unreachable
     /// for a long time. Members are evicted one at a time, and never below the replication factor.
-    Evict(u64),
+    Evict { id: u64 },
     /// Cancels the departure of the member with this identity, if it is still a member.
-    CancelLeave(u64),
-    /// Sets the replication factor and the minimum number of replicas that must acknowledge a
-    /// write. A minimum of 0 keeps the current value, capped at the new replication factor.
-    SetReplicas(u8, u8),
+    CancelLeave { id: u64 },
+    /// Sets the replication factor to `count`.
+    SetReplicas {
+        count: u8,
+        /// Minimum number of replicas that must acknowledge a write. `None`, which is encoded as 0,
+        /// keeps the current minimum, capped at `count`.
+        #[rkyv(with = rkyv::with::Niche)]
+        acks_min: Option<NonZeroU8>,
+    },
     /// The members with these identities have backfilled slots.
     Backfilled(Vec<(u64, Backfill)>),
     /// The member with this identity has completed anti-entropy in this round of
@@ -49,7 +54,7 @@ pub enum Change {
     /// the round.
     GcReport { id: u64, round: u64, floor: u64 },
     /// Flushes all records up to the version with this timestamp and node.
-    Flush(u64, u16),
+    Flush { timestamp: u64, node: u16 },
     /// The member with this identity has completed the recovery of this store.
     Recovered { id: u64, store: u64 },
     /// Permanently bans this public key, and removes its owner if that is a member.
@@ -73,8 +78,8 @@ pub enum Refusal {
          member to join"
     )]
     ClusterLives,
-    /// The cluster has the maximum number of members.
-    #[error("the cluster has reached its maximum number of members")]
+    /// The cluster has the maximum number of members, or has used up its member numbers.
+    #[error("the cluster has reached its maximum number of current or former members")]
     Full,
     /// Another member has this address.
     #[error(
@@ -85,8 +90,8 @@ pub enum Refusal {
     /// Another member has this name.
     #[error("another member already has this name: choose a different one with `--node-id`")]
     NameTaken,
-    /// The joining node's description is invalid.
-    #[error("the joining node's description is invalid")]
+    /// The joining node's description is invalid, or the sender may not make the request.
+    #[error("the node's description is invalid, or the node may not make this request")]
     Invalid,
     /// The joining node is a former member that was removed.
     #[error(
@@ -144,13 +149,19 @@ pub enum Refusal {
          --accept-loss to proceed"
     )]
     WouldLose,
+    /// The topology has the highest possible epoch. Never sent to another node.
+    #[error("the cluster has reached its maximum number of topology changes")]
+    EpochsExhausted,
+    /// The timestamp of a flush is out of range. Never sent to another node.
+    #[error("the time of the flush is too far in the future: check the clocks of the members")]
+    FlushOutOfRange,
 }
 
 impl Change {
     /// Returns true if a correct node could have proposed this change.
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Join(member) | Self::Replace(member, _) => member.is_valid(),
+            Self::Join(joiner) | Self::Replace { joiner, .. } => joiner.is_valid(),
             Self::Backfilled(ranges) => ranges.len() <= BACKFILL_COUNT_MAX,
             _ => true,
         }
@@ -159,7 +170,7 @@ impl Change {
     /// Returns the identity of the node that joins through this change.
     pub(super) const fn joiner(&self) -> Option<u64> {
         match self {
-            Self::Join(member) | Self::Replace(member, _) => Some(member.id),
+            Self::Join(joiner) | Self::Replace { joiner, .. } => Some(joiner.id),
             _ => None,
         }
     }
@@ -170,7 +181,7 @@ impl Change {
     }
 
     pub(super) const fn is_flush(&self) -> bool {
-        matches!(self, Self::Flush(..))
+        matches!(self, Self::Flush { .. })
     }
 }
 
@@ -184,23 +195,17 @@ impl Topology {
         let mut next = self.clone();
         next.epoch += 1;
         if next.epoch > EPOCH_MAX {
-            return Err(Refusal::Full);
+            return Err(Refusal::EpochsExhausted);
         }
         let mut new_stores = Vec::new();
         match change {
             Change::Noop => return Ok(Some(next)),
-            Change::Flush(timestamp, _) if *timestamp > FLUSH_TIMESTAMP_MAX => {
-                return Err(Refusal::Invalid);
-            }
-            Change::Flush(timestamp, node) => {
-                let version = Version { timestamp: Timestamp(*timestamp), node: NodeId(*node) };
-                if version <= self.flush_cutoff() {
+            Change::Flush { timestamp, node } => {
+                let cutoff = Version { timestamp: Timestamp(*timestamp), node: NodeId(*node) };
+                if cutoff <= self.flush_cutoff() {
                     return Ok(None);
                 }
-                next.flush_timestamp = *timestamp;
-                next.flush_node = *node;
-                // After a flush, no member can be missing records.
-                next.recovering.clear();
+                next.flush(cutoff)?;
             }
             Change::Recovered { id, store } => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
@@ -211,12 +216,14 @@ impl Topology {
                 next.record_gc_report(MemberId(*id), *round, *floor);
             }
             Change::Join(joiner) => new_stores.extend(next.admit(joiner, None)?),
-            Change::Replace(joiner, old) => new_stores.extend(next.admit(joiner, Some(*old))?),
+            Change::Replace { joiner, old_id } => {
+                new_stores.extend(next.admit(joiner, Some(*old_id))?);
+            }
             Change::Leave { id, is_forced } => next.decommission(self.node_of(*id)?, *is_forced)?,
-            Change::Remove(id) => next.force_remove(self.node_of(*id)?)?,
-            Change::Evict(id) => next.evict(self.node_of(*id)?)?,
-            Change::CancelLeave(id) => next.cancel_leave(self.node_of(*id)?),
-            Change::SetReplicas(count, min_count) => next.set_replica_count(*count, *min_count)?,
+            Change::Remove { id } => next.force_remove(self.node_of(*id)?)?,
+            Change::Evict { id } => next.evict(self.node_of(*id)?)?,
+            Change::CancelLeave { id } => next.cancel_leave(self.node_of(*id)?),
+            Change::SetReplicas { count, acks_min } => next.set_replicas(*count, *acks_min)?,
             Change::Revoke(key) => next.revoke(*key)?,
             Change::Backfilled(ranges) => {
                 // Ignore reports from nodes that are no longer members.
@@ -297,22 +304,51 @@ impl Topology {
         }
     }
 
-    /// Sets the replication factor and the write minimum, for which 0 keeps the current value.
-    fn set_replica_count(&mut self, count: u8, min_count: u8) -> Result<(), Refusal> {
-        if !(1..=REPLICATION_FACTOR_MAX).contains(&count) || min_count > count {
-            return Err(Refusal::TooManyReplicas);
+    fn flush(&mut self, cutoff: Version) -> Result<(), Refusal> {
+        if cutoff.timestamp.0 > FLUSH_TIMESTAMP_MAX {
+            return Err(Refusal::FlushOutOfRange);
         }
+        self.flush_timestamp = cutoff.timestamp.0;
+        self.flush_node = cutoff.node.0;
+        // After a flush, no member can be missing records.
+        self.recovering.clear();
+        Ok(())
+    }
+
+    fn set_replicas(&mut self, count: u8, acks_min: Option<NonZeroU8>) -> Result<(), Refusal> {
         // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
         // meanwhile.
         let before = u8::try_from(self.acks_min()).unwrap_or(count).min(count);
-        self.acks_min = if min_count == 0 { before } else { min_count };
+        let acks_min = acks_min.map_or(before, NonZeroU8::get);
+        if !(1..=REPLICATION_FACTOR_MAX).contains(&count) || acks_min > count {
+            return Err(Refusal::TooManyReplicas);
+        }
+        self.acks_min = acks_min;
         self.replica_count = count;
         Ok(())
     }
 
     /// Adds a joining node, optionally in place of a departing member, or updates an existing
     /// member. Returns the member's number if it has a new store.
-    fn admit(&mut self, joiner: &Member, replaced: Option<u64>) -> Result<Option<u16>, Refusal> {
+    fn admit(&mut self, joiner: &Member, old_id: Option<u64>) -> Result<Option<u16>, Refusal> {
+        self.check_joiner(joiner)?;
+        let ring_seed = match old_id {
+            Some(id) => {
+                let &Member { node, ring_seed, .. } =
+                    self.member(MemberId(id)).ok_or(Refusal::Unknown)?;
+                self.mark_gone(node);
+                ring_seed
+            }
+            None => joiner.id,
+        };
+        self.claim_address_and_name(joiner)?;
+        match self.members.iter().position(|member| member.id == joiner.id) {
+            Some(index) => Ok(self.update_member(index, joiner)),
+            None => self.add_member(joiner, ring_seed).map(|()| None),
+        }
+    }
+
+    fn check_joiner(&self, joiner: &Member) -> Result<(), Refusal> {
         if !joiner.is_valid() {
             return Err(Refusal::Invalid);
         }
@@ -322,14 +358,12 @@ impl Topology {
         if joiner.version < self.version {
             return Err(Refusal::Outdated);
         }
-        let replaced = match replaced {
-            Some(id) => Some(self.member(MemberId(id)).ok_or(Refusal::Unknown)?.clone()),
-            None => None,
-        };
-        if let Some(old) = &replaced {
-            self.mark_gone(old.node);
-        }
-        // A member that is permanently gone reserves neither its address nor its name.
+        Ok(())
+    }
+
+    /// Fails if another member has the joiner's address or name. A member that is permanently gone
+    /// reserves neither, and gives up its address for a placeholder.
+    fn claim_address_and_name(&mut self, joiner: &Member) -> Result<(), Refusal> {
         let others = || {
             let stays = |it: &&Member| it.id != joiner.id && !self.gone.contains(&it.node);
             self.members.iter().filter(stays)
@@ -345,17 +379,23 @@ impl Topology {
                 member.address = placeholder_address(member.node);
             }
         }
-        if let Some(existing) = self.members.iter_mut().find(|it| it.id == joiner.id) {
-            let node = existing.node;
-            let has_new_store = existing.store != joiner.store;
-            *existing = Member { node, ring_seed: existing.ring_seed, ..joiner.clone() };
-            if has_new_store && !self.recovering.contains(&node) {
-                self.recovering.push(node);
-                self.recovering.sort_unstable();
-            }
-            return Ok(has_new_store.then_some(node));
+        Ok(())
+    }
+
+    /// Updates a returning member. If its store is new, starts recovery and returns its number.
+    fn update_member(&mut self, index: usize, joiner: &Member) -> Option<u16> {
+        let Member { node, ring_seed, store, .. } = self.members[index];
+        self.members[index] = Member { node, ring_seed, ..joiner.clone() };
+        let has_new_store = store != joiner.store;
+        if has_new_store {
+            insert_sorted(&mut self.recovering, node);
         }
-        if joiner.node != 0 {
+        has_new_store.then_some(node)
+    }
+
+    fn add_member(&mut self, joiner: &Member, ring_seed: u64) -> Result<(), Refusal> {
+        let was_member = joiner.node != 0;
+        if was_member {
             return Err(Refusal::WasRemoved);
         }
         if self.members.len() >= MEMBER_COUNT_MAX {
@@ -363,9 +403,8 @@ impl Topology {
         }
         let node = self.next_node;
         self.next_node = node.checked_add(1).ok_or(Refusal::Full)?;
-        let ring_seed = replaced.map_or(joiner.id, |old| old.ring_seed);
         self.members.push(Member { node, ring_seed, ..joiner.clone() });
-        Ok(None)
+        Ok(())
     }
 
     fn mark_gone(&mut self, node: u16) {
@@ -425,7 +464,7 @@ mod tests {
     /// Unreachable members are evicted one at a time, and never below the replication factor.
     #[test]
     fn eviction_is_serial_and_keeps_replication_factor() {
-        let evict = |number| Change::Evict(member(number).id);
+        let evict = |number| Change::Evict { id: member(number).id };
         assert_eq!(topology(3, 3).apply(&evict(2)), Err(Refusal::TooFewLeft));
         let evicted = topology(5, 3).with(&evict(2));
         assert_eq!((&evicted.leaving[..], &evicted.gone[..]), (&[2][..], &[2][..]));
@@ -436,9 +475,9 @@ mod tests {
 
     #[test]
     fn stay_restores_only_the_named_member() {
-        let removed = [2, 3].map(|number| Change::Remove(member(number).id));
+        let removed = [2, 3].map(|number| Change::Remove { id: member(number).id });
         let both = topology(5, 3).with(&removed[0]).with(&removed[1]);
-        let stays = both.with(&Change::CancelLeave(member(2).id));
+        let stays = both.with(&Change::CancelLeave { id: member(2).id });
         assert_eq!((&stays.leaving[..], &stays.gone[..]), (&[3][..], &[3][..]));
     }
 
@@ -455,7 +494,8 @@ mod tests {
             (5, 0, Some(2)),
             (1, 0, Some(1)),
         ] {
-            let changed = before.apply(&Change::SetReplicas(count, min_count));
+            let changed =
+                before.apply(&Change::SetReplicas { count, acks_min: NonZeroU8::new(min_count) });
             let expected = acks_min.ok_or(Refusal::TooManyReplicas);
             assert_eq!(changed.map(|it| it.unwrap().acks_min), expected, "{count} {min_count}");
         }
@@ -469,7 +509,8 @@ mod tests {
         let intruder = Member { ring_seed: member(1).ring_seed, ..member(4) };
         let joined = before.with(&Change::Join(intruder.clone()));
         assert_eq!(joined.members[3].ring_seed, member(4).ring_seed);
-        let replaced = before.with(&Change::Replace(intruder.clone(), member(2).id));
+        let replaced =
+            before.with(&Change::Replace { joiner: intruder.clone(), old_id: member(2).id });
         assert_eq!(replaced.members[3].ring_seed, member(2).ring_seed);
         let rejoined = replaced.with(&Change::Join(Member { store: 77, ..intruder }));
         assert_eq!(rejoined.members[3].ring_seed, member(2).ring_seed);
@@ -509,7 +550,10 @@ mod tests {
         let settled =
             before.with(&Change::GcReport { id: member(1).id, round: before.gc.round, floor: 5 });
         assert_eq!(settled.gc.reported, [1]);
-        assert_eq!(settled.with(&Change::SetReplicas(2, 0)).gc.reported, [0; 0]);
+        assert_eq!(
+            settled.with(&Change::SetReplicas { count: 2, acks_min: None }).gc.reported,
+            [0; 0]
+        );
     }
 
     /// Otherwise a node would receive messages that it cannot decode.
@@ -533,8 +577,11 @@ mod tests {
     #[test]
     fn last_epoch_and_last_timestamp_can_be_reached() {
         let before = Topology { epoch: EPOCH_MAX - 1, ..topology(3, 3) };
-        let last = before.with(&Change::Flush(FLUSH_TIMESTAMP_MAX, 1));
+        let last = before.with(&Change::Flush { timestamp: FLUSH_TIMESTAMP_MAX, node: 1 });
         assert_eq!((last.epoch, last.flush_timestamp), (EPOCH_MAX, FLUSH_TIMESTAMP_MAX));
-        assert_eq!(last.apply(&Change::SetReplicas(2, 0)), Err(Refusal::Full));
+        assert_eq!(
+            last.apply(&Change::SetReplicas { count: 2, acks_min: None }),
+            Err(Refusal::EpochsExhausted)
+        );
     }
 }

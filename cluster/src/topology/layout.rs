@@ -453,7 +453,8 @@ mod tests {
     #[test]
     fn replacement_inherits_even_range() {
         let before = with_one_vnode(&[""; 5], VERSION);
-        let change = Change::Replace(Member { weight: 1, ..member(9) }, member(2).id);
+        let change =
+            Change::Replace { joiner: Member { weight: 1, ..member(9) }, old_id: member(2).id };
         let replaced = before.with(&change);
         assert_eq!(replaced.backfilling_count(), 1);
         assert_eq!(shares(&rebalanced(replaced)), [60.0; 5]);

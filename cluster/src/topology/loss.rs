@@ -17,7 +17,7 @@ impl Topology {
     #[must_use]
     pub fn slots_lost_by(&self, change: &Change) -> u16 {
         let member = match change {
-            Change::Remove(id) | Change::Evict(id) | Change::Replace(_, id) => {
+            Change::Remove { id } | Change::Evict { id } | Change::Replace { old_id: id, .. } => {
                 self.member(MemberId(*id))
             }
             Change::Revoke(key) => self.members.iter().find(|member| member.key == *key),
@@ -51,7 +51,7 @@ mod tests {
     use crate::topology::{Member, Refusal};
 
     fn remove(number: u16) -> Change {
-        Change::Remove(member(number).id)
+        Change::Remove { id: member(number).id }
     }
 
     /// Members can be removed one after another, but not simultaneously.
@@ -64,8 +64,8 @@ mod tests {
         let lost = first.slots_lost_by(&remove(3));
         assert!((1..SLOT_COUNT / 2).contains(&lost), "{lost}");
         let joiner = Member { name: "new".to_owned(), ..member(6) };
-        assert_eq!(first.slots_lost_by(&Change::Replace(joiner, member(3).id)), lost);
-        assert_eq!(first.slots_lost_by(&Change::Evict(member(3).id)), lost);
+        assert_eq!(first.slots_lost_by(&Change::Replace { joiner, old_id: member(3).id }), lost);
+        assert_eq!(first.slots_lost_by(&Change::Evict { id: member(3).id }), lost);
         assert_eq!(first.slots_lost_by(&remove(2)), 0, "it is already marked as lost");
         assert_eq!(rebalanced(first).slots_lost_by(&remove(3)), 0, "its data is re-replicated");
     }
@@ -92,7 +92,7 @@ mod tests {
     fn handover_loses_nothing() {
         let gone = topology(5, 3).with(&remove(2));
         let leave = Change::Leave { id: member(3).id, is_forced: true };
-        for change in [leave, Change::SetReplicas(1, 0), remove(9)] {
+        for change in [leave, Change::SetReplicas { count: 1, acks_min: None }, remove(9)] {
             assert_eq!(gone.slots_lost_by(&change), 0);
         }
         assert_eq!(gone.apply(&remove(9)), Err(Refusal::Unknown));

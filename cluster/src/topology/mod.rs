@@ -432,7 +432,7 @@ pub(crate) mod tests {
         let before = topology(3, 3);
         let rejoined = Change::Join(Member { node: 2, store: 77, ..member(2) });
         assert_eq!(before.with(&rejoined).members.len(), 3);
-        let after = rebalanced(before.with(&Change::Remove(member(2).id)));
+        let after = rebalanced(before.with(&Change::Remove { id: member(2).id }));
         assert_eq!(after.apply(&rejoined), Err(Refusal::WasRemoved));
         assert!(after.apply(&Change::Join(member(2))).is_ok(), "as a joining node");
     }
@@ -472,7 +472,7 @@ pub(crate) mod tests {
         assert_eq!((leaving.members.len(), &leaving.leaving[..]), (4, &[2][..]));
         assert!(leaving.voters().all(|node| node != NodeId(2)));
         assert_eq!(leaving.apply(&leaves), Ok(None));
-        let stays = leaving.with(&Change::CancelLeave(member(2).id));
+        let stays = leaving.with(&Change::CancelLeave { id: member(2).id });
         assert_eq!((stays.migrating_count(), stays.leaving.len()), (0, 0), "nothing had moved yet");
         let left = rebalanced(leaving);
         assert_eq!((left.members.len(), left.leaving.len()), (3, 0));
@@ -492,7 +492,7 @@ pub(crate) mod tests {
         let before = topology(5, 3);
         let joiner = Member { address: member(2).address, name: member(2).name, ..member(6) };
         assert_eq!(before.apply(&Change::Join(joiner.clone())), Err(Refusal::AddressTaken));
-        let change = Change::Replace(joiner, member(2).id);
+        let change = Change::Replace { joiner, old_id: member(2).id };
         let after = rebalanced(before.with(&change));
         assert_eq!(after.members.len(), 5);
         let (before, after) =
@@ -510,7 +510,8 @@ pub(crate) mod tests {
     fn replacement_may_restart_before_its_predecessor_goes() {
         let joiner =
             Member { id: 5, address: member(2).address, name: "n2".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).with(&Change::Replace(joiner.clone(), member(2).id));
+        let replaced =
+            topology(4, 3).with(&Change::Replace { joiner: joiner.clone(), old_id: member(2).id });
         let after = replaced.with(&Change::Join(Member { store: 77, ..joiner }));
         assert_eq!((&after.recovering[..], after.is_valid()), (&[5][..], true));
     }
@@ -518,8 +519,8 @@ pub(crate) mod tests {
     #[test]
     fn cancelled_replacement_keeps_both_members() {
         let joiner = Member { id: 5, name: "new".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).with(&Change::Replace(joiner, member(2).id));
-        let both = replaced.with(&Change::CancelLeave(member(2).id));
+        let replaced = topology(4, 3).with(&Change::Replace { joiner, old_id: member(2).id });
+        let both = replaced.with(&Change::CancelLeave { id: member(2).id });
         assert_eq!(rebalanced(both).members.len(), 5);
     }
 
@@ -527,7 +528,7 @@ pub(crate) mod tests {
     fn replication_factor_changes_one_replica_per_step() {
         let mut now = topology(5, 1);
         for count in [5, 2, 3] {
-            now = now.with(&Change::SetReplicas(count, 0));
+            now = now.with(&Change::SetReplicas { count, acks_min: None });
             for run in now.slots.iter().filter(|run| run.is_migrating()) {
                 assert!(run.current.len().abs_diff(run.next.len()) <= 1);
             }
@@ -552,7 +553,7 @@ pub(crate) mod tests {
         let recovered = again.with(&recover(100));
         assert_eq!((slot_epochs(&recovered), recovered.recovering.len()), (vec![5], 0));
         assert_eq!(recovered.apply(&recover(100)), Ok(None));
-        let cleared = again.with(&Change::Flush(7, 1));
+        let cleared = again.with(&Change::Flush { timestamp: 7, node: 1 });
         assert!(cleared.recovering.is_empty());
     }
 
@@ -576,8 +577,9 @@ pub(crate) mod tests {
         ] {
             assert_eq!(Topology::decode(&topology.encode()).is_ok(), is_valid);
         }
-        assert_eq!(valid.apply(&Change::Flush(u64::MAX, 1)), Err(Refusal::Invalid));
-        assert_eq!(epoch(EPOCH_MAX).apply(&Change::Flush(1, 1)), Err(Refusal::Full));
+        let flush = |timestamp| Change::Flush { timestamp, node: 1 };
+        assert_eq!(valid.apply(&flush(u64::MAX)), Err(Refusal::FlushOutOfRange));
+        assert_eq!(epoch(EPOCH_MAX).apply(&flush(1)), Err(Refusal::EpochsExhausted));
     }
 
     /// Advertised addresses are sent to clients one per line.

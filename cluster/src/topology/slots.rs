@@ -299,10 +299,10 @@ mod tests {
     #[test]
     fn slot_never_moves_to_gone_members_only() {
         let two = topology(2, 2);
-        let one = two.with(&Change::SetReplicas(1, 0));
+        let one = two.with(&Change::SetReplicas { count: 1, acks_min: None });
         let is_left_to_second = |run: &SlotRun| run.current[..] == [1, 2] && run.next[..] == [2];
         assert!(one.slots.iter().any(is_left_to_second));
-        let removed = one.with(&Change::Remove(member(2).id));
+        let removed = one.with(&Change::Remove { id: member(2).id });
         assert!(!removed.slots.iter().any(is_left_to_second), "node 1 keeps its replica");
     }
 

@@ -6,6 +6,7 @@
 //! one.
 
 use std::fmt::Write;
+use std::num::NonZeroU8;
 
 use super::call::{Call, CallReply, ClientFamily, Report};
 use super::command::{CommandOutcome, CommandReply, ForwardedCommand};
@@ -46,15 +47,15 @@ fn changes() -> Vec<Change> {
     vec![
         Change::Noop,
         Change::Join(small_member(3)),
-        Change::Replace(small_member(3), 8),
+        Change::Replace { joiner: small_member(3), old_id: 8 },
         Change::Leave { id: 8, is_forced: true },
-        Change::Remove(8),
-        Change::Evict(8),
-        Change::CancelLeave(8),
-        Change::SetReplicas(3, 2),
+        Change::Remove { id: 8 },
+        Change::Evict { id: 8 },
+        Change::CancelLeave { id: 8 },
+        Change::SetReplicas { count: 3, acks_min: NonZeroU8::new(2) },
         Change::Backfilled(vec![(8, filled)]),
         Change::GcReport { id: 8, round: 2, floor: 77 },
-        Change::Flush(77, 2),
+        Change::Flush { timestamp: 77, node: 2 },
         Change::Recovered { id: 8, store: 5 },
         Change::Revoke([9; 32]),
     ]
@@ -64,7 +65,7 @@ fn requests() -> Vec<Request> {
     let latest = Stamp { epoch: STAMP.epoch + changes().len() as u64, hash: 7 };
     let update = || TopologyUpdate::Changes { base: STAMP, changes: changes(), latest };
     let (base, ballot) = (STAMP, BALLOT);
-    let change = Change::Flush(77, 2);
+    let change = Change::Flush { timestamp: 77, node: 2 };
     let replaces = "n1".to_owned();
     vec![
         Request::Fetch(STAMP),

@@ -93,7 +93,7 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let start = move |host: &mut PeerHost| {
         let now = host.state().time();
         let version = host.parts().0.core.replication.as_mut()?.next_version(now);
-        let change = Change::Flush(version.timestamp.0, version.node.0);
+        let change = Change::Flush { timestamp: version.timestamp.0, node: version.node.0 };
         host.propose(|tag| Input::ChangeRequest(tag, change), sender);
         Some(version)
     };

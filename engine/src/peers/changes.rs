@@ -1,5 +1,7 @@
 //! Topology changes that operators request through a node.
 
+use std::num::NonZeroU8;
+
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::member::Input;
 use gridkv_cluster::swim::State;
@@ -177,7 +179,7 @@ fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, Str
                      --force to remove it anyway"
                 ));
             }
-            Ok(Change::Remove(target.id))
+            Ok(Change::Remove { id: target.id })
         }
         AdminRequest::Revoke { member, .. } => {
             if !control.credentials.security.is_signing() {
@@ -187,9 +189,11 @@ fn resolve_change(host: &PeerHost, request: &AdminRequest) -> Result<Change, Str
             let key = member.parse::<PublicKey>().map(|key| key.0);
             Ok(Change::Revoke(key.or_else(|_| find_member(member).map(|it| it.key))?))
         }
-        AdminRequest::CancelLeave { member } => Ok(Change::CancelLeave(find_member(member)?.id)),
+        AdminRequest::CancelLeave { member } => {
+            Ok(Change::CancelLeave { id: find_member(member)?.id })
+        }
         AdminRequest::SetReplicas(count, write_replicas_min) => {
-            Ok(Change::SetReplicas(*count, *write_replicas_min))
+            Ok(Change::SetReplicas { count: *count, acks_min: NonZeroU8::new(*write_replicas_min) })
         }
         AdminRequest::AcceptLoss => {
             let local = local?;

@@ -91,7 +91,10 @@ mod tests {
         let lines = apply(&Change::Join(rejoined));
         assert_eq!(lines, ["n3 has a new store and is recovering its data"]);
         assert_eq!(apply(&Change::Recovered { id: 3, store: 9 }), [""; 0]);
-        assert_eq!(apply(&Change::SetReplicas(2, 0)), ["replication factor changed from 3 to 2"]);
-        assert_eq!(apply(&Change::Flush(77, 1)), ["all keys were removed"]);
+        assert_eq!(
+            apply(&Change::SetReplicas { count: 2, acks_min: None }),
+            ["replication factor changed from 3 to 2"]
+        );
+        assert_eq!(apply(&Change::Flush { timestamp: 77, node: 1 }), ["all keys were removed"]);
     }
 }

@@ -83,7 +83,7 @@ fn second_removal_loses_nothing_unless_accepted() {
         assert!(written.len() > 10, "{written:?}");
         for node in [3, 4] {
             let (now, id) = (world.node_now(0), world.member_id(node));
-            world.process_mut(0).propose(now, Change::Remove(id.0), accepts_loss);
+            world.process_mut(0).propose(now, Change::Remove { id: id.0 }, accepts_loss);
             world.run_iteration(0);
             world.run_for(Duration::from_secs(10));
         }

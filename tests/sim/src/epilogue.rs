@@ -75,7 +75,7 @@ impl World {
         while !is_done(self) {
             let epochs = self.epochs();
             assert!(self.now < deadline, "migration to {count} replicas timed out: {epochs:?}");
-            self.request_change(Change::SetReplicas(count, 0), None);
+            self.request_change(Change::SetReplicas { count, acks_min: None }, None);
             self.run_until(Duration::from_secs(2), is_done);
         }
         self.run_for(CLEANUP_TIME);

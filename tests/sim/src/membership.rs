@@ -6,6 +6,7 @@
 //! be lost, and the operator later cancels it. In some runs both members are healthy but
 //! partitioned from the rest, and keep accepting writes.
 
+use std::num::NonZeroU8;
 use std::time::Duration;
 
 use gridkv_cluster::topology::{Change, Topology};
@@ -178,16 +179,16 @@ impl World {
             DepartureKind::CancellableLeave if is_leaving && self.injector.rng.bool() => {
                 self.departure =
                     Some(Departure { kind: DepartureKind::Cancelled, epoch_max, ..departure });
-                Change::CancelLeave(id.0)
+                Change::CancelLeave { id: id.0 }
             }
-            DepartureKind::Cancelled if is_leaving => Change::CancelLeave(id.0),
+            DepartureKind::Cancelled if is_leaving => Change::CancelLeave { id: id.0 },
             // Completes any change that was accepted but not reported.
             DepartureKind::Cancelled => Change::Noop,
             DepartureKind::Leave | DepartureKind::CancellableLeave if !is_leaving => {
                 Change::Leave { id: id.0, is_forced: true }
             }
             DepartureKind::Remove | DepartureKind::RemoveIsolated if !is_removed => {
-                Change::Remove(id.0)
+                Change::Remove { id: id.0 }
             }
             DepartureKind::Remove | DepartureKind::RemoveIsolated | DepartureKind::Replace
                 if is_removed =>
@@ -261,7 +262,7 @@ impl World {
         self.departure = Some(Departure { mistaken: Some(mistaken), ..departure });
         self.report.count("changes: a mistake");
         self.trace.log(self.now, || format!("operator removes n{other} by mistake"));
-        self.request_change(Change::Remove(mistaken.id.0), Some(mistaken.id));
+        self.request_change(Change::Remove { id: mistaken.id.0 }, Some(mistaken.id));
     }
 
     /// Requests a change from any member except `except`.
@@ -295,12 +296,15 @@ impl World {
         }
         self.schedule(CHECK_INTERVAL, Event::Operator);
         if is_raising && current == original {
-            self.request_change(Change::SetReplicas(original + 1, 0), None);
+            self.request_change(Change::SetReplicas { count: original + 1, acks_min: None }, None);
         } else if !is_raising || is_rebalanced || self.injector.rng.u8(..8) == 0 {
             if let Some(departure) = &mut self.departure {
                 departure.kind = DepartureKind::FewerReplicas;
             }
-            self.request_change(Change::SetReplicas(original, original / 2 + 1), None);
+            self.request_change(
+                Change::SetReplicas { count: original, acks_min: NonZeroU8::new(original / 2 + 1) },
+                None,
+            );
         }
     }
 

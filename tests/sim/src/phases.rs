@@ -110,7 +110,7 @@ impl World {
         for id in orphans {
             self.trace.log(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(via);
-            self.process_mut(via).propose(now, Change::Remove(id.0), accepts_loss);
+            self.process_mut(via).propose(now, Change::Remove { id: id.0 }, accepts_loss);
             self.run_iteration(via);
             self.abandon_replacement(id);
         }

@@ -300,7 +300,7 @@ impl Process {
     /// Proposes to remove all data.
     pub(super) fn flush(&mut self, now: Now) {
         let version = self.core_mut(0).next_version(now);
-        let change = Change::Flush(version.timestamp.0, version.node.0);
+        let change = Change::Flush { timestamp: version.timestamp.0, node: version.node.0 };
         // The version is unique among this process's flushes, so it can serve as the tag.
         let tag = Tag(version.timestamp.0);
         self.flushes.insert(tag, version);

@@ -198,7 +198,7 @@ fn removed_members_clock_is_not_awaited() {
     script.reply_clock(queries[0].0, queries[0].1, script.now().wall);
     assert!(script.sent.is_empty(), "two of four");
     let topology = script.coordinator.view().unwrap().topology.clone();
-    let fourth = Change::Remove(topology.members[3].id);
+    let fourth = Change::Remove { id: topology.members[3].id };
     script.install(topology.with(&fourth));
     assert_eq!(script.last().kind, Write, "two of three");
     assert!(!script.results.contains_key(&write));

@@ -138,7 +138,7 @@ fn lease_beyond_the_deadline_acknowledges_nothing() {
 fn lease_ends_with_a_flush() {
     let key = key_led_by(1);
     let mut script = holder(&key);
-    script.install(topology(3, 3).with(&Change::Flush(9, 1)));
+    script.install(topology(3, 3).with(&Change::Flush { timestamp: 9, node: 1 }));
     assert_eq!(read_fanout(&mut script, &key), 3);
 }
 

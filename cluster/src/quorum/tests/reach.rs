@@ -202,7 +202,7 @@ fn flush_voids_earlier_promises() {
     script.reply(1, promised(), None);
     let before = script.last().id;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-    script.install(topology(3, 3).with(&Change::Flush(at.0, 2)));
+    script.install(topology(3, 3).with(&Change::Flush { timestamp: at.0, node: 2 }));
     assert_ne!(script.last().id, before);
     assert_eq!(script.last().kind, Prepare);
     assert!(script.last().record().version.timestamp > at, "the ballot exceeds the cutoff");
@@ -222,7 +222,7 @@ fn flush_voids_possibly_accepted_values() {
             (1..=3).for_each(|replica| script.preempt(replica));
         }
         let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-        script.install(topology(3, 3).with(&Change::Flush(at.0, 2)));
+        script.install(topology(3, 3).with(&Change::Flush { timestamp: at.0, node: 2 }));
         let unknown = OpResult::Done(Outcome::Unknown(OpError::Contended));
         assert_eq!(script.results.get(&op), is_accepted.then_some(&unknown));
     }

@@ -132,7 +132,7 @@ mod tests {
     /// After a promise, an acceptor rejects lower ballots in both phases.
     #[test]
     fn promise_refuses_all_lower_ballots() {
-        let (mut vote, change) = (Vote::default(), Change::Flush(7, 1));
+        let (mut vote, change) = (Vote::default(), Change::Flush { timestamp: 7, node: 1 });
         assert!(vote.promise(ballot(5)) && !vote.promise(ballot(5)) && !vote.promise(ballot(4)));
         assert!(!vote.accept(ballot(4), &change));
         assert_eq!((vote.promised, &vote.accepted), (ballot(5), &None));
@@ -160,7 +160,10 @@ mod tests {
     #[test]
     fn stored_state_round_trips_and_is_validated() {
         let known = DurableState { current: Some(topology(3, 3)), vote: Vote::default() };
-        let vote = Vote { promised: ballot(9), accepted: Some((ballot(8), Change::Flush(7, 1))) };
+        let vote = Vote {
+            promised: ballot(9),
+            accepted: Some((ballot(8), Change::Flush { timestamp: 7, node: 1 })),
+        };
         let voted = DurableState { vote: vote.clone(), ..known.clone() };
         for durable in [DurableState::default(), known.clone(), voted.clone()] {
             assert_eq!(DurableState::decode(&durable.encode()), Ok(durable));

@@ -1,6 +1,7 @@
 //! Fuzzes the consensus state machine and its messages: see [`crate::fuzz`].
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU8;
 
 use super::acceptor::Vote;
 use super::*;
@@ -195,12 +196,15 @@ pub(crate) fn local_config(source: &mut Source<'_>) -> LocalConfig {
 pub(crate) fn change(source: &mut Source<'_>) -> Change {
     let id = pick_member(source).id;
     match source.below(12) {
-        0 | 1 => Change::Flush(source.number(), u16::from(source.byte())),
+        0 | 1 => Change::Flush { timestamp: source.number(), node: u16::from(source.byte()) },
         2 => Change::Leave { id, is_forced: source.flag() },
-        3 => Change::CancelLeave(id),
-        4 => Change::SetReplicas(source.byte() % 18, source.byte() % 18),
-        5 => Change::Replace(member(source), id),
-        6 => Change::Remove(id),
+        3 => Change::CancelLeave { id },
+        4 => Change::SetReplicas {
+            count: source.byte() % 18,
+            acks_min: NonZeroU8::new(source.byte() % 18),
+        },
+        5 => Change::Replace { joiner: member(source), old_id: id },
+        6 => Change::Remove { id },
         7 => {
             // Truncation is intended.
             let (first, last) = (source.number() as u16, source.number() as u16);
@@ -208,7 +212,7 @@ pub(crate) fn change(source: &mut Source<'_>) -> Change {
         }
         8 => Change::Recovered { id, store: source.number() },
         9 => Change::GcReport { id, round: source.number() % 8, floor: source.number() >> 1 },
-        11 => Change::Evict(id),
+        11 => Change::Evict { id },
         _ => Change::Join(member(source)),
     }
 }

@@ -163,7 +163,7 @@ impl Consensus {
             let Some(old) = current.find_member(replaces) else {
                 return Response::Rejected(Refusal::Unknown);
             };
-            Change::Replace(member, old.id)
+            Change::Replace { joiner: member, old_id: old.id }
         } else {
             self.release_address(current, &member).unwrap_or(Change::Join(member))
         };
@@ -185,7 +185,9 @@ impl Consensus {
                 earlier
             }
         };
-        Response::Rejected(refusal)
+        // Older nodes cannot decode `EpochsExhausted`.
+        let is_exhausted = refusal == Refusal::EpochsExhausted;
+        Response::Rejected(if is_exhausted { Refusal::Full } else { refusal })
     }
 }
 

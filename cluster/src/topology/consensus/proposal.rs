@@ -220,10 +220,11 @@ impl Proposal {
     /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
     /// every write that they have accepted, and they accept no more until the decision is known.
     fn raise_cutoff(&mut self) {
-        let Change::Flush(cutoff, node) = self.change else { return };
+        let Change::Flush { timestamp: cutoff, node } = self.change else { return };
         let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
         if latest < FLUSH_TIMESTAMP_MAX {
-            let applies = self.set_change(Change::Flush(cutoff.max(latest + 1), node));
+            let applies =
+                self.set_change(Change::Flush { timestamp: cutoff.max(latest + 1), node });
             assert!(applies, "a higher cutoff is a valid change");
         }
     }
@@ -291,7 +292,10 @@ mod tests {
     #[test]
     fn freeze_asks_members_and_votes_ask_voters() {
         let base = topology(9, 3);
-        for (change, target_count) in [(Change::Flush(7, 1), 9), (Change::SetReplicas(2, 0), 7)] {
+        for (change, target_count) in [
+            (Change::Flush { timestamp: 7, node: 1 }, 9),
+            (Change::SetReplicas { count: 2, acks_min: None }, 7),
+        ] {
             let mut proposal = proposal(&base, &change);
             assert_eq!(proposal.targets().len(), target_count);
             assert_eq!(proposal.awaits_extra_promises(), change.is_flush());
@@ -311,7 +315,7 @@ mod tests {
         for (latest, cutoff) in
             [(FLUSH_TIMESTAMP_MAX - 1, FLUSH_TIMESTAMP_MAX), (FLUSH_TIMESTAMP_MAX, 7)]
         {
-            let mut proposal = proposal(&base, &Change::Flush(7, 1));
+            let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
             for number in 1..=3 {
                 proposal.on_promise(NodeId(number), Promise { latest, ..empty_promise() });
             }
@@ -323,7 +327,7 @@ mod tests {
     #[test]
     fn flush_proceeds_only_while_members_are_frozen() {
         let base = topology(3, 3);
-        let found = Change::Flush(7, 1);
+        let found = Change::Flush { timestamp: 7, node: 1 };
         for must_freeze in [false, true] {
             let mut proposal = proposal(&base, &Change::Join(member(4)));
             proposal.context.must_freeze = must_freeze;
@@ -344,9 +348,9 @@ mod tests {
     #[test]
     fn retried_flush_raises_its_cut() {
         let base = topology(3, 3);
-        let stale = Change::Flush(7, 1);
+        let stale = Change::Flush { timestamp: 7, node: 1 };
         let accepted = || Some((Ballot { timestamp: 3, proposer: 1 }, stale.clone()));
-        let new_proposal = || proposal(&base, &Change::Flush(8, 1));
+        let new_proposal = || proposal(&base, &Change::Flush { timestamp: 8, node: 1 });
         let promise = |accepted| Promise { accepted, latest: 100 };
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
@@ -370,7 +374,7 @@ mod tests {
     #[test]
     fn change_without_moves_needs_a_majority() {
         let base = topology(3, 3);
-        let mut proposal = proposal(&base, &Change::Flush(7, 1));
+        let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
         for node in [1, 1, 3] {
             assert_eq!(proposal.on_promise(NodeId(node), empty_promise()), Pending);
         }
@@ -384,7 +388,7 @@ mod tests {
     #[test]
     fn flush_covers_all_that_promisers_accepted() {
         let base = topology(3, 3);
-        let mut proposal = proposal(&base, &Change::Flush(7, 1));
+        let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
         assert_eq!(proposal.targets().len(), 3);
         proposal.on_promise(NodeId(1), Promise { latest: 5, ..empty_promise() });
         assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
@@ -406,8 +410,8 @@ mod tests {
             (at(10_600), 7, at(10_600) + 1),
             (900, at(10_400), at(10_400 + 250) + 1),
         ] {
-            let base = topology(3, 3).with(&Change::Flush(cleared, 1));
-            let mut proposal = proposal(&base, &Change::Flush(cleared + 1, 1));
+            let base = topology(3, 3).with(&Change::Flush { timestamp: cleared, node: 1 });
+            let mut proposal = proposal(&base, &Change::Flush { timestamp: cleared + 1, node: 1 });
             proposal.context.started_at = Timestamp(at(10_000));
             proposal.context.drift_max = Duration::from_millis(500);
             proposal.on_promise(NodeId(1), Promise { latest: 5, ..empty_promise() });
@@ -421,8 +425,8 @@ mod tests {
     #[test]
     fn accepted_change_comes_first() {
         let base = topology(3, 3);
-        let other_change = Change::Flush(5, 2);
-        let mut proposal = proposal(&base, &Change::Flush(7, 1));
+        let other_change = Change::Flush { timestamp: 5, node: 2 };
+        let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
         let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, other_change.clone()));
         proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
         proposal.on_promise(NodeId(2), empty_promise());
@@ -435,8 +439,10 @@ mod tests {
     fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);
         let unknown_leaves = Change::Leave { id: 99, is_forced: false };
-        for found in [Change::Flush(0, 0), unknown_leaves, Change::Join(member(2))] {
-            let mut proposal = proposal(&base, &Change::Flush(7, 1));
+        for found in
+            [Change::Flush { timestamp: 0, node: 0 }, unknown_leaves, Change::Join(member(2))]
+        {
+            let mut proposal = proposal(&base, &Change::Flush { timestamp: 7, node: 1 });
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
             proposal.on_promise(NodeId(2), empty_promise());

@@ -32,8 +32,8 @@ impl ChangeRequest {
     /// gets a cutoff above the previous one, because it must also remove the writes made since.
     pub(super) fn resolve(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
         let change = match self.change {
-            Change::Flush(timestamp, node) => {
-                Change::Flush(timestamp.max(base.flush_timestamp + 1), node)
+            Change::Flush { timestamp, node } => {
+                Change::Flush { timestamp: timestamp.max(base.flush_timestamp + 1), node }
             }
             _ => self.change.clone(),
         };

@@ -141,7 +141,11 @@ mod tests {
     #[test]
     fn earlier_topology_gets_the_changes_since() {
         let base = topology(2, 3);
-        let changes = [Change::Join(member(3)), Change::Flush(7, 1), Change::SetReplicas(2, 0)];
+        let changes = [
+            Change::Join(member(3)),
+            Change::Flush { timestamp: 7, node: 1 },
+            Change::SetReplicas { count: 2, acks_min: None },
+        ];
         let stamp = Stamp::new(&base);
         let (latest, last, steps) = apply_changes(&base, stamp, &changes).unwrap();
         let second = steps[1].base;
@@ -171,7 +175,7 @@ mod tests {
             TopologyUpdate::Changes { base, changes, latest }.is_valid()
         };
         let count_max = CHANGE_COUNT_MAX;
-        assert!(is_valid(2, vec![Change::Noop, Change::Flush(7, 1)]));
+        assert!(is_valid(2, vec![Change::Noop, Change::Flush { timestamp: 7, node: 1 }]));
         assert!(is_valid(count_max as u64, vec![Change::Noop; count_max]));
         assert!(!is_valid(count_max as u64 + 1, vec![Change::Noop; count_max + 1]));
         assert!(!is_valid(0, Vec::new()));

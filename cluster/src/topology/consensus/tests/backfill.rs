@@ -40,7 +40,7 @@ fn nearby_fills_are_reported_together() {
 /// one to two.
 fn backfilling_member() -> (Consensus, Topology) {
     let unreplicated = topology(2, 1);
-    let migrating = unreplicated.with(&Change::SetReplicas(2, 0));
+    let migrating = unreplicated.with(&Change::SetReplicas { count: 2, acks_min: None });
     let (mut consensus, _) = second_of_two();
     deliver(&mut consensus, 1, snapshot_of(&migrating));
     (consensus, migrating)
@@ -95,7 +95,7 @@ fn backfills_of_many_members_commit_together() {
 fn slots_migrate_without_the_batching_voter() {
     let mut net = Net::new(5);
     net.isolated.push(member(2).address);
-    net.handle(1, Input::Propose(Change::Remove(member(2).id)));
+    net.handle(1, Input::Propose(Change::Remove { id: member(2).id }));
     net.run(Duration::from_secs(1));
     backfill_all(&mut net);
 }

@@ -167,7 +167,7 @@ fn accepted_by(number: u16, ballot: Ballot) -> Response {
     Response::Accepted { voter: member(number).id, ballot }
 }
 
-const FLUSH: Change = Change::Flush(77, 1);
+const FLUSH: Change = Change::Flush { timestamp: 77, node: 1 };
 
 const EARLY: Ballot = Ballot { timestamp: 5, proposer: 1 };
 const LATE: Ballot = Ballot { timestamp: 6, proposer: 1 };
@@ -409,7 +409,8 @@ fn exhausted_ballot_is_malformed() {
     outputs(&mut consensus);
     assert_eq!(deliver(&mut consensus, 2, Response::Nack(highest_valid)), []);
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
-    assert_eq!(step(&mut consensus, Input::ChangeRequest(Tag(1), Change::Flush(1, 1))), [done]);
+    let change = Change::Flush { timestamp: 1, node: 1 };
+    assert_eq!(step(&mut consensus, Input::ChangeRequest(Tag(1), change)), [done]);
 }
 
 /// An epoch never has two chosen topologies, so a message about a second one is forged.
@@ -447,7 +448,7 @@ fn lagging_voter_is_updated_once() {
     let mut net = Net::new(3);
     let second = member(2).address;
     let base = net.node(1).current().unwrap().clone();
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::SetReplicas(2, 0)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::SetReplicas { count: 2, acks_min: None }));
     net.packets.clear();
     for _ in 0..3 {
         net.handle(1, Input::Response(second, Response::Lagging(Stamp::NONE)));
@@ -552,7 +553,7 @@ fn repeated_report_is_queued_once() {
 #[test]
 fn replacement_follows_the_topology() {
     let base = topology(2, 3);
-    let replaces = Change::Replace(member(3), member(2).id);
+    let replaces = Change::Replace { joiner: member(3), old_id: member(2).id };
     let topology = base.with(&replaces);
     assert_ne!(topology.member(member(3).id()).map(|it| it.ring_seed), Some(member(3).ring_seed));
     let durable = encode_durable_state(&topology);

@@ -13,7 +13,7 @@ fn is_accept(sent: &Envelope) -> bool {
 fn voted_request_times_out_as_unknown() {
     let mut net = Net::new(3);
     let (first, tag) = (member(1).address, Tag(1));
-    net.handle(1, Input::ChangeRequest(tag, Change::Flush(77, 1)));
+    net.handle(1, Input::ChangeRequest(tag, Change::Flush { timestamp: 77, node: 1 }));
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
     net.isolated.push(first);
     net.run(Duration::from_secs(10));
@@ -32,7 +32,7 @@ fn unvoted_request_is_refused() {
     let mut net = Net::new(3);
     let (first, tag) = (member(1).address, Tag(1));
     net.isolated.push(first);
-    net.handle(1, Input::ChangeRequest(tag, Change::Flush(77, 1)));
+    net.handle(1, Input::ChangeRequest(tag, Change::Flush { timestamp: 77, node: 1 }));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done, [(tag, Err(Failure::Refused(Refusal::NoMajority)))]);
     net.isolated.clear();
@@ -46,14 +46,15 @@ fn unvoted_request_is_refused() {
 fn concurrent_flushes_are_served_together() {
     let mut net = Net::new(3);
     for number in 1..=20 {
-        net.handle(1, Input::ChangeRequest(Tag(number), Change::Flush(number, 1)));
+        let change = Change::Flush { timestamp: number, node: 1 };
+        net.handle(1, Input::ChangeRequest(Tag(number), change));
     }
     // The first proposal started with only one request queued. Wait until the others reach phase 2.
     net.deliver_until(|sent| match &sent.packet {
         Packet::Request(_, Request::Accept { base, .. }) => base.epoch == 4,
         _ => false,
     });
-    net.handle(1, Input::ChangeRequest(Tag(21), Change::Flush(21, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(21), Change::Flush { timestamp: 21, node: 1 }));
     net.run(Duration::from_secs(10));
     let epochs: Vec<u64> = net.done.iter().map(|(_, done)| done.unwrap().0).collect();
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
@@ -63,8 +64,9 @@ fn concurrent_flushes_are_served_together() {
 #[test]
 fn second_flush_removes_the_writes_since() {
     let flushed = topology(2, 3).with(&FLUSH);
-    let (change, next) = resolve(&flushed, &Change::Flush(1, 1)).unwrap().unwrap();
-    assert_eq!((change, next.flush_timestamp), (Change::Flush(78, 1), 78));
+    let (change, next) =
+        resolve(&flushed, &Change::Flush { timestamp: 1, node: 1 }).unwrap().unwrap();
+    assert_eq!((change, next.flush_timestamp), (Change::Flush { timestamp: 78, node: 1 }, 78));
 }
 
 /// A member that misses the flush keeps accepting writes, possibly with a slow clock.
@@ -74,7 +76,7 @@ fn flush_ends_after_all_clocks_pass_it() {
         let mut net = Net::new(3);
         net.isolated.extend(is_third_silent.then_some(member(3).address));
         let started_at = net.now;
-        net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
+        net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 77, node: 1 }));
         while net.done.is_empty() {
             net.run(Duration::from_millis(10));
         }
@@ -92,7 +94,7 @@ fn flush_ignores_a_clock_wrong_by_hours() {
     let mut net = Net::new(3);
     net.isolated.push(member(3).address);
     net.latest = Timestamp::from_wall(net.wall() + Duration::from_secs(3_600)).0;
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 77, node: 1 }));
     net.run(Duration::from_secs(1));
     assert_eq!(net.done, [(Tag(1), Err(Failure::Unknown(Refusal::ClocksApart)))]);
 }
@@ -101,7 +103,10 @@ fn flush_ignores_a_clock_wrong_by_hours() {
 #[test]
 fn own_change_is_requested_once() {
     let (mut consensus, _) = second_of_two();
-    let (one, other) = (Change::SetReplicas(1, 0), Change::SetReplicas(2, 0));
+    let (one, other) = (
+        Change::SetReplicas { count: 1, acks_min: None },
+        Change::SetReplicas { count: 2, acks_min: None },
+    );
     for change in [&one, &other, &one] {
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Propose(change.clone()));
     }
@@ -114,11 +119,11 @@ fn own_change_is_requested_once() {
 fn vote_expires_with_its_epoch() {
     let mut net = Net::new(3);
     let (first, second) = (member(1).address, member(2).address);
-    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush(1 << 40, 1)));
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 1 << 40, node: 1 }));
     // Only the proposer accepts, and no other member learns of the change.
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
     net.isolated.push(first);
-    net.handle(2, Input::ChangeRequest(Tag(2), Change::SetReplicas(2, 0)));
+    net.handle(2, Input::ChangeRequest(Tag(2), Change::SetReplicas { count: 2, acks_min: None }));
     net.run(Duration::from_secs(2));
     assert_eq!(net.done, [(Tag(2), Ok(Epoch(4)))]);
     let chosen = snapshot_of(net.node(2).current().unwrap());
@@ -138,7 +143,8 @@ fn vote_expires_with_its_epoch() {
 fn nonmembers_request_is_refused_in_time() {
     let mut consensus = new_node(net::config(2));
     let wall = WallTime::from_millis(1_000_000);
-    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Flush(77, 1)));
+    let change = Change::Flush { timestamp: 77, node: 1 };
+    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), change));
     let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     let (mut now, mut done_at) = (Instant::ZERO, Vec::new());
     while now < Instant::ZERO + Duration::from_secs(10) {
@@ -160,7 +166,8 @@ fn proposer_backs_off_until_value_is_chosen() {
         let mut now = Instant::ZERO;
         consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
         consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
-        consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::SetReplicas(1, 0)));
+        let change = Change::SetReplicas { count: 1, acks_min: None };
+        consensus.handle(now, wall, Input::ChangeRequest(Tag(1), change));
         assert!(!has_proposed(&mut consensus));
         if is_notified {
             let (_, next) = resolve(&base, &FLUSH).unwrap().unwrap();

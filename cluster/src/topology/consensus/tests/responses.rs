@@ -5,7 +5,8 @@ use super::*;
 /// Returns a member that has sent prepare requests for a flush, with its topology and ballot.
 fn proposer(wall: WallTime) -> (Consensus, Topology, Ballot) {
     let (mut consensus, base) = second_of_two();
-    let change_request = Input::ChangeRequest(Tag(1), Change::Flush(1 << 40, 1));
+    let change_request =
+        Input::ChangeRequest(Tag(1), Change::Flush { timestamp: 1 << 40, node: 1 });
     consensus.handle(Instant::ZERO, wall, change_request);
     let sent = outputs(&mut consensus);
     let [Output::PeerRequest(_, Request::Prepare { ballot, .. }), _] = sent[..] else {
@@ -93,7 +94,8 @@ fn superseded_flush_is_unknown() {
 #[test]
 fn unvoted_request_is_refused_after_a_flush() {
     let (mut consensus, base) = second_of_two();
-    step(&mut consensus, Input::ChangeRequest(Tag(1), Change::SetReplicas(1, 0)));
+    let change = Change::SetReplicas { count: 1, acks_min: None };
+    step(&mut consensus, Input::ChangeRequest(Tag(1), change));
     let (_, flushed) = resolve(&base, &FLUSH).unwrap().unwrap();
     deliver(&mut consensus, 1, snapshot_of(&flushed));
     assert!(!consensus.queue[0].has_sent_accept);
@@ -103,7 +105,7 @@ fn unvoted_request_is_refused_after_a_flush() {
 #[test]
 fn snapshot_is_forwarded_as_snapshot() {
     let (mut consensus, base) = second_of_two();
-    let change = Change::SetReplicas(1, 0);
+    let change = Change::SetReplicas { count: 1, acks_min: None };
     let next = base.with(&change);
     let (before, latest) = (Stamp::new(&base), Stamp::new(&next));
     let update = TopologyUpdate::Changes { base: before, changes: vec![change], latest };
@@ -121,7 +123,7 @@ fn snapshot_is_forwarded_as_snapshot() {
 fn queued_join_survives_other_changes() {
     let (mut consensus, base) = second_of_two();
     ask(&mut consensus, 1, join(3));
-    let change = Change::SetReplicas(1, 0);
+    let change = Change::SetReplicas { count: 1, acks_min: None };
     let latest = Stamp::new(&base.with(&change));
     let update = TopologyUpdate::Changes { base: Stamp::new(&base), changes: vec![change], latest };
     deliver(&mut consensus, 1, Response::Update(update));
