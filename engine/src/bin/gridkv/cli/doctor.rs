@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 
 use gridkv::storage::disk::{ProbeResult, probe};
 use gridkv::{Config, Engine, RuntimeKind};
+use rustix::fs::{major, minor};
 use rustix::process::{Resource, getrlimit};
 
 use super::{format_bytes, print_line};
@@ -163,6 +164,29 @@ fn check_disk(report: &mut Report, data: &Path) {
         let remedy = "writes are rejected when the disk is full";
         report.pass_or_warn(free >= FREE_BYTES_MIN, subject, remedy);
     }
+    check_mount(report, directory);
+}
+
+fn check_mount(report: &Report, directory: &Path) {
+    let Ok(status) = rustix::fs::stat(directory) else { return };
+    let Ok(mounts) = std::fs::read("/proc/self/mountinfo") else { return };
+    let device = format!("{}:{}", major(status.st_dev), minor(status.st_dev));
+    if is_xfs_without_lazytime(&String::from_utf8_lossy(&mounts), &device) {
+        let remedy = "timestamp updates send io_uring writes through a kernel worker thread; add \
+                      lazytime to the mount options";
+        report.warn(format!("{} is on XFS without lazytime", directory.display()), remedy);
+    }
+}
+
+/// Looks up `device`, given as `MAJOR:MINOR`, in a table in the format of `proc_pid_mountinfo(5)`.
+/// `lazytime` is an option of the superblock, so all mounts of a device agree on it.
+fn is_xfs_without_lazytime(mounts: &str, device: &str) -> bool {
+    mounts.lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, _, mounted, .., "-", "xfs", _, options] => {
+            mounted == device && !options.split(',').any(|it| it == "lazytime")
+        }
+        _ => false,
+    })
 }
 
 fn check_address(report: &mut Report, option: &str, address: SocketAddr) {
@@ -188,5 +212,19 @@ fn check_clock(report: &Report, config: &Config) {
         Ok(text) if text.starts_with(b"yes") => report.pass("the clock is synchronised"),
         Ok(text) if text.starts_with(b"no") => report.warn("the clock is not synchronised", remedy),
         _ => report.warn("cannot determine if the clock is synchronised", remedy),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lazytime_is_recommended_only_on_xfs() {
+        let mounts = "20 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
+                      21 20 8:16 / /lazytime rw shared:2 master:1 - xfs /dev/sdb rw,inode64\n\
+                      22 20 8:32 / /data rw,relatime - xfs /dev/sdc rw,lazytime,inode64\n";
+        let found = ["8:1", "8:16", "8:32", "9:0"].map(|it| is_xfs_without_lazytime(mounts, it));
+        assert_eq!(found, [false, true, false, false]);
     }
 }
