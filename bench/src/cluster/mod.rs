@@ -22,7 +22,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::drivers::{Measurement, Preparation, RemoteTarget, Target, TargetError};
-use crate::options::{ClusterOptions, MeasureOptions, TargetName};
+use crate::options::{ClusterOptions, MeasureOptions, Routing, TargetName};
 use crate::workload::Workload;
 use effects::FaultEffect;
 use faults::FaultSchedule;
@@ -111,6 +111,10 @@ pub(crate) fn run(options: &ClusterOptions, workload: &Workload) -> Result<Clust
 /// Returns `options` adjusted so that an unreachable node does not end the run.
 fn with_fault_tolerance(options: &MeasureOptions) -> MeasureOptions {
     let mut options = options.clone();
+    // The client of one node must behave like the client of several.
+    if options.routing == Routing::Auto {
+        options.routing = Routing::Plain;
+    }
     options.request_timeout.get_or_insert(REQUEST_TIMEOUT);
     if options.reconnect_for.is_zero() {
         options.reconnect_for = Duration::MAX;

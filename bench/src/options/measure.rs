@@ -30,6 +30,10 @@ pub struct MeasureOptions {
     /// their latency.
     #[arg(long, short = 'P', default_value_t = 1, value_parser = parse_positive)]
     pub pipeline: usize,
+    /// How requests are assigned to connections. `?slots=yes` or `?slots=no` in an address
+    /// overrides this for one target.
+    #[arg(long, value_enum, default_value_t = Routing::Auto)]
+    pub routing: Routing,
     /// Number of load threads.
     #[arg(long, default_value_t = 1, value_parser = parse_positive)]
     pub threads: usize,
@@ -83,6 +87,18 @@ pub struct MeasureOptions {
     /// Options for an in-process engine.
     #[command(flatten)]
     pub engine: EngineOptions,
+}
+
+/// The way in which requests are assigned to the connections to a RESP server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Routing {
+    /// By slot for a Redis or Valkey cluster, and for the cores of a single GridKV node if the
+    /// workload allows it. Otherwise plain.
+    Auto,
+    /// Send any key to any of the given addresses, like a client without cluster support.
+    Plain,
+    /// Send each key to the primary of its slot and follow redirects, like a cluster-aware client.
+    Slots,
 }
 
 /// Options for opening and calling an in-process engine.
@@ -202,6 +218,7 @@ impl MeasureOptions {
         let options = [
             ("connections", Some(self.connections.to_string())),
             ("pipeline", Some(self.pipeline.to_string())),
+            ("routing", self.routing.to_possible_value().map(|it| it.get_name().to_owned())),
             ("threads", Some(self.threads.to_string())),
             ("rate", self.rate.map(|it| it.to_string())),
             ("arrivals", self.arrivals.to_possible_value().map(|it| it.get_name().to_owned())),

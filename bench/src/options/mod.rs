@@ -20,7 +20,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 pub use capacity::{CapacityOptions, TuneMode, TuneOptions};
 pub use cluster::{Arguments, ClusterOptions};
-pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions};
+pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions, Routing};
 pub use output::OutputOptions;
 pub use respond::{AgentOptions, RespondOptions};
 pub use scenario::ScenarioOptions;

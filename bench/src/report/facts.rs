@@ -87,7 +87,7 @@ pub(super) fn target(
     let generator = run.and_then(|it| it.generator.as_ref());
     let parts = [
         Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
-        primaries.map(|it| format!("a cluster of {it} primaries, with requests routed by slot")),
+        primaries.map(|it| format!("requests routed by slot to {it} primaries")),
         loading.map(|it| format!("{} keys loaded in {}", count(it.keys), time(it.seconds * 1e6))),
         server.map(|it| {
             format!("process {}, {}", comma_list(&it.process_ids), affinity(&it.pinned_cpus))

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use crate::options::{CallStyle, EngineSetting, MeasureOptions, TargetName};
 
-const CLIENT_PARAMS: [&str; 7] =
-    ["pipeline", "connections", "threads", "value-size", "keys", "rate", "batch"];
+const CLIENT_PARAMS: [&str; 8] =
+    ["pipeline", "connections", "routing", "threads", "value-size", "keys", "rate", "batch"];
 
 /// Checks that the parameter `name` has an effect on `target`.
 pub(super) fn check(
@@ -25,7 +25,7 @@ pub(super) fn check(
     let requirement = match name {
         _ if placeholders.contains(name) => return Ok(()),
         "pipeline" if !can_pipeline => "needs --calls async or batch, or a server",
-        "connections" if !is_remote => "needs a server",
+        "connections" | "routing" if !is_remote => "needs a server",
         "threads" if is_in_core => "needs a server, or the embedded target",
         "rate" if is_in_core => "needs an open loop, which in-core does not support",
         "batch" if !is_in_core => "needs the in-core target",
@@ -70,6 +70,7 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
     match name {
         "pipeline" => measure.pipeline = parsed.pipeline,
         "connections" => measure.connections = parsed.connections,
+        "routing" => measure.routing = parsed.routing,
         "threads" => measure.threads = parsed.threads,
         "value-size" => measure.workload.value_size = parsed.workload.value_size,
         "keys" => measure.workload.keys = parsed.workload.keys,

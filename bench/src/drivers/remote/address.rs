@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `resp=3` | send `HELLO 3` on each new connection |
 //! | `consistency=LEVEL` | send `GRIDKV CONSISTENCY LEVEL` on each new connection |
-//! | `slots=yes`, `slots=no` | route by slot. Default: yes for Redis and Valkey clusters |
+//! | `slots=yes`, `slots=no` | override `--routing` with `slots` or `plain` |
 //! | `wait=N` | follow each write with `WAIT N`; the write completes once N replicas have it |
 //! | `peers=HOST:PORT,...` | add the CPU time of these servers to the target's |
 //! | `ca=FILE` | `resps`: trust the certificates in this PEM file instead of the system's |
@@ -32,6 +32,7 @@ use socket2::{SockAddr, Socket, Type};
 
 use super::tls::{TlsConnector, Trust};
 use crate::drivers::TargetError;
+use crate::options::Routing;
 
 /// The environment variable that supplies the password if the address has none.
 pub const PASSWORD_VARIABLE: &str = "GRIDKV_BENCH_PASSWORD";
@@ -55,6 +56,12 @@ impl Endpoint {
         let host = server.rsplit_once(':').map_or(server, |(host, _port)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(Self { address: resolve(server)?.into(), host })
+    }
+
+    /// Resolves an address that a cluster has reported, in which an IPv6 host has no brackets.
+    pub(super) fn reported(host: &str, port: u16) -> Result<Self, TargetError> {
+        let is_ipv6 = host.contains(':');
+        Self::tcp(&if is_ipv6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
     }
 
     fn unix(path: &str) -> io::Result<Self> {
@@ -93,8 +100,8 @@ pub(super) struct Address {
     /// The commands sent first on each new connection.
     pub(super) handshake: Vec<Vec<u8>>,
     pub(super) readiness: Readiness,
-    /// Enables routing by slot. `None` decides by the type of server.
-    pub(super) slot_routing: Option<bool>,
+    /// Overrides `--routing`.
+    pub(super) routing: Option<Routing>,
     /// The endpoint index of each slot; empty unless requests are routed by slot.
     pub(super) slot_owners: Vec<u16>,
 }
@@ -132,7 +139,7 @@ struct UrlOptions {
     peers: Vec<SocketAddr>,
     ca: Option<String>,
     is_insecure: bool,
-    slot_routing: Option<bool>,
+    routing: Option<Routing>,
 }
 
 impl Address {
@@ -173,7 +180,7 @@ impl Address {
             peers: options.peers,
             wait_replicas: options.wait,
             readiness: Readiness::default(),
-            slot_routing: options.slot_routing,
+            routing: options.routing,
             slot_owners: Vec::new(),
         })
     }
@@ -193,10 +200,10 @@ impl Address {
         if self.routes_by_slot() { self.endpoints.len() } else { 1 }
     }
 
-    /// Finds the endpoint for an address reported by a cluster, which may omit the host.
+    /// Finds the endpoint for an address reported by a cluster.
     pub(super) fn find_endpoint(&self, host: &str, port: u16) -> Option<usize> {
         self.endpoints.iter().position(|endpoint| {
-            (host.is_empty() || endpoint.host == host)
+            endpoint.host == host
                 && endpoint.address.as_socket().is_some_and(|it| it.port() == port)
         })
     }
@@ -227,7 +234,8 @@ impl UrlOptions {
                 ("wait", _) => options.wait = Some(value.parse().map_err(|_| invalid())?),
                 ("consistency", _) => options.consistency = Some(value.to_owned()),
                 ("resp", "2" | "3") => options.is_resp3 = value == "3",
-                ("slots", "yes" | "no") => options.slot_routing = Some(value == "yes"),
+                ("slots", "yes") => options.routing = Some(Routing::Slots),
+                ("slots", "no") => options.routing = Some(Routing::Plain),
                 ("ca", _) => options.ca = Some(value.to_owned()),
                 ("insecure", "yes") => options.is_insecure = true,
                 _ => return Err(invalid()),

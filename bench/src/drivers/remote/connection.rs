@@ -104,6 +104,8 @@ pub(super) struct Connection {
     pub(super) endpoint: usize,
     /// The requests in flight, oldest first.
     pub(super) in_flight: VecDeque<InFlight>,
+    /// Redirected requests that are sent once the connection is usable.
+    pub(super) deferred: Vec<InFlight>,
     /// True while the non-blocking connect is in progress.
     pub(super) is_connecting: bool,
     /// True once any reply has arrived.
@@ -158,6 +160,7 @@ impl Connection {
             stream: Stream::new(socket, address.tls.as_ref(), host)?,
             endpoint,
             in_flight: vec![handshake; address.handshake.len()].into(),
+            deferred: Vec::new(),
             is_connecting: false,
             has_replied: false,
             is_ready: false,

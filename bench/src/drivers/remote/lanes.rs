@@ -27,15 +27,6 @@ pub(super) struct Lanes {
     queued_count: usize,
 }
 
-/// A `MOVED` or `ASK` redirect.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Redirect {
-    pub(super) endpoint: usize,
-    /// True if the slot is still migrating, so that the other node serves the key only after
-    /// `ASKING`.
-    pub(super) is_ask: bool,
-}
-
 impl Lanes {
     pub(super) fn new(address: &Address) -> Self {
         let lanes = (0..address.lane_count()).map(|_| Lane::default()).collect();
@@ -87,20 +78,26 @@ impl Lanes {
         self.lanes.iter().any(|it| !it.ready.is_empty())
     }
 
-    /// Parses a redirect such as `MOVED 3999 127.0.0.1:6381`, and updates the slot map for `MOVED`.
-    /// Returns `None` for other errors, and for a node that owned no slot at the start of the
-    /// measurement.
-    pub(super) fn apply_redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
-        let mut words = error.split(' ');
-        let kind @ ("MOVED" | "ASK") = words.next()? else { return None };
-        let is_ask = kind == "ASK";
-        let slot: usize = words.next()?.parse().ok()?;
-        let owner = self.slot_owners.get_mut(slot)?;
-        let (host, port) = words.next()?.rsplit_once(':')?;
-        let endpoint = address.find_endpoint(host, port.parse().ok()?)?;
-        if !is_ask {
-            *owner = u16::try_from(endpoint).ok()?;
-        }
-        Some(Redirect { endpoint, is_ask })
+    /// Adds the lane of a new primary, which has no slots yet.
+    pub(super) fn add_lane(&mut self) {
+        self.lanes.push(Lane::default());
     }
+
+    /// Routes later requests for `slot` to `lane`.
+    pub(super) fn assign(&mut self, slot: u16, lane: usize) {
+        self.slot_owners[usize::from(slot)] = lane_number(lane);
+    }
+
+    /// Moves all slots and queued requests of lane `source` to lane `target`.
+    pub(super) fn reassign(&mut self, source: usize, target: usize) {
+        for owner in self.slot_owners.iter_mut().filter(|it| usize::from(**it) == source) {
+            *owner = lane_number(target);
+        }
+        let queued = std::mem::take(&mut self.lanes[source].queued);
+        self.lanes[target].queued.extend(queued);
+    }
+}
+
+fn lane_number(lane: usize) -> u16 {
+    u16::try_from(lane).expect("the number of primaries is limited")
 }

@@ -114,7 +114,7 @@ impl RemoteTarget {
         let _ = raise_open_file_limit();
         // Check before connecting, and again once it is known whether requests are routed by slot.
         check_supported(&Address::parse(url)?, &workload)?;
-        let (address, program) = discovery::discover(url)?;
+        let (address, program) = discovery::discover(url, options.routing, Some(&workload))?;
         check_supported(&address, &workload)?;
         let address = Arc::new(address);
         let servers = address.endpoints.iter().map(|it| match it.path() {

@@ -13,6 +13,7 @@ use gridkv_core::resp::Value;
 use super::discovery::discover;
 use super::probe::Probe;
 use crate::drivers::TargetError;
+use crate::options::Routing;
 
 /// Sampling stops after this many keys or this much time, in total over all primaries.
 const SAMPLE_KEYS_MAX: usize = 10_000;
@@ -72,7 +73,7 @@ impl WorkloadProfile {
     ///
     /// Fails if a server is unreachable or rejects a command.
     pub fn sample(url: &str) -> Result<Self, TargetError> {
-        let (address, _) = discover(url)?;
+        let (address, _) = discover(url, Routing::Auto, None)?;
         let mut profile = Self::default();
         for (index, endpoint) in address.endpoints.iter().enumerate() {
             let mut probe = Probe::open(&address, index)?;

@@ -19,6 +19,7 @@
 //! counted as latency of the target. The thread therefore polls whenever the next start is near.
 
 mod reconnect;
+mod redirect;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -55,9 +56,6 @@ const EVENTS_MAX: usize = 1024;
 /// Maximum number of queued open-loop requests. Beyond this limit, a slow node also delays the
 /// requests for other nodes.
 const QUEUED_MAX: usize = 1 << 16;
-
-/// Maximum number of cluster redirects per request.
-const REDIRECT_COUNT_MAX: u8 = 5;
 
 /// The low bits of an event's data hold the connection index.
 const INDEX_BITS: u32 = 32;
@@ -430,6 +428,7 @@ impl<'a> Driver<'a> {
         if self.plan.connections[index].is_connecting {
             return match self.plan.connections[index].finish_connect() {
                 Ok(()) => {
+                    self.push_deferred(index);
                     self.mark_ready(index);
                     self.flush(index)
                 }
@@ -483,7 +482,7 @@ impl<'a> Driver<'a> {
                 if request.stage == Stage::Handshake {
                     return Err(TargetError::Refused { target: self.plan.address.name(), text });
                 }
-                if self.follow_redirect(request, &text) {
+                if self.follow_redirect(index, request, &text)? {
                     continue;
                 }
                 self.recorder.errors.first_error_reply.get_or_insert(text);
@@ -492,29 +491,11 @@ impl<'a> Driver<'a> {
         }
         self.record_completed(now);
         self.progress_at = now;
+        self.push_deferred(index);
         self.mark_ready(index);
         self.flush_pushed()?;
         // The TLS session may have produced output of its own.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
-    }
-
-    /// Resends a request to another node if `error` is a redirect. The request keeps its original
-    /// start time.
-    fn follow_redirect(&mut self, request: InFlight, error: &str) -> bool {
-        let Some(redirect) = self.lanes.apply_redirect(error, &self.plan.address) else {
-            return false;
-        };
-        let is_eligible = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
-        let candidate = self.plan.connections.iter().position(is_eligible);
-        let Some(index) = candidate.filter(|it| !self.is_backing_off(*it)) else { return false };
-        if request.redirect_count == REDIRECT_COUNT_MAX {
-            return false;
-        }
-        if redirect.is_ask {
-            self.push(index, InFlight { stage: Stage::Asking, ..request });
-        }
-        self.push(index, InFlight { redirect_count: request.redirect_count + 1, ..request });
-        true
     }
 
     #[inline]
@@ -578,7 +559,8 @@ impl<'a> Driver<'a> {
     /// Records the in-flight requests of a connection as unanswered.
     fn abandon_requests(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
-        for request in in_flight.iter().filter(|it| it.is_workload()) {
+        let deferred = std::mem::take(&mut self.plan.connections[index].deferred);
+        for request in in_flight.iter().chain(&deferred).filter(|it| it.is_workload()) {
             self.complete(request, RequestOutcome::Unanswered, now);
         }
         self.record_completed(now);

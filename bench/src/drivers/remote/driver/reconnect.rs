@@ -53,10 +53,12 @@ impl Driver<'_> {
         self.retry_states[index].retry_at.is_some()
     }
 
-    /// Returns true if the server of connection `index` is ready, or if no server is.
+    /// Returns true if the server of connection `index` is ready, or if no server is. With routing
+    /// by slot, redirects move the load instead.
     pub(super) fn is_server_ready(&self, index: usize) -> bool {
         let Address { readiness, endpoints, .. } = &*self.plan.address;
-        readiness.is_ready(self.plan.connections[index].endpoint)
+        self.plan.address.routes_by_slot()
+            || readiness.is_ready(self.plan.connections[index].endpoint)
             || !(0..endpoints.len()).any(|it| readiness.is_ready(it))
     }
 
@@ -77,6 +79,7 @@ impl Driver<'_> {
     /// `reconnect_for` has elapsed.
     fn retry(&mut self, index: usize, error: &str, now: Instant) -> Result<(), TargetError> {
         self.deregister(index);
+        self.divert_slots(self.plan.connections[index].endpoint);
         let state = &mut self.retry_states[index];
         let is_first = state.first_error.is_none();
         let (failing_since, cause) =

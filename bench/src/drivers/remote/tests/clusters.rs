@@ -1,6 +1,6 @@
 //! Tests against two fake primaries that redirect like Redis Cluster.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 use gridkv_cluster::Slot;
 use gridkv_core::rdb::Commands;
@@ -15,6 +15,10 @@ struct FakeCluster {
     split_slot: u16,
     /// True if the first node's slots from 8192 on are still migrating to it.
     is_migrating: AtomicBool,
+    /// The port that `CLUSTER SLOTS` reports for the first node, if it is out of date.
+    stale_port: OnceLock<u16>,
+    /// True if the nodes present themselves as the cores of a GridKV node.
+    is_gridkv: AtomicBool,
     redirect_count: AtomicU64,
     /// The keys that each node has served.
     served: Mutex<[Vec<Vec<u8>>; 2]>,
@@ -57,9 +61,13 @@ impl FakeCluster {
         let range =
             |first, last, port| format!("*3\r\n:{first}\r\n:{last}\r\n*2\r\n$0\r\n\r\n:{port}\r\n");
         match &arguments[0][..] {
+            b"INFO" if self.is_gridkv.load(Ordering::Relaxed) => {
+                return "$16\r\ngridkv_version:1\r\n".to_owned();
+            }
             b"INFO" => return "$17\r\ncluster_enabled:1\r\n".to_owned(),
             b"CLUSTER" => {
                 let [first, second] = self.ports;
+                let first = *self.stale_port.get().unwrap_or(&first);
                 return format!("*2\r\n{}{}", range(0, 8191, first), range(8192, 16383, second));
             }
             b"GET" | b"SET" => {}
@@ -126,4 +134,41 @@ fn moved_and_moving_slots_are_followed() {
         assert!(redirect_count > 0);
         assert_eq!(redirect_count > 100, is_migrating, "only MOVED is cached: {redirect_count}");
     }
+}
+
+#[test]
+fn redirect_to_a_new_primary_is_followed() {
+    for pace in ["-P 4", "--rate 50000"] {
+        let cluster = FakeCluster::start(8192);
+        cluster.stale_port.set(cluster.ports[1]).unwrap();
+        let recorder = measure(&cluster.url(), &format!("--keys 20 -n 2000 -c 4 {pace}")).recorder;
+        assert_eq!((recorder.completed, recorder.errors.failed_requests()), (2000, 0), "{pace}");
+        assert!(!cluster.served.lock().unwrap()[0].is_empty());
+    }
+}
+
+#[test]
+fn slots_of_a_failed_primary_are_rediscovered() {
+    let (cluster, failed) = (FakeCluster::start(8192), TcpListener::bind("127.0.0.1:0").unwrap());
+    cluster.stale_port.set(failed.local_addr().unwrap().port()).unwrap();
+    thread::spawn(move || failed.incoming().for_each(drop));
+    let recorder = measure(&cluster.url(), "--keys 20 -n 200 -c 2 --reconnect-for 1h").recorder;
+    assert!(recorder.completed >= 199, "{:?}", recorder.errors);
+}
+
+#[test]
+fn cores_are_routed_to_where_possible() {
+    let cluster = FakeCluster::start(8192);
+    cluster.is_gridkv.store(true, Ordering::Relaxed);
+    let primaries = |query: &str, line: &str| {
+        open_url(&(cluster.url() + query), line).unwrap().prepare().unwrap().primaries
+    };
+    assert_eq!(primaries("", ""), Some(2));
+    assert_eq!(primaries("", "--routing plain"), None);
+    assert_eq!(primaries("?slots=yes", "--routing plain"), Some(2));
+    assert_eq!(primaries("", "--mix scan=1"), None);
+    // Nothing listens on this port.
+    cluster.stale_port.set(1).unwrap();
+    assert_eq!(primaries("", ""), None);
+    assert_eq!(primaries("", "--routing slots"), Some(2));
 }
