@@ -11,10 +11,10 @@
 use std::time::Instant;
 
 use crate::drivers::{self, Preparation};
-use crate::options::{MeasureOptions, ServerOptions, TargetName};
+use crate::options::{CpuList, MeasureOptions, ServerOptions, TargetName};
 use crate::proc::ProcessSet;
 use crate::report::{NoisyNeighbor, RunMetrics};
-use crate::rounds::Measure;
+use crate::rounds::{Measure, OpenLoop};
 use crate::server::{Bindings, Deployment, RunningServers};
 use crate::sweep::param;
 use crate::workload::Workload;
@@ -40,12 +40,14 @@ pub(crate) struct Contender {
     /// The values of the swept parameters.
     pub(crate) params: Bindings,
     pub(crate) measure: MeasureOptions,
+    /// Overrides `--server-cpus`.
+    pub(crate) server_cpus: Option<CpuList>,
 }
 
 impl Contender {
     /// Creates a contender without a name or swept parameters.
     pub(crate) fn new(deployment: Deployment, group: usize, measure: MeasureOptions) -> Self {
-        Self { name: None, deployment, group, params: Bindings::new(), measure }
+        Self { name: None, deployment, group, params: Bindings::new(), measure, server_cpus: None }
     }
 }
 
@@ -148,14 +150,17 @@ impl Testbed {
         if total == 1 { name } else { format!("{name} #{ordinal}") }
     }
 
-    fn try_measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
+    fn try_measure(&mut self, index: usize, load: Option<OpenLoop>) -> Result<RunMetrics, String> {
         let target_name = self.activate(index)?;
         let Slot { contender, workload, state, .. } = &self.slots[index];
         let run_number = state.as_ref().map_or(0, |it| it.run_count);
         let workload = &Workload { run_number, ..workload.clone() };
         let servers = self.servers.last_mut().expect("the contender's servers were just resumed");
         let mut measure = contender.measure.clone();
-        measure.rate = rate.or(measure.rate);
+        if let Some(OpenLoop { rate, duration_factor }) = load {
+            measure.rate = Some(rate);
+            measure.duration = measure.duration.saturating_mul(duration_factor);
+        }
         measure.workload.run_number = run_number;
         // An embedded engine is reopened, and therefore reloaded, for every run.
         measure.load &= workload.key_count > 0 && !servers.loaded.contains(&target_name);
@@ -220,7 +225,9 @@ impl Testbed {
             if is_managed {
                 evict_if_full(&mut self.servers, workload);
             }
-            let plan = deployment.plan(params, &self.options).map_err(error_text)?;
+            let mut options = self.options.clone();
+            options.server_cpus = contender.server_cpus.clone().or(options.server_cpus);
+            let plan = deployment.plan(params, &options).map_err(error_text)?;
             ServerSet {
                 group: *group,
                 values,
@@ -246,8 +253,8 @@ impl Testbed {
 }
 
 impl Measure for Testbed {
-    fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
-        let result = interrupt::check().and_then(|()| self.try_measure(index, rate));
+    fn measure(&mut self, index: usize, load: Option<OpenLoop>) -> Result<RunMetrics, String> {
+        let result = interrupt::check().and_then(|()| self.try_measure(index, load));
         // A signal also interrupts blocking calls. Report the signal instead of their error.
         let result = result.map_err(|error| interrupt::reason().unwrap_or(error));
         let mut with_exit_report = |error: String| {

@@ -164,8 +164,10 @@ pub struct TuneReport {
     pub idle_machine: IdleMachine,
     /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
-    /// The number of CPUs available to the server's cores.
+    /// The number of CPUs reserved for the server. Further cores share the load generator's CPUs.
     pub server_cpu_count: usize,
+    /// The core count of the defaults, with which the trials are compared.
+    pub default_core_count: usize,
 }
 
 impl TuneReport {
@@ -320,7 +322,7 @@ impl Report for SweepReport {
             return Summary { rate: ratio.map(|it| it.estimate), ..Summary::default() };
         }
         let index = if self.is_sweep() { self.best.first() } else { Some(&0) };
-        index.map(|it| self.rows[*it].means_if_complete()).unwrap_or_default()
+        index.map(|it| self.rows[*it].results()).unwrap_or_default()
     }
 }
 
@@ -341,7 +343,7 @@ impl Report for TuneReport {
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
         let SweepReport { best, rows, .. } = &self.finals;
-        best.first().map(|&winner| rows[winner].means_if_complete()).unwrap_or_default()
+        best.first().map(|&winner| rows[winner].results()).unwrap_or_default()
     }
 }
 

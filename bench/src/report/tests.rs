@@ -12,6 +12,7 @@ use crate::drivers::{
 use crate::options::parse_measure;
 use crate::proc::CpuTime;
 use crate::record::{Recorder, RequestOutcome, Sample};
+use crate::rounds::Confirmation;
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, FailureReason, Point, SearchResult};
 use crate::summary::Summary;
@@ -282,7 +283,13 @@ fn capacity_report() -> SweepReport {
         failing: Some(point(1050.0, 9000.0)),
         reason: Some(FailureReason::Latency),
     };
-    let row = Row { searches: vec![search; 3], ..row("Valkey", &[60_000.0, 61_000.0, 62_000.0]) };
+    let point = Point { seconds: 5.0, ..point(55_000.0, 500.0) };
+    let confirmations = vec![Confirmation { point, reason: None }];
+    let row = Row {
+        searches: vec![search; 3],
+        confirmations,
+        ..row("Valkey", &[60_000.0, 61_000.0, 62_000.0])
+    };
     let mut setup = setup();
     setup.load.mark_rate_swept();
     let bound = Some(Bound::new(99.0, Duration::from_millis(2)));
@@ -295,16 +302,22 @@ fn capacity_begins_with_the_number() {
     let mut report = capacity_report();
     assert_eq!(
         report.page().summary,
-        ["Valkey sustains 61,000 requests per second (58,600 to 63,500) within a p99 of 2.00 ms."]
+        ["Valkey sustains 55,000 requests per second within a p99 of 2.00 ms, confirmed by a run \
+          of 5.00 s."]
     );
     for search in &mut report.rows[0].searches {
         search.failing.as_mut().unwrap().is_generator_late = true;
     }
-    assert!(report.page().summary[0].starts_with("Valkey sustains at least 61,000"));
+    assert!(report.page().summary[0].starts_with("Valkey sustains at least 55,000"));
     report.rows[0].rounds.push(Summary::default());
-    assert!(report.page().summary[0].ends_with("and no rate passed in 1 of 4 rounds."));
+    assert!(report.page().summary[0].ends_with("but no rate passed in 1 of 4 rounds."));
     let metrics = report.threshold_metrics(Basis::Absolute);
-    assert_eq!(metrics, Summary::default(), "a failed round invalidates the means");
+    assert_eq!(metrics.p50_us, None, "a failed round invalidates the means");
+    assert_eq!(metrics.rate.unwrap().mean, 55_000.0);
+    report.rows[0].confirmations[0].reason = Some(FailureReason::Latency);
+    assert!(report.page().summary[0].contains("sustains no rate") && report.failure().is_some());
+    report.rows[0].confirmations.clear();
+    assert!(report.page().summary[0].ends_with("in short runs only."));
     report.rows[0].means = Summary::default();
     report.best.clear();
     assert!(report.page().summary[0].ends_with(

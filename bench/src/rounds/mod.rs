@@ -3,14 +3,26 @@
 //! Interference that lasts a minute affects all runs of a round about equally, so contenders are
 //! compared within rounds. In each round, a contender gets one run or one search for the saturation
 //! point ([`knee`]). This module performs no I/O; measurements come from a [`Measure`].
+//!
+//! # Sustained throughput
+//!
+//! A search keeps the highest rate that passed one short run, so it overestimates a target that
+//! stalls occasionally. Saturation points therefore only compare contenders. The throughput that a
+//! report states comes from [`confirm`], with these invariants:
+//!
+//! - Exactly this rate passed a run that is several times as long as those of the search.
+//! - Every point of the latency curve that misses the bound, and every long run that failed, has a
+//!   higher rate.
 
+pub(crate) mod curve;
 pub mod knee;
 #[cfg(test)]
 mod tests;
 
 use serde::Serialize;
 
-use self::knee::{Bound, KneeSearch, Point, SearchResult};
+use self::curve::{CurvePoint, latency_curve};
+use self::knee::{Bound, FailureReason, KneeSearch, Point, SearchResult};
 use crate::drivers::Preparation;
 use crate::interrupt;
 use crate::report::RunMetrics;
@@ -31,18 +43,53 @@ const FAILED_SEARCHES_MAX: usize = 2;
 /// Fractions of the saturation point at which the latency curve gets additional points.
 const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.5];
 
+/// A point of the curve needs this many runs to limit the sustained throughput, so that one
+/// disturbed run does not decide the result.
+const POINT_RUN_COUNT_MIN: usize = 3;
+
+/// Confirmation starts at no more than this fraction of the lowest rate that misses the bound.
+const LATE_RATE_SHARE: f64 = 0.95;
+
+/// The fractions of its initial rate that confirmation tries, until one passes.
+const CONFIRMATION_SHARES: [f64; 6] = [1.0, 0.9, 0.75, 0.55, 0.35, 0.15];
+
+/// A confirmation run is this many times as long as a run of the search.
+const CONFIRMATION_DURATION_FACTOR: u32 = 5;
+
+/// A row cannot be the best if it sustains less than this fraction of what another row sustains.
+const SUSTAINED_SHARE_MIN: f64 = 0.8;
+
 /// A generator is saturated if it is running or runnable for more than this fraction of the time
 /// and still sends late.
 const RUNNABLE_SHARE_MAX: f64 = 0.95;
 
+/// An open loop that replaces the pacing of a contender for one run.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct OpenLoop {
+    /// The offered load, in requests per second.
+    pub rate: f64,
+    /// The duration of the run, as a multiple of the contender's own.
+    pub duration_factor: u32,
+}
+
+/// A long run that checks whether a rate can be sustained.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Confirmation {
+    /// The result of the run.
+    #[serde(flatten)]
+    pub point: Point,
+    /// The reason why the rate failed, or `None` if it passed.
+    pub reason: Option<FailureReason>,
+}
+
 /// A source of measurements.
 pub trait Measure {
-    /// Measures a contender once. `rate` forces an open loop at that rate.
+    /// Measures a contender once.
     ///
     /// # Errors
     ///
     /// Fails if the target cannot be started or reached. A later failure yields a partial result.
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String>;
+    fn measure(&mut self, contender: usize, load: Option<OpenLoop>) -> Result<RunMetrics, String>;
 }
 
 /// The measurement procedure that is applied to a contender in each round.
@@ -89,7 +136,9 @@ pub struct Row {
     pub means: Summary<Estimate>,
     /// The searches, one per round.
     pub searches: Vec<SearchResult>,
-    /// All measurements, in order.
+    /// The long runs after the searches, at decreasing rates. Only the last one can have passed.
+    pub confirmations: Vec<Confirmation>,
+    /// All other measurements, in order.
     pub runs: Vec<RunMetrics>,
 }
 
@@ -107,6 +156,11 @@ impl Row {
         self.params = testbed.contender(self.contender).params.clone();
     }
 
+    /// Returns the long run that passed. Its offered load is the sustained throughput.
+    pub fn sustained(&self) -> Option<&Point> {
+        self.confirmations.last().filter(|it| it.reason.is_none()).map(|it| &it.point)
+    }
+
     /// Returns true if most searches were limited by the generator rather than by the contender.
     pub fn is_lower_bound(&self) -> bool {
         let limits = self.searches.iter().map(|search| search.failing.as_ref());
@@ -120,20 +174,31 @@ impl Row {
         if self.rounds.iter().all(|it| it.rate.is_some()) { self.means } else { Summary::default() }
     }
 
+    /// Like [`Row::means_if_complete`], but the throughput of a search is the sustained one.
+    pub(crate) fn results(&self) -> Summary<Estimate> {
+        let mut results = self.means_if_complete();
+        if !self.searches.is_empty() {
+            results.rate = self.sustained().map(|it| Estimate::single(it.offered));
+        }
+        results
+    }
+
     /// Returns true if any run had a failed request or lost a connection.
     pub(crate) fn has_errors(&self) -> bool {
         self.runs.iter().any(|run| run.errors.failed_requests() + run.errors.lost_connections > 0)
     }
 
     /// Returns true if the row has a throughput result in most rounds, had no errors and meets the
-    /// bound. A search has already enforced the last two conditions.
+    /// bound. A search has already enforced the last two conditions, unless all its confirmation
+    /// runs failed.
     pub fn is_eligible(&self, bound: Option<Bound>) -> bool {
         let latency = Estimate::new(self.runs.iter().filter_map(|it| it.bound_latency_us));
         let meets_bound =
             bound.is_none_or(|bound| latency.is_some_and(|it| it.mean <= bound.latency_us));
         let has_rate = self.means.rate.is_some_and(|it| it.count * 2 > self.rounds.len());
         let is_search = !self.searches.is_empty();
-        has_rate && (is_search || (meets_bound && !self.has_errors()))
+        let is_refuted = !self.confirmations.is_empty() && self.sustained().is_none();
+        has_rate && !is_refuted && (is_search || (meets_bound && !self.has_errors()))
     }
 
     fn measure_round(
@@ -165,16 +230,58 @@ impl Row {
         rate: Option<f64>,
         bound: Option<Bound>,
     ) -> Result<&RunMetrics, String> {
-        let mut metrics = measure.measure(self.contender, rate)?;
-        metrics.bound_latency_us =
-            bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
-        // A search makes hundreds of runs, and each histogram takes about 250 KB.
-        if rate.is_some() {
-            metrics.latencies = None;
-        }
+        let load = rate.map(|rate| OpenLoop { rate, duration_factor: 1 });
+        let metrics = self.measure(measure, load, bound)?;
         self.runs.push(metrics);
         let run = self.runs.last().expect("a run was just pushed");
         run.abort_reason.clone().map_or(Ok(run), Err)
+    }
+
+    fn measure(
+        &self,
+        measure: &mut impl Measure,
+        load: Option<OpenLoop>,
+        bound: Option<Bound>,
+    ) -> Result<RunMetrics, String> {
+        let mut metrics = measure.measure(self.contender, load)?;
+        metrics.bound_latency_us =
+            bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
+        // A search makes hundreds of runs, and each histogram takes about 250 KB.
+        if load.is_some() {
+            metrics.latencies = None;
+        }
+        Ok(metrics)
+    }
+
+    /// Returns the lowest point of the latency curve that misses the bound.
+    fn first_late_point(&self, bound: Bound) -> Option<CurvePoint> {
+        latency_curve(&self.runs).into_iter().find(|it| !it.meets(bound))
+    }
+
+    fn confirm(&mut self, measure: &mut impl Measure, bound: Bound) -> Result<(), String> {
+        let Some(knee) = self.means.rate.map(|it| it.mean) else { return Ok(()) };
+        // Each repetition adds a run to an existing point, so the loop ends.
+        while let Some(late) = self.first_late_point(bound)
+            && late.offered < knee
+            && late.run_count < POINT_RUN_COUNT_MIN
+        {
+            self.run(measure, Some(late.offered), Some(bound))?;
+        }
+        let late = self.first_late_point(bound);
+        let start = late.map_or(knee, |it| knee.min(it.offered * LATE_RATE_SHARE));
+        for rate in CONFIRMATION_SHARES.map(|share| start * share) {
+            let load = OpenLoop { rate, duration_factor: CONFIRMATION_DURATION_FACTOR };
+            let metrics = self.measure(measure, Some(load), Some(bound))?;
+            if let Some(reason) = metrics.abort_reason {
+                return Err(reason);
+            }
+            let point = search_point(rate, &metrics, bound);
+            self.confirmations.push(Confirmation { reason: point.failure_reason(bound), point });
+            if self.sustained().is_some() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn search(
@@ -247,16 +354,13 @@ pub fn run_round(
     }
 }
 
-/// Measures each row at rates far from its saturation point, to complete its latency curve.
+/// Measures each row at rates far from its saturation point, to complete its latency curve, and
+/// then determines its sustained throughput with one to six long runs.
 ///
 /// # Errors
 ///
 /// Fails like [`run_round`].
-pub fn complete_curves(
-    measure: &mut impl Measure,
-    rows: &mut [Row],
-    bound: Bound,
-) -> Result<(), String> {
+pub fn confirm(measure: &mut impl Measure, rows: &mut [Row], bound: Bound) -> Result<(), String> {
     for share in CURVE_SHARES {
         for row in rows.iter_mut() {
             if let Some(knee) = row.means.rate {
@@ -264,16 +368,19 @@ pub fn complete_curves(
             }
         }
     }
-    Ok(())
+    rows.iter_mut().try_for_each(|row| row.confirm(measure, bound))
 }
 
 /// Returns the eligible row with the highest throughput and all that do not differ significantly
-/// from it, ordered by CPU time per request.
+/// from it, ordered by CPU time per request. Rows that sustain much less than another are excluded.
 pub fn best_rows(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
         |index: usize, metric| rows[index].means.get(metric).map_or(f64::INFINITY, |it| it.mean);
     let mut eligible: Vec<usize> =
         (0..rows.len()).filter(|it| rows[*it].is_eligible(bound)).collect();
+    let sustained = |index: &usize| rows[*index].sustained().map(|it| it.offered);
+    let highest = eligible.iter().filter_map(sustained).fold(0.0, f64::max);
+    eligible.retain(|row| sustained(row).is_none_or(|it| it >= highest * SUSTAINED_SHARE_MIN));
     let rate = |index: &usize| mean(*index, Metric::Rate);
     let fastest = eligible.iter().copied().max_by(|a, b| rate(a).total_cmp(&rate(b)));
     let Some(fastest) = fastest else { return Vec::new() };

@@ -57,7 +57,8 @@ impl Model {
 }
 
 impl Measure for Model {
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
+    fn measure(&mut self, contender: usize, load: Option<OpenLoop>) -> Result<RunMetrics, String> {
+        let rate = load.map(|it| it.rate);
         self.order.push(contender);
         let server = self.servers[contender];
         let capacity = server.capacity * (1.0 - self.noise * self.rng.f64());
@@ -122,4 +123,62 @@ fn knee_repeats_on_a_noisy_machine() {
         let knee = model.run_rounds(5, SEARCH)[0].means.rate.unwrap().mean;
         assert!((42_000.0..48_500.0).contains(&knee), "{knee}");
     }
+}
+
+const TEN_MS: Bound = Bound { percentile: 99.0, latency_us: 10_000.0 };
+
+/// A server whose latency in milliseconds is a function of the load.
+struct Scripted<F>(F);
+
+impl<F: FnMut(OpenLoop) -> u64> Measure for Scripted<F> {
+    fn measure(&mut self, _: usize, load: Option<OpenLoop>) -> Result<RunMetrics, String> {
+        let (load, mut recorder) = (load.unwrap(), Recorder::default());
+        let latency = Duration::from_millis(self.0(load));
+        recorder.record(Operation::Get, latency, RequestOutcome::Success);
+        let window = Duration::from_secs(load.duration_factor.into());
+        let metrics = RunMetrics::new(&Measurement { recorder, window, ..measurement() });
+        Ok(RunMetrics { offered_rate: Some(load.rate), rate: Some(load.rate), ..metrics })
+    }
+}
+
+/// Confirms a saturation point of 78,500. `runs` has the rates and latencies of the searches.
+fn confirmed(runs: &[(f64, u64)], latency_ms: impl FnMut(OpenLoop) -> u64) -> Row {
+    let rounds = vec![Summary { rate: Some(78_500.0), ..Summary::default() }];
+    let searches = vec![SearchResult::default()];
+    let mut row = Row { means: Summary::means(&rounds), rounds, searches, ..Row::default() };
+    for &(rate, latency_ms) in runs {
+        row.run(&mut Scripted(|_| latency_ms), Some(rate), Some(TEN_MS)).unwrap();
+    }
+    confirm(&mut Scripted(latency_ms), std::slice::from_mut(&mut row), TEN_MS).unwrap();
+    row
+}
+
+fn sustained_rate(row: &Row) -> Option<f64> {
+    row.results().rate.map(|it| it.mean.round())
+}
+
+/// `tune` once reported 78,500 requests per second above a table with these points.
+#[test]
+fn sustained_rate_is_below_every_late_point() {
+    let runs = [&[(60_400.0, 213); 3][..], &[(79_600.0, 24); 11]].concat();
+    // Even a long run that passes by chance must not contradict the table.
+    let row = confirmed(&runs, |_| 5);
+    assert_eq!(sustained_rate(&row), Some(57_380.0));
+    assert_eq!(row.sustained().unwrap().seconds, 5.0);
+}
+
+#[test]
+fn single_disturbed_run_is_repeated() {
+    let row = confirmed(&[(10_000.0, 213)], |_| 5);
+    assert_eq!(sustained_rate(&row), Some(78_500.0));
+    assert!(row.first_late_point(TEN_MS).is_none());
+}
+
+#[test]
+fn stalls_in_long_runs_lower_the_result() {
+    let rows = [0.0, 60_000.0, 80_000.0].map(|limit| {
+        confirmed(&[], |load| if load.duration_factor > 1 && load.rate > limit { 213 } else { 5 })
+    });
+    assert_eq!(rows.each_ref().map(sustained_rate), [None, Some(58_875.0), Some(78_500.0)]);
+    assert_eq!(best_rows(&rows, Some(TEN_MS)), [2]);
 }

@@ -15,7 +15,7 @@ pub use list::{POINTS_MAX, SweepParam};
 
 use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions};
 use crate::report::{Setup, SweepReport, facts};
-use crate::rounds::{Procedure, Row, best_rows, complete_curves, run_round};
+use crate::rounds::{Procedure, Row, best_rows, confirm, run_round};
 use crate::server::{Bindings, Deployment};
 use crate::testbed::{Contender, Testbed};
 use crate::{compare, error_text};
@@ -50,7 +50,7 @@ impl SweepPlan {
             params.iter().try_for_each(|(name, value)| param::apply(name, value, &mut measure))?;
             let name = (!params.is_empty()).then(|| facts::params(&params));
             let contender =
-                Contender { name, deployment: deployment.clone(), group: 0, params, measure };
+                Contender { name, params, ..Contender::new(deployment.clone(), 0, measure) };
             testbed.add(contender)?;
         }
         let procedure = options.knee.procedure(&options.search)?;
@@ -102,7 +102,7 @@ impl SweepPlan {
         });
         if let Some((bound, _)) = self.procedure.bound.zip(self.procedure.search) {
             setup.load.mark_rate_swept();
-            result = result.and_then(|()| complete_curves(&mut self.testbed, &mut rows, bound));
+            result = result.and_then(|()| confirm(&mut self.testbed, &mut rows, bound));
         }
         rows.iter_mut().for_each(|it| it.copy_metadata(&self.testbed));
         let abort_reason = match result {

@@ -6,7 +6,8 @@
 //! 2. Compare one option at a time with the defaults, in closed loops. A trial whose outcome is
 //!    settled gets no further rounds.
 //! 3. Search for the saturation points of the finalists and the competitors in interleaved rounds.
-//!    Among equally fast finalists, the one with the lowest CPU cost wins.
+//! 4. Confirm the throughput of each with a longer run. Among equally fast finalists, the one with
+//!    the lowest CPU cost wins.
 //!
 //! The trials only nominate finalists, so their confidence intervals are not corrected for multiple
 //! comparisons. A value that won by chance loses in the final.
@@ -17,6 +18,7 @@ mod machine;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use self::choice::CpuCounts;
 pub use self::choice::{Loss, Role, Trial};
 pub use self::machine::IdleMachine;
 use crate::cluster::nodes::find_binary;
@@ -25,7 +27,7 @@ use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
 };
 use crate::report::{RunMetrics, Setup, SweepReport, TuneReport, facts};
-use crate::rounds::{Measure, Procedure, Row, best_rows, complete_curves, run_round};
+use crate::rounds::{Measure, Procedure, Row, best_rows, confirm, run_round};
 use crate::server::{Bindings, CommandTemplate, Deployment, TargetTemplate};
 use crate::summary::Summary;
 use crate::sweep::param;
@@ -36,8 +38,8 @@ const ROUND_COUNT_MIN: usize = 3;
 const ROUND_COUNT_MAX: usize = 10;
 
 /// The fractions of the time budget at which the trials and the searches end.
-const TRIALS_SHARE: f64 = 0.55;
-const SEARCHES_SHARE: f64 = 0.95;
+const TRIALS_SHARE: f64 = 0.5;
+const SEARCHES_SHARE: f64 = 0.85;
 
 /// Executes the `tune` command.
 pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneReport, String> {
@@ -56,7 +58,7 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
         tuner.measure_alone(competitor)?;
     }
 
-    let defaults = choice::defaults(options.mode, tuner.cpu_count);
+    let defaults = choice::defaults(options.mode, tuner.cpus.reserved);
     let trials = tuner.run_trials(&defaults, started_at + options.budget.mul_f64(TRIALS_SHARE))?;
     let finalists = choice::finalists(&defaults, &trials);
 
@@ -72,7 +74,7 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
         run_round(&mut testbed, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)?;
         Ok(ControlFlow::Continue(()))
     });
-    let abort_reason = result.and_then(|()| complete_curves(&mut testbed, &mut rows, bound)).err();
+    let abort_reason = result.and_then(|()| confirm(&mut testbed, &mut rows, bound)).err();
     rows.iter_mut().for_each(|it| it.copy_metadata(&testbed));
     let best = best_rows(&rows[..finalists.len()], Some(bound));
     let finals =
@@ -82,7 +84,8 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
         loss: options.loss,
         required_rate: options.required_rate,
         generator_rate,
-        server_cpu_count: tuner.cpu_count,
+        server_cpu_count: tuner.cpus.reserved,
+        default_core_count: choice::core_count(&defaults),
         trials,
         finalist_count: finalists.len(),
         chosen: finals.best.first().map(|&winner| finalists[winner].clone()),
@@ -113,8 +116,7 @@ struct Tuner<'a> {
     options: &'a TuneOptions,
     server: ServerOptions,
     measure: MeasureOptions,
-    /// The number of CPUs available to the server's cores.
-    cpu_count: usize,
+    cpus: CpuCounts,
 }
 
 impl<'a> Tuner<'a> {
@@ -139,9 +141,14 @@ impl<'a> Tuner<'a> {
                 measure.threads = client_cpu_count.min(measure.connections);
             }
         }
-        let cpu_count = server_cpus.0.len();
+        let reserved = server_cpus.0.len();
+        // A node uses all CPUs by default, so that count is tried unless the user has divided them.
+        let is_divided =
+            options.server.server_cpus.is_some() || options.measure.client_cpus.is_some();
+        let may_share = options.mode == TuneMode::Server && !is_divided;
+        let cpus = CpuCounts { reserved, total: if may_share { allowed.len() } else { reserved } };
         server.server_cpus = Some(server_cpus);
-        let tuner = Self { options, server, measure, cpu_count };
+        let tuner = Self { options, server, measure, cpus };
         tuner.measure.check_search(&tuner.target())?;
         Ok(tuner)
     }
@@ -200,7 +207,9 @@ impl<'a> Tuner<'a> {
         let flags =
             settings.iter().map(|it| format!("--{}={}", it.name.replace('_', "-"), it.value));
         let argv = fixed.into_iter().chain(flags).collect();
-        Ok(Contender { name, ..self.server_contender(argv, group) })
+        let shares_cpus = choice::core_count(options) > self.cpus.reserved;
+        let server_cpus = shares_cpus.then(|| CpuList(machine::allowed_cpus()));
+        Ok(Contender { name, server_cpus, ..self.server_contender(argv, group) })
     }
 
     /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
@@ -237,7 +246,7 @@ impl<'a> Tuner<'a> {
 
     fn run_trials(&self, defaults: &Bindings, deadline: Instant) -> Result<Vec<Trial>, String> {
         let (mode, loss) = (self.options.mode, self.options.loss);
-        let mut trials = choice::trials(mode, self.cpu_count, self.measure.connections, loss);
+        let mut trials = choice::trials(mode, self.cpus, &self.measure, loss);
         let mut testbed = Testbed::new(&self.server);
         let default_contender = self.contender(defaults, defaults, 0)?;
         let mut baseline = Row::new(testbed.add(default_contender.clone())?);

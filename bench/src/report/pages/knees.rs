@@ -1,19 +1,14 @@
 //! The saturation points of targets, and their latency as a function of offered load.
 
-use std::collections::BTreeMap;
-
 use super::plots::{axis, dashed, latency_axis, retain_plottable, scale_latency_unit, solid};
 use crate::report::html::{Mark, Page, Plot, Scale, Section, Table};
 use crate::report::notes::{Note, NoteCode};
-use crate::report::units::{interval_cell, interval_suffix, number, or_absent, time};
-use crate::report::{RunMetrics, tables};
-use crate::rounds::Row;
-use crate::rounds::knee::{Bound, FailureReason};
-use crate::statistics::Spread;
+use crate::report::tables;
+use crate::report::units::{interval_cell, number, or_absent, time};
+use crate::rounds::curve::{CurvePoint, latency_curve};
+use crate::rounds::knee::{Bound, FailureReason, Point};
+use crate::rounds::{Confirmation, Row};
 use crate::summary::Metric;
-
-/// Runs whose rates are within this factor are merged into one point of a curve.
-const POINT_WIDTH: f64 = 1.15;
 
 /// Rates outside these multiples of the saturation point count as far from it.
 const FAR_BELOW_KNEE: f64 = 0.6;
@@ -28,26 +23,40 @@ const CURVE_TABLES_MAX: usize = 3;
 /// Formats a sentence that states the throughput that a target sustains.
 pub(super) fn summary(row: &Row, bound: Bound) -> String {
     let name = &row.name;
-    let Some(knee) = row.means.rate else {
-        let lowest = row.searches.last().and_then(|it| it.failing.as_ref());
-        let Some(point) = lowest else { return format!("{name} was not measured.") };
-        let symptom = match point.failed {
-            0 => format!("the latency is {}", or_absent(point.latency_us, time)),
-            _ => "some requests fail".to_owned(),
-        };
-        return format!(
-            "{name} sustains no rate within a {bound}: even at {} requests per second {symptom}.",
-            number(point.offered)
-        );
+    let lowest = match (row.sustained(), row.confirmations.last(), row.means.rate) {
+        (Some(_), ..) => return format!("{name} sustains {}.", throughput(row, bound)),
+        (None, Some(failed), _) => Some(&failed.point),
+        (None, None, Some(_)) => return format!("{name} reached {}.", throughput(row, bound)),
+        (None, None, None) => row.searches.last().and_then(|it| it.failing.as_ref()),
+    };
+    let Some(point) = lowest else { return format!("{name} was not measured.") };
+    let symptom = match point.failed {
+        0 => format!("the latency is {}", or_absent(point.latency_us, time)),
+        _ => "some requests fail".to_owned(),
+    };
+    format!(
+        "{name} sustains no rate within a {bound}: even at {} requests per second {symptom}.",
+        number(point.offered)
+    )
+}
+
+/// Formats the sustained throughput of a row, or its saturation point if the benchmark stopped
+/// before confirming it.
+pub(super) fn throughput(row: &Row, bound: Bound) -> String {
+    let Some(point) = row.sustained() else {
+        let knee = tables::mean_cell(&row.means, Metric::Rate);
+        return format!("{knee} requests per second within a {bound}, in short runs only");
     };
     let qualifier = if row.is_lower_bound() { "at least " } else { "" };
-    let rounds = match row.rounds.len() - knee.count {
+    let rounds = match row.rounds.iter().filter(|it| it.rate.is_none()).count() {
         0 => String::new(),
-        missed => format!(", and no rate passed in {missed} of {} rounds", row.rounds.len()),
+        missed => format!(", but no rate passed in {missed} of {} rounds", row.rounds.len()),
     };
-    let (rate, interval) = (number(knee.mean), interval_suffix(knee, number));
-    let throughput = format!("{qualifier}{rate} requests per second{interval}");
-    format!("{name} sustains {throughput} within a {bound}{rounds}.")
+    let (rate, duration) = (number(point.offered), time(point.seconds * 1e6));
+    format!(
+        "{qualifier}{rate} requests per second within a {bound}, confirmed by a run of \
+         {duration}{rounds}"
+    )
 }
 
 /// Adds the plot of latency against offered load and the tables. `remark` returns the verdict for
@@ -64,9 +73,13 @@ pub(super) fn add_sections(
     );
     page.notes.sort_by_key(|it| it.kind);
     page.sections.extend(retain_plottable(curve_plot(rows, &curves, bound)).map(Section::Plot));
-    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
+    let header =
+        ["", "sustained", "saturation", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
     let cells = rows.iter().enumerate().map(|(index, row)| knee_cells(row, &remark(index)));
-    page.add_table(tables::table(&format!("Saturation points within a {bound}"), &header, cells));
+    page.add_table(tables::table(&format!("Requests per second within a {bound}"), &header, cells));
+    if rows.iter().any(|it| !it.confirmations.is_empty()) {
+        page.add_table(confirmations_table(rows, bound));
+    }
     if rows.len() <= CURVE_TABLES_MAX {
         for (row, curve) in rows.iter().zip(&curves).filter(|(_, curve)| !curve.is_empty()) {
             page.add_table(curve_table(&row.name, curve, bound));
@@ -82,7 +95,7 @@ fn curve_plot(rows: &[Row], curves: &[Vec<CurvePoint>], bound: Bound) -> Plot {
     };
     let limit = dashed("bound", vec![(0.0, bound.latency_us), (highest, bound.latency_us)]);
     let mark = |row: &Row| {
-        let at = row.means.rate?.mean;
+        let at = row.sustained()?.offered;
         Some(Mark { at, label: format!("{}: {}", row.name, number(at)) })
     };
     scale_latency_unit(Plot {
@@ -98,6 +111,7 @@ fn knee_cells(row: &Row, remark: &str) -> Vec<String> {
     let remarks = [remark, limiting_factor(row)].into_iter().filter(|it| !it.is_empty());
     vec![
         row.name.clone(),
+        or_absent(row.sustained(), |it| number(it.offered)),
         tables::mean_cell(&row.means, Metric::Rate),
         interval_cell(row.means.rate, number),
         tables::mean_cell(&row.means, Metric::P50),
@@ -106,9 +120,28 @@ fn knee_cells(row: &Row, remark: &str) -> Vec<String> {
     ]
 }
 
+fn confirmations_table(rows: &[Row], bound: Bound) -> Table {
+    let cells = |name: &str, Confirmation { point, reason }: &Confirmation| {
+        let Point { offered, achieved, latency_us, .. } = *point;
+        let verdict = match reason {
+            None => "bound met",
+            Some(FailureReason::Latency) => "over bound",
+            Some(FailureReason::Errors) => "errors",
+            Some(FailureReason::Unsent | FailureReason::Rate) => "overloaded",
+        };
+        let latency = or_absent(latency_us, time);
+        vec![name.to_owned(), number(offered), number(achieved), latency, verdict.to_owned()]
+    };
+    let runs = rows.iter().flat_map(|row| row.confirmations.iter().map(|it| cells(&row.name, it)));
+    let percentile = format!("p{}", bound.percentile);
+    let header = ["", "offered", "achieved", &percentile, Table::VERDICT_COLUMN];
+    tables::table("Confirmation runs", &header, runs)
+}
+
 fn curve_table(name: &str, curve: &[CurvePoint], bound: Bound) -> Table {
-    let cells = curve.iter().map(|&CurvePoint { offered, achieved, latency_us, run_count }| {
-        let verdict = if latency_us <= bound.latency_us { "bound met" } else { "over bound" };
+    let cells = curve.iter().map(|point| {
+        let CurvePoint { offered, achieved, latency_us, run_count } = *point;
+        let verdict = if point.meets(bound) { "bound met" } else { "over bound" };
         let runs = run_count.to_string();
         vec![number(offered), number(achieved), time(latency_us), runs, verdict.to_owned()]
     });
@@ -145,33 +178,4 @@ fn limiting_factor(row: &Row) -> &'static str {
     } else {
         ""
     }
-}
-
-/// The medians of the runs at approximately the same rate.
-struct CurvePoint {
-    offered: f64,
-    achieved: f64,
-    latency_us: f64,
-    run_count: usize,
-}
-
-fn latency_curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
-    let mut groups = BTreeMap::<i64, Vec<&RunMetrics>>::new();
-    for run in runs {
-        if let Some(rate) = run.offered_rate {
-            groups.entry(rate.log(POINT_WIDTH).floor() as i64).or_default().push(run);
-        }
-    }
-    let point = |runs: Vec<&RunMetrics>| {
-        let median = |metric: fn(&RunMetrics) -> Option<f64>| {
-            Some(Spread::new(runs.iter().filter_map(|it| metric(it)))?.median)
-        };
-        Some(CurvePoint {
-            offered: median(|it| it.offered_rate)?,
-            achieved: median(|it| it.rate)?,
-            latency_us: median(|it| it.bound_latency_us)?,
-            run_count: runs.len(),
-        })
-    };
-    groups.into_values().filter_map(point).collect()
 }

@@ -32,7 +32,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
             page.summary = rows.iter().map(|it| knees::summary(it, bound)).collect();
             for (index, other) in rows.iter().enumerate().skip(1) {
                 let ratio = rate_ratio(&report.rows, 0, index);
-                page.summary.push(rate_sentence(&rows[0].name, "sustains", &other.name, ratio));
+                page.summary.push(rate_sentence(&rows[0].name, "saturates at", &other.name, ratio));
             }
             knees::add_sections(&mut page, &report.rows, bound, |_| String::new());
             add_forest(&mut page, report, 0);
@@ -78,7 +78,10 @@ fn summary(report: &SweepReport) -> Vec<String> {
     let row = &report.rows[*first];
     let rate = row.means.rate.expect("the best point has a throughput result");
     let interval = interval_suffix(rate, number);
-    let throughput = format!("{} requests per second{interval}{within}", number(rate.mean));
+    let throughput = match report.knee_bound() {
+        Some(bound) => knees::throughput(row, bound),
+        None => format!("{} requests per second{interval}{within}", number(rate.mean)),
+    };
     if others.is_empty() {
         return vec![format!("The best point is {}: {throughput}.", row.name)];
     }

@@ -42,12 +42,6 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let ratios = report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate));
     page.add_forest("Closed-loop throughput relative to the defaults".to_owned(), ratios);
     page.add_table(trials_table(report));
-    if report.server_cpu_count == 1 {
-        page.add_text(
-            "More cores were not tried: the server had one CPU and the load generator the \
-            rest. Assign more with --server-cpus.",
-        );
-    }
     knees::add_sections(&mut page, &finals.rows, bound, |index| {
         if Some(index) == winner { "chosen".to_owned() } else { String::new() }
     });
@@ -72,23 +66,51 @@ fn summary(report: &TuneReport) -> Vec<String> {
     // Without a winner, describe the defaults, which are the first finalist.
     let winner = report.finals.best.first().copied().unwrap_or(0);
     let mut sentences = vec![knees::summary(&rows[winner], bound)];
-    if let Some((required, knee)) = report.required_rate.zip(rows[winner].means.rate) {
-        let assessment = match knee.interval().unwrap_or((knee.mean, knee.mean)) {
-            (low, _) if low >= required => "enough",
-            (_, high) if high < required && !rows[winner].is_lower_bound() => "NOT ENOUGH",
-            _ => "possibly not enough",
+    if let Some((required, sustained)) = report.required_rate.zip(rows[winner].sustained()) {
+        let assessment = if sustained.offered >= required {
+            "enough"
+        } else if rows[winner].is_lower_bound() {
+            "possibly not enough"
+        } else {
+            "NOT ENOUGH"
         };
-        let headroom = factor(knee.mean / required);
+        let headroom = factor(sustained.offered / required);
         let required = number(required);
         sentences
             .push(format!("That is {headroom} times the {required} that you need: {assessment}."));
     }
+    if rows[winner].preparation.primaries.is_some_and(|it| it > 1) {
+        let text = "This needs a cluster-aware client; for other clients, use --routing plain.";
+        sentences.push(text.to_owned());
+    }
+    sentences.extend(core_count_sentence(report));
     for competitor in report.finalist_count..rows.len() {
         sentences.push(knees::summary(&rows[competitor], bound));
         let ratio = rate_ratio(rows, winner, competitor);
-        sentences.push(rate_sentence("GridKV", "sustains", &rows[competitor].name, ratio));
+        sentences.push(rate_sentence("GridKV", "saturates at", &rows[competitor].name, ratio));
     }
     sentences
+}
+
+/// States the core count of the chosen options, with the results of the other counts.
+fn core_count_sentence(report: &TuneReport) -> Option<String> {
+    let chosen = report.chosen.as_ref()?.get("cores")?;
+    let result = |trial: &Trial| {
+        let (count, ratio) = (trial.core_count()?, trial.ratios.rate?);
+        let is_shared = count > report.server_cpu_count;
+        let caveat = if is_shared { ", which shared CPUs with the load generator" } else { "" };
+        Some(format!("{} with {count}{caveat}", estimate(ratio.estimate, factor)))
+    };
+    let results: Vec<String> = report.trials.iter().filter_map(result).collect();
+    Some(if results.is_empty() {
+        format!("Only a core count of {chosen} was measured: assign more CPUs with --server-cpus.")
+    } else {
+        format!(
+            "The recommended core count is {chosen}. Relative to {}, the peak throughput is {}.",
+            report.default_core_count,
+            results.join("; ")
+        )
+    })
 }
 
 fn machine_facts(report: &TuneReport) -> Vec<facts::Fact> {

@@ -97,6 +97,24 @@ pub struct Point {
     pub is_generator_late: bool,
 }
 
+impl Point {
+    /// Returns the reason why the rate failed, or `None` if it passed.
+    pub fn failure_reason(&self, bound: Bound) -> Option<FailureReason> {
+        let arrival_noise = ARRIVAL_DEVIATIONS * (self.offered / self.seconds).sqrt();
+        if self.failed > 0 {
+            Some(FailureReason::Errors)
+        } else if self.unsent > 0 {
+            Some(FailureReason::Unsent)
+        } else if self.latency_us.is_none_or(|it| it > bound.latency_us) {
+            Some(FailureReason::Latency)
+        } else if self.achieved < self.offered * ACHIEVED_SHARE_MIN - arrival_noise {
+            Some(FailureReason::Rate)
+        } else {
+            None
+        }
+    }
+}
+
 /// The reason why a rate failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -165,7 +183,7 @@ impl KneeSearch {
 
     /// Processes the result of the rate that [`Self::next_rate`] returned.
     pub fn on_point(&mut self, point: Point) {
-        let reason = self.failure_reason(&point);
+        let reason = point.failure_reason(self.bound);
         let is_near_miss = point.achieved >= point.offered * OVERLOADED_SHARE;
         self.is_retry = reason.is_some() && is_near_miss && !self.is_retry;
         match reason {
@@ -190,21 +208,6 @@ impl KneeSearch {
     /// Returns the result of the search.
     pub fn into_result(self) -> SearchResult {
         self.result
-    }
-
-    fn failure_reason(&self, point: &Point) -> Option<FailureReason> {
-        let arrival_noise = ARRIVAL_DEVIATIONS * (point.offered / point.seconds).sqrt();
-        if point.failed > 0 {
-            Some(FailureReason::Errors)
-        } else if point.unsent > 0 {
-            Some(FailureReason::Unsent)
-        } else if point.latency_us.is_none_or(|it| it > self.bound.latency_us) {
-            Some(FailureReason::Latency)
-        } else if point.achieved < point.offered * ACHIEVED_SHARE_MIN - arrival_noise {
-            Some(FailureReason::Rate)
-        } else {
-            None
-        }
     }
 }
 

@@ -102,7 +102,6 @@ fn random_results_yield_an_ordered_bracket() {
 
 #[test]
 fn each_failure_mode_has_its_reason() {
-    let knee = KneeSearch::new(BOUND, 1000.0, 0.25, 0.05);
     let good = || point(1000.0, 5000.0);
     for (point, reason) in [
         (good(), None),
@@ -113,6 +112,6 @@ fn each_failure_mode_has_its_reason() {
         (Point { unsent: 1, ..good() }, Some(FailureReason::Unsent)),
         (Point { failed: 1, ..good() }, Some(FailureReason::Errors)),
     ] {
-        assert_eq!(knee.failure_reason(&point), reason, "{point:?}");
+        assert_eq!(point.failure_reason(BOUND), reason, "{point:?}");
     }
 }
