@@ -52,6 +52,8 @@ pub struct TxnScope<'s> {
     script: Option<&'static Command>,
     /// The time limit of the running script. It is also checked within a multi-key request.
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
+    /// A key whose token is already known. Most scripts use a single key several times.
+    pub(crate) known_key: Option<Key<'s>>,
     /// True if a request may pause partway and resume in a later step.
     pub(crate) may_pause: bool,
     pub(crate) progress: Progress,
@@ -87,6 +89,7 @@ impl<'s> TxnScope<'s> {
             permissions: None,
             script: None,
             script_time_limit: None,
+            known_key: None,
             may_pause: false,
             progress: Progress::default(),
             published: Vec::new(),
@@ -262,6 +265,9 @@ impl<'s> TxnScope<'s> {
     }
 
     pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
+        if let Some(known) = self.known_key.filter(|known| known.bytes == bytes) {
+            return Key { bytes, token: known.token };
+        }
         match &self.target {
             Target::Core(shards) => Key::new(shards.token_key(), bytes),
             Target::Shard(shard) => shard.key(bytes),

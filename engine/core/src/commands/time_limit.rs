@@ -35,9 +35,11 @@ impl TimeLimit {
     #[inline]
     pub(crate) fn is_reached(&self, clock: &dyn Clock) -> bool {
         let now = clock.coarse();
-        if now < self.check_at.get() {
-            return false;
-        }
+        now >= self.check_at.get() && self.is_cpu_time_spent(clock, now)
+    }
+
+    #[cold]
+    fn is_cpu_time_spent(&self, clock: &dyn Clock, now: Duration) -> bool {
         let cpu_now = clock.cpu_time();
         let deadline =
             self.deadline.get().unwrap_or_else(|| cpu_now + self.time_max - UNMEASURED_TIME);

@@ -19,6 +19,7 @@ use crate::pubsub::published;
 use crate::reply_to::ReplySlot;
 use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
+use crate::shard::Key;
 use crate::shards::Shards;
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
 use crate::transaction::{Transaction, TransactionProgress};
@@ -98,7 +99,9 @@ impl Core {
     ) -> Option<Completed<Result<TransactionProgress, Error>>> {
         let mut progress = TransactionProgress::default();
         let keys = transaction.keys().map(|(key, _)| key);
-        let run = |it: &mut Shards| transaction.resume(TxnScope::for_core(it), &mut progress);
+        let run = |it: &mut Shards, _: &[Token]| {
+            transaction.resume(TxnScope::for_core(it), &mut progress)
+        };
         let Completed { result, hold } = self.try_run_on_keys(keys, transaction.access(), run)?;
         Some(Completed { result: result.map(|()| progress), hold })
     }
@@ -112,13 +115,15 @@ impl Core {
     ) -> Option<Completed<()>> {
         let AtomicRequest { command, args, protocol, permissions } = request;
         let start_len = out.len();
-        let run = |shards: &mut Shards| {
+        let keys = command.key_args(args);
+        let run = |shards: &mut Shards, tokens: &[Token]| {
             let scope = &mut TxnScope::for_core(shards).with_permissions(permissions);
             scope.may_pause = true;
+            scope.known_key = keys.first().map(|bytes| Key { bytes, token: tokens[0] });
             run_request(command, args, scope, protocol, out)
                 .map(|()| published::attach(out, &scope.published))
         };
-        let done = self.try_run_on_keys(command.key_args(args).into_iter(), command.access(), run);
+        let done = self.try_run_on_keys(keys.iter().copied(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {
             out.truncate(start_len);
         }
@@ -130,12 +135,12 @@ impl Core {
     }
 
     /// Like [`Core::try_run`], for work that writes several keys atomically. It needs no locks,
-    /// because nothing else runs in between.
+    /// because nothing else runs in between. `work` receives the tokens of the keys.
     fn try_run_on_keys<'k>(
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut Shards) -> Result<(), Error>,
+        work: impl FnOnce(&mut Shards, &[Token]) -> Result<(), Error>,
     ) -> Option<Completed<Result<(), Error>>> {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
@@ -157,9 +162,9 @@ impl Core {
             self.shards.prefetch(&tokens);
         }
         let result = if access == Access::Read {
-            work(&mut self.shards)
+            work(&mut self.shards, &tokens)
         } else {
-            self.shards.in_transaction(work)
+            self.shards.in_transaction(|shards| work(shards, &tokens))
         };
         self.shards.discard_waits();
         // All keys share one log, so there is at most one hold.

@@ -32,6 +32,8 @@ pub(crate) enum Savepoint {
     NoOverlay,
     /// A copy of the dry run's effect.
     DryRun(Effect),
+    /// The write set was empty, so a rollback needs no undo log.
+    EmptyWriteSet,
     /// A mark in the write set.
     WriteSet(usize),
 }
@@ -116,6 +118,7 @@ impl Shard {
         match &mut self.overlay {
             None => Savepoint::NoOverlay,
             Some(Overlay::DryRun(dry_run)) => Savepoint::DryRun(dry_run.effect.clone()),
+            Some(Overlay::WriteSet(writes)) if writes.is_empty() => Savepoint::EmptyWriteSet,
             Some(Overlay::WriteSet(writes)) => Savepoint::WriteSet(writes.savepoint()),
         }
     }
@@ -127,6 +130,9 @@ impl Shard {
                 writes.release_savepoint();
             }
             (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(mark)) => writes.roll_back(mark),
+            (Some(Overlay::WriteSet(writes)), Savepoint::EmptyWriteSet) if !keeps_writes => {
+                writes.clear();
+            }
             // The requested record must still be fetched.
             (Some(Overlay::DryRun(dry_run)), _)
                 if matches!(dry_run.effect, Effect::NeedsRecord) => {}

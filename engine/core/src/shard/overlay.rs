@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
+use smallvec::SmallVec;
 
 use super::{Overlay, Shard, Versioned};
 use crate::error::{Error, Result};
@@ -162,6 +163,17 @@ impl WriteSet {
         self.release_savepoint();
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Rolls back to the empty write set. No savepoint may be active.
+    pub(super) fn clear(&mut self) {
+        assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
+        self.entries.clear();
+        self.bytes = 0;
+    }
+
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         self.entries.contains_key(key)
     }
@@ -213,8 +225,8 @@ impl WriteSet {
     }
 
     /// Returns the writes as mutations, in the order in which they were made.
-    fn mutations(&self) -> Vec<(Token, Mutation<'_>)> {
-        let mut mutations: Vec<_> =
+    fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
+        let mut mutations: SmallVec<[_; 2]> =
             self.entries.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
@@ -414,6 +426,9 @@ impl Shard {
     pub(crate) fn commit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         writes.check()?;
+        if writes.is_empty() {
+            return Ok(());
+        }
         let mutations = writes.mutations();
         self.admit(&mutations).map(|()| self.apply_all(&mutations))
     }

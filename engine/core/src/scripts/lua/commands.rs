@@ -7,7 +7,7 @@ use super::context::MEMORY_BYTES_MAX;
 use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::table::lookup;
-use crate::commands::{Command, Flag, integer};
+use crate::commands::{Command, Flag, Run, integer};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply};
@@ -83,7 +83,11 @@ impl<'a, 's> CommandRunner<'a, 's> {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Err(Failure::text(text));
         }
-        if !command.key_args(args).iter().all(|key| self.keys.contains(key)) {
+        let are_declared = match command.run {
+            Run::Key(_) => self.keys.contains(args[command.keys.first]),
+            _ => command.key_args(args).iter().all(|key| self.keys.contains(key)),
+        };
+        if !are_declared {
             let text = "ERR Script attempted to access a key that is not among its KEYS";
             return Err(Failure::text(text));
         }

@@ -73,6 +73,7 @@ impl Context {
     }
 
     /// Aborts the script: every later [`Context::check`] fails.
+    #[cold]
     pub(super) fn abort(&self, error: &'static str) -> Error {
         self.limit_error.set(self.limit_error.get().or(Some(error)));
         Error::runtime(error)
@@ -87,9 +88,10 @@ impl Context {
     }
 
     /// Fails if the script has exceeded a limit. Reads the coarse clock.
+    #[inline]
     pub(super) fn check(&self) -> Result<()> {
         match self.limit_error.get() {
-            Some(error) => Err(Error::runtime(error)),
+            Some(error) => Err(self.abort(error)),
             None if self.time_limit.is_reached(&**self.clock.borrow()) => {
                 Err(self.abort(TIME_EXCEEDED))
             }

@@ -12,8 +12,29 @@ use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar, error_message};
 use super::{binary, json, msgpack, server, source};
 
-/// Returns the globals, and the function that runs a script: see the end of `prelude.luau`.
-pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Function)> {
+/// Calls scripts in protected mode, with the values that `prelude.luau` returns.
+pub(super) struct Runner {
+    xpcall: Function,
+    error_handler: Function,
+    /// The handler stores the line of an error at index 1.
+    error_line: Table,
+}
+
+impl Runner {
+    /// Returns whether the script has succeeded, and its result or error.
+    pub(super) fn call(&self, script: &Function) -> Result<(bool, Value)> {
+        self.xpcall.call((script, &self.error_handler))
+    }
+
+    /// Returns the line at which the last script failed, if it is known.
+    pub(super) fn take_error_line(&self) -> Result<Option<u32>> {
+        let line = self.error_line.raw_get(1);
+        self.error_line.clear().and(line)
+    }
+}
+
+/// Returns the globals, and the runner of scripts.
+pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Runner)> {
     let (natives, globals) = (Registrar::new(lua, context)?, lua.create_table()?);
     globals.raw_set("redis", server::library(lua, &natives)?)?;
     globals.raw_set("cjson", json::library(lua, &natives)?)?;
@@ -23,16 +44,15 @@ pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Fu
     natives.add(lua, &globals, "collectgarbage", collect_garbage)?;
     let environment = globals.clone();
     natives.add(lua, &globals, "loadstring", move |call| load_string(call, &environment))?;
-    let helpers =
-        lua.create_table_from([("call", server::call_function(lua, Rc::clone(context))?)])?;
+    let helpers = lua.create_table_from(server::call_functions(lua, context)?)?;
     helpers.raw_set("result_count_max", RESULT_COUNT_MAX)?;
     natives.add(lua, &helpers, "find", find_plain)?;
     natives.add(lua, &helpers, "clock", |call| Ok(call.context.cpu_time().as_secs_f64()))?;
     natives.add(lua, &helpers, "randomseed", seed_random)?;
     natives.add(lua, &helpers, "seeded_random", |call| Ok(next_random(call.context)))?;
-    let run =
+    let (xpcall, error_handler, error_line) =
         lua.load(include_str!("prelude.luau")).set_name("=prelude").call((&globals, helpers))?;
-    Ok((globals, run))
+    Ok((globals, Runner { xpcall, error_handler, error_line }))
 }
 
 /// Implements `string.find` for plain text in linear time. The interpreter's version is quadratic

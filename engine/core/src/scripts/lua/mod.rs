@@ -12,6 +12,7 @@
 //!   their core.
 //! - A script that exceeds a limit fails, even if it catches the error.
 
+mod arguments;
 mod binary;
 mod commands;
 mod context;
@@ -29,14 +30,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
+use self::arguments::ArgumentTables;
 use self::commands::CommandRunner;
 use self::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use self::library::Runner;
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
 use self::server::{GARBAGE_BYTES_MAX, HOST, allocate};
 use self::source::split_shebang;
-use self::values::{string_field, write_reply};
+use self::values::{ReplyWriter, string_field};
 use super::Result;
 use super::cache::digest;
 use crate::clock::Clock;
@@ -50,18 +53,18 @@ use crate::resp::Reply;
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
-    static LUA: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
+    static LUA: RefCell<Option<Box<Interpreter>>> = const { RefCell::new(None) };
 }
 
 /// The Lua interpreter of one core.
 struct Interpreter {
     lua: Lua,
-    /// Calls a script in protected mode: see the end of `prelude.luau`.
-    runner: Function,
+    runner: Runner,
+    /// The `next` function of the base library.
+    next: Function,
     /// Read-only while a script runs.
     globals: Table,
-    /// `KEYS` and `ARGV`.
-    argument_names: [LuaString; 2],
+    arguments: ArgumentTables,
     /// Scripts by their source, without the shebang.
     compiled: BTreeMap<Box<[u8]>, Function>,
     compiled_bytes: usize,
@@ -111,7 +114,8 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let context = Rc::new(Context::new(clock));
         let (globals, runner) = library::environment(&lua, &context)?;
-        let argument_names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
+        let arguments = ArgumentTables::new(&lua, &globals)?;
+        let next = globals.raw_get("next")?;
         // The sandbox also protects tables that scripts can reach indirectly, such as the string
         // metatable.
         lua.sandbox(true)?;
@@ -119,7 +123,7 @@ impl Interpreter {
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         let compiled = BTreeMap::new();
-        Ok(Self { lua, runner, globals, argument_names, compiled, compiled_bytes: 0, context })
+        Ok(Self { lua, runner, next, globals, arguments, compiled, compiled_bytes: 0, context })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {
@@ -136,13 +140,13 @@ impl Interpreter {
         Ok(function)
     }
 
-    /// Sets `KEYS` and `ARGV`.
-    fn set_arguments(&self, values: [Value; 2]) -> mlua::Result<()> {
-        self.globals.set_readonly(false);
-        let mut globals = self.argument_names.iter().zip(values);
-        let result = globals.try_for_each(|(name, value)| self.globals.raw_set(name, value));
-        self.globals.set_readonly(true);
-        result
+    /// Collects garbage if there is much of it. Returns false if that does not free the memory.
+    fn trim(&mut self) -> bool {
+        let is_small = || self.lua.used_memory() <= GARBAGE_BYTES_MAX;
+        is_small()
+            || (self.arguments.set(&self.lua, &self.globals, [&[], &[]]).is_ok()
+                && self.lua.gc_collect().is_ok()
+                && is_small())
     }
 }
 
@@ -154,21 +158,16 @@ fn with_lua<T>(
     LUA.with_borrow_mut(|slot| {
         let mut interpreter = match slot.take() {
             Some(interpreter) => interpreter,
-            None => Interpreter::new(clock).map_err(|error| to_failure(&error))?,
+            None => Box::new(Interpreter::new(clock).map_err(|error| to_failure(&error))?),
         };
         interpreter.context.reset(clock);
         let result = work(&mut interpreter).map_err(|error| to_failure(&error));
         let result =
             interpreter.context.limit_error().map_or(result, |error| Err(Failure::text(error)));
-        if interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
-            let released = interpreter.set_arguments([Value::Nil, Value::Nil]);
-            // If that does not free the memory, the next script gets a new interpreter.
-            let is_collected = released.and_then(|()| interpreter.lua.gc_collect()).is_ok();
-            if !is_collected || interpreter.lua.used_memory() > GARBAGE_BYTES_MAX {
-                return result;
-            }
+        // Otherwise the next script gets a new interpreter.
+        if interpreter.trim() {
+            *slot = Some(interpreter);
         }
-        *slot = Some(interpreter);
         result
     })
 }
@@ -196,20 +195,17 @@ pub(super) fn run(
     let mut commands = CommandRunner::new(scope, keys, access);
     let result = with_lua(&clock, |interpreter| {
         let function = interpreter.compile(source)?;
-        let Interpreter { lua, runner, context, .. } = &*interpreter;
-        let list = |args: &[&[u8]]| {
-            lua.create_sequence_from(args.iter().map(LuaString::wrap)).map(Value::Table)
-        };
-        let bytes = keys.iter().chain(arguments).map(|arg| arg.len() + 1).sum();
-        allocate(lua, bytes, || interpreter.set_arguments([list(keys)?, list(arguments)?]))?;
+        let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
+        interpreter.arguments.set(lua, globals, [keys, arguments])?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
-        let (has_succeeded, value, line): (bool, Value, _) =
-            HOST.set(&mut commands, || runner.call(function))?;
-        if has_succeeded {
-            // Writing the reply allocates only the names of the fields that it looks up.
-            allocate(lua, 0, || write_reply(reply, &value, 0, context)).map(Ok)
-        } else {
-            raised_failure(script, &value, line).map(Err)
+        let writer = ReplyWriter { context, next };
+        match HOST.set(&mut commands, || runner.call(&function))? {
+            // Writing a table allocates only the names of the fields that it looks up.
+            (true, table @ Value::Table(_)) => {
+                allocate(lua, 0, || writer.write(reply, &table, 0)).map(Ok)
+            }
+            (true, value) => writer.write(reply, &value, 0).map(Ok),
+            (false, error) => raised_failure(script, &error, runner.take_error_line()?).map(Err),
         }
     });
     commands.scope.script_time_limit = None;

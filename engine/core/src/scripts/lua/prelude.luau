@@ -238,7 +238,7 @@ globals.os = { clock = helpers.clock }
 
 -- redis
 
-local redis, call = globals.redis, helpers.call
+local redis, call, call_with_key = globals.redis, helpers.call, helpers.call_with_key
 globals.server = redis
 
 -- The functions of this table raise errors in the form of error replies.
@@ -256,7 +256,8 @@ for name, native in only(redis, "acl_check_cmd log set_repl setresp sha1hex", {}
 end
 
 function redis.call(...)
-    local reply, is_error = call(...)
+    local name, key = ...
+    local reply, is_error = (if type(name) == "string" and type(key) == "string" then call_with_key else call)(...)
     if is_error then
         error(reply)
     end
@@ -264,7 +265,8 @@ function redis.call(...)
 end
 
 function redis.pcall(...)
-    return (call(...))
+    local name, key = ...
+    return ((if type(name) == "string" and type(key) == "string" then call_with_key else call)(...))
 end
 
 local function is_one_string(...)
@@ -311,23 +313,19 @@ setmetatable(globals, table.freeze({
     end,
 }))
 
--- Runs a script. Returns whether it has succeeded, its result or error, and the line of the error.
+-- The error handler of scripts (`Runner` in library.rs)
 
-local error_line
+local error_line = table.create(1)
 
 local function find_error_line(failure)
     for level = 2, 10 do
         local source, line = frame_info(level, "sl")
         if source == "user_script" then
-            error_line = line
+            error_line[1] = line
             break
         end
     end
     return failure
 end
 
-return function(script)
-    error_line = nil
-    local ok, result = xpcall(script, find_error_line)
-    return ok, result, error_line
-end
+return xpcall, find_error_line, error_line

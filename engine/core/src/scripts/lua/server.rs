@@ -4,17 +4,19 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as LuaValue};
+use mlua::{
+    BString, BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as LuaValue,
+};
 use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
 use super::commands::Host;
 use super::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
 use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number};
-use super::values::{tagged, to_lua};
+use super::values::{Scalar, tagged, to_lua};
 use crate::commands::{REDIS_VERSION, text};
 use crate::resp::reply::write_double;
-use crate::resp::{Protocol, Value, parse_reply};
+use crate::resp::{Protocol, parse_reply};
 use crate::scripts::cache::digest;
 
 /// Amount of garbage in bytes beyond which it is collected after a script.
@@ -71,49 +73,87 @@ impl CommandArg {
     }
 }
 
-/// Calls `visit` with the arguments of a command, or returns the error reply if they are invalid.
+/// Calls `visit` with the arguments of a command, which are `head` followed by `tail`. Returns the
+/// error reply if they are invalid.
 fn with_args<T>(
-    arguments: &MultiValue,
+    head: &[&[u8]],
+    tail: &MultiValue,
     visit: impl FnOnce(&[&[u8]]) -> T,
 ) -> std::result::Result<T, &'static str> {
-    if arguments.len() > ARG_COUNT_MAX {
+    if tail.is_empty() {
+        return Ok(visit(head));
+    }
+    if head.len() + tail.len() > ARG_COUNT_MAX {
         return Err("ERR Too many arguments for a command in a script");
     }
-    let args: Option<SmallVec<[CommandArg; 4]>> =
-        arguments.iter().map(CommandArg::from_lua).collect();
-    let args = args.ok_or("ERR Command arguments must be strings or integers")?;
-    Ok(visit(&args.iter().map(CommandArg::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
+    let mut converted = SmallVec::<[CommandArg; 6]>::new();
+    for value in tail {
+        let arg = CommandArg::from_lua(value);
+        converted.push(arg.ok_or("ERR Command arguments must be strings or integers")?);
+    }
+    let mut args = SmallVec::<[&[u8]; 8]>::from_slice(head);
+    args.extend(converted.iter().map(CommandArg::bytes));
+    Ok(visit(&args))
 }
 
-/// Creates the function behind `redis.call` and `redis.pcall`. It returns the reply and whether
-/// that is an error.
-pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function> {
-    let buffer = Cell::new(Vec::new());
-    lua.create_function(move |lua, arguments: MultiValue| {
-        let mut out = buffer.take();
-        let outcome = with_args(&arguments, |args| {
+/// Creates the functions behind `redis.call` and `redis.pcall`, with their names. `call_with_key`
+/// requires that the first two arguments are strings. It copies them, which costs a quarter of the
+/// handles that mlua needs to borrow them.
+pub(super) fn call_functions(
+    lua: &Lua,
+    context: &Rc<Context>,
+) -> Result<[(&'static str, Function); 2]> {
+    let [general, keyed] =
+        [(); 2].map(|()| Caller { context: Rc::clone(context), buffer: Cell::default() });
+    let call = lua.create_function(move |lua, args: MultiValue| general.call(lua, &[], &args))?;
+    let call_with_key =
+        lua.create_function(move |lua, (name, key, tail): (BString, BString, MultiValue)| {
+            keyed.call(lua, &[name.as_slice(), key.as_slice()], &tail)
+        })?;
+    Ok([("call", call), ("call_with_key", call_with_key)])
+}
+
+/// Passes the commands of a script to its [`Host`].
+struct Caller {
+    context: Rc<Context>,
+    /// Receives the reply of each command.
+    buffer: Cell<Vec<u8>>,
+}
+
+impl Caller {
+    /// Runs a command. Returns the reply and whether that is an error. The interpreter checks the
+    /// time limit when the wrapper in Lua returns.
+    fn call(&self, lua: &Lua, head: &[&[u8]], tail: &MultiValue) -> Result<(LuaValue, bool)> {
+        let (context, mut out) = (&*self.context, self.buffer.take());
+        let outcome = with_args(head, tail, |args| {
             context.charge_output(args.iter().map(|arg| arg.len()).sum())?;
             let fits = HOST.with(|host| host.call(args, context.protocol.get(), &mut out));
-            if fits { context.check() } else { Err(context.abort(MEMORY_EXCEEDED)) }
+            if fits { Ok(()) } else { Err(context.abort(MEMORY_EXCEEDED)) }
         });
         match outcome {
             Ok(result) => result?,
             Err(error) => return Ok((tagged(lua, "err", error)?, true)),
         }
-        let (value, bytes) =
-            parse_reply(&out).ok().flatten().expect("a command writes one complete reply");
-        out.clear();
-        out.shrink_to(RETAINED_BYTES_MAX);
-        buffer.set(out);
-        let is_error = matches!(value, Value::Error(_));
-        let converted = match value {
-            // These values use no interpreter memory.
-            Value::Integer(_) | Value::Null => to_lua(lua, value, &context),
-            _ => allocate(lua, bytes, || to_lua(lua, value, &context)),
+        let is_error = matches!(out[..], [b'-' | b'!', ..]);
+        let converted = match Scalar::parse(&out) {
+            Some(Scalar::Null) => Ok(LuaValue::Boolean(false)),
+            Some(Scalar::Integer(number)) => Ok(LuaValue::Number(number as f64)),
+            Some(Scalar::Bulk(bytes)) => {
+                allocate(lua, bytes.len(), || lua.create_string(bytes)).map(LuaValue::String)
+            }
+            None => {
+                context.check()?;
+                let (value, bytes) =
+                    parse_reply(&out).ok().flatten().expect("a command writes one complete reply");
+                allocate(lua, bytes, || to_lua(lua, value, context))
+            }
         };
+        if out.capacity() <= RETAINED_BYTES_MAX {
+            self.buffer.set(out);
+        }
         // mlua would raise a userdata, which the script could catch but not inspect.
         converted.map(|value| (value, is_error)).map_err(|_| context.abort(MEMORY_EXCEEDED))
-    })
+    }
 }
 
 /// Creates the table with its constants and native functions.
@@ -154,7 +194,7 @@ pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
         )),
     })?;
     natives.add(lua, &library, "acl_check_cmd", |call| {
-        let checked = with_args(&call.args, |args| HOST.with(|host| host.is_permitted(args)));
+        let checked = with_args(&[], &call.args, |args| HOST.with(|host| host.is_permitted(args)));
         let to_error = |message: &str| Error::runtime(message.trim_start_matches("ERR "));
         checked.map_err(to_error)?.map_err(|failure| to_error(&failure.to_string()))
     })?;

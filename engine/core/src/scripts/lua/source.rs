@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use mlua::chunk::ChunkMode;
+use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{Error, Function, Lua, Table};
 
 use crate::commands::failure::Failure;
@@ -28,7 +28,10 @@ pub(super) fn compile(
     }
     let source = strip_luau_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
-    chunk.set_environment(globals.clone()).into_function()
+    // Optimized code is faster only in an environment whose built-in functions are those of Luau.
+    // In any other, each access to a global takes a slow path that bypasses the inline cache.
+    let compiler = Compiler::new().set_optimization_level(0);
+    chunk.set_compiler(compiler).set_environment(globals.clone()).into_function()
 }
 
 /// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the

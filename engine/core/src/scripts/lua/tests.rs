@@ -156,3 +156,43 @@ fn library_output_is_bounded() {
     }
     assert_eq!(eval(&mut shard, &format!("{setup} return t"), 0), TOO_LARGE);
 }
+
+#[test]
+fn argument_tables_keep_nothing_between_scripts() {
+    let mut shard = shard(Duration::ZERO);
+    let change = "for _, t in ipairs{KEYS, ARGV} do t[1] = nil t[9] = 1 t.a, t.b, t.c = 1, 2, 3 \
+                  setmetatable(t, {__metatable = 1, __index = function() return 'leak' end}) end";
+    let probe = "local s = '' for _, t in ipairs{KEYS, ARGV} do \
+                 for _, v in pairs(t) do s = s .. v end s = s .. (t.z or '') end return s";
+    // The tables are reused only once the heap has stopped growing.
+    for _ in 0..20 {
+        assert_eq!(eval(&mut shard, change, 1), "$-1|");
+        assert_eq!(eval(&mut shard, probe, 3), "$6|k0k1k2|");
+    }
+}
+
+#[test]
+fn fields_are_found_among_elements() {
+    let mut shard = shard(Duration::ZERO);
+    for script in [
+        "return {1, 2, ok = 'a'}",
+        "return {[false] = 1, ok = 'a'}",
+        "return {ok = 'a', [3] = 1, [2] = 1, [1] = 1}",
+        "local t = {1, 2, 3, 4, ok = 'a'} t[2], t[4] = nil, nil return t",
+    ] {
+        assert_eq!(eval(&mut shard, script, 0), "+a|", "{script}");
+    }
+}
+
+#[test]
+fn command_arguments_and_replies_are_exact() {
+    let mut shard = shard(Duration::ZERO);
+    for (argument, expected) in
+        [("''", "$0||"), (r"'\r\n\255\r\n'", r"$5||\xff||"), ("-tonumber('0')", "$1|0|")]
+    {
+        assert_eq!(
+            eval(&mut shard, &format!("return redis.call('echo', {argument})"), 0),
+            expected
+        );
+    }
+}

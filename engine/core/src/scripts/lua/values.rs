@@ -9,10 +9,11 @@
 //! | double, big number | `{double = 1.5}`, `{big_number = text}` |
 //! | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
 
-use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
+use mlua::{Error, Function, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
 
 use super::context::Context;
 use super::native::{as_number, truncate};
+use crate::resp::header::parse_integer;
 use crate::resp::{Protocol, Reply, Value};
 
 /// Largest depth of nested tables in the result of a script.
@@ -23,6 +24,26 @@ const FRAMING_BYTES: usize = 16;
 /// Creates a table with one field.
 pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<LuaValue> {
     lua.create_table_from([(tag, value)]).map(LuaValue::Table)
+}
+
+/// One of the most common replies, which are converted without building a [`Value`].
+pub(super) enum Scalar<'a> {
+    /// The null of RESP2.
+    Null,
+    Integer(i64),
+    Bulk(&'a [u8]),
+}
+
+impl<'a> Scalar<'a> {
+    /// Parses exactly one well-formed reply. Returns `None` if it has another type.
+    pub(super) fn parse(reply: &'a [u8]) -> Option<Self> {
+        match reply.strip_suffix(b"\r\n")? {
+            b"$-1" => Some(Self::Null),
+            [b':', digits @ ..] => parse_integer(digits).map(Self::Integer),
+            [b'$', rest @ ..] => rest.splitn(2, |byte| *byte == b'\n').nth(1).map(Self::Bulk),
+            _ => None,
+        }
+    }
 }
 
 /// Converts the reply to a command of a script.
@@ -66,32 +87,89 @@ pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<LuaVa
 }
 
 /// Writes the result of a script, within its limits.
-pub(super) fn write_reply(
-    reply: &mut Reply<'_>,
-    value: &LuaValue,
-    depth: usize,
-    context: &Context,
-) -> Result<()> {
-    context.charge_output(FRAMING_BYTES)?;
-    match value {
-        LuaValue::Integer(number) => reply.integer(*number),
-        LuaValue::Number(number) => reply.integer(truncate(*number)),
-        LuaValue::String(bytes) => {
-            context.charge_output(bytes.as_bytes().len())?;
-            reply.bulk(&bytes.as_bytes());
+pub(super) struct ReplyWriter<'a> {
+    pub(super) context: &'a Context,
+    /// The `next` function of the base library.
+    pub(super) next: &'a Function,
+}
+
+impl ReplyWriter<'_> {
+    /// Writes a value that is nested in `depth` tables.
+    pub(super) fn write(
+        &self,
+        reply: &mut Reply<'_>,
+        value: &LuaValue,
+        depth: usize,
+    ) -> Result<()> {
+        let context = self.context;
+        context.charge_output(FRAMING_BYTES)?;
+        match value {
+            LuaValue::Integer(number) => reply.integer(*number),
+            LuaValue::Number(number) => reply.integer(truncate(*number)),
+            LuaValue::String(bytes) => {
+                let bytes = bytes.as_bytes();
+                context.charge_output(bytes.len())?;
+                reply.bulk(&bytes);
+            }
+            LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
+                reply.boolean(*value);
+            }
+            LuaValue::Boolean(true) => reply.integer(1),
+            LuaValue::Table(_) if depth >= DEPTH_MAX => {
+                return Err(Error::runtime("reached lua stack limit"));
+            }
+            LuaValue::Table(table) => self.write_table(reply, table, depth + 1)?,
+            _ => reply.null(),
         }
-        LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
-            reply.boolean(*value);
-        }
-        LuaValue::Boolean(true) => reply.integer(1),
-        LuaValue::Table(_) if depth >= DEPTH_MAX => {
-            return Err(Error::runtime("reached lua stack limit"));
-        }
-        LuaValue::Table(table) if write_scalar(reply, table, context)? => {}
-        LuaValue::Table(table) => write_aggregate(reply, table, depth + 1, context)?,
-        _ => reply.null(),
+        Ok(())
     }
-    Ok(())
+
+    /// Returns false if the table has no named fields, which saves looking up seven names. Luau keeps
+    /// the indexes up to the length in an array, and `next` visits all other keys after those.
+    fn may_have_fields(&self, table: &Table) -> Result<bool> {
+        let last_index = Some(table.raw_len()).filter(|len| *len > 0);
+        Ok(!self.next.call::<LuaValue>((table, last_index))?.is_nil())
+    }
+
+    fn write_table(&self, reply: &mut Reply<'_>, table: &Table, depth: usize) -> Result<()> {
+        let (context, may_have_fields) = (self.context, self.may_have_fields(table)?);
+        if may_have_fields && write_scalar(reply, table, context)? {
+            return Ok(());
+        }
+        let field = |name| if may_have_fields { table.raw_get(name) } else { Ok(LuaValue::Nil) };
+        let write_element = |reply: &mut Reply<'_>, value: &LuaValue| {
+            context.check().and_then(|()| self.write(reply, value, depth))
+        };
+        // The header needs the element count, which is known only afterwards. Moving the elements is
+        // cheaper than a second pass.
+        let (start, mut count) = (reply.buffer().len(), 0);
+        let write_header = if let LuaValue::Table(map) = field("map")? {
+            for pair in map.pairs::<LuaValue, LuaValue>() {
+                let (key, value) = pair?;
+                write_element(reply, &key).and_then(|()| write_element(reply, &value))?;
+                count += 1;
+            }
+            Reply::map
+        } else if let LuaValue::Table(set) = field("set")? {
+            for pair in set.pairs::<LuaValue, LuaValue>() {
+                write_element(reply, &pair?.0)?;
+                count += 1;
+            }
+            Reply::set
+        } else {
+            for value in table.sequence_values::<LuaValue>() {
+                write_element(reply, &value?)?;
+                count += 1;
+            }
+            Reply::array
+        };
+        context.check()?;
+        let end = reply.buffer().len();
+        write_header(reply, count);
+        let written = &mut reply.buffer()[start..];
+        written.rotate_left(end - start);
+        Ok(())
+    }
 }
 
 /// Writes a table that represents a single value. Returns false for any other table.
@@ -128,46 +206,6 @@ fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Resu
         return Ok(false);
     }
     Ok(true)
-}
-
-fn write_aggregate(
-    reply: &mut Reply<'_>,
-    table: &Table,
-    depth: usize,
-    context: &Context,
-) -> Result<()> {
-    let write_element = |reply: &mut Reply<'_>, value: &LuaValue| {
-        context.check().and_then(|()| write_reply(reply, value, depth, context))
-    };
-    // The header needs the element count, which is known only afterwards. Moving the elements is
-    // cheaper than a second pass.
-    let (start, mut count) = (reply.buffer().len(), 0);
-    let write_header = if let LuaValue::Table(map) = table.raw_get("map")? {
-        for pair in map.pairs::<LuaValue, LuaValue>() {
-            let (key, value) = pair?;
-            write_element(reply, &key).and_then(|()| write_element(reply, &value))?;
-            count += 1;
-        }
-        Reply::map
-    } else if let LuaValue::Table(set) = table.raw_get("set")? {
-        for pair in set.pairs::<LuaValue, LuaValue>() {
-            write_element(reply, &pair?.0)?;
-            count += 1;
-        }
-        Reply::set
-    } else {
-        for value in table.sequence_values::<LuaValue>() {
-            write_element(reply, &value?)?;
-            count += 1;
-        }
-        Reply::array
-    };
-    context.check()?;
-    let end = reply.buffer().len();
-    write_header(reply, count);
-    let written = &mut reply.buffer()[start..];
-    written.rotate_left(end - start);
-    Ok(())
 }
 
 /// Returns the string in a table field, if any.
