@@ -158,14 +158,14 @@ impl<'s> TxnScope<'s> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let savepoints: SmallVec<[Savepoint; 2]> =
-            self.shards_mut().iter_mut().map(Shard::savepoint).collect();
+        let mut savepoints = SmallVec::<[Savepoint; 2]>::new();
+        savepoints.extend(self.shards_mut().iter_mut().map(Shard::savepoint));
         let published_len = self.published.len();
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
         }
-        for (shard, savepoint) in self.shards_mut().iter_mut().zip(savepoints) {
+        for (shard, savepoint) in self.shards_mut().iter_mut().zip(savepoints.drain(..)) {
             shard.end_savepoint(savepoint, result.is_ok());
         }
         result

@@ -84,11 +84,14 @@ impl ScriptCache {
     /// Returns the script with this digest, ignoring case, or fails with `NOSCRIPT`.
     pub fn find(&mut self, registry: &ScriptRegistry, digest: &[u8]) -> Result<Arc<[u8]>, Failure> {
         let unknown = || Failure::text("NOSCRIPT No matching script. Please use EVAL.");
-        let mut digest = <[u8; DIGEST_LEN]>::try_from(digest).map_err(|_| unknown())?;
-        digest.make_ascii_lowercase();
         self.invalidate_if_stale(registry);
-        if let Some(source) = self.by_digest.get(&digest[..]) {
+        if let Some(source) = self.by_digest.get(digest) {
             return Ok(Arc::clone(source));
+        }
+        let mut digest = <[u8; DIGEST_LEN]>::try_from(digest).map_err(|_| unknown())?;
+        if digest.iter().any(u8::is_ascii_uppercase) {
+            digest.make_ascii_lowercase();
+            return self.find(registry, &digest);
         }
         // Copy the text, because cores that shared it would contend on its reference count.
         let source: Arc<[u8]> =

@@ -226,8 +226,10 @@ impl WriteSet {
 
     /// Returns the writes as mutations, in the order in which they were made.
     fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
-        let mut mutations: SmallVec<[_; 2]> =
-            self.entries.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
+        let mut mutations = SmallVec::<[_; 2]>::with_capacity(self.entries.len());
+        for (key, write) in &self.entries {
+            mutations.push((write.token, write.mutation(key)));
+        }
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
     }

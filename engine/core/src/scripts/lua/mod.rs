@@ -66,7 +66,7 @@ struct Interpreter {
     globals: Table,
     arguments: ArgumentTables,
     /// Scripts by their source, without the shebang.
-    compiled: BTreeMap<Box<[u8]>, Function>,
+    compiled: BTreeMap<Box<[u8]>, Rc<Function>>,
     compiled_bytes: usize,
     context: Rc<Context>,
 }
@@ -126,17 +126,17 @@ impl Interpreter {
         Ok(Self { lua, runner, next, globals, arguments, compiled, compiled_bytes: 0, context })
     }
 
-    fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {
+    fn compile(&mut self, source: &[u8]) -> mlua::Result<Rc<Function>> {
         if let Some(function) = self.compiled.get(source) {
-            return Ok(function.clone());
+            return Ok(Rc::clone(function));
         }
-        let function = source::compile(&self.lua, source, "@user_script", &self.globals)?;
+        let function = Rc::new(source::compile(&self.lua, source, "@user_script", &self.globals)?);
         if self.compiled_bytes + source.len() > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.compiled_bytes = 0;
         }
         self.compiled_bytes += source.len();
-        self.compiled.insert(source.into(), function.clone());
+        self.compiled.insert(source.into(), Rc::clone(&function));
         Ok(function)
     }
 
@@ -199,14 +199,15 @@ pub(super) fn run(
         interpreter.arguments.set(lua, globals, [keys, arguments])?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
         let writer = ReplyWriter { context, next };
-        match HOST.set(&mut commands, || runner.call(&function))? {
+        HOST.set(&mut commands, || match &runner.call(&function) {
             // Writing a table allocates only the names of the fields that it looks up.
-            (true, table @ Value::Table(_)) => {
-                allocate(lua, 0, || writer.write(reply, &table, 0)).map(Ok)
+            Ok((true, table @ Value::Table(_))) => {
+                allocate(lua, 0, || writer.write(reply, table, 0)).map(Ok)
             }
-            (true, value) => writer.write(reply, &value, 0).map(Ok),
-            (false, error) => raised_failure(script, &error, runner.take_error_line()?).map(Err),
-        }
+            Ok((true, value)) => writer.write(reply, value, 0).map(Ok),
+            Ok((false, error)) => raised_failure(script, error, runner.take_error_line()?).map(Err),
+            Err(error) => Ok(Err(to_failure(error))),
+        })
     });
     commands.scope.script_time_limit = None;
     if commands.must_wait { Err(Error::Busy.into()) } else { result? }
