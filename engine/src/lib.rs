@@ -136,7 +136,8 @@ pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::builder::Builder;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
-    ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig, UploadConfig,
+    ConfigError, CorePortsConfig, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind,
+    TlsConfig, UploadConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::runtime::tasks::Stopping;

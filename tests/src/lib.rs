@@ -43,6 +43,7 @@ pub mod process;
 pub mod program;
 pub mod redis;
 pub mod script;
+pub mod slot_map;
 pub mod slow;
 pub mod soak;
 

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
+use super::ports::PortAnnouncement;
 use super::{Malformed, aligned};
 
 const MALFORMED: Malformed = Malformed("malformed remote call");
@@ -38,6 +39,9 @@ pub enum Call {
     /// Start the repair with this ID unless it has already started, and return its progress.
     /// Requires [`VERSION_REPAIR`](super::VERSION_REPAIR).
     Repair(u64),
+    /// Record the caller's client ports, and return those of this node. Requires
+    /// [`VERSION_CORE_PORTS`](super::VERSION_CORE_PORTS).
+    Ports(Box<PortAnnouncement>),
 }
 
 /// The properties, as seen by a server, that all connections of one client share.
@@ -87,6 +91,8 @@ pub enum CallReply {
     Report(Report),
     /// The number of pending comparisons, and the reasons why others were abandoned.
     Repair { pending: u64, problems: Vec<String> },
+    /// The sequence number of the announcement that was received, and the node's own announcement.
+    Ports(u64, Box<PortAnnouncement>),
 }
 
 impl CallReply {

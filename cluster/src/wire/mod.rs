@@ -14,6 +14,7 @@
 //! | [`comparison`] | anti-entropy requests and replies |
 //! | [`command`] | forwarded client commands and their replies |
 //! | [`call`] | remote calls other than replication |
+//! | [`ports`] | the client ports of a node |
 //! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
 //! | [`consensus`](crate::topology::consensus) | topology consensus requests and replies |
@@ -44,6 +45,7 @@ pub mod frame;
 #[cfg(test)]
 mod fuzz;
 pub mod message;
+pub mod ports;
 pub mod preamble;
 pub mod pubsub;
 #[cfg(test)]
@@ -52,7 +54,7 @@ mod samples;
 use rkyv::util::AlignedVec;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 18;
+pub const VERSION: u16 = 19;
 
 /// The oldest inter-node protocol version that this build supports.
 pub const VERSION_MIN: u16 = 12;
@@ -84,6 +86,9 @@ pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
 /// The first version that supports cluster-wide repair: see [`call::Call::Repair`].
 pub const VERSION_REPAIR: u16 = 18;
+
+/// The first version in which members announce their client ports: see [`call::Call::Ports`].
+pub const VERSION_CORE_PORTS: u16 = 19;
 
 /// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

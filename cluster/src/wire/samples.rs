@@ -15,6 +15,7 @@ use super::frame::{FrameWriter, Kind};
 use super::message::{
     Lease, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
 };
+use super::ports::{NodePorts, PortAnnouncement, PortSet};
 use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
@@ -213,6 +214,14 @@ fn reports() -> Vec<Vec<u8>> {
     vec![Call::Report.encode(6), CallReply::Report(report).encode(6)]
 }
 
+/// Returns the messages added in version 19.
+fn ports() -> Vec<Vec<u8>> {
+    let set = PortSet { main: "host:1".parse().unwrap(), masters: vec![2], replicas: vec![3] };
+    let ports = NodePorts { first_slots: vec![0], plain: Some(set), tls: None };
+    let announcement = Box::new(PortAnnouncement { run_id: 4, sequence: 5, map_digest: 7, ports });
+    vec![Call::Ports(announcement.clone()).encode(6), CallReply::Ports(8, announcement).encode(6)]
+}
+
 fn samples() -> String {
     let mut frame = Vec::new();
     body::write(&mut FrameWriter::default(), Kind::Command, 5, b"body", &mut frame);
@@ -230,6 +239,7 @@ fn samples() -> String {
         ("call", calls()),
         ("range", ranges()),
         ("report", reports()),
+        ("ports", ports()),
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
     ];
     let mut text = String::new();

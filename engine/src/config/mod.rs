@@ -6,6 +6,7 @@
 
 mod address;
 mod cluster;
+mod core_ports;
 mod options;
 mod text;
 mod tls;
@@ -24,6 +25,7 @@ use gridkv_storage::{Durability, Eviction, Retention};
 pub use self::address::ClientAddress;
 use self::address::{format_addresses, parse_addresses};
 pub use self::cluster::{ClusterConfig, ClusterSecurity};
+pub use self::core_ports::CorePortsConfig;
 pub use self::options::{OPTIONS, OptionInfo};
 use self::text::{
     OptionError, ParseResult, address, boolean, cpu_list, durability, duration, endpoint, eviction,
@@ -110,9 +112,11 @@ pub struct Config {
     pub listen: Vec<ClientAddress>,
     /// Permissions of Unix-domain sockets.
     pub socket_mode: u32,
-    /// The client address advertised in a cluster, or `None` for the address that the client
+    /// The address advertised to cluster-aware clients, or `None` for the address that the client
     /// connected to. A host name is passed on unresolved.
     pub announce: Option<Endpoint>,
+    /// The ports on which cluster-aware clients reach individual cores.
+    pub core_ports: CorePortsConfig,
     /// The address of the admin port, which serves metrics and health checks.
     pub admin: Option<SocketAddr>,
     /// The CPUs that the cores run on.
@@ -218,6 +222,7 @@ impl Default for Config {
             listen: Vec::new(),
             socket_mode: 0,
             announce: None,
+            core_ports: CorePortsConfig::default(),
             admin: None,
             cores: Cores::All,
             shards: None,
@@ -427,6 +432,7 @@ impl Config {
             "large_request" => self.large_request = bytes(text)?,
             "large_reply" => self.large_reply = bytes(text)?,
             "latency_threshold" => self.latency_threshold = keyword_or(text, "off", duration)?,
+            name if name.starts_with("core_ports") => return self.core_ports.set(name, text),
             name if name.starts_with("tls_") => return self.tls.set(name, text),
             name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
             name => return self.cluster.set(name, text),
@@ -582,6 +588,7 @@ impl Config {
             "large_request" => size_or_off(self.large_request),
             "large_reply" => size_or_off(self.large_reply),
             "latency_threshold" => duration_or_off(self.latency_threshold),
+            name if name.starts_with("core_ports") => self.core_ports.text(name)?,
             name if name.starts_with("tls_") => self.tls.text(name)?,
             name if name.starts_with("snapshot_to") => self.uploads.text(name)?,
             name => self.cluster.text(name)?,

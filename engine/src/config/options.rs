@@ -35,6 +35,7 @@ impl OptionInfo {
         match self.name {
             "listen" | "socket_mode" | "announce" | "admin" | "max_clients" | "client_timeout"
             | "output_timeout" | "output_limit" | "input_limit" | "waiting_limit" => "Network",
+            name if name.starts_with("core_ports") => "Network",
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
@@ -66,7 +67,13 @@ pub const OPTIONS: &[OptionInfo] = options! {
     "socket_mode": "MODE" = "770",
         "permissions of Unix-domain sockets, in octal";
     "announce": "HOST:PORT|auto" = "auto",
-        "client address advertised in a cluster (auto: the address that the client connected to)";
+        "address advertised to cluster-aware clients (auto: the one that the client connected to)";
+    "core_ports": "PORT|auto|off" = "auto",
+        "first of the ports for cluster-aware clients, two per core (auto: 14500 for port 7379)";
+    "core_ports_tls": "PORT|auto" = "auto",
+        "first of the core ports for TLS clients (auto: derived from the port of tls_listen)";
+    "core_ports_max": "N|cores" = "cores",
+        "maximum number of masters that this node presents; further cores share their ports";
     "admin": "ADDR|off" = "127.0.0.1:7381",
         "address that serves the status page, /metrics, /healthz and /readyz";
     "tls_listen": "ADDR|off" = "off",

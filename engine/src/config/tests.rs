@@ -48,6 +48,8 @@ fn invalid_values_are_rejected_without_effect() {
     };
     assert_rejected("listen", &["nowhere", "unix:", "127.0.0.1:1,off", ""]);
     assert_rejected("socket_mode", &["778", "1777", "rw"]);
+    assert_rejected("core_ports", &["65536", "on"]);
+    assert_rejected("core_ports_max", &["0"]);
     assert_rejected("cores", &["0", "-1"]);
     assert_rejected("cpus", &["3-1", "1,1"]);
     assert_rejected("max_memory", &["12XB"]);

@@ -27,6 +27,7 @@ use super::backup;
 use super::control::{self, Control, ControlContext};
 use super::host::{self, PeerHost};
 use super::link::Target;
+use super::redis_view::leaders::Leaders;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
 use crate::runtime::executor::Priority;
@@ -122,6 +123,29 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     }
 }
 
+impl PeerHost {
+    /// Brings the slot map up to date, and announces this node's ports where that is due. Has no
+    /// effect except on the control core of a cluster node.
+    pub(crate) fn update_slot_map(&mut self) {
+        let Some(replication) = self.control().and(self.replication()) else { return };
+        let Some(state) = replication.state() else { return };
+        let topology = Arc::clone(&state.topology);
+        let leaders = Leaders::new(state, replication.readable_nodes());
+        self.with_control(|_, context| {
+            let router = context.node.router();
+            for node in router.update(context.now.at, leaders) {
+                let Some(member) = topology.by_node(node) else { continue };
+                let target = Target { node: Some(node), address: member.address, shard: CONTROL };
+                let link = context.links.dial(target);
+                // No pending call has the ID 0. The router retries on its own.
+                let call = Call::Ports(Box::new(router.announcement())).encode(0);
+                context.links.send_frame(link, Kind::Command, body::tagged(body::REQUEST, &call));
+            }
+            context.links.flush(context.ring, context.now.wall);
+        });
+    }
+}
+
 impl Control {
     /// Abandons calls that have timed out.
     pub(super) fn expire_calls(&mut self, now: Instant) {
@@ -138,6 +162,12 @@ impl Control {
         let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
         if *tag == body::REPLY {
             let (id, reply) = CallReply::decode(bytes)?;
+            if let Some(node) = context.links.node_of(link)
+                && let CallReply::Ports(sequence, announcement) = reply
+            {
+                context.node.router().on_announcement(node, *announcement, Some(sequence));
+                return Ok(());
+            }
             // Ignore the reply if the call has timed out, or was sent to another node.
             if self.calls.pending.get(&id).is_some_and(|call| call.link == link)
                 && let Some(call) = self.calls.pending.remove(&id)
@@ -156,6 +186,11 @@ impl Control {
         if let Some(reason) = refusal {
             send_reply(context, link, id, &CallReply::Failed(reason.to_owned()));
             return Ok(());
+        }
+        if let Some(node) = context.links.node_of(link)
+            && let Call::Ports(announcement) = &call
+        {
+            context.node.router().on_announcement(node, (**announcement).clone(), None);
         }
         self.calls.incoming_count += 1;
         let handle = Handle::for_command(context.node);
@@ -197,6 +232,9 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         Call::SnapshotStatus(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
         Call::Report => super::reports::local_report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
+        Call::Ports(received) => {
+            Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
+        }
         // Sent by older nodes, which then show all keys to their clients.
         Call::KnowsClientFamily(_) => Ok(CallReply::Bool(false)),
         Call::Count => key_count(handle).await.map(CallReply::Count),

@@ -11,7 +11,7 @@ use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
-use crate::peers::redis_view::Leaders;
+use crate::peers::redis_view::slot_set::SlotSet;
 
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
 /// it from retrying forever.
@@ -19,16 +19,15 @@ const ATTEMPT_COUNT_MAX: usize = 16;
 /// Number of index slots that [`random_key`] visits per step.
 const RANDOM_KEY_BUDGET: usize = 512;
 
-/// Runs one scan step starting at `from`. With `leaders`, scans only the slots that this node
-/// leads.
+/// Runs one scan step starting at `from`. With `scope`, returns only the keys of those slots.
 pub(crate) async fn step_by_token(
     handle: &Handle,
     from: Token,
     budget: usize,
-    leaders: Option<&Leaders>,
+    scope: Option<&SlotSet>,
 ) -> Result<ScanStep<Token>, Error> {
     let quorums = handle.node().config.cluster.quorums();
-    let is_in_scope = |token| leaders.is_none_or(|leaders| leaders.is_local(token));
+    let is_in_scope = |token| scope.is_none_or(|slots| slots.contains(token));
     let new_step = |state| ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope);
     let step = run_step(handle, new_step).await?;
     let (candidates, next) = step.finish(is_in_scope)?;
@@ -126,12 +125,16 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
 }
 
 /// Returns a key at or after a random token, wrapping around at the end of the token space.
-pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
+pub(crate) async fn random_key(
+    handle: &Handle,
+    scope: Option<&SlotSet>,
+) -> Result<Option<Vec<u8>>, Error> {
+    let seek = |token| scope.map_or(Some(token), |slots| slots.seek(token));
     let start = Token(fastrand::u64(..));
     for tokens in [start..=Token::MAX, Token::MIN..=start] {
         let mut next = Some(*tokens.start());
-        while let Some(from) = next.filter(|token| tokens.contains(token)) {
-            let (keys, resume_at) = step_by_token(handle, from, RANDOM_KEY_BUDGET, None).await?;
+        while let Some(from) = next.and_then(seek).filter(|token| tokens.contains(token)) {
+            let (keys, resume_at) = step_by_token(handle, from, RANDOM_KEY_BUDGET, scope).await?;
             if !keys.is_empty() {
                 return Ok(fastrand::choice(keys));
             }

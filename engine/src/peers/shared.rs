@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use gridkv_core::pubsub::gaps::GapDetector;
 
 use super::events::EventLog;
+use super::redis_view::router::Router;
 use super::reports::Reports;
 use super::start::ClusterNode;
 use crate::runtime::node::Node;
@@ -36,6 +37,10 @@ impl Node {
     /// Returns the latest reports of the other members.
     pub(crate) fn reports(&self) -> &Reports {
         self.extension().expect("the plugin keeps reports")
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        self.extension().expect("the plugin keeps the slot map")
     }
 
     pub(crate) fn request_shutdown(&self) {

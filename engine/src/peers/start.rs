@@ -191,6 +191,11 @@ impl ClusterNode {
         &self.directory
     }
 
+    /// Returns the address at which other nodes reach this one.
+    pub(crate) const fn address(&self) -> SocketAddr {
+        self.member.address
+    }
+
     pub(crate) fn name(&self) -> &str {
         &self.member.name
     }
@@ -377,7 +382,6 @@ pub(crate) fn check_standalone(config: &Config) -> Result<(), OpenError> {
     let configured = [
         ("join", !options.join.is_empty()),
         ("bootstrap", options.bootstrap),
-        ("announce", config.announce.is_some()),
         ("cluster_announce", options.announce.is_some()),
     ];
     let configured = configured.into_iter().find(|(_, is_set)| *is_set);
@@ -424,10 +428,6 @@ fn validate_options(config: &Config) -> Result<(), OpenError> {
         let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` \
                        must be longer";
         return Err(invalid_option("read_leases", problem));
-    }
-    let has_tcp_listener = config.listen.iter().any(|it| it.tcp().is_some());
-    if config.announce.is_some() && !has_tcp_listener && config.tls.address.is_none() {
-        return Err(invalid_option("announce", "needs `listen`: this node accepts no clients"));
     }
     if config.eviction != Eviction::Refuse {
         let is_cache = config.retention == Retention::Cache;

@@ -15,7 +15,7 @@ use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::host::PeerHost;
-use super::redis_view::Leaders;
+use super::redis_view::leaders::Leaders;
 use crate::api::handle::Handle;
 use crate::peers::link_metrics::{ClusterMetrics, PeerMetrics, Traffic};
 use crate::runtime::node::CONTROL_CORE;

@@ -15,6 +15,7 @@ use gridkv_cluster::{Now, Token, TokenKey, WallTime};
 use gridkv_core::core_forwarding::ReplyBatch;
 use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
+use gridkv_core::shards::Layout;
 use gridkv_net::ring::DataRing;
 use gridkv_storage::KeyRange;
 
@@ -42,6 +43,9 @@ pub(crate) struct Resources {
     pub(crate) state: Vec<Arc<dyn Any + Send + Sync>>,
     /// Listening sockets. Every core accepts connections on all of them.
     pub(crate) listeners: Vec<OwnedFd>,
+    /// Further listening sockets, indexed by the only core that accepts on them. On its ring they
+    /// follow `listeners`.
+    pub(crate) core_listeners: Vec<Vec<OwnedFd>>,
     /// Released after the last core has stopped listening.
     pub(crate) guard: Option<Guard>,
     /// The secret from which the node's cluster computes tokens, if the node has been a member
@@ -57,7 +61,7 @@ pub(crate) trait Plugin: Send + Sync {
     fn open(
         &self,
         config: &Config,
-        core_count: usize,
+        layout: Layout,
         data: Option<&DataDir>,
         now: WallTime,
     ) -> Result<Resources, OpenError>;

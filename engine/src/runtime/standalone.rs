@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use gridkv_cluster::{Now, WallTime};
+use gridkv_core::shards::Layout;
 use gridkv_net::ring::{DataRing, Event};
 
 use super::data::DataDir;
@@ -22,7 +23,7 @@ impl Plugin for Standalone {
     fn open(
         &self,
         config: &Config,
-        _: usize,
+        _: Layout,
         _: Option<&DataDir>,
         _: WallTime,
     ) -> Result<Resources, OpenError> {

@@ -140,7 +140,8 @@ impl CoreThreads {
         check_descriptors(core_count)?;
         let (ports, mailboxes) = create_mailboxes(core_count)?;
         let start_time = wall_time();
-        let resources = plugin.open(&config, core_count, data.as_deref(), start_time)?;
+        let layout = Layout { shard_count, core_count };
+        let resources = plugin.open(&config, layout, data.as_deref(), start_time)?;
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
         let reader_count = if config.shared_reads.is_some() { shard_count.into() } else { 0 };
@@ -153,7 +154,7 @@ impl CoreThreads {
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
             token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
             ports,
-            layout: Layout { shard_count, core_count },
+            layout,
             cpu_claims,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
@@ -177,7 +178,13 @@ impl CoreThreads {
         });
         let hosted_core = (last_core == LastCore::CallerThread).then_some(core_count - 1);
         let mut threads = Self { node, threads: Vec::new(), hosted_core, data, socket_files };
-        let hosted = threads.start_cores::<D>(mailboxes, &listeners, registry, services)?;
+        let hosted = threads.start_cores::<D>(
+            mailboxes,
+            &listeners,
+            resources.core_listeners,
+            registry,
+            services,
+        )?;
         threads.node.record_startup_memory();
         Ok((threads, hosted))
     }
@@ -187,6 +194,7 @@ impl CoreThreads {
         &mut self,
         mailboxes: Vec<Mailbox>,
         listeners: &[OwnedFd],
+        core_listeners: Vec<Vec<OwnedFd>>,
         registry: Registry,
         services: Vec<Service>,
     ) -> Result<Option<HostedCore>, OpenError> {
@@ -194,9 +202,11 @@ impl CoreThreads {
         let services: Arc<[Service]> = services.into();
         let (result_sender, result_receiver) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
+        let mut core_listeners = core_listeners.into_iter();
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
+            let own = core_listeners.next().into_iter().flatten().map(Ok);
             let listeners: io::Result<Vec<OwnedFd>> =
-                listeners.iter().map(OwnedFd::try_clone).collect();
+                listeners.iter().map(OwnedFd::try_clone).chain(own).collect();
             let launch = CoreLaunch {
                 id,
                 cpu: self.node.cpu_claims.cpus[id],

@@ -1,6 +1,7 @@
 //! Admits new client connections and assigns them to cores.
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
@@ -8,6 +9,7 @@ use crossbeam_channel::TrySendError;
 use super::Server;
 use super::session::{Client, Session};
 use crate::config::{ClientAddress, ClientCertificates};
+use crate::peers::redis_view::router::CorePort;
 use crate::runtime::mailbox::{Message, Port};
 use crate::server::state::ServerState;
 
@@ -21,6 +23,7 @@ pub(crate) struct ClientSocket {
     pub(crate) socket: OwnedFd,
     pub(crate) is_tls: bool,
     pub(crate) address: ClientAddress,
+    pub(crate) core_port: Option<Arc<CorePort>>,
 }
 
 impl Server {
@@ -32,7 +35,14 @@ impl Server {
         socket: OwnedFd,
         listener: usize,
     ) {
-        let listener = &state.shared.client_listeners[listener];
+        let (listener, core_port) = match listener.checked_sub(state.shared.client_listeners.len())
+        {
+            None => (&state.shared.client_listeners[listener], None),
+            Some(index) => {
+                let own = &state.shared.core_listeners[state.id][index];
+                (&own.listener, Some(Arc::clone(&own.port)))
+            }
+        };
         let is_tls = listener.is_tls;
         let reject = |text: &[u8]| {
             // A new socket has buffer space for one line. If the write fails, the client just sees
@@ -40,7 +50,7 @@ impl Server {
             let _ = if is_tls { Ok(0) } else { rustix::io::write(&socket, text) };
         };
         state.base.counters.connections_received += 1;
-        let core = core_for_new_client(state);
+        let core = core_for_new_client(state, core_port.as_deref());
         let Some(core) = core.filter(|_| !self.is_stopping) else {
             state.base.counters.connections_rejected += 1;
             return reject(b"-ERR max number of clients reached\r\n");
@@ -56,7 +66,7 @@ impl Server {
         }
         let loads = &state.shared.loads;
         loads[core].add_client();
-        let client = ClientSocket { socket, is_tls, address };
+        let client = ClientSocket { socket, is_tls, address, core_port };
         if core == state.id {
             return self.adopt(state, client);
         }
@@ -71,7 +81,7 @@ impl Server {
 
     /// Starts serving a client that has already been counted.
     pub(crate) fn adopt(&mut self, state: &ServerState, accepted: ClientSocket) {
-        let ClientSocket { socket, is_tls, address } = accepted;
+        let ClientSocket { socket, is_tls, address, core_port } = accepted;
         let local_address = match &address {
             ClientAddress::Unix(_) => Some(address.clone()),
             ClientAddress::Tcp(_) => {
@@ -82,7 +92,10 @@ impl Server {
         self.evict_pre_auth(state);
         let id = self.ring.adopt(socket);
         let client_id = state.shared.next_client_id.fetch_add(1, Ordering::Relaxed);
-        let client = Client::new(client_id, &state.shared.users, state.now, address, local_address);
+        let mut client =
+            Client::new(client_id, &state.shared.users, state.now, address, local_address);
+        client.core_port = core_port;
+        client.is_tls = is_tls;
         let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_tls);
         let tls = tls_listener.map(|tls_listener| tls_listener.accept(state.now));
         self.insert_session(Box::new(Session::new(client, id, tls, state.now)));
@@ -109,9 +122,10 @@ pub(super) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Opti
 }
 
 /// Selects the core for a new client. The kernel may deliver a connection to any core, so this
-/// picks the one with the fewest clients. At the client limit it picks the core with the most
-/// unauthenticated clients, which evicts one of them, or returns `None` if there are none.
-fn core_for_new_client(state: &ServerState) -> Option<usize> {
+/// picks the one with the fewest clients, within the core group if there is a `core_port`. At the
+/// client limit it picks the core with the most unauthenticated clients, which evicts one of them,
+/// or returns `None` if there are none.
+fn core_for_new_client(state: &ServerState, core_port: Option<&CorePort>) -> Option<usize> {
     let (ports, loads) = (&state.node.ports, &state.shared.loads);
     // A stopped core has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
@@ -119,7 +133,8 @@ fn core_for_new_client(state: &ServerState) -> Option<usize> {
     if total < state.settings.max_clients {
         // On a tie, prefer this core, which saves a message.
         let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
-        return running.min_by_key(load).or(Some(state.id));
+        let is_in_group = |core: &usize| core_port.is_none_or(|port| port.cores.contains(core));
+        return running.filter(is_in_group).min_by_key(load).or(Some(state.id));
     }
     let pre_auth = running.map(|core| (loads[core].pre_auth_count(), core)).max();
     pre_auth.filter(|(count, _)| *count > 0).map(|(_, core)| core)

@@ -263,6 +263,7 @@ impl ServerCore {
         if state.client_pause.is_some_and(|it| it.expires_at <= state.now) {
             self.unpause();
         }
+        self.peers().update_slot_map();
     }
 
     /// Posts messages and invalidations to the cores of their subscribers.

@@ -10,13 +10,16 @@ use gridkv_cluster::WallTime;
 use gridkv_core::error::Error;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::scripts::cache::ScriptRegistry;
+use gridkv_core::shards::Layout;
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 
 use super::admin::AdminServer;
 use super::commands::handlers;
+use super::core_ports::CorePorts;
 use super::rewrite::ConfigOverrides;
 use super::shared::{CoreLoad, ServerNode};
+use super::slot_view::SlotsCache;
 use super::tls::TlsListener;
 use crate::api::handle::Handle;
 use crate::config::Config;
@@ -42,7 +45,7 @@ impl Plugin for ServerPlugin {
     fn open(
         &self,
         config: &Config,
-        core_count: usize,
+        layout: Layout,
         data: Option<&DataDir>,
         now: WallTime,
     ) -> Result<Resources, OpenError> {
@@ -57,10 +60,14 @@ impl Plugin for ServerPlugin {
                 ClusterNode::open(config, &self.transports, data.directory(), advertised, now)?
             }
         };
+        let cluster_ip = cluster.as_ref().map(|cluster| cluster.address().ip());
+        let core_ports = CorePorts::open(config, layout, &client_listeners, cluster_ip)?;
         let server = ServerNode {
-            loads: std::iter::repeat_with(CoreLoad::default).take(core_count).collect(),
+            loads: std::iter::repeat_with(CoreLoad::default).take(layout.core_count).collect(),
             config_overrides: ConfigOverrides::default(),
             client_listeners,
+            core_listeners: core_ports.listeners,
+            slots_cache: SlotsCache::default(),
             tls_listener,
             admin_address: OnceLock::new(),
             client_visit_count: 0.into(),
@@ -71,12 +78,14 @@ impl Plugin for ServerPlugin {
         };
         let state: Vec<Arc<dyn Any + Send + Sync>> = vec![
             Arc::new(server),
+            Arc::new(core_ports.router),
             Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
             Arc::<Mutex<GapDetector>>::default(),
         ];
         let guard: Option<Guard> = Some(Box::new(files));
         let mut resources = Resources { state, listeners: sockets, guard, ..Resources::default() };
+        resources.core_listeners = core_ports.sockets;
         if let Some(cluster) = cluster {
             resources.token_secret = cluster.persisted_token_secret();
             resources.cluster = Some(&ClusterOps);

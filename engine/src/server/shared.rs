@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use gridkv_core::scripts::cache::ScriptRegistry;
 
 use super::commands::Handler;
+use super::core_ports::CoreListener;
+use super::slot_view::SlotsCache;
 use super::tls::TlsListener;
 use super::users::Users;
 use crate::runtime::node::Node;
@@ -19,6 +21,9 @@ pub(crate) struct ServerNode {
     pub(crate) config_overrides: ConfigOverrides,
     /// The client listeners, in the same order as on each data ring.
     pub(crate) client_listeners: Vec<ClientListener>,
+    /// The listeners of each core's own ports, which follow `client_listeners` on its ring.
+    pub(crate) core_listeners: Vec<Vec<CoreListener>>,
+    pub(crate) slots_cache: SlotsCache,
     pub(crate) tls_listener: Option<TlsListener>,
     /// The address of the admin port, once it is open.
     pub(crate) admin_address: OnceLock<SocketAddr>,

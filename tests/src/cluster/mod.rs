@@ -23,7 +23,8 @@ use serde_json::Value as Json;
 pub use self::member::{Endpoint, Member};
 use crate::client::Client;
 use crate::program::{Finished, run_cli};
-use crate::wait_for;
+use crate::slot_map::SlotMap;
+use crate::{wait_for, wait_for_some};
 
 /// The options shared by all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -162,6 +163,17 @@ impl Cluster {
         for member in &mut self.members {
             wait_for("readiness", || member.is_ready());
         }
+    }
+
+    /// Waits until all running nodes present the same slot map with `count` masters, and returns it.
+    pub fn wait_for_masters(&mut self, count: usize) -> SlotMap {
+        let running = self.members.iter_mut().filter(|member| member.is_running());
+        let mut clients: Vec<Client> = running.map(Member::connect).collect();
+        wait_for_some(&format!("one slot map with {count} masters"), || {
+            let mut maps: Vec<SlotMap> = clients.iter_mut().map(SlotMap::fetch).collect();
+            maps.dedup();
+            maps.pop().filter(|map| maps.is_empty() && map.masters().len() == count)
+        })
     }
 
     /// Waits until node `observer` sees node `other` in the given state.

@@ -10,6 +10,7 @@ use gridkv_tests::cluster::load::{Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
 use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
+use gridkv_tests::slot_map::core_ports;
 use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
@@ -61,7 +62,8 @@ fn check_address_changes(spec: &Spec, seed: u64) {
         load.wait_for_streak("service at the new addresses", 30);
         eprint_line(&format!("{:.2?} after their start all clients are served", started.elapsed()));
         cluster.wait_until_healthy();
-        let clients = cluster.members.iter_mut().map(|it| it.program().address.to_string());
+        let master = |it: &mut Member| format!("127.0.0.1:{}", core_ports(&mut it.connect())[0]);
+        let clients = cluster.members.iter_mut().map(master);
         let clients: BTreeSet<String> = clients.collect();
         for member in &mut cluster.members {
             let expected = addresses.iter().map(ToString::to_string).collect();

@@ -38,14 +38,13 @@ fn unreachable_address_is_not_announced() {
     for (arguments, option, reason) in [
         ("--cluster 0.0.0.0:1", "cluster", "cluster_announce"),
         ("--cluster [::]:1", "cluster", "cluster_announce"),
-        ("--announce node-1:7379", "announce", "needs `cluster`"),
         ("--cluster-announce node-1:7380", "cluster_announce", "needs `cluster`"),
         (
             "--cluster 127.0.0.1:1 --cluster-announce nobody.invalid:7380",
             "cluster_announce",
             "nobody.invalid:7380",
         ),
-        ("--cluster 127.0.0.1:1 --announce node-1:7379 --listen off", "announce", "needs `listen`"),
+        ("--announce node-1:7379 --listen off", "announce", "needs `listen`"),
         ("--announce 0.0.0.0:7379", "announce", such_as),
         ("--cluster 127.0.0.1:1 --cluster-announce [::]:1", "cluster-announce", such_as),
         ("--cluster 127.0.0.1:1 --join node-1", "join", such_as),

@@ -48,6 +48,7 @@ fn run_on_node(command: &mut Command) {
 /// errors while one of three nodes is killed.
 fn run_on_cluster(command: &mut Command) {
     let mut cluster = Cluster::start(3, &Spec::memory());
+    cluster.wait_for_masters(3);
     let address = cluster.members[0].program().address;
     command.arg(address.ip().to_string()).arg(address.port().to_string());
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

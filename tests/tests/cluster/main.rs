@@ -11,6 +11,7 @@ mod bad_input;
 mod basics;
 mod changes;
 mod clients;
+mod core_ports;
 mod embedded;
 mod faults;
 mod forming;

@@ -8,6 +8,7 @@ use gridkv_cluster::Slot;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, integer, items, ok, scan_with, text};
 use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::slot_map::{assert_each_once, core_ports};
 use gridkv_tests::{assert_contains, wait_for};
 
 /// The parsed reply to `CLUSTER SLOTS`: the host and port of each slot's nodes, master first.
@@ -87,8 +88,7 @@ fn even_ranges_are_shown_after_joins() {
     let reads = (0..300).map(|key| format!("GET key:{key}"));
     let mut client = cluster.members[4].connect();
     assert_eq!(client.pipeline(reads), vec![bulk("value"); 300]);
-    // One slot of each master is listed as a separate range.
-    assert_eq!(items(&client.cmd("CLUSTER SLOTS")).len(), 2 * 5);
+    assert_eq!(cluster.wait_for_masters(5).0.len(), 5);
     for fields in nodes(&mut client).values() {
         assert_eq!((fields[8..].len(), slots_of(fields).len() / 10), (1, 327), "{fields:?}");
     }
@@ -99,31 +99,21 @@ fn every_node_reports_the_actual_slot_placement() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
     writer.fill(300);
+    cluster.wait_for_masters(5);
     let mut clients = cluster.connect_all();
     let placed = slots(&mut clients[0]);
     assert_eq!(placed.len(), 16_384);
     let masters: BTreeSet<_> = placed.values().map(|nodes| nodes[0].clone()).collect();
     assert_eq!(masters.len(), 5);
-    // One slot of each master is listed without replicas, before any replica is named.
-    assert_eq!(placed.values().filter(|nodes| nodes.len() == 1).count(), 5);
-    let mut named = BTreeSet::new();
-    for run in items(&clients[1].cmd("CLUSTER SLOTS")) {
-        let master = integer::<u16>(&items(&items(run)[2])[1]);
-        assert!(named.len() == 5 || items(run).len() == 3);
-        named.insert(master);
-    }
-    let mut by_port: BTreeMap<u16, Client> =
-        cluster.members.iter_mut().map(|it| (it.program().address.port(), it.connect())).collect();
+    let ports: Vec<Vec<u16>> = clients.iter_mut().map(core_ports).collect();
     // Exactly the listed nodes hold the keys.
     for number in 0..300 {
         let slot = Slot::for_key(format!("key:{number}").as_bytes()).number();
-        if placed[&slot].len() == 1 {
-            continue;
-        }
         let named: BTreeSet<u16> = placed[&slot].iter().map(|(_, port)| *port).collect();
-        for (port, client) in &mut by_port {
+        for (ports, client) in ports.iter().zip(&mut clients) {
             let count = client.cmd(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
-            assert_eq!(count != Value::Integer(0), named.contains(port), "slot {slot} at {port}");
+            let is_named = ports.iter().any(|port| named.contains(port));
+            assert_eq!(count != Value::Integer(0), is_named, "slot {slot} at {ports:?}");
         }
     }
     for client in &mut clients {
@@ -163,17 +153,22 @@ fn every_node_reports_the_actual_slot_placement() {
 fn replicas_lead_a_dead_nodes_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
+    cluster.wait_for_masters(3);
     let all = shards(&mut client);
     assert!(all.values().all(|(_, count)| *count == 3), "all have replicas of all slots: {all:?}");
     let before = slots(&mut client);
     let dead_port = cluster.members[2].program().address.port();
+    let dead_ports = core_ports(&mut cluster.members[2].connect());
     cluster.kill_and_detect(&[2]);
     let after = slots(&mut client);
     assert_eq!(after.len(), 16_384);
     for (slot, nodes) in &after {
-        assert!(nodes.iter().all(|(_, port)| *port != dead_port), "slot {slot} at {nodes:?}");
+        assert!(
+            nodes.iter().all(|(_, port)| !dead_ports.contains(port)),
+            "slot {slot} at {nodes:?}"
+        );
         let previous = &before[slot];
-        if previous[0].1 != dead_port {
+        if previous[0].1 != dead_ports[0] {
             assert_eq!(nodes[0], previous[0], "live masters keep their slots");
         }
     }
@@ -207,9 +202,16 @@ fn clients_see_reached_and_announced_addresses() {
         cluster.members.iter_mut().map(|it| it.program().address.port()).collect();
     let connect_via =
         |host: [u8; 4], at: usize| Client::connect(SocketAddr::from((host, ports[at])));
+    let core_ports = [0, 1, 2].map(|at| core_ports(&mut connect_via([127, 0, 0, 1], at)));
     let set = |nodes: [(&str, u16); 3]| {
-        nodes.map(|(host, port)| (host.to_owned(), port)).into_iter().collect::<BTreeSet<_>>()
+        let nodes = nodes.iter().zip(&core_ports);
+        let all =
+            nodes.flat_map(|(node, ports)| ports.iter().map(|port| (node.0.to_owned(), *port)));
+        all.collect::<BTreeSet<_>>()
     };
+    for at in [0, 1] {
+        wait_for("all ports are known", || shards(&mut connect_via([127, 0, 0, 1], at)).len() == 3);
+    }
     // A node that listens on all interfaces is reported with the IP of its cluster address.
     let ips: Vec<String> = cluster.members.iter().map(|it| it.address.ip().to_string()).collect();
     let announced = ("node-2.example", 1_234);
@@ -223,8 +225,11 @@ fn clients_see_reached_and_announced_addresses() {
         assert_eq!(hosts(&mut connect_via(host, 1)), set([first, announced, third]));
     }
     let line = text(&connect_via([127, 0, 0, 1], 0).cmd("CLUSTER NODES"));
-    let hostname =
-        format!("node-2.example:1234@{},node-2.example ", cluster.members[1].address.port());
+    let hostname = format!(
+        "node-2.example:{}@{},node-2.example ",
+        core_ports[1][0],
+        cluster.members[1].address.port()
+    );
     assert_contains(&line, &[&hostname]);
     let status = cluster.members[0].status();
     let members = status["members"].as_array().expect("members").iter();
@@ -233,81 +238,31 @@ fn clients_see_reached_and_announced_addresses() {
     assert_eq!(reported, [&*at(first), &*at(announced), &*at(third)].into());
 }
 
-/// Checks that these connections, one per master, together return each of `count` keys exactly
-/// once.
-fn assert_each_once(clients: &mut [Client], count: usize) {
-    for options in ["COUNT 7", "COUNT 1000", "COUNT 100 MATCH key:*"] {
-        let keys: Vec<String> = clients.iter_mut().flat_map(|it| it.scan(options)).collect();
-        assert_eq!(keys.len(), count, "each key is shown once");
-        assert_eq!(keys.into_iter().collect::<BTreeSet<_>>().len(), count);
-    }
-    let (mut sum, mut keys) = (0, BTreeSet::new());
-    for client in clients {
-        let listed = client.cmd("KEYS *");
-        let part = integer::<usize>(&client.cmd("DBSIZE"));
-        assert_eq!(items(&listed).len(), part);
-        assert!(part > 0 && part < count, "a part of all keys: {part}");
-        sum += part;
-        keys.extend(items(&listed).iter().map(text));
-    }
-    assert_eq!((sum, keys.len()), (count, count));
-}
-
 fn assert_all(client: &mut Client, count: usize) {
     assert_eq!(client.scan("COUNT 50").len(), count);
     assert_eq!(items(&client.cmd("KEYS *")).len(), count);
     assert_eq!(client.cmd("DBSIZE"), Value::Integer(count as i64));
 }
 
-/// A connection sees only its node's share of the keys if it has itself indicated that its client
-/// queries all masters.
+/// The scope depends only on the port and on `GRIDKV SCOPE`.
 #[test]
-fn scan_is_partitioned_for_cluster_aware_connections() {
+fn explicit_scope_overrides_the_port() {
     const COUNT: usize = 200;
     let mut cluster = Cluster::start(4, &Spec::memory());
-    let mut writer = cluster.members[0].connect_at("all");
-    writer.fill(COUNT);
-    let mut aware = cluster.connect_all();
-    aware.iter_mut().for_each(|client| assert_eq!(slots(client).len(), 16_384));
-    assert_each_once(&mut aware, COUNT);
-    let mut readers = cluster.connect_all();
-    readers.iter_mut().for_each(|client| client.cmd_ok("READONLY"));
-    assert_each_once(&mut readers, COUNT);
-    // Other connections see all keys, regardless of their library and even after reading the node
-    // list.
-    for client in &mut cluster.connect_all() {
-        client.cmd_ok("CLIENT SETINFO LIB-NAME library");
-        assert_all(client, COUNT);
-        nodes(client);
+    cluster.members[0].connect_at("all").fill(COUNT);
+    for client in &mut cluster.wait_for_masters(4).connect_masters() {
+        client.cmd_ok("GRIDKV SCOPE cluster");
         assert_all(client, COUNT);
     }
-    // An explicit scope overrides the detection.
-    for client in &mut aware {
-        assert_eq!(client.cmd("GRIDKV SCOPE"), bulk("node"));
-        client.cmd_ok("GRIDKV SCOPE cluster");
-        assert_eq!(slots(client).len(), 16_384);
+    let mut clients = cluster.connect_all();
+    for client in &mut clients {
+        slots(client);
+        client.cmd_ok("READONLY");
+        assert_eq!(client.cmd("GRIDKV SCOPE"), bulk("auto"));
         assert_all(client, COUNT);
         client.cmd_ok("GRIDKV SCOPE node");
     }
-    assert_each_once(&mut aware, COUNT);
-}
-
-/// A client with an outdated slot map only queries the old masters, so each of them must return all
-/// keys.
-#[test]
-fn scan_misses_no_key_after_leaders_change() {
-    const COUNT: usize = 200;
-    let mut cluster = Cluster::start(3, &Spec::memory());
-    let mut writer = cluster.members[0].connect_at("all");
-    writer.fill(COUNT);
-    let mut client = cluster.members[0].connect();
-    let before = slots(&mut client);
-    assert!(client.scan("COUNT 50").len() < COUNT);
-    cluster.kill_and_detect(&[2]);
-    wait_for("another node leads its slots", || slots(&mut cluster.members[1].connect()) != before);
-    assert_all(&mut client, COUNT);
-    assert_ne!(slots(&mut client), before);
-    assert!(client.scan("COUNT 50").len() < COUNT, "it knows the new masters");
+    assert_each_once(&mut clients, COUNT);
 }
 
 /// When a client sends a flush to every master, only one flush is executed.
@@ -340,14 +295,14 @@ fn flush_sent_to_all_masters_runs_once() {
     assert_eq!(clients[2].cmd("GET key"), Value::Null);
 }
 
-/// Each call goes to a different node, on a connection that is marked as cluster-aware.
+/// Each call goes to the core port of a different node.
 #[test]
 fn clusterscan_shows_each_key_once() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
-    let mut clients = cluster.connect_all_at("all");
-    clients.iter_mut().for_each(|client| client.cmd_ok("READONLY"));
+    let mut clients = cluster.wait_for_masters(3).connect_masters();
+    let mut writer = cluster.members[0].connect_at("all");
     let keys: Vec<String> = (0..300).map(|it| format!("{{{:02}}}:{it:03}", it / 20)).collect();
-    keys.iter().for_each(|key| clients[0].call_ok(&["SET", key, "v"]));
+    keys.iter().for_each(|key| writer.call_ok(&["SET", key, "v"]));
     let mut scan = |options: &str| {
         let mut nodes = (0..3_usize).cycle();
         let mut found = scan_with(|cursor| {

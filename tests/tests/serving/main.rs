@@ -3,6 +3,7 @@
 mod bad_input;
 mod client_side_caching;
 mod commands;
+mod core_ports;
 mod deep_pipelines;
 mod event_loop;
 mod fuzz;

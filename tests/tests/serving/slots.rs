@@ -150,8 +150,6 @@ fn invalid_slot_gets_the_error_of_redis() {
         let expected = format!("ERR wrong number of arguments for 'cluster|{name}' command");
         assert_eq!(error, expected);
     }
-    let error = client.cmd_error("CLUSTER INFO");
-    assert_eq!(error, "ERR This instance has cluster support disabled");
 }
 
 #[test]

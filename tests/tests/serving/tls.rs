@@ -2,11 +2,11 @@
 //! are refused.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gridkv_tests::client::{Client, encode, text};
+use gridkv_tests::client::{Client, encode, report_field, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
 use gridkv_tests::{assert_contains, wait_for};
@@ -73,6 +73,10 @@ impl Authority {
 
     /// Returns a client that trusts this authority and presents the named certificate, if any.
     fn client(&self, node: &Node, identity: Option<&str>) -> Stream {
+        self.client_at(node.engine().tls_address().expect("the node is listening"), identity)
+    }
+
+    fn client_at(&self, address: SocketAddr, identity: Option<&str>) -> Stream {
         let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&self.file("ca.pem"))).expect("the CA certificate is valid");
@@ -92,7 +96,6 @@ impl Authority {
         let name = ServerName::try_from("127.0.0.1").expect("an address");
         let connection =
             ClientConnection::new(Arc::new(config), name).expect("the config is valid");
-        let address = node.engine().tls_address().expect("the node is listening");
         StreamOwned::new(connection, TcpStream::connect(address).expect("the node is listening"))
     }
 }
@@ -249,4 +252,20 @@ fn admin_port_serves_over_tls() {
     status(format!("https://{}", program.admin), "untrusted.pem").assert_failure("certificate");
     let plain = status(program.admin.to_string(), "ca.pem");
     assert!(!plain.status.success(), "{plain:?}");
+}
+
+#[test]
+fn tls_clients_see_tls_core_ports() {
+    let authority = Authority::new();
+    let node = authority.node(1, "off");
+    let mut plain = node.connect();
+    // This reply is cached, and must not be used for the TLS client.
+    plain.cmd("CLUSTER SLOTS");
+    let ports: String = report_field(&text(&plain.cmd("INFO server")), "core_ports_tls");
+    let (first, second) = ports.split_once(',').expect("two ports");
+    let range = format!("*2\r\n*3\r\n:0\r\n:8191\r\n*3\r\n$9\r\n127.0.0.1\r\n:{first}\r\n");
+    check_reply(&mut authority.client(&node, None), &["CLUSTER", "SLOTS"], &range);
+    let mut stream = authority.client_at(format!("127.0.0.1:{first}").parse().unwrap(), None);
+    check_reply(&mut stream, &["SET", "b", "1"], "+OK\r\n");
+    check_reply(&mut stream, &["GET", "a"], &format!("-MOVED 15495 127.0.0.1:{second}\r\n"));
 }

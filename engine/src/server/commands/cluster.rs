@@ -1,15 +1,15 @@
 //! Cluster commands: `CLUSTER INFO`, `NODES`, `MYID`, `SHARDS` and `SLOTS`, the commands on the
 //! keys of a slot, `WAIT`, `WAITAOF`, and `GRIDKV CONSISTENCY` and `SCOPE`.
 //!
-//! The replies show the actual slot placement ([`redis_view`](crate::peers::redis_view)). Any node
-//! still serves any key: a client is never redirected.
+//! The replies show the actual slot placement ([`redis_view`](crate::peers::redis_view)).
 //!
 //! Commands on the keys of a slot see only the live keys stored on this node, whether or not it is
 //! in a cluster.
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::endpoint::Endpoint;
-use gridkv_cluster::{Slot, Token};
+use gridkv_cluster::{NodeId, Slot, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
@@ -21,8 +21,12 @@ use super::scope::Scope;
 use super::{Result, SessionCall, TaskCall, parse_level};
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
-use crate::peers::redis_view::{RedisClusterView, RedisNode};
+use crate::peers::host::PeerHost;
+use crate::peers::redis_view::leaders::SlotCounts;
+use crate::peers::redis_view::slot_map::{Group, MapNode, Role};
 use crate::peers::status::{MemberState, Status};
+use crate::runtime::node::{CONTROL_CORE, Node};
+use crate::server::slot_view::SlotView;
 
 /// Number of index positions examined per step when scanning a slot, which covers 100 to 200 keys.
 /// At the end of the slot, the rest of the step is wasted on the keys that follow it.
@@ -34,19 +38,27 @@ const KEY_OVERHEAD_BYTES: usize = 16;
 /// Size in bytes of the reply buffers, so that no single step copies or frees all keys.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Returns the cluster status and the view for the client. Fails on a standalone node.
-async fn load_view(call: &TaskCall) -> Result<(Status, RedisClusterView)> {
-    check_enabled(&call.handle)?;
-    let status = Status::collect(&call.handle).await?;
-    let announced = call.handle.node().config.announce.clone();
-    let local_endpoint = announced.or_else(|| call.client.local_address.map(Endpoint::from));
-    let view =
-        RedisClusterView::new(&status, local_endpoint, call.handle.node().config.cluster.quorums());
-    Ok((status, view))
+/// Returns the current slot map. Fails on a standalone node without core ports.
+async fn load_view(call: &TaskCall) -> Result<SlotView> {
+    let (node, client) = (call.handle.node(), &call.client);
+    check_enabled(node)?;
+    if node.is_replicated() {
+        // A client that has just lost a master must not have to wait for the next timer tick.
+        call.handle.on_core(CONTROL_CORE, |host: &mut PeerHost| host.update_slot_map()).await?;
+    }
+    Ok(SlotView::new(node.router().routes(), &node.config, client.local_address, client.is_tls))
 }
 
-fn check_enabled(handle: &Handle) -> Result {
-    if handle.is_replicated() {
+/// Returns the master that stands for the connection's port. For a main port, it is the first one.
+fn own_group(call: &TaskCall, view: &SlotView) -> Option<Group> {
+    let map = &view.routes.map;
+    let port = call.client.core_port.as_ref().filter(|_| map.has_core_ports());
+    let node = map.local.filter(|node| map.nodes.contains_key(node))?;
+    Some(Group { node, index: port.map_or(0, |port| port.group) })
+}
+
+fn check_enabled(node: &Node) -> Result {
+    if node.is_replicated() || !node.router().ports.first_slots.is_empty() {
         return Ok(());
     }
     Err(Failure::text("ERR This instance has cluster support disabled"))
@@ -54,8 +66,17 @@ fn check_enabled(handle: &Handle) -> Result {
 
 /// `CLUSTER INFO`
 pub(crate) async fn info(call: TaskCall) -> Result {
-    let (status, view) = load_view(&call).await?;
-    let counts = view.counts;
+    let (view, status) = (load_view(&call).await?, Status::collect(&call.handle).await?);
+    let (map, quorums) = (&view.routes.map, call.handle.node().config.cluster.quorums());
+    let suspected = status.members.iter().filter(|it| it.state == MemberState::Suspect);
+    let counts = match &status.leaders {
+        Some(leaders) => {
+            leaders.slot_counts(quorums, &suspected.map(|it| NodeId(it.node)).collect())
+        }
+        None if call.handle.is_replicated() => SlotCounts::default(),
+        None => SlotCounts { assigned: SLOT_COUNT, ok: SLOT_COUNT, ..SlotCounts::default() },
+    };
+    let known_count: usize = map.nodes.values().map(MapNode::group_count).sum();
     let health = call.handle.health().await?;
     let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
     let lines = [
@@ -65,8 +86,8 @@ pub(crate) async fn info(call: TaskCall) -> Result {
         format!("cluster_slots_ok:{}", counts.ok),
         format!("cluster_slots_pfail:{}", counts.suspected),
         format!("cluster_slots_fail:{}", counts.failed),
-        format!("cluster_known_nodes:{}", view.nodes.len()),
-        format!("cluster_size:{}", view.masters().len()),
+        format!("cluster_known_nodes:{known_count}"),
+        format!("cluster_size:{}", map.shards().len()),
         format!("cluster_current_epoch:{}", status.epoch),
         format!("cluster_my_epoch:{}", status.epoch),
         format!("gridkv_replicas:{}", status.replicas),
@@ -79,34 +100,41 @@ pub(crate) async fn info(call: TaskCall) -> Result {
 
 /// `CLUSTER MYID`
 pub(crate) async fn my_id(call: TaskCall) -> Result {
-    let (_, view) = load_view(&call).await?;
-    let local = view.nodes.iter().find(|node| node.is_self);
-    call.reply(|reply| reply.bulk(local.map_or("", |node| node.id.as_str()).as_bytes()));
+    let view = load_view(&call).await?;
+    let id = own_group(&call, &view).map(|group| view.id(group, Role::Master));
+    call.reply(|reply| reply.bulk(id.unwrap_or_default().as_bytes()));
     Ok(())
 }
 
-/// `CLUSTER NODES`: lists each member with the slots that it leads.
+/// `CLUSTER NODES`: lists each master with its slots. Replica ports are omitted, because the format
+/// allows a replica only one master.
 pub(crate) async fn nodes(call: TaskCall) -> Result {
-    let (status, view) = load_view(&call).await?;
-    let masters = view.masters();
+    let (view, status) = (load_view(&call).await?, Status::collect(&call.handle).await?);
+    let (map, myself) = (&view.routes.map, own_group(&call, &view));
+    let shards = map.shards();
     let mut lines = String::new();
-    for (index, node) in view.nodes.iter().enumerate() {
-        let Endpoint { host, port } = &node.endpoint;
-        let bus_port = node.address.port();
-        let name =
-            if node.endpoint.address().is_none() { format!(",{host}") } else { String::new() };
-        let role = if node.is_self { "myself,master" } else { "master" };
-        let flags = match (node.state, node.is_reachable) {
-            (MemberState::Alive, true) => role.to_owned(),
-            (MemberState::Alive | MemberState::Suspect, _) => format!("{role},fail?"),
-            _ => format!("{role},fail"),
+    for (number, node) in &map.nodes {
+        let member = status.members.iter().find(|it| it.node == number.0);
+        let is_connected = node.is_available || map.local == Some(*number);
+        let failure = match (member.map_or(MemberState::Alive, |it| it.state), is_connected) {
+            (MemberState::Alive, true) => "",
+            (MemberState::Alive | MemberState::Suspect, _) => ",fail?",
+            _ => ",fail",
         };
-        let link = if node.is_reachable { "connected" } else { "disconnected" };
-        let ranges: String = masters.get(&index).into_iter().flatten().map(range_text).collect();
-        let (id, epoch) = (&node.id, status.epoch);
-        lines.push_str(&format!(
-            "{id} {host}:{port}@{bus_port}{name} {flags} - 0 0 {epoch} {link}{ranges}\n"
-        ));
+        let link = if is_connected { "connected" } else { "disconnected" };
+        let bus_port = node.cluster_address.map_or(0, |address| address.port());
+        for group in (0..node.group_count()).map(|index| Group { node: *number, index }) {
+            let endpoint = view.endpoint(group, Role::Master);
+            let Endpoint { host, port } = &endpoint;
+            let name = endpoint.address().map_or_else(|| format!(",{host}"), |_| String::new());
+            let role = if myself == Some(group) { "myself,master" } else { "master" };
+            let ranges = shards.get(&group).into_iter().flat_map(|shard| &shard.ranges);
+            let ranges: String = ranges.map(range_text).collect();
+            let (id, epoch) = (view.id(group, Role::Master), status.epoch);
+            lines.push_str(&format!(
+                "{id} {host}:{port}@{bus_port}{name} {role}{failure} - 0 0 {epoch} {link}{ranges}\n"
+            ));
+        }
     }
     call.reply(|reply| reply.bulk(lines.as_bytes()));
     Ok(())
@@ -118,76 +146,59 @@ fn range_text((first, last): &(u16, u16)) -> String {
 
 /// `CLUSTER SHARDS`: one shard per master, with the nodes that replicate all of its slots.
 pub(crate) async fn shards(call: TaskCall) -> Result {
-    let (status, view) = load_view(&call).await?;
-    call.client.scope.mark_cluster_aware(status.leaders);
-    let masters = view.masters();
+    let view = load_view(&call).await?;
+    let shards = view.routes.map.shards();
     call.reply(|reply| {
-        reply.array(masters.len());
-        for (master, ranges) in &masters {
+        reply.array(shards.len());
+        for (master, shard) in &shards {
             reply.map(2);
             reply.bulk(b"slots");
-            reply.array(2 * ranges.len());
-            for (first, last) in ranges {
+            reply.array(2 * shard.ranges.len());
+            for (first, last) in &shard.ranges {
                 reply.integer(i64::from(*first));
                 reply.integer(i64::from(*last));
             }
-            let replicas = view.replicas_of(*master);
             reply.bulk(b"nodes");
-            reply.array(1 + replicas.len());
-            write_node(reply, &view.nodes[*master], "master");
-            for replica in replicas {
-                write_node(reply, &view.nodes[replica], "replica");
+            reply.array(1 + shard.replicas.len());
+            write_node(reply, &view, *master, Role::Master);
+            for replica in &shard.replicas {
+                write_node(reply, &view, *replica, Role::Replica);
             }
         }
     });
     Ok(())
 }
 
-fn write_node(reply: &mut Reply<'_>, node: &RedisNode, role: &str) {
-    let host = &node.endpoint.host;
-    let has_hostname = node.endpoint.address().is_none();
-    let ip = if has_hostname { node.address.ip().to_string() } else { host.clone() };
+fn write_node(reply: &mut Reply<'_>, view: &SlotView, group: Group, role: Role) {
+    let endpoint = view.endpoint(group, role);
+    let host = &endpoint.host;
+    let has_hostname = endpoint.address().is_none();
+    let address = view.routes.map.nodes[&group.node].cluster_address.filter(|_| has_hostname);
+    let ip = address.map_or_else(|| host.clone(), |address| address.ip().to_string());
     reply.map(if has_hostname { 8 } else { 7 });
-    reply.bulk_entry("id", &node.id);
+    reply.bulk_entry("id", &view.id(group, role));
     reply.bulk_entry("ip", &ip);
     reply.bulk_entry("endpoint", host);
     if has_hostname {
         reply.bulk_entry("hostname", host);
     }
-    reply.number_entry("port", node.endpoint.port);
-    reply.bulk_entry("role", role);
+    reply.number_entry("port", endpoint.port);
+    reply.bulk_entry("role", if role == Role::Master { "master" } else { "replica" });
     reply.number_entry("replication-offset", 0);
-    reply.bulk_entry("health", if node.is_reachable { "online" } else { "fail" });
+    reply.bulk_entry("health", "online");
 }
 
 /// `CLUSTER SLOTS`: each slot range with its master, followed by its reachable replicas.
 pub(crate) async fn slots(call: TaskCall) -> Result {
-    let (status, view) = load_view(&call).await?;
-    call.client.scope.mark_cluster_aware(status.leaders);
-    let ranges = view.advertised_ranges();
-    call.reply(|reply| {
-        reply.array(ranges.len());
-        for range in &ranges {
-            reply.array(3 + range.replicas.len());
-            reply.integer(i64::from(range.first));
-            reply.integer(i64::from(range.last));
-            for index in std::iter::once(&range.master).chain(&range.replicas) {
-                let node = &view.nodes[*index];
-                reply.array(3);
-                reply.bulk(node.endpoint.host.as_bytes());
-                reply.integer(i64::from(node.endpoint.port));
-                reply.bulk(node.id.as_bytes());
-            }
-        }
-    });
+    let view = load_view(&call).await?;
+    call.out.replace(call.handle.node().server().slots_cache.reply(view).to_vec());
     Ok(())
 }
 
-/// `READONLY`, `READWRITE` and `ASKING`. Cluster-aware clients send them, but they do not affect
-/// routing because any node serves any key.
-pub(crate) fn mark_cluster_aware(call: &mut SessionCall<'_, '_>) -> Result {
-    check_enabled(&Handle::for_command(&call.state.node))?;
-    call.client.scope.mark_cluster_aware(None);
+/// `READONLY`, `READWRITE` and `ASKING`. They have no effect, because a replica port serves any key
+/// and no port replies with `ASK`.
+pub(crate) fn ignore_routing_hint(call: &mut SessionCall<'_, '_>) -> Result {
+    check_enabled(&call.state.node)?;
     call.reply.ok();
     Ok(())
 }
@@ -340,17 +351,17 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result {
 pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[2..] {
         [] => {
-            let scope = match call.client.scope.effective() {
-                None => "auto",
-                Some(Scope::Cluster) => "cluster",
-                Some(Scope::Node) => "node",
+            let scope = match call.client.scope {
+                Scope::Auto => "auto",
+                Scope::Cluster => "cluster",
+                Scope::Node => "node",
             };
             call.reply.bulk(scope.as_bytes());
             return Ok(());
         }
-        [arg] if is_keyword(arg, "auto") => call.client.scope.set_explicit(None),
-        [arg] if is_keyword(arg, "cluster") => call.client.scope.set_explicit(Some(Scope::Cluster)),
-        [arg] if is_keyword(arg, "node") => call.client.scope.set_explicit(Some(Scope::Node)),
+        [arg] if is_keyword(arg, "auto") => call.client.scope = Scope::Auto,
+        [arg] if is_keyword(arg, "cluster") => call.client.scope = Scope::Cluster,
+        [arg] if is_keyword(arg, "node") => call.client.scope = Scope::Node,
         _ => return Err(Failure::text("ERR expected auto, cluster or node")),
     }
     call.reply.ok();

@@ -99,13 +99,18 @@ fn field(report: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(report, "{name}:{value}\r\n");
 }
 
+/// The main port of a standalone node reports standalone mode, so that clients which detect the
+/// mode keep using it for all keys.
+fn is_cluster_mode(call: &TaskCall) -> bool {
+    call.handle.is_replicated() || call.client.core_port.is_some()
+}
+
 fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
     let node = call.handle.node();
     let uptime = node.started_at.elapsed().as_secs();
     field(report, "redis_version", REDIS_VERSION);
     field(report, "gridkv_version", env!("CARGO_PKG_VERSION"));
-    let is_replicated = call.handle.is_replicated();
-    field(report, "redis_mode", if is_replicated { "cluster" } else { "standalone" });
+    field(report, "redis_mode", if is_cluster_mode(call) { "cluster" } else { "standalone" });
     field(report, "os", format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
     field(report, "arch_bits", 64);
     let is_portable = node.is_portable.load(std::sync::atomic::Ordering::Relaxed);
@@ -116,6 +121,13 @@ fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
     if let Some(tls_listener) = &node.server().tls_listener {
         field(report, "tls_port", tls_listener.address.port());
         field(report, "tls_certificate_ends_at", tls_listener.certificate_expiry());
+    }
+    let ports = &node.router().ports;
+    for (name, set) in [("core_ports", &ports.plain), ("core_ports_tls", &ports.tls)] {
+        if let Some(set) = set.as_ref().filter(|set| !set.masters.is_empty()) {
+            let numbers = set.masters.iter().chain(&set.replicas).map(u16::to_string);
+            field(report, name, numbers.collect::<Vec<_>>().join(","));
+        }
     }
     if let Some(address) = node.server().admin_address.get() {
         field(report, "admin_address", address);
@@ -294,11 +306,16 @@ fn info_cpu(report: &mut String, _: &TaskCall, _: &InfoData) {
 }
 
 fn info_cluster(report: &mut String, call: &TaskCall, _: &InfoData) {
-    field(report, "cluster_enabled", u8::from(call.handle.is_replicated()));
+    field(report, "cluster_enabled", u8::from(is_cluster_mode(call)));
 }
 
-fn info_keyspace(report: &mut String, _: &TaskCall, data: &InfoData) {
-    let store = &data.totals.all.store;
+/// A core port reports the keys that its own cores store, because tools add up all masters.
+fn info_keyspace(report: &mut String, call: &TaskCall, data: &InfoData) {
+    let mut store = data.totals.all.store;
+    if let Some(port) = &call.client.core_port {
+        store = Default::default();
+        port.cores.iter().for_each(|core| store.add(&data.totals.cores[*core].store));
+    }
     if store.key_count > 0 {
         let (keys, expires) = (store.key_count, store.expiring_key_count);
         let mean_expiry = store.expiry_sum_ms.checked_div(expires.into()).unwrap_or(0);

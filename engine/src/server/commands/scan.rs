@@ -1,6 +1,6 @@
 //! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
 //!
-//! In a cluster, a scan covers the keys in the connection's [scope](super::scope).
+//! A scan covers the keys in the connection's [scope](super::scope).
 
 use std::time::Instant;
 
@@ -14,30 +14,31 @@ use gridkv_core::shards::Shards;
 
 use super::reads::{join_all, type_of};
 use super::reply::ReplyExt as _;
-use super::scope::scope_leaders;
 use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::api::scan::step_local;
-use crate::peers::redis_view::Leaders;
+use crate::peers::redis_view::slot_map::SlotScope;
+use crate::peers::redis_view::slot_set::SlotSet;
 use crate::peers::scan as replicated;
 
 /// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].
 pub(super) async fn list_keys(call: TaskCall) -> Result {
     let handle = &call.handle;
     let mut scan = ScanCommand::parse(&call.arguments, handle.node().config.output_limit)?;
-    let leaders = if scan.ignores_scope() { None } else { scope_leaders(&call).await? };
-    let next_in_scope = |from| leaders.as_ref().map_or(Some(from), |it| it.next_local(from));
+    let scope = slot_scope(&call).filter(|_| !scan.ignores_scope()).map(|it| it.slots);
+    let next_in_scope = |from| scope.as_ref().map_or(Some(from), |it| it.seek(from));
     while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
         let ((keys, next), cost) = if handle.is_replicated() {
             let (mut keys, next) =
-                replicated::step_by_token(handle, from, budget, leaders.as_ref()).await?;
-            // The step stops at the first slot that another node leads, so charge only for the
+                replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
+            // The step stops at the first slot that is outside the scope, so charge only for the
             // keys it returned.
             let cost = keys.len().clamp(1, budget);
             keys.retain(|key| pattern.matches(key));
             ((keys, next), cost)
         } else {
+            // A step stays within one shard, and the scope consists of whole shards.
             (step_local(handle, from, budget, move |key| pattern.matches(key)).await?, budget)
         };
         let keys = filter_by_type(handle, keys, scan.type_filter()).await?;
@@ -47,6 +48,10 @@ pub(super) async fn list_keys(call: TaskCall) -> Result {
     call.out.replace(chunks.pop().unwrap_or_default());
     call.chunks.replace(chunks);
     Ok(())
+}
+
+fn slot_scope(call: &TaskCall) -> Option<SlotScope> {
+    call.client.slot_scope(call.handle.node().router())
 }
 
 /// Filters keys by value type, if one is requested. The index does not store types, so each key is
@@ -80,10 +85,11 @@ fn check_connected(call: &TaskCall) -> Result {
 
 /// `RANDOMKEY`
 pub(super) async fn random_key(call: TaskCall) -> Result {
+    let scope = slot_scope(&call).map(|it| it.slots);
     let random = if call.handle.is_replicated() {
-        replicated::random_key(&call.handle).await?
+        replicated::random_key(&call.handle, scope.as_ref()).await?
     } else {
-        random_local_key(&call.handle).await?
+        random_local_key(&call.handle, scope.as_ref()).await?
     };
     call.reply(|reply| match random {
         Some(key) => reply.bulk(&key),
@@ -92,9 +98,22 @@ pub(super) async fn random_key(call: TaskCall) -> Result {
     Ok(())
 }
 
+/// Returns the number of keys in each shard of a standalone node, or 0 for one outside `scope`.
+async fn shard_key_counts(handle: &Handle, scope: Option<&SlotSet>) -> Result<Vec<u64>, Error> {
+    let shards = handle.run_on_all(|shard| shard.stats().key_count).await?;
+    let count = |(key_count, shard)| {
+        let first = ShardRange::new(shard, handle.node().layout.shard_count).first();
+        if scope.is_none_or(|slots| slots.contains(first)) { key_count } else { 0 }
+    };
+    Ok(shards.into_iter().zip(0..).map(count).collect())
+}
+
 /// Returns a random key from a shard that is chosen in proportion to its number of keys.
-async fn random_local_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
-    let counts = handle.run_on_all(|shard| shard.stats().key_count).await?;
+async fn random_local_key(
+    handle: &Handle,
+    scope: Option<&SlotSet>,
+) -> Result<Option<Vec<u8>>, Error> {
+    let counts = shard_key_counts(handle, scope).await?;
     let total: u64 = counts.iter().sum();
     if total == 0 {
         return Ok(None);
@@ -107,7 +126,7 @@ async fn random_local_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
     }
     let layout = handle.node().layout;
     // If all keys of the chosen shard have expired, try the others.
-    for shard in (chosen..counts.len()).chain(0..chosen) {
+    for shard in (chosen..counts.len()).chain(0..chosen).filter(|shard| counts[*shard] > 0) {
         let shard = u16::try_from(shard).expect("shard indexes fit in 16 bits");
         let first = ShardRange::new(shard, layout.shard_count).first();
         let work = move |shards: &mut Shards| shards.by_token(first).random_key();
@@ -120,30 +139,31 @@ async fn random_local_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
 
 /// `DBSIZE`
 pub(super) async fn db_size(call: TaskCall) -> Result {
-    let key_count = if let Some(leaders) = scope_leaders(&call).await? {
-        leader_key_count(&call, &leaders).await?
-    } else if call.handle.is_replicated() {
-        replicated::key_count(&call.handle).await?
-    } else {
-        call.handle.stats().await?.key_count
+    let handle = &call.handle;
+    let key_count = match (slot_scope(&call), handle.is_replicated()) {
+        (Some(scope), true) => scoped_key_count(&call, &scope).await?,
+        (Some(scope), false) => shard_key_counts(handle, Some(&scope.slots)).await?.iter().sum(),
+        (None, true) => replicated::key_count(handle).await?,
+        (None, false) => handle.stats().await?.key_count,
     };
     call.reply(|reply| reply.number(key_count));
     Ok(())
 }
 
-/// Returns the number of keys in the slots that this node leads. Small counts are exact. Larger
-/// ones are estimated as the node's share of the total, so that the results of all nodes add up.
-async fn leader_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
+/// Returns the number of keys in a part of a cluster. Small counts are exact. Larger ones are
+/// estimated as a share of the total, so that the results of all masters add up.
+async fn scoped_key_count(call: &TaskCall, scope: &SlotScope) -> Result<u64> {
     const EXACT_COUNT_MAX: u64 = 20_000;
     let total = replicated::key_count(&call.handle).await?;
     if total > EXACT_COUNT_MAX {
-        return Ok(leaders.local_share(total));
+        return Ok(scope.share(total));
     }
     let (mut next, mut count) = (Some(Token::MIN), 0);
-    while let Some(from) = next.and_then(|token| leaders.next_local(token)) {
+    while let Some(from) = next.and_then(|token| scope.slots.seek(token)) {
         check_connected(call)?;
         let (keys, resume_at) =
-            replicated::step_by_token(&call.handle, from, STEP_INDEX_SLOTS, Some(leaders)).await?;
+            replicated::step_by_token(&call.handle, from, STEP_INDEX_SLOTS, Some(&scope.slots))
+                .await?;
         count += keys.len() as u64;
         next = resume_at;
     }
@@ -153,8 +173,8 @@ async fn leader_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64> {
 /// `FLUSHDB [ASYNC | SYNC]` and `FLUSHALL [ASYNC | SYNC]`. The keys disappear immediately, and
 /// their memory is freed incrementally so that no core stalls.
 ///
-/// A cluster-aware client sends the command to every master. The first one flushes all nodes; the
-/// others find nothing to flush unless a client has written in between.
+/// The scope does not apply. A cluster-aware client sends the command to every master. The first
+/// one flushes all keys; the others find nothing to flush unless there was a write in between.
 pub(super) async fn flush(call: TaskCall) -> Result {
     match &call.arguments[1..] {
         [] => {}

@@ -1,76 +1,30 @@
 //! The client state that tasks share with their session: its [`Liveness`], and the scope of `SCAN`,
-//! `KEYS` and `DBSIZE` in a cluster.
+//! `KEYS`, `RANDOMKEY` and `DBSIZE`.
 //!
-//! A client that talks to a single node expects all keys from it, and gets them. A cluster-aware
-//! client queries every master and combines the results, so each master must report only the slots
-//! that it leads. A connection counts as cluster-aware once it has sent `CLUSTER SLOTS`,
-//! `CLUSTER SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
-//!
-//! Such a client partitions the slots according to the map it last received. Once the leaders have
-//! changed, the node cannot know which masters the client queries, so it reports all keys until the
-//! client fetches the map again. A key may then be reported twice, but none is omitted.
-//!
+//! A client of a main port expects all keys from it. A cluster-aware client queries every master
+//! and combines the results, so a core port covers only the slots that the slot map lists for it.
 //! `GRIDKV SCOPE` overrides this behaviour.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gridkv_core::account::ClientAccounts;
-use gridkv_core::commands::failure::Failure;
 
-use super::TaskCall;
 use super::transactions::Watches;
-use crate::peers::redis_view::Leaders;
+use crate::peers::redis_view::router::{CorePort, Router};
+use crate::peers::redis_view::slot_map::{Role, SlotScope};
 
 /// The keys that these commands cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
+    /// All keys on a main port, and the keys in its own slots on a core port.
+    Auto,
     Cluster,
     /// The keys in slots that this node leads.
     Node,
-}
-
-/// How a connection's scope is determined.
-#[derive(Clone, Debug, Default)]
-enum ScopeMode {
-    #[default]
-    Undetermined,
-    /// The client is cluster-aware. Holds the leaders that it last saw, or `None` if it has not
-    /// seen any yet.
-    ClusterAware(Option<Leaders>),
-    /// Set explicitly with `GRIDKV SCOPE`.
-    Explicit(Scope),
-}
-
-/// A connection's scope, shared by its session and its tasks.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ScopeCell(Rc<RefCell<ScopeMode>>);
-
-impl ScopeCell {
-    /// Returns the scope, or `None` if it has not been determined.
-    pub(crate) fn effective(&self) -> Option<Scope> {
-        match *self.0.borrow() {
-            ScopeMode::Undetermined => None,
-            ScopeMode::ClusterAware(_) => Some(Scope::Node),
-            ScopeMode::Explicit(scope) => Some(scope),
-        }
-    }
-
-    /// Called when the client sends a command that marks it as cluster-aware.
-    pub(crate) fn mark_cluster_aware(&self, known_leaders: Option<Leaders>) {
-        let mut mode = self.0.borrow_mut();
-        let is_update = known_leaders.is_some() || matches!(*mode, ScopeMode::Undetermined);
-        if is_update && !matches!(*mode, ScopeMode::Explicit(_)) {
-            *mode = ScopeMode::ClusterAware(known_leaders);
-        }
-    }
-
-    /// Sets the scope explicitly, or resets it with `None`.
-    pub(crate) fn set_explicit(&self, scope: Option<Scope>) {
-        self.0.replace(scope.map_or(ScopeMode::Undetermined, ScopeMode::Explicit));
-    }
 }
 
 /// How long a scan continues for a client that has closed its sending side but may still be
@@ -118,29 +72,25 @@ impl Liveness {
 pub(crate) struct TaskClient {
     /// The address that the client connected to.
     pub(crate) local_address: Option<SocketAddr>,
-    pub(crate) scope: ScopeCell,
+    pub(crate) core_port: Option<Arc<CorePort>>,
+    pub(crate) is_tls: bool,
+    pub(crate) scope: Scope,
     pub(crate) watches: Watches,
     pub(crate) liveness: Liveness,
     /// The accounts charged for the keys that it watches.
     pub(crate) accounts: ClientAccounts,
 }
 
-/// Returns the slot leaders if the client sees only the slots that this node leads, or `None` if it
-/// sees all keys.
-pub(crate) async fn scope_leaders(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
-    if !call.handle.is_replicated() {
-        return Ok(None);
+impl TaskClient {
+    /// Returns the slots in the client's scope, or `None` if it sees all keys.
+    pub(crate) fn slot_scope(&self, router: &Router) -> Option<SlotScope> {
+        match (self.scope, &self.core_port) {
+            (Scope::Cluster, _) | (Scope::Auto, None) => None,
+            (Scope::Node, _) => router.routes().map.scope(Role::Master, None),
+            (Scope::Auto, Some(port)) => {
+                let map = &router.routes().map;
+                map.scope(port.role, Some(port.group)).filter(|_| map.has_core_ports())
+            }
+        }
     }
-    let mode = call.client.scope.0.borrow().clone();
-    let known_leaders = match mode {
-        ScopeMode::Undetermined | ScopeMode::Explicit(Scope::Cluster) => return Ok(None),
-        ScopeMode::Explicit(Scope::Node) => None,
-        ScopeMode::ClusterAware(known_leaders) => known_leaders,
-    };
-    let current = crate::peers::redis_view::leaders(&call.handle).await?;
-    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.same_as(&current)) {
-        return Ok(None);
-    }
-    call.client.scope.mark_cluster_aware(Some(current.clone()));
-    Ok(Some(current))
 }

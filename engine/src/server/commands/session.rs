@@ -73,7 +73,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.no_evict = false;
     call.client.no_touch = false;
     call.client.consistency = crate::Consistency::Quorum;
-    call.client.scope.set_explicit(None);
+    call.client.scope = super::scope::Scope::Auto;
     call.state.feed.reset(call.client.id);
     call.client.subscription_counts = [0; 3];
     call.client.tracking = None;
@@ -166,7 +166,8 @@ fn write_hello(SessionCall { client, state, reply, .. }: &mut SessionCall<'_, '_
     reply.bulk_entry("version", REDIS_VERSION);
     reply.number_entry("proto", if client.protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.number_entry("id", client.id);
-    reply.bulk_entry("mode", if state.is_replicated() { "cluster" } else { "standalone" });
+    let is_cluster = state.is_replicated() || client.core_port.is_some();
+    reply.bulk_entry("mode", if is_cluster { "cluster" } else { "standalone" });
     reply.bulk_entry("role", "master");
     reply.bulk(b"modules");
     reply.array(0);

@@ -56,6 +56,10 @@ impl Watches {
         self.0.take().keys.into_values().collect()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.borrow().keys.is_empty()
+    }
+
     fn contains(&self, key: &[u8]) -> bool {
         self.0.borrow().keys.contains_key(key)
     }

@@ -10,7 +10,9 @@ use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
-use crate::server::commands::scope::{Liveness, ScopeCell, TaskClient};
+use crate::peers::redis_view::router::CorePort;
+use crate::peers::redis_view::slot_set::SlotSet;
+use crate::server::commands::scope::{Liveness, Scope, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;
 use crate::server::users::Users;
@@ -33,6 +35,11 @@ pub(crate) struct ClientProfile {
     pub(crate) id: u64,
     pub(crate) address: ClientAddress,
     pub(crate) local_address: Option<ClientAddress>,
+    /// The core port that the client connected to, or `None` for a main port.
+    pub(crate) core_port: Option<Arc<CorePort>>,
+    /// The slots for which the client has received `MOVED`.
+    pub(super) moved_slots: Option<SlotSet>,
+    pub(crate) is_tls: bool,
     pub(crate) name: Vec<u8>,
     pub(crate) library_name: Vec<u8>,
     pub(crate) library_version: Vec<u8>,
@@ -53,14 +60,14 @@ pub(crate) struct ClientProfile {
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
     pub(crate) consistency: Level,
+    /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
+    pub(crate) scope: Scope,
 }
 
 /// A [`ClientProfile`], to which it dereferences, with the state that belongs to one core.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) profile: ClientProfile,
-    /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
-    pub(crate) scope: ScopeCell,
     /// The numbers of channels, patterns and shard channels that it subscribes to.
     pub(crate) subscription_counts: [usize; 3],
     /// Set while client-side caching is enabled.
@@ -75,7 +82,7 @@ impl From<ClientProfile> for Client {
     fn from(profile: ClientProfile) -> Self {
         Self {
             profile,
-            scope: ScopeCell::default(),
+
             subscription_counts: [0; 3],
             tracking: None,
             multi: None,
@@ -114,6 +121,9 @@ impl Client {
             id,
             address: remote,
             local_address: local,
+            core_port: None,
+            moved_slots: None,
+            is_tls: false,
             name: Vec::new(),
             library_name: Vec::new(),
             library_version: Vec::new(),
@@ -132,12 +142,14 @@ impl Client {
             last_command: "NULL",
             wants_close: false,
             consistency: Level::Quorum,
+            scope: Scope::Auto,
         })
     }
 
-    /// Returns true if the profile is all of the client's state, so that it may move to another core.
+    /// Returns true if the client has not chosen its core, and its profile is all of its state.
     pub(crate) fn is_movable(&self) -> bool {
         self.is_authenticated
+            && self.core_port.is_none()
             && !self.is_subscribed()
             && self.tracking.is_none()
             && self.multi.is_none()
@@ -163,7 +175,9 @@ impl Client {
     pub(crate) fn for_task(&self, accounts: ClientAccounts) -> TaskClient {
         TaskClient {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
-            scope: self.scope.clone(),
+            core_port: self.core_port.clone(),
+            is_tls: self.is_tls,
+            scope: self.scope,
             watches: self.watches.clone(),
             liveness: self.liveness.clone(),
             accounts,

@@ -18,6 +18,7 @@ mod once;
 mod pubsub;
 mod reads;
 mod receive;
+mod redirect;
 mod run;
 mod simple;
 mod transaction;
@@ -527,6 +528,10 @@ impl Session {
             && let Err(denial) = self.client.user.check(command, arguments)
         {
             self.deny(state, denial);
+        } else if !self.is_replaying
+            && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
+        {
+            self.reject(state, &moved);
         } else {
             state.recorder.requests.begin(command);
             let header = self.header(command, token);

@@ -39,7 +39,8 @@ impl Session {
         self.run_simple(state, &batch)
     }
 
-    /// Runs requests until one must wait for capacity. Returns the number of bytes consumed.
+    /// Runs requests until one must wait for capacity or may be redirected. Returns the number of
+    /// bytes consumed.
     #[inline(never)]
     fn run_simple(&mut self, state: &mut ServerState, batch: &SimpleBatch<'_>) -> usize {
         let Some(first) = batch.iter().next() else { return 0 };
@@ -49,6 +50,9 @@ impl Session {
         let (mut consumed, mut value) = (0, None);
         for request in batch.iter() {
             let SimpleRequest { command, args, token, len } = request;
+            if !self.client.serves(token) {
+                break;
+            }
             if !std::ptr::eq(command, counted) {
                 self.count_small(state, counted, count);
                 (counted, count) = (command, 0);

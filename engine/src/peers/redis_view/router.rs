@@ -1,0 +1,203 @@
+//! Keeps a node's current [`SlotMap`], and decides which slots its master ports redirect.
+//!
+//! Any port can serve any key, so a redirect is only an optimization, and must never cause an
+//! error. In particular, nodes that disagree about liveness or the topology must not send a client
+//! in a circle.
+//!
+//! # Invariants
+//!
+//! - A node starts redirecting a slot to another node only after that node has announced the same
+//!   map, and so serves the slot itself. A circle therefore requires two nodes to swap their maps
+//!   while their announcements are in flight.
+//! - It then continues for as long as the slot's master stays the same. Otherwise an unrelated
+//!   change could let a pipelined request overtake a redirected one on the same key.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use gridkv_cluster::topology::Member;
+use gridkv_cluster::wire::VERSION_CORE_PORTS;
+use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement, PortSet};
+use gridkv_cluster::{Instant, NodeId, Slot, Token};
+
+use super::exchange::Exchange;
+use super::leaders::Leaders;
+use super::slot_map::{Group, MapNode, Role, SlotMap};
+use super::slot_set::{AtomicSlotSet, SlotSet};
+
+/// A master or replica port of this node.
+#[derive(Debug)]
+pub(crate) struct CorePort {
+    pub(crate) role: Role,
+    /// The index of its core group.
+    pub(crate) group: usize,
+    /// The cores of that group.
+    pub(crate) cores: Vec<usize>,
+    /// Always empty for a replica port.
+    redirected: AtomicSlotSet,
+}
+
+impl CorePort {
+    pub(crate) fn new(role: Role, group: usize, cores: Vec<usize>) -> Self {
+        Self { role, group, cores, redirected: AtomicSlotSet::new() }
+    }
+
+    /// Returns true if no request for `token` is redirected. Tests one bit.
+    #[inline]
+    pub(crate) fn serves(&self, token: Token) -> bool {
+        !self.redirected.contains(token)
+    }
+}
+
+/// A map, with the slots that may be redirected to each node.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    pub(crate) map: SlotMap,
+    confirmed: BTreeMap<NodeId, SlotSet>,
+}
+
+impl Routes {
+    /// Returns the master to which `port` redirects `slot`, or `None` if it serves the slot.
+    pub(crate) fn redirect(&self, port: &CorePort, slot: Slot) -> Option<Group> {
+        let master = self.map.master_of(slot).filter(|_| port.role == Role::Master)?;
+        let is_own = Some(master.node) == self.map.local && master.index == port.group;
+        (!is_own && self.confirmed.get(&master.node)?.contains(slot.first())).then_some(master)
+    }
+
+    /// Returns the routes for a new map. `agrees` tells whether a peer has announced that map.
+    fn next(&self, map: SlotMap, agrees: impl Fn(NodeId) -> bool) -> Self {
+        let mut confirmed = BTreeMap::<NodeId, SlotSet>::new();
+        for range in map.ranges.iter().filter(|_| map.has_core_ports()) {
+            confirmed.entry(range.master.node).or_default().insert_range(range.first, range.last);
+        }
+        let none = SlotSet::default();
+        for (node, slots) in &mut confirmed {
+            if Some(*node) != map.local && !agrees(*node) {
+                slots.intersect(self.confirmed.get(node).unwrap_or(&none));
+            }
+        }
+        Self { map, confirmed }
+    }
+}
+
+/// The inputs of the map. Only the control core uses them.
+#[derive(Debug)]
+struct Inputs {
+    exchange: Exchange,
+    /// The leaders from which the map was built, or `None` if it must be rebuilt.
+    leaders: Option<Leaders>,
+}
+
+/// The node-wide routing state. The control core updates it, and all cores read it.
+#[derive(Debug)]
+pub(crate) struct Router {
+    pub(crate) ports: NodePorts,
+    /// The master ports, by group.
+    masters: Vec<Arc<CorePort>>,
+    /// Locked only to copy or replace the pointer.
+    routes: Mutex<Arc<Routes>>,
+    inputs: Mutex<Inputs>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Router {
+    /// Creates a router with an empty map. `run_id` must differ between the processes of a node.
+    pub(crate) fn new(run_id: u64, ports: NodePorts, masters: Vec<Arc<CorePort>>) -> Self {
+        let inputs = Inputs { exchange: Exchange::new(run_id, ports.clone()), leaders: None };
+        Self { ports, masters, routes: Mutex::default(), inputs: Mutex::new(inputs) }
+    }
+
+    /// Installs the map of a standalone node, which never changes.
+    pub(crate) fn set_standalone(&self, identity: u64) {
+        self.install(SlotMap::standalone(identity, self.ports.clone()), |_| false);
+    }
+
+    pub(crate) fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&lock(&self.routes))
+    }
+
+    pub(crate) fn announcement(&self) -> PortAnnouncement {
+        lock(&self.inputs).exchange.local().clone()
+    }
+
+    /// Records a peer's announcement, which takes effect at the next [`Router::update`]. It is a
+    /// reply if `acked_sequence` is set.
+    pub(crate) fn on_announcement(
+        &self,
+        node: NodeId,
+        announcement: PortAnnouncement,
+        acked_sequence: Option<u64>,
+    ) {
+        let mut inputs = lock(&self.inputs);
+        if inputs.exchange.on_announcement(node, announcement, acked_sequence) {
+            inputs.leaders = None;
+        }
+    }
+
+    /// Rebuilds the map if its inputs have changed. Returns the members to which
+    /// [`Router::announcement`] must be sent.
+    pub(crate) fn update(&self, now: Instant, leaders: Leaders) -> Vec<NodeId> {
+        let Inputs { exchange, leaders: built_from } = &mut *lock(&self.inputs);
+        if !built_from.as_ref().is_some_and(|it| it.same_as(&leaders)) {
+            let is_enabled = leaders.topology.version >= VERSION_CORE_PORTS;
+            let mut peers = leaders.reachable.clone();
+            peers.retain(|node| is_enabled && leaders.local.is_some_and(|local| local != *node));
+            exchange.set_peers(&peers);
+            let members = leaders.topology.members.iter();
+            let nodes =
+                members.filter_map(|it| Some((it.node(), map_node(it, &leaders, exchange)?)));
+            let map = SlotMap::new(&leaders, nodes.collect());
+            let digest = map.digest();
+            self.install(map, |node| {
+                exchange.announcement_of(node).is_some_and(|it| it.map_digest == digest)
+            });
+            exchange.set_map_digest(digest);
+            *built_from = Some(leaders);
+        }
+        exchange.poll_recipients(now)
+    }
+
+    fn install(&self, map: SlotMap, agrees: impl Fn(NodeId) -> bool) {
+        let previous = self.routes();
+        let routes = Arc::new(previous.next(map, agrees));
+        *lock(&self.routes) = Arc::clone(&routes);
+        let mut confirmed = SlotSet::default();
+        routes.confirmed.values().for_each(|slots| confirmed.extend(slots));
+        let mut own = vec![SlotSet::default(); self.masters.len()];
+        for range in routes.map.ranges.iter().filter(|it| Some(it.master.node) == routes.map.local)
+        {
+            if let Some(slots) = own.get_mut(range.master.index) {
+                slots.insert_range(range.first, range.last);
+            }
+        }
+        for (port, own) in self.masters.iter().zip(&own) {
+            port.redirected.store_difference(&confirmed, own);
+        }
+    }
+}
+
+/// Describes a member, unless it accepts no clients. Until all members support core ports, each is
+/// described by its main port, as the older members describe it.
+fn map_node(member: &Member, leaders: &Leaders, exchange: &Exchange) -> Option<MapNode> {
+    let is_enabled = leaders.topology.version >= VERSION_CORE_PORTS;
+    let announcement = match leaders.local == Some(member.node()) {
+        true => Some(exchange.local()).filter(|_| is_enabled),
+        false => exchange.announcement_of(member.node()),
+    };
+    let ports = announcement.map(|it| it.ports.clone()).or_else(|| {
+        let main = member.client_endpoint.clone()?;
+        let set = PortSet { main, masters: Vec::new(), replicas: Vec::new() };
+        Some(NodePorts { plain: Some(set), ..NodePorts::default() })
+    });
+    // A client that was sent to a main port in the meantime would never be redirected.
+    let is_known = announcement.is_some() || !is_enabled;
+    Some(MapNode {
+        identity: member.id,
+        cluster_address: Some(member.address),
+        ports: ports.filter(|it| it.plain.is_some() || it.tls.is_some())?,
+        is_available: is_known && leaders.reachable.contains(&member.node()),
+    })
+}

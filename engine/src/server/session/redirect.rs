@@ -1,0 +1,76 @@
+//! Decides whether a request on a core port is answered with `MOVED`.
+//!
+//! The [router](crate::peers::redis_view::router) decides which slots are redirected. A request for
+//! such a slot is still served if the client could not follow the redirect:
+//!
+//! - Its keys are in several slots, or its reply is suppressed.
+//! - It is part of a transaction. Some libraries report `MOVED` in a transaction as an error.
+//!   However, once the connection was redirected for the slot, its transactions are too, because a
+//!   pipelined transaction must not overtake the redirected request.
+
+use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::{Slot, Token};
+use gridkv_core::commands::Command;
+use gridkv_core::commands::failure::Failure;
+
+use super::client::{Client, ReplyMode};
+use crate::config::ClientAddress;
+use crate::peers::redis_view::slot_map::Role;
+use crate::runtime::node::Node;
+use crate::server::slot_view::SlotView;
+
+impl Client {
+    /// Returns true if a request whose first key has `token` is certainly not redirected. Otherwise
+    /// [`Client::redirect`] decides. Tests one pointer and one bit.
+    #[inline]
+    pub(crate) fn serves(&self, token: Token) -> bool {
+        self.core_port.as_ref().is_none_or(|port| port.serves(token))
+    }
+
+    /// Returns the `MOVED` error for a request, or `None` if it is served. Its arity must be valid,
+    /// and it must come directly from the client, not from a replay. `token` is that of the first
+    /// key, and is ignored for a barrier command, whose keys have not been hashed.
+    #[inline]
+    pub(super) fn redirect(
+        &mut self,
+        node: &Node,
+        (command, token): (&Command, Token),
+        arguments: &[&[u8]],
+    ) -> Option<Failure> {
+        if self.core_port.is_none() || (!command.is_barrier() && self.serves(token)) {
+            return None;
+        }
+        self.redirect_keys(node, command, arguments)
+    }
+
+    #[inline(never)]
+    fn redirect_keys(
+        &mut self,
+        node: &Node,
+        command: &Command,
+        arguments: &[&[u8]],
+    ) -> Option<Failure> {
+        let keys = command.key_args(arguments);
+        let slot = Slot::for_key(keys.first()?);
+        let port = self.core_port.as_ref().filter(|port| !port.serves(slot.first()))?;
+        let is_transactional =
+            self.multi.is_some() || command.name == "watch" || !self.watches.is_empty();
+        let was_redirected = self.moved_slots.as_ref().is_some_and(|it| it.contains(slot.first()));
+        if (is_transactional && !was_redirected)
+            || matches!(self.reply_mode, ReplyMode::Off | ReplyMode::Skip)
+            || keys[1..].iter().any(|key| Slot::for_key(key) != slot)
+        {
+            return None;
+        }
+        let routes = node.router().routes();
+        let master = routes.redirect(port, slot)?;
+        // A client cannot switch between TLS and plain TCP.
+        routes.map.nodes[&master.node].port_set(self.is_tls)?;
+        let local_address = self.local_address.as_ref().and_then(ClientAddress::tcp);
+        let view = SlotView::new(routes, &node.config, local_address, self.is_tls);
+        // As in Redis, an IPv6 address has no brackets.
+        let Endpoint { host, port } = view.endpoint(master, Role::Master);
+        self.moved_slots.get_or_insert_default().insert_range(slot.number(), slot.number());
+        Some(Failure::text(format!("MOVED {slot} {host}:{port}")))
+    }
+}
