@@ -1,4 +1,7 @@
 # A three-node cluster. Build the image with engine/dist/image.sh, then run `podman-compose up` or `docker compose up` here.
+#
+# Cluster-aware clients use each node's core ports (two per core from 14500 on), so run them on this network. To serve
+# them from outside, give each node its own GRIDKV_ANNOUNCE and GRIDKV_CORE_PORTS, and publish those ports unchanged.
 x-secrets: &secrets
   GRIDKV_PASSWORD: "${GRIDKV_PASSWORD:?}"
   # The secret with which nodes authenticate each other. Generate it with `openssl rand -hex 32`.

@@ -4,6 +4,8 @@
 #   cargo build --profile dist && engine/dist/image.sh target/dist/gridkv
 #   podman run --security-opt seccomp=engine/dist/seccomp.json --env GRIDKV_PASSWORD=secret -p 7379:7379 gridkv
 #
+# For cluster-aware clients, add `--env GRIDKV_ANNOUNCE=HOST:7379 -p 14500-14531:14500-14531` (two ports per core).
+#
 # Container runtimes block io_uring by default. seccomp.json allows the same system calls as the systemd unit.
 # Set BUILDER to podman, buildah or docker.
 set -euo pipefail

@@ -29,7 +29,8 @@ spec:
     - {name: cluster, port: 7383}
     - {name: gossip, port: 7383, protocol: UDP}
 ---
-# Routes clients to any ready node.
+# Routes clients to any ready node. Cluster-aware clients then connect directly to the core ports of the pods, so a
+# NetworkPolicy must allow those too.
 apiVersion: v1
 kind: Service
 metadata: {name: gridkv-clients}
@@ -80,12 +81,18 @@ spec:
             - {name: GRIDKV_CONFIG, value: /etc/gridkv.toml}
             - {name: GRIDKV_NODE_ID, value: $(POD_NAME)}
             - {name: GRIDKV_ANNOUNCE, value: "$(POD_NAME).gridkv:7379"}
+            - {name: GRIDKV_CORE_PORTS, value: "14500"}
             - {name: GRIDKV_CLUSTER, value: "0.0.0.0:7383"}
             # Just after a restart, the pod's name may still resolve to its old address. For IPv6, use "[$(POD_IP)]:7383".
             - {name: GRIDKV_CLUSTER_ANNOUNCE, value: "$(POD_IP):7383"}
             - {name: GRIDKV_JOIN, value: "gridkv-0.gridkv:7383,gridkv-1.gridkv:7383,gridkv-2.gridkv:7383"}
           ports:
             - {name: resp, containerPort: 7379}
+            # Two core ports for each CPU.
+            - {name: master-0, containerPort: 14500}
+            - {name: replica-0, containerPort: 14501}
+            - {name: master-1, containerPort: 14502}
+            - {name: replica-1, containerPort: 14503}
             - {name: admin, containerPort: 7381}
             - {name: cluster, containerPort: 7383}
             - {name: gossip, containerPort: 7383, protocol: UDP}

@@ -31,6 +31,7 @@ macro_rules! links {
 [security]: crate::guide::cluster#security
 [transports]: crate::guide::transports
 [scripts]: crate::guide::clients#scripts
+[core ports]: crate::guide::clients#core-ports
 [users]: crate::guide::clients#users-and-passwords
 [`Batch`]: crate::Batch
 [`Builder::listen`]: crate::Builder::listen
@@ -99,6 +100,7 @@ macro_rules! links {
 [three-commands]: ../../../../../README.md#run-a-server-or-a-cluster
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs
+[`routing.py`]: ../../../../../tests/clients/routing.py
 [`tests/clients`]: ../../../../../tests/clients
 [commands]: ../../../src/gridkv_core/dispatch/commands.rs.html
 [machine]: ../../../src/gridkv_core/machine/mod.rs.html

@@ -73,7 +73,7 @@ class Node:
 
     def start(self, **once):
         options = dict(data=self.data, listen=f"127.0.0.1:{self.port}", admin=f"127.0.0.1:{self.port + 1}")
-        options |= dict(cores=1, pinned="false", segment="1MiB", storage=self.cluster.storage)
+        options |= dict(cores=1, core_ports=0, pinned="false", segment="1MiB", storage=self.cluster.storage)
         if self in self.cluster.nodes and self.cluster.size > 1:
             seeds = ",".join(node.address for node in self.cluster.nodes if node is not self)
             options |= dict(node_id=self.name, cluster=self.address) | ({} if "bootstrap" in once else {"join": seeds})
@@ -139,10 +139,12 @@ class Node:
 
     def placement(self):
         """The ranges of CLUSTER SLOTS as (first slot, last slot, replicas)."""
-        by_port, client = {node.port: node for node in self.cluster.nodes}, Client(self)
-        ranges = client.must("CLUSTER", "SLOTS")  # Not on `self.client`: it changes the connection's scope.
-        client.close()
-        return [(first, last, [by_port[replica[1]] for replica in replicas]) for first, last, *replicas in ranges]
+        until(lambda: "fail?" not in self.client.must("CLUSTER", "NODES"), "the ports of all members")
+        # CLUSTER SLOTS has core ports. The first 16 digits of an ID identify the node, and CLUSTER NODES has its address.
+        ranges = self.client.must("CLUSTER", "SLOTS")
+        by_port = {node.port + 2: node for node in self.cluster.nodes}
+        by_id = {name: by_port[int(port)] for name, port in re.findall(r"(\w{16})\w{24} \S+@(\d+)", self.client.must("CLUSTER", "NODES"))}
+        return [(first, last, [by_id[replica[2][:16]] for replica in replicas]) for first, last, *replicas in ranges]
 
 
 class Cluster:

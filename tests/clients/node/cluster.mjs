@@ -25,8 +25,7 @@ async function ioredis() {
   for (const node of store.nodes("master")) {
     for await (const page of node.scanStream({ match: "key:*", count: 50 })) found.push(...page);
   }
-  // The server cannot tell that this client also scans the other primaries, so keys may repeat.
-  assert.deepEqual([...new Set(found)].sort(), [...keys].sort());
+  assert.deepEqual(found.sort(), [...keys].sort());
   return store;
 }
 
@@ -38,6 +37,11 @@ async function nodeRedis() {
   };
   const store = await createCluster(options).on("error", () => {}).connect();
   assert.equal(store.masters.length, 3);
+  assert.equal(await store.dbSize(), keys.length);
+  const reader = await createCluster({ ...options, useReplicas: true }).connect();
+  assert.equal(reader.replicas.length, 3);
+  assert.deepEqual(await Promise.all(keys.map((key) => reader.get(key))), keys);
+  await reader.close();
   assert.deepEqual(await Promise.all(keys.map((key) => store.get(key))), keys);
   assert.deepEqual(await store.multi().set("{tag}a", "1").incr("{tag}a").exec(), ["OK", 2]);
   return store;
@@ -73,7 +77,9 @@ async function nearCache(nodes) {
 const stores = [await ioredis(), await nodeRedis()];
 await socketIo(createAdapter, stores[1].masters);
 await socketIo(createShardedAdapter, stores[1].masters);
-await nearCache(stores[1].masters);
+// These clients do not follow redirects, so they need the main ports.
+const mainPort = async ({ host, client }) => ({ host, port: Number((await client.info()).match(/tcp_port:(\d+)/)[1]) });
+await nearCache(await Promise.all(stores[1].masters.map(mainPort)));
 console.log("ready");
 
 // node-redis fails the pending commands of a node when it detects that the node is down, so they are retried here.

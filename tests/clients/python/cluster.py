@@ -24,9 +24,7 @@ def redis_py(protocol):
             pipe.set(key, key)
         assert pipe.execute() == [True] * len(KEYS)
     assert [store.get(key) for key in KEYS] == KEYS
-    # The server cannot tell that this client also scans the other primaries, so keys may repeat. It can tell for a
-    # client that reads from replicas.
-    assert sorted(set(store.scan_iter("key:*", count=50))) == sorted(KEYS)
+    assert sorted(store.scan_iter("key:*", count=50)) == sorted(KEYS)
     reader = RedisCluster(host=HOST, port=PORT, decode_responses=True, read_from_replicas=True)
     assert sorted(reader.scan_iter("key:*", count=50)) == sorted(KEYS)
     assert reader.dbsize(target_nodes=RedisCluster.PRIMARIES) == len(KEYS)
@@ -50,6 +48,7 @@ def glide():
     addresses = [NodeAddress(HOST, PORT)]
     store = GlideClusterClient.create(GlideClusterClientConfiguration(addresses, request_timeout=5000))
     assert [store.get(key) for key in KEYS] == [key.encode() for key in KEYS]
+    assert store.dbsize() == len(KEYS)
     assert store.mget(KEYS) == [key.encode() for key in KEYS]
     return store
 
