@@ -1,5 +1,6 @@
 //! The addresses of the slot map as one connection sees them, and the reply to `CLUSTER SLOTS`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -57,23 +58,31 @@ impl SlotView {
 
     /// Encodes each slot range with its master, followed by its replicas.
     fn encode_slots(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let (mut bytes, mut nodes) = (Vec::new(), BTreeMap::new());
         // Arrays, integers and bulk strings are the same in both protocols.
-        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-        reply.array(self.routes.map.ranges.len());
+        Reply::new(&mut bytes, Protocol::Resp2).array(self.routes.map.ranges.len());
         for range in &self.routes.map.ranges {
+            let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
             reply.array(3 + range.replicas.len());
             reply.integer(range.first.into());
             reply.integer(range.last.into());
             let replicas = range.replicas.iter().map(|group| (*group, Role::Replica));
             for (group, role) in std::iter::once((range.master, Role::Master)).chain(replicas) {
-                let Endpoint { host, port } = self.endpoint(group, role);
-                reply.array(3);
-                reply.bulk(host.as_bytes());
-                reply.integer(port.into());
-                reply.bulk(self.id(group, role).as_bytes());
+                let encode = || self.encode_node(group, role);
+                bytes.extend_from_slice(nodes.entry((group, role)).or_insert_with(encode));
             }
         }
+        bytes
+    }
+
+    fn encode_node(&self, group: Group, role: Role) -> Vec<u8> {
+        let Endpoint { host, port } = self.endpoint(group, role);
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+        reply.array(3);
+        reply.bulk(host.as_bytes());
+        reply.integer(port.into());
+        reply.bulk(self.id(group, role).as_bytes());
         bytes
     }
 }

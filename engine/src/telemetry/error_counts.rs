@@ -3,13 +3,14 @@
 
 /// The node's error codes. The last one covers all codes invented by scripts, so they need no
 /// memory.
-const CODES: [&str; 15] = [
+const CODES: [&str; 16] = [
     "BUSYKEY",
     "DISKFULL",
     "ERR",
     "EXECABORT",
     "LOADING",
     "MISCONF",
+    "MOVED",
     "NOAUTH",
     "NOPERM",
     "NOPROTO",

@@ -65,6 +65,7 @@ fn other_cores_keys_are_redirected() {
         assert_eq!(client.cmd_error(line), map.moved(OTHER), "{line}");
     }
     assert_eq!(node.connect().cmd("DBSIZE"), Value::Integer(0));
+    assert_contains(&text(&client.cmd("INFO errorstats")), &["errorstat_MOVED:count=5"]);
     for line in ["EVAL return(0) 1 b", "EVAL return(0) 0 a", "SPUBLISH a message"] {
         assert_eq!(client.cmd(line), Value::Integer(0), "{line}");
     }

@@ -21,7 +21,7 @@ use super::slot_set::SlotSet;
 /// The number under which a standalone node appears in its own map.
 const STANDALONE: NodeId = NodeId(0);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Master,
     Replica,
