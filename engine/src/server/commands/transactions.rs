@@ -48,10 +48,6 @@ struct WatchSet {
 }
 
 impl Watches {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.borrow().keys.is_empty()
-    }
-
     pub(crate) fn take(&self) -> Vec<Watch> {
         self.0.take().keys.into_values().collect()
     }

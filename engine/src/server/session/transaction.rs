@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::encode;
@@ -204,8 +204,18 @@ impl Session {
         let mut transaction = Transaction::single(command, args);
         transaction.permissions = permissions;
         transaction.protocol = protocol;
+        self.record_affinity(state, &transaction);
         let reply_slot = self.defer_barrier(state, &[]);
         state.core.begin(transaction, reply_slot);
+    }
+
+    /// Counts a transaction as one request for the core of its first key.
+    fn record_affinity(&mut self, state: &ServerState, transaction: &Transaction) {
+        let shards = &state.core.shards;
+        match transaction.keys().next().map(|(key, _)| shards.core_of(Slot::for_key(key).first())) {
+            Some(core) if core != state.id => self.affinity.record_forwarded(core),
+            _ => self.affinity.record_local(1),
+        }
     }
 
     /// Like [`Session::complete_local`], for a reply that may have published messages attached.
@@ -215,6 +225,7 @@ impl Session {
         start: usize,
         hold: Option<DurablePoint>,
     ) {
+        self.affinity.record_local(1);
         let out = self.replies.buffer();
         let reply_len = state.publish_attached(&mut self.publisher, &out[start..]).len();
         out.truncate(start + reply_len);
@@ -238,6 +249,7 @@ impl Session {
         transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
+        self.record_affinity(state, &transaction);
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let Some(Completed { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.defer_barrier(state, &[]), reply_slot);
