@@ -12,7 +12,7 @@
 
 use mlua::{Lua, LuaString, Result, Table};
 
-use super::server::allocate;
+use super::context::allocate;
 
 const NAMES: [&str; 2] = ["KEYS", "ARGV"];
 

@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use mlua::{Error, Result};
+use mlua::{Error, Lua, Result};
 
 use crate::clock::Clock;
 use crate::commands::time_limit::TimeLimit;
@@ -18,6 +18,10 @@ use crate::resp::Protocol;
 const TIME_MAX: Duration = Duration::from_millis(50);
 /// Memory limit of one core's interpreter in bytes, which also bounds the size of a string.
 pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
+/// Amount of garbage in bytes beyond which it is collected after a script.
+pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
+/// The largest input for which [`allocate`] lifts the memory limit, in bytes.
+const UNCHECKED_BYTES_MAX: usize = 4 << 10;
 /// Maximum total size in bytes of a script's command arguments and its reply.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
@@ -103,6 +107,20 @@ impl Context {
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
         if len > MEMORY_BYTES_MAX { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
     }
+}
+
+/// Runs `make`, which creates Lua values from `bytes` bytes of input. Under a memory limit, mlua
+/// wraps each allocation in a protected call, which costs more than a short script. The limit is
+/// therefore lifted for values that cannot reach it.
+pub(super) fn allocate<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
+    if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
+        return make();
+    }
+    // In mlua, a limit of 0 means no limit.
+    lua.set_memory_limit(0)?;
+    let created = make();
+    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+    created
 }
 
 #[cfg(test)]

@@ -34,10 +34,10 @@ use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use self::arguments::ArgumentTables;
 use self::commands::CommandRunner;
-use self::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_BYTES_MAX, MEMORY_EXCEEDED, allocate};
 use self::library::Runner;
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
-use self::server::{GARBAGE_BYTES_MAX, HOST, allocate};
+use self::server::HOST;
 use self::source::split_shebang;
 use self::values::{ReplyWriter, string_field};
 use super::Result;
@@ -164,7 +164,7 @@ fn with_lua<T>(
         let result = work(&mut interpreter).map_err(|error| to_failure(&error));
         let result =
             interpreter.context.limit_error().map_or(result, |error| Err(Failure::text(error)));
-        // Otherwise the next script gets a new interpreter.
+        // If the memory cannot be freed, the next script gets a new interpreter.
         if interpreter.trim() {
             *slot = Some(interpreter);
         }

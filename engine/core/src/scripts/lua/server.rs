@@ -11,7 +11,7 @@ use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
 use super::commands::Host;
-use super::context::{Context, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use super::context::{Context, MEMORY_EXCEEDED, allocate};
 use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number};
 use super::values::{Scalar, tagged, to_lua};
 use crate::commands::{REDIS_VERSION, text};
@@ -19,34 +19,16 @@ use crate::resp::reply::write_double;
 use crate::resp::{Protocol, parse_reply};
 use crate::scripts::cache::digest;
 
-/// Amount of garbage in bytes beyond which it is collected after a script.
-pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of arguments of a command. Lua 5.1 can pass only slightly more than
 /// [`RESULT_COUNT_MAX`].
 const ARG_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
 /// Maximum logged length of a `redis.log` message, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 10;
-/// The largest input for which [`allocate`] lifts the memory limit, in bytes.
-const UNCHECKED_BYTES_MAX: usize = 4 << 10;
-/// The capacity that the reply buffer keeps between commands, in bytes.
+/// The largest reply buffer that is kept between commands, in bytes.
 const RETAINED_BYTES_MAX: usize = 4 << 10;
 
 // Set while a script runs.
 scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a));
-
-/// Runs `make`, which creates Lua values from `bytes` bytes of input. Under a memory limit, mlua
-/// wraps each allocation in a protected call, which costs more than a short script. The limit is
-/// therefore lifted for values that cannot reach it.
-pub(super) fn allocate<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
-    if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
-        return make();
-    }
-    // In mlua, a limit of 0 means no limit.
-    lua.set_memory_limit(0)?;
-    let created = make();
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    created
-}
 
 /// An argument of a command.
 enum CommandArg {
@@ -97,7 +79,7 @@ fn with_args<T>(
 }
 
 /// Creates the functions behind `redis.call` and `redis.pcall`, with their names. `call_with_key`
-/// requires that the first two arguments are strings. It copies them, which costs a quarter of the
+/// requires that the first two arguments are strings. It copies them, which is cheaper than the
 /// handles that mlua needs to borrow them.
 pub(super) fn call_functions(
     lua: &Lua,
