@@ -6,32 +6,12 @@
 
 use std::rc::Rc;
 
-use mlua::{Error, Function, IntoLuaMulti, Lua, Result, Table, Value};
+use mlua::{Error, IntoLuaMulti, Lua, Result, Table, Value};
 
 use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar, error_message};
+use super::runner::Runner;
 use super::{binary, json, msgpack, server, source};
-
-/// Calls scripts in protected mode, with the values that `prelude.luau` returns.
-pub(super) struct Runner {
-    xpcall: Function,
-    error_handler: Function,
-    /// The handler stores the line of an error at index 1.
-    error_line: Table,
-}
-
-impl Runner {
-    /// Returns whether the script has succeeded, and its result or error.
-    pub(super) fn call(&self, script: &Function) -> Result<(bool, Value)> {
-        self.xpcall.call((script, &self.error_handler))
-    }
-
-    /// Returns the line at which the last script failed, if it is known.
-    pub(super) fn take_error_line(&self) -> Result<Option<u32>> {
-        let line = self.error_line.raw_get(1);
-        self.error_line.clear().and(line)
-    }
-}
 
 /// Returns the globals, and the runner of scripts.
 pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Runner)> {

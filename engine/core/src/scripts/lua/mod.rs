@@ -20,6 +20,7 @@ mod json;
 mod library;
 mod msgpack;
 mod native;
+mod runner;
 mod server;
 mod source;
 #[cfg(test)]
@@ -35,8 +36,8 @@ use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, VmState};
 use self::arguments::ArgumentTables;
 use self::commands::CommandRunner;
 use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_BYTES_MAX, MEMORY_EXCEEDED, allocate};
-use self::library::Runner;
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
+use self::runner::Runner;
 use self::server::HOST;
 use self::source::split_shebang;
 use self::values::{ReplyWriter, string_field};

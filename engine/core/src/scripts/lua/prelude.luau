@@ -313,7 +313,7 @@ setmetatable(globals, table.freeze({
     end,
 }))
 
--- The error handler of scripts (`Runner` in library.rs)
+-- The error handler of scripts (runner.rs)
 
 local error_line = table.create(1)
 
