@@ -135,7 +135,10 @@ def expiry_happens_once(cluster):
 
 @check(nodes=[1, 3, 5])
 def scan_returns_lasting_keys_once(cluster):
-    """`SCAN` returns every key that exists throughout the scan exactly once."""
+    """`SCAN` returns every key that exists throughout the scan exactly once.
+
+    A scan that a client splits over core ports does so only while its slot map is current.
+    """
     node = cluster.start(shards=2)[0]
     lasting, seen, cursor = node.client.write("lasting", 2000), collections.Counter(), 0
     events = [cluster.nodes[-1].kill, cluster.revive, lambda: cluster.add().start().ready()] if cluster.size > 1 else []
