@@ -9,7 +9,7 @@ use gridkv_storage::ReceiveBuffer;
 /// The unserved input of a connection.
 pub(super) enum Input {
     Growing(Vec<u8>),
-    /// A request with a large value, in memory that a table can adopt.
+    /// A request with a large value, in memory that a store can keep without copying.
     Large(ReceiveBuffer),
 }
 
@@ -53,7 +53,7 @@ impl Input {
         }
     }
 
-    /// Returns the input from `consumed` on.
+    /// Drops the first `consumed` bytes.
     pub(super) fn discard(self, consumed: usize) -> Self {
         match self {
             _ if consumed == self.len() => Self::default(),
@@ -63,7 +63,7 @@ impl Input {
         }
     }
 
-    /// Returns a reference to the input if a table can adopt it.
+    /// Returns a reference to the input if a store can keep it.
     pub(super) fn share(&self) -> Option<Bytes> {
         match self {
             Self::Growing(_) => None,

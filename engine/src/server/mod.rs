@@ -41,6 +41,7 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
+use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::core_forwarding::ReplyBatch;
 use gridkv_core::pubsub::router::Publisher;
@@ -50,9 +51,6 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 
 use self::batch_sizer::BatchSizer;
-use self::moves::PendingMove;
-use self::output::Cork;
-use self::receive::KnownToken;
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::PreAuth;
@@ -60,6 +58,27 @@ use crate::server::state::ServerState;
 
 /// Maximum number of clients accepted per iteration. A full backlog takes several.
 const ACCEPT_COUNT_MAX: usize = 64;
+
+/// A connection that is being drained.
+struct PendingMove {
+    connection: ConnectionId,
+    core: usize,
+    deadline: Instant,
+}
+
+/// A connection whose output waits for the reply `sequence`, at most until `deadline`.
+struct Cork {
+    connection: ConnectionId,
+    sequence: u64,
+    deadline: Instant,
+}
+
+/// The token of a key in a receive buffer.
+struct KnownToken {
+    connection: ConnectionId,
+    address: usize,
+    token: Token,
+}
 
 /// The clients of one core.
 pub(crate) struct Server {

@@ -7,21 +7,21 @@
 //!
 //! - A connection moves only when nothing on its core refers to it: it has no outstanding reply,
 //!   subscription, tracking, transaction or watched key.
+//! - A publisher never moves, because messages are ordered only if they leave from the same core.
 //! - A command that visits all clients sees each exactly once. See [`on_all_clients`].
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use gridkv_core::error::Error;
-use gridkv_net::ring::ConnectionId;
 
-use super::Server;
 use super::accept::post_or_return;
 use super::input::Input;
 use super::session::{Client, ClientProfile, Phase, Session};
 use super::shared::CoreLoad;
 use super::state::ServerState;
+use super::{PendingMove, Server};
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::CallTarget;
 use crate::runtime::sockets::tls::TlsConnection;
@@ -29,17 +29,12 @@ use crate::runtime::sockets::tls::TlsConnection;
 /// A move is cancelled after this time, because a client may read no replies until it has sent its
 /// whole pipeline.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+/// The minimum time between two attempts, each of which suspends reading.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A core accepts moves while it has fewer clients than this, or than twice the average. Otherwise
 /// one hot key would put the network load of a large node on one core.
 const CLIENT_COUNT_MIN: usize = 64;
-
-/// A connection that is being drained.
-pub(super) struct PendingMove {
-    connection: ConnectionId,
-    core: usize,
-    deadline: Instant,
-}
 
 /// A connection on its way to another core.
 pub(super) struct MovedClient {
@@ -53,10 +48,12 @@ impl Server {
     /// Starts draining a connection, if it may move to `core`.
     #[cold]
     pub(super) fn begin_move(&mut self, state: &ServerState, session: &mut Session, core: usize) {
-        if session.is_moving || !may_move(state, session, core) {
+        if session.is_moving || state.now < session.next_move_at || !may_move(state, session, core)
+        {
             return;
         }
         let connection = session.connection;
+        session.next_move_at = state.now + RETRY_INTERVAL;
         (session.is_moving, session.is_paused) = (true, true);
         self.ring.pause(connection);
         self.moves.push(PendingMove { connection, core, deadline: state.now + DRAIN_TIMEOUT });
@@ -122,6 +119,7 @@ impl Server {
         // The input may hold complete requests, which must be served before the end of the input is
         // handled.
         (session.is_ready, session.is_paused) = (true, true);
+        self.ring.pause(id);
         self.ready.push(id);
         self.insert_session(session);
     }
@@ -133,6 +131,7 @@ fn may_move(state: &ServerState, session: &Session, core: usize) -> bool {
     session.phase == Phase::Serving
         && !session.is_eof
         && session.client.is_movable()
+        && !session.publisher.has_published()
         && !state.feed.is_redirect_target(session.client.id)
         && loads[core].client_count() < CLIENT_COUNT_MIN.max(2 * average)
         && state.shared.client_visit_count.load(Ordering::SeqCst) == 0

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use gridkv_core::machine::QueueLengths;
 use gridkv_net::ring::ConnectionId;
 
-use super::Server;
 use super::session::{Phase, Session};
 use super::state::ServerState;
+use super::{Cork, Server};
 use crate::runtime::state::CoreState;
 use crate::telemetry::requests::HeldRequests;
 
@@ -33,13 +33,6 @@ const CORKED_BYTES_MAX: usize = 16 << 10;
 
 /// A send takes no further value by reference once it has this many bytes.
 const VECTORED_BYTES_MAX: usize = 1 << 20;
-
-/// A connection whose output waits for the reply `sequence`, at most until `deadline`.
-pub(super) struct Cork {
-    connection: ConnectionId,
-    sequence: u64,
-    deadline: Instant,
-}
 
 impl Server {
     /// Sends all ready output and closes finished connections. Called once per iteration, last.

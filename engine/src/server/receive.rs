@@ -9,10 +9,10 @@ use gridkv_core::resp::peek_key;
 use gridkv_net::ring::{ConnectionId, ReceiveMode, Received};
 use smallvec::SmallVec;
 
-use super::Server;
 use super::input::Input;
 use super::session::{Pause, Session};
 use super::state::ServerState;
+use super::{KnownToken, Server};
 
 /// Maximum number of receives per iteration whose records are prefetched together.
 const PREFETCH_COUNT_MAX: usize = 64;
@@ -21,13 +21,6 @@ const PREFETCH_COUNT_MAX: usize = 64;
 const SHORT_READ_BYTES: usize = 512;
 /// After this many short reads in a row, a connection returns to the ring's buffers.
 const SHORT_READ_COUNT_MAX: u8 = 12;
-
-/// The token of a key in a receive buffer.
-pub(super) struct KnownToken {
-    connection: ConnectionId,
-    address: usize,
-    token: Token,
-}
 
 impl Server {
     /// Prefetches the record for the first request of each client, so that the cache misses of

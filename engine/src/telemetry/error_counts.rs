@@ -3,7 +3,7 @@
 
 /// The node's error codes. The last one covers all codes invented by scripts, so they need no
 /// memory.
-const CODES: [&str; 16] = [
+const CODES: [&str; 17] = [
     "BUSYKEY",
     "DISKFULL",
     "ERR",
@@ -19,6 +19,7 @@ const CODES: [&str; 16] = [
     "OOM",
     "UNKNOWN",
     "WRONGPASS",
+    "WRONGTYPE",
     "OTHER",
 ];
 

@@ -72,6 +72,8 @@ pub(super) struct Connection {
     /// The mode that the owner has chosen, and the mode of the latest receive.
     pub(super) mode: ReceiveMode,
     pub(super) armed_mode: ReceiveMode,
+    /// True once a direct read has found the end of the input or failed. The mode then stays buffered.
+    pub(super) has_direct_ended: bool,
     /// False while the owner has paused reading. `receive_state` follows asynchronously.
     pub(super) wants_input: bool,
     pub(super) sending: Option<PendingSend>,
@@ -109,6 +111,7 @@ impl Connections {
             receive_state: ReceiveState::Paused,
             mode: ReceiveMode::Buffered,
             armed_mode: ReceiveMode::Buffered,
+            has_direct_ended: false,
             wants_input: true,
             sending: None,
             in_flight: 0,

@@ -40,6 +40,7 @@ impl DataRing {
     /// Changes how a connection receives. Events of the previous mode may still follow.
     pub fn set_receive_mode(&mut self, id: ConnectionId, mode: ReceiveMode) {
         let Some(connection) = self.connections.get_mut(id) else { return };
+        let mode = if connection.has_direct_ended { ReceiveMode::Buffered } else { mode };
         if std::mem::replace(&mut connection.mode, mode) != mode && connection.wants_input {
             self.pause(id);
             self.resume(id);
@@ -57,7 +58,10 @@ impl DataRing {
         match rustix::net::recv(&connection.socket, buffer, RecvFlags::DONTWAIT) {
             Ok((len @ 1.., _)) => return len,
             Err(Errno::AGAIN | Errno::INTR) => {}
-            Ok(_) | Err(_) => self.set_receive_mode(id, ReceiveMode::Buffered),
+            Ok(_) | Err(_) => {
+                connection.has_direct_ended = true;
+                self.set_receive_mode(id, ReceiveMode::Buffered);
+            }
         }
         0
     }
@@ -111,6 +115,7 @@ impl DataRing {
             return self.free_if_idle(id);
         }
         if result < 0 && result != -libc::ECANCELED {
+            connection.has_direct_ended = true;
             connection.mode = ReceiveMode::Buffered;
         }
         if !connection.wants_input {

@@ -117,9 +117,6 @@ fn mode_changes_keep_the_input_in_order() {
                     let len = server.ring.read(id, &mut buffer);
                     received.extend_from_slice(&buffer[..len]);
                     direct_bytes += len;
-                    if len == 0 {
-                        continue;
-                    }
                 }
                 Event::Eof(_) => break,
                 other => panic!("unexpected {other:?}"),

@@ -165,14 +165,20 @@ impl Chunk {
 
     /// Releases unused units to the kernel, and returns how many of them were resident.
     fn purge(&mut self, units: Range<usize>) -> usize {
+        let count = self.unmark(units.clone());
+        self.adjust_huge_pages();
+        self.advise(units, Advice::LinuxDontNeed);
+        count
+    }
+
+    /// Stops counting units as resident, and returns how many of them were.
+    fn unmark(&mut self, units: Range<usize>) -> usize {
         let mut count = 0;
-        for (word, mask) in bitmap_words(units.clone()) {
+        for (word, mask) in bitmap_words(units) {
             count += (self.resident[word] & mask).count_ones() as usize;
             self.resident[word] &= !mask;
         }
         self.resident_units -= count;
-        self.adjust_huge_pages();
-        self.advise(units, Advice::LinuxDontNeed);
         count
     }
 }
@@ -202,6 +208,8 @@ pub(crate) struct Arena {
     resident_units: usize,
     /// Free units that may stay resident in addition to the budget.
     retained_units: usize,
+    /// Shared extents with their lengths in units.
+    shared: BTreeMap<Position, usize>,
     /// Created when the first extent is shared.
     returns: Option<ReturnChannel>,
 }
@@ -342,19 +350,27 @@ impl Arena {
     /// [`Arena::resident_bytes`].
     pub(crate) unsafe fn teardown_step(&mut self, bytes_max: usize) -> Option<usize> {
         loop {
-            let chunk = self.chunks.last_mut()?;
-            // A chunk with a shared extent stays intact until its last reference unmaps it.
-            let is_private = Arc::get_mut(&mut chunk.mapping).is_some();
-            let Some(last) = chunk.last_resident(0..chunk.unit_count).filter(|_| is_private) else {
-                self.resident_units -= chunk.resident_units;
+            let number = self.chunks.len().checked_sub(1)?;
+            let chunk = &mut self.chunks[number];
+            let Some(last) = chunk.last_resident(0..chunk.unit_count) else {
                 self.chunks.pop();
                 continue;
             };
-            let units = last / HUGE_PAGE_UNITS * HUGE_PAGE_UNITS..last + 1;
-            if units.len().min(chunk.resident_units) * UNIT_BYTES > bytes_max {
+            // Shared extents stay intact until the last of them unmaps the chunk.
+            let at = |unit| Position { chunk: number, unit };
+            let shared = self.shared.range(at(0)..=at(last)).next_back();
+            let shared = shared.map_or(0..0, |(start, len)| start.unit..start.unit + len);
+            if shared.contains(&last) {
+                self.resident_units -= chunk.unmark(shared);
+                continue;
+            }
+            let page = last / HUGE_PAGE_UNITS * HUGE_PAGE_UNITS;
+            let (start, end) = (page.max(shared.end), page + HUGE_PAGE_UNITS);
+            if (last + 1 - start).min(chunk.resident_units) * UNIT_BYTES > bytes_max {
                 return Some(0);
             }
-            let count = chunk.purge(units.start..units.start + HUGE_PAGE_UNITS);
+            let next_shared = self.shared.range(at(last)..at(end)).next();
+            let count = chunk.purge(start..next_shared.map_or(end, |(start, _)| start.unit));
             self.resident_units -= count;
             return Some(count * UNIT_BYTES);
         }

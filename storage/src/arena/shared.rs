@@ -68,6 +68,7 @@ impl Arena {
     pub(crate) unsafe fn share(&mut self, address: usize, bytes: usize) -> Arc<SharedExtent> {
         let mapping = Arc::clone(&self.chunks[self.position_of(address).chunk].mapping);
         let returns = self.returns.get_or_insert_with(crossbeam_channel::unbounded).0.clone();
+        self.shared.insert(self.position_of(address), bytes / UNIT_BYTES);
         Arc::new(SharedExtent { addresses: address..address + bytes, _mapping: mapping, returns })
     }
 
@@ -77,6 +78,7 @@ impl Arena {
         while let Some((_, returned)) = &self.returns
             && let Ok(addresses) = returned.try_recv()
         {
+            self.shared.remove(&self.position_of(addresses.start));
             // SAFETY: the extent's only owner sent this when it was dropped.
             unsafe { self.deallocate(addresses.start, addresses.len()) };
         }
@@ -221,5 +223,16 @@ mod tests {
         (0..50).for_each(|_| pool.decay());
         while pool.reclaim() {}
         assert!(pool.arena.resident_bytes() < LEN / 4);
+    }
+
+    #[test]
+    fn teardown_releases_all_but_shared_extents() {
+        let mut pool = ReceivePool::default();
+        let [_, kept, _] = [1, 2, 3].map(|byte| filled(&mut pool, byte));
+        pool.arena.collect_returned();
+        // SAFETY: only a shared extent is used afterwards.
+        let steps = std::iter::from_fn(|| unsafe { pool.arena.teardown_step(usize::MAX) });
+        assert_eq!(steps.sum::<usize>(), 2 * (LEN + UNIT_BYTES));
+        assert!(kept == vec![2; LEN] && pool.arena.resident_bytes() == 0);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of values that are received into their final memory and sent by reference.
 
-use gridkv_tests::client::{bulk, encode, ok};
+use gridkv_tests::client::{ReadEnd, bulk, encode, ok};
 use gridkv_tests::node::Node;
 
 fn random_value(rng: &mut fastrand::Rng) -> Vec<u8> {
@@ -47,4 +47,15 @@ fn muted_client_receives_no_value() {
         client.send(&["GET", &key]);
         assert!(client.cmd("ECHO next") == bulk("next"));
     }
+}
+
+#[test]
+fn disconnect_within_a_value_closes_the_connection() {
+    let node = Node::on_one_core();
+    let (mut client, value) = (node.connect(), "v".repeat(100_000));
+    // The first value makes the server read the connection directly.
+    client.call_ok(&["SET", "k", &value]);
+    client.send_raw(&encode(&["SET", "k", &value])[..20_000]);
+    client.shutdown_write();
+    assert_ne!(client.read_to_end().1, ReadEnd::TimedOut);
 }

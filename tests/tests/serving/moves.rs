@@ -1,7 +1,7 @@
 //! Tests that a connection moves to the core that owns its keys, unnoticed by its client.
 
-use gridkv_tests::client::{Client, bulk, integer, text};
-use gridkv_tests::node::Node;
+use gridkv_tests::client::{Client, bulk, encode, integer, text};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::wait_for;
 
 use super::info;
@@ -43,7 +43,7 @@ fn connection_follows_its_keys_with_its_settings() {
 #[test]
 fn connection_with_core_state_stays() {
     let node = Node::on_two_cores();
-    for setup in ["WATCH w", "CLIENT TRACKING ON", "SUBSCRIBE channel", "PING"] {
+    for setup in ["WATCH w", "CLIENT TRACKING ON", "SUBSCRIBE channel", "PUBLISH other m", "PING"] {
         let (mut client, mut other) = (node.connect(), node.connect());
         client.cmd("HELLO 3");
         client.cmd(setup);
@@ -68,5 +68,19 @@ fn moving_client_is_listed_exactly_once() {
             assert_eq!(text(&observer.cmd("CLIENT LIST")).matches("name=mover").count(), 1);
             observer.cmd("PING");
         }
+    });
+}
+
+/// The new core stops reading while the connection is blocked, so `input_limit` is never reached.
+#[test]
+fn long_pipeline_keeps_backpressure_across_moves() {
+    let node = Node::start_with(SHAPES[1], &[("input_limit", "4MiB")]);
+    let (mut client, keys) = (node.connect(), node.key_per_shard());
+    let (mut send, value) = (client.sender(), "v".repeat(400));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            keys.iter().for_each(|key| send(&encode(&["SET", key, &value]).repeat(40_000)))
+        });
+        (0..80_000).for_each(|_| assert_eq!(client.reply_bytes(), b"+OK\r\n"));
     });
 }

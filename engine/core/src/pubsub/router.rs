@@ -84,6 +84,13 @@ pub struct Publisher {
     work: usize,
 }
 
+impl Publisher {
+    /// Returns true if the connection has ever published.
+    pub const fn has_published(self) -> bool {
+        self.congestion_id > 0
+    }
+}
+
 /// Whether a command publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishIntent {

@@ -138,7 +138,7 @@ mod tests {
             ("$0\r\n", Some((4, 0))),
             ("$42\r\nrest", Some((5, 42))),
             ("$999\r\n", Some((6, 999))),
-            ("$1000\r\n", None),
+            ("$10000\r\n", None),
             ("$00\r\n", None),
             ("$012\r\n", None),
             ("$-1\r\n", None),

@@ -1,4 +1,4 @@
-//! One client connection: parses bytes into requests and executes them into replies.
+//! A client connection: parses requests, executes them and queues their replies.
 //!
 //! # Invariants
 //!
@@ -147,7 +147,7 @@ pub(crate) struct Session {
     pub(super) input: Input,
     /// Bytes received on this core, excluding those read directly into a large buffer.
     received_bytes: usize,
-    /// The number of reads without a large value until the socket is no longer read directly.
+    /// Short direct reads that remain before the connection returns to buffered receives.
     pub(super) direct_reads_left: u8,
     pub(super) is_eof: bool,
     /// True if reading is suspended until the buffered input has been served.
@@ -178,6 +178,8 @@ pub(crate) struct Session {
     pub(super) affinity: Affinity,
     /// True while the connection is being drained for a move to another core.
     pub(super) is_moving: bool,
+    /// The earliest time for another attempt to move.
+    pub(super) next_move_at: Instant,
     /// The latest request that was forwarded to another core since the output was last corked.
     pub(super) last_forwarded: Option<u64>,
     /// The reply for which short output is held back.
@@ -213,6 +215,7 @@ impl Session {
             received_bytes: 0,
             affinity: Affinity::default(),
             is_moving: false,
+            next_move_at: now,
             last_forwarded: None,
             corked_until: None,
             is_eof: false,

@@ -591,12 +591,13 @@ impl RetiredHeap {
     /// Releases [`PAGE_BYTES`] per call on average: nothing in most calls, and a huge page in some.
     /// Returns that average, or the size of an adopted item, or `None` once nothing is left.
     pub(super) fn step(&mut self) -> Option<usize> {
-        // Drop the references first, because the arena skips chunks that are still referenced.
+        // Drop the references first, because the arena skips extents that are still referenced.
         if !self.large.is_empty() {
             let mut items = std::iter::from_fn(|| self.large.pop()).take(RETIRED_ITEMS_PER_STEP);
             let bytes =
                 items.find(LargeItem::is_reference_counted).map_or(0, |it| it.adopted_bytes());
             self.adopted_bytes -= bytes;
+            self.arena.collect_returned();
             return Some(bytes);
         }
         self.credit_bytes += PAGE_BYTES;
