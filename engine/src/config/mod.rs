@@ -44,7 +44,7 @@ pub enum Idle {
     /// back-to-back calls need no thread wakeup. Callers wait for their results in the same way.
     /// This costs nothing without calls, and little when spinning does not pay off.
     ///
-    /// While many network clients of a standalone node send pipelines that span cores, and there
+    /// While many network clients of a standalone node send pipelines or large values, and there
     /// are no in-process calls, it behaves like [`Idle::Batch`] with 200 microseconds.
     Auto,
     /// Sleeps. A wakeup takes a few microseconds, or up to 50 on a virtual machine.

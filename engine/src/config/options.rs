@@ -142,7 +142,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
          portable)";
     "idle": "auto|park|batch:TIME|spin:TIME|poll" = "auto",
         "behaviour of an idle core (auto: spins briefly after in-process calls, and batches \
-         pipelines that span cores; batch: under load, waits to batch requests)";
+         pipelines or large values; batch: under load, waits to batch requests)";
     "max_clients": "N" = "10000",
         "maximum number of concurrent clients";
     "client_timeout": "TIME" = "0s",

@@ -4,8 +4,8 @@
 //! serving them. Waiting for a batch pays off only if requests arrive soon and from many clients,
 //! because a client that is waiting for a reply sends nothing more.
 //!
-//! [`Idle::Auto`](crate::Idle::Auto) waits only while many clients send pipelines that span cores.
-//! Each such pipeline causes up to three wake-ups, and its client has chosen throughput over latency.
+//! [`Idle::Auto`](crate::Idle::Auto) waits only for *bulk traffic*: pipelines and large values,
+//! whose clients have chosen throughput over latency.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,10 @@ const WINDOW: Duration = Duration::from_millis(1);
 /// Waiting for fewer requests saves less than the timer costs.
 const BATCH_SIZE_MIN: u32 = 4;
 
-/// From this many forwarded requests per receive on, the clients count as pipelining.
-const FORWARDED_PER_RECEIVE_MIN: u64 = 3;
+/// Traffic counts as bulk from this many commands per receive on.
+const BULK_COMMAND_COUNT_MIN: u64 = 8;
+/// This many bytes of input or output count as one more command.
+pub(super) const BYTES_PER_COMMAND: u64 = 4 << 10;
 
 /// Derives a batch size from the number of recently active clients and their throughput.
 pub(crate) struct BatchSizer {
@@ -26,10 +28,10 @@ pub(crate) struct BatchSizer {
     receive_count: u32,
     /// The batch size computed from the previous window.
     batch_size: u32,
-    /// The core's count of forwarded requests at the start of the window.
-    forwarded_total: u64,
-    /// True if the clients of the previous window sent pipelines that span cores.
-    pub(crate) has_spanning_pipelines: bool,
+    /// The core's count of commands at the start of the window.
+    command_total: u64,
+    /// True if the previous window had bulk traffic.
+    pub(crate) is_bulk: bool,
 }
 
 impl BatchSizer {
@@ -39,8 +41,8 @@ impl BatchSizer {
             active_mask: 0,
             receive_count: 0,
             batch_size: 0,
-            forwarded_total: 0,
-            has_spanning_pipelines: false,
+            command_total: 0,
+            is_bulk: false,
         }
     }
 
@@ -55,7 +57,7 @@ impl BatchSizer {
         &mut self,
         now: Instant,
         wait_max: Duration,
-        forwarded_total: u64,
+        command_total: u64,
     ) -> Option<u32> {
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= WINDOW {
@@ -63,9 +65,9 @@ impl BatchSizer {
             // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
             // of the clients, so the others keep going.
             let batch_size = ((2.0 * expected) as u32).min(self.active_mask.count_ones() / 2);
-            let has_spanning_pipelines = forwarded_total.saturating_sub(self.forwarded_total)
-                >= FORWARDED_PER_RECEIVE_MIN * u64::from(self.receive_count);
-            *self = Self { batch_size, forwarded_total, has_spanning_pipelines, ..Self::new(now) };
+            let is_bulk = command_total.saturating_sub(self.command_total)
+                >= BULK_COMMAND_COUNT_MIN * u64::from(self.receive_count);
+            *self = Self { batch_size, command_total, is_bulk, ..Self::new(now) };
         }
         (self.batch_size >= BATCH_SIZE_MIN).then_some(self.batch_size)
     }
@@ -98,15 +100,15 @@ mod tests {
     }
 
     #[test]
-    fn single_forwarded_requests_are_not_pipelines() {
+    fn single_requests_are_not_bulk_traffic() {
         let start = Instant::now();
         let mut sizer = BatchSizer::new(start);
-        for (window, forwarded_total, expected) in
+        for (window, command_total, expected) in
             [(1, 100, false), (2, 900, true), (3, 1_000, false)]
         {
             (0..100).for_each(|slot| sizer.record(slot));
-            sizer.batch_size(start + WINDOW * window, WAIT_MAX, forwarded_total);
-            assert_eq!(sizer.has_spanning_pipelines, expected, "window {window}");
+            sizer.batch_size(start + WINDOW * window, WAIT_MAX, command_total);
+            assert_eq!(sizer.is_bulk, expected, "window {window}");
         }
     }
 }

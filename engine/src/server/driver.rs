@@ -17,6 +17,7 @@ use gridkv_net::ring::DataRing;
 
 use super::Server;
 use super::accept::{ClientSocket, post_or_return};
+use super::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
 use super::moves::MovedClient;
 use super::session::ParsedBatch;
@@ -208,8 +209,10 @@ impl Driver for ServerCore {
 
     fn expected_batch(&mut self, window: Duration) -> Option<u32> {
         let (state, sizer) = (&self.state, &mut self.server.batch_sizer);
-        let size = sizer.batch_size(state.now, window, state.counters.forwarded);
-        size.filter(|_| state.settings.idle != Idle::Auto || sizer.has_spanning_pipelines)
+        let Counters { commands, input_bytes, output_bytes, .. } = state.counters;
+        let command_total = commands + (input_bytes + output_bytes) / BYTES_PER_COMMAND;
+        let size = sizer.batch_size(state.now, window, command_total);
+        size.filter(|_| state.settings.idle != Idle::Auto || sizer.is_bulk)
     }
 
     fn add_metrics(&self, metrics: &mut CoreMetrics) {

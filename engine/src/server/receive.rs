@@ -45,6 +45,7 @@ impl Server {
     pub(super) fn on_readable(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
         session.client.active_at = state.now;
+        self.batch_sizer.record(id.slot());
         session.replies.acquire_buffer(&mut self.buffer_pool);
         let previous_len = session.input.len();
         let pause = loop {

@@ -19,6 +19,9 @@ use crossbeam_channel::Sender;
 
 use super::{Arena, Mapping, UNIT_BYTES, VALUE_ALIGNMENT};
 
+/// A pool retains at most this much beyond its peak, for requests on their way to other cores.
+const EXTRA_BYTES_MAX: usize = 32 << 20;
+
 /// An allocated extent that is freed on drop.
 pub(crate) struct SharedExtent {
     addresses: Range<usize>,
@@ -88,7 +91,7 @@ impl Arena {
 /// Allocates the buffers into which one core receives large requests.
 ///
 /// A store can keep a value in its buffer: see [`Records::offer`](crate::Records::offer). Free
-/// memory stays resident up to twice the recent peak of the buffers being filled, so that a steady
+/// memory stays resident up to about the recent peak of the buffers being filled, so that a steady
 /// stream of requests causes no page faults.
 #[derive(Default)]
 pub struct ReceivePool {
@@ -119,14 +122,15 @@ impl ReceivePool {
         self.filling_bytes.get()
     }
 
-    /// Lowers the recorded peak by a quarter. Call this about ten times per second.
+    /// Lowers the recorded peak by 1/32. At ten calls per second, it halves every two seconds.
     pub fn decay(&mut self) {
-        self.set_peak(self.peak_bytes / 4 * 3);
+        self.set_peak(self.peak_bytes / 32 * 31);
     }
 
     fn set_peak(&mut self, bytes: usize) {
         self.peak_bytes = bytes.max(self.filling_bytes());
-        self.arena.retained_units = 2 * self.peak_bytes / UNIT_BYTES;
+        self.arena.retained_units =
+            (self.peak_bytes + self.peak_bytes.min(EXTRA_BYTES_MAX)) / UNIT_BYTES;
     }
 
     /// Releases up to 2 MiB of surplus memory to the kernel. Returns true if there was any.
@@ -220,7 +224,7 @@ mod tests {
         let mut pool = ReceivePool::default();
         drop(filled(&mut pool, 1));
         assert!(!pool.reclaim());
-        (0..50).for_each(|_| pool.decay());
+        (0..200).for_each(|_| pool.decay());
         while pool.reclaim() {}
         assert!(pool.arena.resident_bytes() < LEN / 4);
     }
