@@ -15,6 +15,7 @@
 //!   with requests for that core are paused until replies arrive.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use arrayvec::ArrayVec;
 use bytes::Bytes;
@@ -42,6 +43,19 @@ const SPARE_COUNT_MAX: usize = 16;
 const SPARE_BYTES_MAX: usize = 128 << 10;
 /// The number of links that one word of [`CoreLinks::dirty`] covers.
 const WORD_BITS: usize = u64::BITS as usize;
+
+/// Return paths are used for batches of up to this many replies. A larger batch is worth a wake-up.
+const DIRECT_REPLY_COUNT_MAX: usize = 8;
+
+/// A way for the core that serves a forwarded request to reply to the client itself. The reply still
+/// returns to the client's core, but need not wake it.
+pub trait ReturnPath: Send + Sync {
+    /// Sends as much of `reply` as possible without waiting. Returns true if that was all of it.
+    fn send(&self, reply: &[u8]) -> bool;
+}
+
+/// A return path, with the number of its request.
+type NumberedPath = (u64, Arc<dyn ReturnPath>);
 
 /// A batch from one core to another. Batches between two cores must arrive in order.
 pub enum Mail {
@@ -76,6 +90,7 @@ struct Buffers {
     bytes: Vec<u8>,
     /// The requests or values that are passed by reference.
     shared: Vec<Bytes>,
+    paths: Vec<NumberedPath>,
 }
 
 /// A batch of requests for keys that the receiving core owns.
@@ -100,6 +115,8 @@ struct BatchCursor {
 #[derive(Default)]
 pub struct ReplyBatch {
     from: usize,
+    /// True if all replies have already reached their clients through a [`ReturnPath`].
+    pub is_answered: bool,
     buffers: Buffers,
 }
 
@@ -138,6 +155,7 @@ struct BatchedReply {
 struct Outstanding {
     reply_slot: ReplySlot,
     request_bytes: u32,
+    has_path: bool,
 }
 
 /// The state of the exchange with one other core.
@@ -148,6 +166,8 @@ struct CoreLink {
     requests: RequestBatch,
     replies: ReplyBatch,
     messages: Vec<TxnMessage>,
+    /// The return paths of the other core's unanswered requests, in ascending order.
+    paths: VecDeque<NumberedPath>,
     is_stopped: bool,
     /// The requests from number `first_id` on. `None` marks one that completed before an earlier
     /// one.
@@ -167,6 +187,8 @@ pub(crate) struct CoreLinks {
     /// The count and total size of all outstanding requests.
     outstanding_count: usize,
     outstanding_bytes: usize,
+    /// The number of outstanding requests that have a return path.
+    pub(crate) path_count: usize,
     /// The emptied buffers of received batches.
     spares: Vec<Buffers>,
     /// See [`Core::offer`](crate::machine::Core::offer).
@@ -228,10 +250,29 @@ impl CoreLinks {
             link.requests.buffers = self.spares.pop().unwrap_or_default();
         }
         let request_bytes = link.requests.buffers.push_request(header, args, self.offered.as_ref());
-        link.outstanding.push_back(Some(Outstanding { reply_slot, request_bytes }));
+        link.outstanding.push_back(Some(Outstanding {
+            reply_slot,
+            request_bytes,
+            has_path: false,
+        }));
         link.outstanding_bytes += request_bytes as usize;
         self.outstanding_bytes += request_bytes as usize;
         self.outstanding_count += 1;
+    }
+
+    /// See [`Core::attach_return_path`](crate::machine::Core::attach_return_path).
+    pub(crate) fn attach_path(&mut self, core: usize, path: Arc<dyn ReturnPath>) {
+        let link = &mut self.links[core];
+        // A link to a stopped core has no requests.
+        let Some(Some(request)) = link.outstanding.back_mut() else { return };
+        request.has_path = true;
+        self.path_count += 1;
+        link.requests.buffers.paths.push((link.first_id + link.outstanding.len() as u64 - 1, path));
+    }
+
+    /// Keeps the return paths of a received batch until their replies are posted.
+    pub(crate) fn accept_paths(&mut self, batch: &mut RequestBatch) {
+        self.links[batch.from].paths.extend(batch.buffers.paths.drain(..));
     }
 
     /// Adds a reply to the next batch for `core`.
@@ -297,11 +338,12 @@ impl CoreLinks {
         let link = &mut self.links[reply.from];
         let index =
             usize::try_from(reply.id - link.first_id).expect("the request index fits into usize");
-        let Outstanding { reply_slot, request_bytes } =
+        let Outstanding { reply_slot, request_bytes, has_path } =
             link.outstanding[index].take().expect("a request gets only one reply");
         link.outstanding_bytes -= request_bytes as usize;
         self.outstanding_bytes -= request_bytes as usize;
         self.outstanding_count -= 1;
+        self.path_count -= usize::from(has_path);
         while let Some(None) = link.outstanding.front() {
             link.outstanding.pop_front();
             link.first_id += 1;
@@ -316,7 +358,7 @@ impl CoreLinks {
         else {
             return;
         };
-        let Buffers { requests, args, replies, bytes, shared } = &mut buffers;
+        let Buffers { requests, args, replies, bytes, shared, .. } = &mut buffers;
         let capacity = bytes.capacity().max(size_of_val(&args[..])).max(size_of_val(&replies[..]));
         if self.spares.len() < SPARE_COUNT_MAX && capacity <= SPARE_BYTES_MAX {
             requests.clear();
@@ -335,6 +377,8 @@ impl CoreLinks {
         link.requests = RequestBatch::new(self.local_core);
         link.replies = ReplyBatch::new(self.local_core);
         link.messages.clear();
+        link.paths.clear();
+        self.path_count -= link.outstanding.iter().flatten().filter(|it| it.has_path).count();
         link.is_stopped = true;
         self.outstanding_bytes -= std::mem::take(&mut link.outstanding_bytes);
         self.outstanding_count -= link.outstanding.iter().flatten().count();
@@ -374,12 +418,26 @@ impl CoreLink {
         false
     }
 
+    /// Sends the replies that have a return path. Returns true if all replies were sent.
+    fn answer_directly(&mut self, batch: &ReplyBatch) -> bool {
+        let is_small = batch.buffers.replies.len() <= DIRECT_REPLY_COUNT_MAX;
+        let mut is_answered = true;
+        for ForwardedReply { id, part, bytes, value, .. } in batch.iter() {
+            let position = self.paths.binary_search_by_key(&id, |(id, _)| *id);
+            let path = position.ok().and_then(|position| self.paths.remove(position));
+            let is_encoded = part == PartOutcome::Reply && value.is_none();
+            is_answered &= is_small && is_encoded && path.is_some_and(|(_, path)| path.send(bytes));
+        }
+        is_answered
+    }
+
     /// Takes the next batch. Replies and transaction messages go first, because they free
     /// resources.
     fn take_mail(&mut self) -> Option<Mail> {
         let from = self.requests.from;
         if !self.replies.buffers.replies.is_empty() {
-            let batch = std::mem::replace(&mut self.replies, ReplyBatch::new(from));
+            let mut batch = std::mem::replace(&mut self.replies, ReplyBatch::new(from));
+            batch.is_answered = !self.paths.is_empty() && self.answer_directly(&batch);
             return Some(Mail::Replies(batch));
         }
         if !self.messages.is_empty() {

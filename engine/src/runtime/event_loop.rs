@@ -157,11 +157,19 @@ impl<D: Driver> EventLoop<'_, D> {
         }
         let mut stopwatch = Stopwatch::start(state.now);
         state.refresh_wall_time();
+        // A client that another core has answered directly may have sent its next request.
+        let is_mail_first = state.core.has_return_paths() && !self.mailbox.is_empty();
+        let received = is_mail_first.then(|| self.handle_messages());
+        stopwatch.lap(&stalls, Phase::Mailbox, is_mail_first);
         let served_clients = self.driver.serve();
         stopwatch.lap(&stalls, Phase::Clients, served_clients);
-        let received = self.handle_messages();
+        let received = received.unwrap_or_else(|| self.handle_messages());
         let completed_tasks = self.deliver_task_replies();
-        stopwatch.lap(&stalls, Phase::Mailbox, received.count > 0 || completed_tasks);
+        stopwatch.lap(
+            &stalls,
+            Phase::Mailbox,
+            (received.count > 0 && !is_mail_first) || completed_tasks,
+        );
         let has_ticked = self.run_timers();
         stopwatch.lap(&stalls, Phase::Timers, has_ticked);
         // The stores run between the two cluster phases, so that peer writes are committed together

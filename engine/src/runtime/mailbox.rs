@@ -6,7 +6,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::{Event, EventListener};
@@ -71,6 +71,9 @@ pub(crate) struct Port {
     doorbell: Arc<Doorbell>,
     /// Notified when a full mailbox has free capacity again.
     capacity_freed: Event,
+    /// The number of the core's clients that wait behind a request with a return path. The core
+    /// raises it before it checks its mailbox and sleeps, and a sender reads it after posting.
+    pub(crate) blocked_client_count: AtomicUsize,
     stopped: AtomicBool,
     drained: AtomicBool,
     closing: AtomicBool,
@@ -87,6 +90,7 @@ impl Port {
             receiver: receiver.clone(),
             doorbell,
             capacity_freed: Event::new(),
+            blocked_client_count: AtomicUsize::new(0),
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -123,7 +127,14 @@ impl Port {
     /// Posts a batch from another core, or returns it if the mailbox is full. A batch for a stopped
     /// core is dropped, because all cores learn of the stop and abandon their requests to it.
     pub(crate) fn try_post_mail(&self, mail: Mail, ring_doorbell: impl FnOnce()) -> Option<Mail> {
-        match self.try_post_with(Message::Mail(mail), ring_doorbell) {
+        let is_answered = matches!(&mail, Mail::Replies(batch) if batch.is_answered);
+        let ring_if_needed = || {
+            fence(Ordering::SeqCst);
+            if !is_answered || self.blocked_client_count.load(Ordering::Relaxed) > 0 {
+                ring_doorbell();
+            }
+        };
+        match self.try_post_with(Message::Mail(mail), ring_if_needed) {
             Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
             _ => None,
         }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use crossbeam_channel::TrySendError;
 
 use super::Server;
+use super::return_path::SocketPath;
 use super::session::{Client, Session};
 use crate::config::{ClientAddress, ClientCertificates};
 use crate::peers::redis_view::router::CorePort;
@@ -101,8 +102,10 @@ impl Server {
         self.insert_session(Box::new(Session::new(client, id, tls, state.now)));
     }
 
-    pub(super) fn insert_session(&mut self, session: Box<Session>) {
+    pub(super) fn insert_session(&mut self, mut session: Box<Session>) {
         let id = session.connection;
+        let sender = self.ring.remote_sender(id).filter(|_| session.tls.is_none());
+        session.return_path = sender.map(|it| SocketPath::new(it, self.tick_started_at));
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }

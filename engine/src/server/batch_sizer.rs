@@ -10,7 +10,7 @@
 use std::time::{Duration, Instant};
 
 /// The time over which demand is measured.
-const WINDOW: Duration = Duration::from_millis(1);
+const WINDOW: Duration = Duration::from_millis(8);
 
 /// Waiting for fewer requests saves less than the timer costs.
 const BATCH_SIZE_MIN: u32 = 4;
@@ -62,11 +62,14 @@ impl BatchSizer {
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= WINDOW {
             let expected = wait_max.div_duration_f32(elapsed) * self.receive_count as f32;
-            // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
-            // of the clients, so the others keep going.
-            let batch_size = ((2.0 * expected) as u32).min(self.active_mask.count_ones() / 2);
             let is_bulk = command_total.saturating_sub(self.command_total)
                 >= BULK_COMMAND_COUNT_MIN * u64::from(self.receive_count);
+            // Requests arrive in bursts, so twice the mean is often reached. Bulk traffic is worth the
+            // whole wait as soon as that saves a wake-up.
+            let wanted =
+                if is_bulk && expected >= 1.0 { u32::MAX } else { (2.0 * expected) as u32 };
+            // Wait for at most half of the clients, so the others keep going.
+            let batch_size = wanted.min(self.active_mask.count_ones() / 2);
             *self = Self { batch_size, command_total, is_bulk, ..Self::new(now) };
         }
         (self.batch_size >= BATCH_SIZE_MIN).then_some(self.batch_size)
@@ -81,7 +84,7 @@ mod tests {
 
     #[test]
     fn batch_needs_many_clients_and_many_requests() {
-        for (client_count, receive_count, millis, expected) in [
+        for (client_count, receives_per_ms, window_count, expected) in [
             (50, 1_000, 1, Some(25)),
             (5_000, 5_000, 1, Some(32)),
             (50, 52, 1, Some(10)),
@@ -91,10 +94,10 @@ mod tests {
         ] {
             let start = Instant::now();
             let mut sizer = BatchSizer::new(start);
-            (0..receive_count).for_each(|number| sizer.record(number % client_count));
-            let now = start + WINDOW * millis;
+            (0..8 * receives_per_ms).for_each(|number| sizer.record(number % client_count));
+            let now = start + WINDOW * window_count;
             let actual = sizer.batch_size(now, WAIT_MAX, 0);
-            assert_eq!(actual, expected, "{client_count}, {receive_count}");
+            assert_eq!(actual, expected, "{client_count}, {receives_per_ms}");
             assert_eq!(sizer.batch_size(now + WINDOW, WAIT_MAX, 0), None, "after a quiet window");
         }
     }

@@ -153,6 +153,8 @@ impl Driver for ServerCore {
         let Self { server, state } = self;
         match event {
             DriverEvent::Replies(batch) => {
+                // The mailbox may be read before `serve`.
+                state.base.recorder.requests.begin_iteration(state.base.now);
                 server.deliver_batch(state, &batch);
                 state.core.recycle(Mail::Replies(batch));
                 server.wake_stalled(state);

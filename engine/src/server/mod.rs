@@ -28,6 +28,7 @@ mod output;
 pub(crate) mod plugin;
 mod pre_auth;
 mod receive;
+mod return_path;
 mod rewrite;
 pub(crate) mod session;
 mod shared;
@@ -329,8 +330,11 @@ impl Server {
     }
 
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
-        let Some(session) = self.take_session(id) else { return };
+        let Some(mut session) = self.take_session(id) else { return };
         session.client.liveness.mark_disconnected();
+        if let Some(path) = &mut session.return_path {
+            path.reclaim(state.port());
+        }
         self.forget(state, &session);
     }
 

@@ -11,6 +11,7 @@
 //! - A command that visits all clients sees each exactly once. See [`on_all_clients`].
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ const CLIENT_COUNT_MIN: usize = 64;
 
 /// A connection on its way to another core.
 pub(super) struct MovedClient {
-    socket: OwnedFd,
+    socket: Arc<OwnedFd>,
     profile: ClientProfile,
     tls: Option<Box<TlsConnection>>,
     input: Vec<u8>,
@@ -89,7 +90,7 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         session: Session,
-        socket: OwnedFd,
+        socket: Arc<OwnedFd>,
         core: usize,
     ) {
         self.forget(state, &session);

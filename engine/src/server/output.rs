@@ -59,6 +59,7 @@ impl Server {
             if let Some(core) = session.affinity.take_winner() {
                 self.begin_move(state, &mut session, core);
             }
+            session.await_return_path(state);
             let output = self.flush_session(state, &mut session);
             let is_direct = may_be_direct && !session.is_paused;
             self.put_back(session);

@@ -9,6 +9,7 @@
 //!   submissions.
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use super::outgoing::PendingSend;
 
@@ -67,7 +68,7 @@ pub enum ReceiveMode {
 /// The socket and I/O state of one connection.
 pub(super) struct Connection {
     pub(super) generation: u32,
-    pub(super) socket: OwnedFd,
+    pub(super) socket: Arc<OwnedFd>,
     pub(super) receive_state: ReceiveState,
     /// The mode that the owner has chosen, and the mode of the latest receive.
     pub(super) mode: ReceiveMode,
@@ -98,7 +99,7 @@ pub(super) struct Connections {
 pub(super) const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 impl Connections {
-    pub(super) fn insert(&mut self, socket: OwnedFd) -> ConnectionId {
+    pub(super) fn insert(&mut self, socket: Arc<OwnedFd>) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::Free { generation: 0 });
             u32::try_from(self.slots.len() - 1).expect("descriptors run out before slots do")

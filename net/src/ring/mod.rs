@@ -73,6 +73,7 @@ use self::epoll::Epoll;
 pub use self::event::{Completed, Event, Interest, Received, Wait};
 use self::kernel::Kernel;
 use self::request::{Completion, Request};
+pub use self::send::RemoteSender;
 use self::setup::build;
 pub use self::setup::{Config, SetupError};
 use self::wake::Siblings;
@@ -268,8 +269,8 @@ impl DataRing {
     }
 
     /// Takes ownership of a connected socket and reads from it until it is paused or closed.
-    pub fn adopt(&mut self, socket: OwnedFd) -> ConnectionId {
-        let id = self.connections.insert(socket);
+    pub fn adopt(&mut self, socket: impl Into<Arc<OwnedFd>>) -> ConnectionId {
+        let id = self.connections.insert(socket.into());
         self.arm_receive(id);
         id
     }
@@ -281,7 +282,7 @@ impl DataRing {
 
     /// Removes a paused connection from the ring and returns its socket, for another ring to adopt.
     /// No event follows. Returns `None` while operations are in flight, or once the input has ended.
-    pub fn detach(&mut self, id: ConnectionId) -> Option<OwnedFd> {
+    pub fn detach(&mut self, id: ConnectionId) -> Option<Arc<OwnedFd>> {
         let connection = self.connections.get_mut(id)?;
         let is_idle = connection.in_flight == 0 && connection.receive_state == ReceiveState::Paused;
         is_idle.then(|| self.connections.remove(id).socket)

@@ -1,6 +1,7 @@
 //! Sending data, with at most one send in flight per connection.
 
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use rustix::net::SendFlags;
@@ -10,7 +11,26 @@ use super::outgoing::PendingSend;
 use super::request::Completion;
 use super::{ConnectionId, DataRing, Event, Operation};
 
+/// Sends on a connection from another thread. It does not keep the connection open. The caller
+/// must ensure that the ring sends nothing on the connection at the same time.
+#[derive(Debug)]
+pub struct RemoteSender(Weak<OwnedFd>);
+
+impl RemoteSender {
+    /// Sends with one system call that does not block. Returns the number of bytes that the kernel
+    /// has accepted, which is 0 after any error.
+    pub fn send(&self, bytes: &[u8]) -> usize {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        self.0.upgrade().map_or(0, |socket| rustix::net::send(socket, bytes, flags).unwrap_or(0))
+    }
+}
+
 impl DataRing {
+    /// Returns a sender for another thread, unless the connection is closed.
+    pub fn remote_sender(&mut self, id: ConnectionId) -> Option<RemoteSender> {
+        self.connections.get_mut(id).map(|it| RemoteSender(Arc::downgrade(&it.socket)))
+    }
+
     /// Sends all of `bytes`. [`Event::Sent`] reports when the kernel has accepted them.
     ///
     /// # Panics

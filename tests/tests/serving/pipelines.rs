@@ -217,3 +217,22 @@ fn values_of_any_size_round_trip() {
         }
     }
 }
+
+/// Requests that arrive one by one are answered by either core, until the socket is full.
+#[test]
+fn direct_replies_keep_order_in_full_socket() {
+    let node = Node::on_two_cores();
+    let (mut client, mut other, keys) = (node.connect(), node.connect(), node.key_per_shard());
+    let values = ["a".repeat(30_000), "b".repeat(30_001)];
+    keys.iter().zip(&values).for_each(|(key, value)| client.call_ok(&["SET", key, value]));
+    for index in 0..600 {
+        client.send(&["GET", &keys[index % 2]]);
+        if index % 5 > 0 {
+            other.call(&["EXISTS", &keys[0], &keys[1]]);
+        }
+    }
+    for index in 0..600 {
+        assert!(client.reply() == bulk(&values[index % 2]), "reply {index}");
+    }
+    assert_eq!(client.cmd("ECHO end"), bulk("end"));
+}

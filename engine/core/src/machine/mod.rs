@@ -66,7 +66,7 @@ pub enum CoreOutput {
 /// The number of pending requests, by the resource that they wait for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueLengths {
-    /// Waiting for other cores.
+    /// Waiting for other cores, excluding those that may have been answered through a return path.
     pub cores: usize,
     /// Waiting for a disk read, for space in a write-ahead log, or for a lock.
     pub disk: usize,
@@ -312,7 +312,7 @@ impl Core {
     /// Returns the number of pending requests, excluding the held replies in connection queues.
     pub fn queue_lengths(&self) -> QueueLengths {
         QueueLengths {
-            cores: self.links.outstanding_count(),
+            cores: self.links.outstanding_count() - self.links.path_count,
             disk: self.disk_queue.len(),
             log: self.commit_queue.owned_reply_count(),
             replicas: self.replication.as_ref().map_or(0, |it| it.coordinator().op_count()),

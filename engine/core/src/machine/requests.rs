@@ -1,6 +1,8 @@
 //! The path of a single-key request. It runs immediately, or queues behind earlier work and the
 //! disk. Its reply is then held until the write-ahead log is durable.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
@@ -11,7 +13,7 @@ use crate::account::WorkBudget;
 use crate::commands::failure::Failure;
 use crate::commands::{Command, Flag, ReplySink};
 use crate::commit_queue::HeldReplies;
-use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch};
+use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
 use crate::disk_queue::{DiskQueue, QueueId, Work};
 use crate::dispatch::QueuedRequest;
 use crate::error::Error;
@@ -131,6 +133,18 @@ impl Core {
         self.disk_queue.push(Some(header.token), Work::Request(request), waits);
     }
 
+    /// Lets `core` answer the request that was just forwarded to it through `path`. The client must
+    /// have no earlier reply outstanding or unsent, and the command must not publish messages.
+    pub fn attach_return_path(&mut self, core: usize, path: Arc<dyn ReturnPath>) {
+        self.links.attach_path(core, path);
+    }
+
+    /// Returns true if replies may have arrived from other cores without a wake-up.
+    #[inline]
+    pub const fn has_return_paths(&self) -> bool {
+        self.links.path_count > 0
+    }
+
     /// Queues a job for which [`Core::try_run`] returned `None`.
     pub fn defer_job(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
@@ -174,6 +188,7 @@ impl Core {
     /// Serves a batch from another core until it is done or the work budget is exhausted. The
     /// driver must offer the remainder again before any later batch.
     pub fn serve_batch(&mut self, batch: &mut RequestBatch) {
+        self.links.accept_paths(batch);
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
         batch.serve_each(self, prefetch, |core, request| {
             let started_at = (!request.header.command.has(Flag::Fast))

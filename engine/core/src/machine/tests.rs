@@ -437,3 +437,43 @@ fn large_value_crosses_cores_without_a_copy() {
     let value = round_trip(&mut pair, &args, header(command, b"a"), 2).unwrap();
     assert_eq!(value.as_ptr_range(), request[4..].as_ptr_range());
 }
+
+/// A socket that has space for this many bytes.
+struct Socket(usize);
+
+impl crate::core_forwarding::ReturnPath for Socket {
+    fn send(&self, reply: &[u8]) -> bool {
+        assert_eq!(reply, b"$1\r\nx\r\n");
+        reply.len() <= self.0
+    }
+}
+
+#[test]
+fn only_completely_sent_batches_are_answered() {
+    for (requests, expected) in [
+        (&[("GET a", Some(7)), ("GET a", Some(7))][..], true),
+        (&[("GET a", Some(6)), ("GET a", Some(7))], false),
+        (&[("STRLEN a", None), ("GET a", Some(7))], false),
+        (&[("INCR a", Some(7))], false),
+    ] {
+        let mut pair = Pair::new(None);
+        pair.send("SET a x");
+        pair.run_until_idle();
+        for (line, space) in requests {
+            pair.send(line);
+            if let Some(space) = space {
+                pair.cores[0].attach_return_path(1, std::sync::Arc::new(Socket(*space)));
+            }
+        }
+        pair.run_iteration(0);
+        let mut is_answered = None;
+        // The mailbox is full at first.
+        pair.cores[1].post(|_, mail| {
+            is_answered = Some(matches!(&mail, Mail::Replies(batch) if batch.is_answered));
+            Some(mail)
+        });
+        assert_eq!(is_answered, Some(expected), "{requests:?}");
+        pair.run_until_idle();
+        assert!(!pair.cores[0].has_return_paths());
+    }
+}

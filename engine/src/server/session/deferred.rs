@@ -1,10 +1,13 @@
 //! Completes the deferred replies of a session.
 
+use std::time::Instant;
+
 use bytes::Bytes;
+use gridkv_core::machine::QueueLengths;
 use gridkv_core::replies::CompletedReply;
 use gridkv_core::reply_to::PartOutcome;
 
-use super::{Session, WINDOW_BYTES, WINDOW_MAX};
+use super::{Phase, Session, WINDOW_BYTES, WINDOW_MAX};
 use crate::server::state::ServerState;
 use crate::telemetry::requests::RequestStart;
 
@@ -18,6 +21,14 @@ impl Session {
         part: PartOutcome,
         bytes: &[u8],
     ) {
+        if let Some(sent) = self.reclaim_path(state, sequence) {
+            return self.deliver_remainder(
+                state,
+                sequence,
+                (part == PartOutcome::Reply).then_some(bytes),
+                sent,
+            );
+        }
         self.adjust_window(bytes.len());
         if let Some(completed) = self.replies.deliver(sequence, part, bytes) {
             self.complete(state, sequence, completed);
@@ -31,9 +42,57 @@ impl Session {
         sequence: u64,
         value: Bytes,
     ) {
+        self.reclaim_path(state, sequence);
         self.adjust_window(value.len());
         if let Some(completed) = self.replies.deliver_value(sequence, value) {
             self.complete(state, sequence, completed);
+        }
+    }
+
+    /// Takes back the return path if it was lent for the reply `sequence`. Returns how many bytes the
+    /// other core has sent and when, unless there were none.
+    #[inline]
+    fn reclaim_path(&mut self, state: &mut ServerState, sequence: u64) -> Option<(usize, Instant)> {
+        let path = self.return_path.as_mut()?;
+        let (_, started_at) = path.lent_for.filter(|(lent, _)| *lent == sequence)?;
+        let sent = path.reclaim(state.port());
+        let waited = sent.map_or(state.now, |(_, at)| at).saturating_duration_since(started_at);
+        state.counters.waits.record(QueueLengths { cores: 1, ..QueueLengths::default() }, waited);
+        sent
+    }
+
+    /// Completes a reply that another core has sent in whole or in part. `reply` is `None` if that
+    /// core has stopped since, in which case the connection cannot continue.
+    fn deliver_remainder(
+        &mut self,
+        state: &mut ServerState,
+        sequence: u64,
+        reply: Option<&[u8]>,
+        (sent_bytes, sent_at): (usize, Instant),
+    ) {
+        state.counters.output_bytes += sent_bytes as u64;
+        // The reply stays outstanding, which keeps later output from following a truncated one.
+        let Some(reply) = reply else { return self.abort(state.now) };
+        if let Some((mut start, _)) =
+            self.replies.deliver(sequence, PartOutcome::Reply, &reply[sent_bytes..])
+        {
+            // The time that this core has slept since the send is not part of the latency.
+            start.at += state.now.saturating_duration_since(sent_at);
+            self.complete(state, sequence, (start, reply.len()));
+        }
+    }
+
+    /// Requests a wake-up if anything waits behind a reply that another core may send.
+    #[inline]
+    pub(in crate::server) fn await_return_path(&mut self, state: &ServerState) {
+        if let Some(path) = &mut self.return_path
+            && let Some((sequence, _)) = path.lent_for
+            && (self.replies.next_sequence() > sequence + 1
+                || self.is_paused
+                || self.is_eof
+                || self.phase != Phase::Serving)
+        {
+            path.request_wakeup(state.port());
         }
     }
 

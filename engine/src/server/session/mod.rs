@@ -46,6 +46,7 @@ use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
 use crate::server::input::Input;
+use crate::server::return_path::SocketPath;
 use crate::server::state::{RequestSizes, ServerState};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
 
@@ -175,6 +176,8 @@ pub(crate) struct Session {
     pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
     /// The WAL sync that the output is waiting for, as registered with the core.
     pub(super) awaited_hold: Option<DurablePoint>,
+    /// `None` with TLS, whose state belongs to this core.
+    pub(super) return_path: Option<SocketPath>,
     pub(super) affinity: Affinity,
     /// True while the connection is being drained for a move to another core.
     pub(super) is_moving: bool,
@@ -213,6 +216,7 @@ impl Session {
             input: Input::default(),
             direct_reads_left: 0,
             received_bytes: 0,
+            return_path: None,
             affinity: Affinity::default(),
             is_moving: false,
             next_move_at: now,

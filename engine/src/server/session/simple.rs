@@ -36,7 +36,21 @@ impl Session {
             state.core.shards.prefetch(batch.tokens());
         }
         self.replies.begin();
-        self.run_simple(state, &batch)
+        let was_idle = self.replies.is_drained() && self.sending_bytes == 0;
+        let consumed = self.run_simple(state, &batch);
+        if let [token] = *batch.tokens()
+            && was_idle
+            && consumed == input.len()
+            && !state.core.shards.owns(token)
+            && let Some(path) = &mut self.return_path
+        {
+            let (core, path) = (
+                state.core.shards.core_of(token),
+                path.lend(self.replies.next_sequence() - 1, state.now),
+            );
+            state.core.attach_return_path(core, path);
+        }
+        consumed
     }
 
     /// Runs requests until one must wait for capacity or may be redirected. Returns the number of
