@@ -136,7 +136,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
          needed with lsm)";
     "pinned": "true|false" = "true",
-        "pin each core to one CPU";
+        "pin each core to one CPU (false also allows more cores than CPUs, for tests)";
     "runtime": "auto|io_uring|portable" = "auto",
         "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise \
          portable)";

@@ -127,7 +127,7 @@ impl PeerHost {
     /// Brings the slot map up to date, and announces this node's ports where that is due. Has no
     /// effect except on the control core of a cluster node.
     pub(crate) fn update_slot_map(&mut self) {
-        let Some(replication) = self.control().and(self.replication()) else { return };
+        let Some(replication) = self.control().and_then(|_| self.replication()) else { return };
         let Some(state) = replication.state() else { return };
         let topology = Arc::clone(&state.topology);
         let leaders = Leaders::new(state, replication.readable_nodes());

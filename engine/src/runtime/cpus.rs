@@ -17,6 +17,9 @@ const KERNELS_WITH_BUGS: [(u32, u32, u32); 2] = [(6, 1, 141), (6, 15, 4)];
 /// Maximum number of engine cores that are counted per CPU.
 const SLOTS_PER_CPU: usize = 16;
 
+/// Up to this many unpinned cores may run on fewer CPUs.
+const UNPINNED_COUNT_MAX: usize = 256;
+
 /// Rejects a kernel that is too old, and warns about one with known bugs.
 pub(crate) fn check_kernel() -> Result<(), OpenError> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -72,6 +75,14 @@ pub(crate) fn select(cores: &Cores) -> Result<CpuClaims, OpenError> {
         },
     };
     Ok(claim(&candidates, count, claim_slot))
+}
+
+/// Like [`select`], for cores that are not pinned and may therefore outnumber the CPUs.
+pub(crate) fn select_unpinned(cores: &Cores) -> Result<CpuClaims, OpenError> {
+    let Cores::Count(count @ ..=UNPINNED_COUNT_MAX) = *cores else { return select(cores) };
+    let mut claims = select(&Cores::Count(count.min(allowed_cpus().len())))?;
+    claims.cpus = claims.cpus.iter().copied().cycle().take(count).collect();
+    Ok(claims)
 }
 
 /// Claims `count` of the CPUs: first those that no engine uses, then those with one core, and so

@@ -82,6 +82,7 @@ pub(crate) struct Port {
 /// The receiving end of a core's mailbox.
 pub(crate) type Mailbox = Receiver<Message>;
 
+#[expect(clippy::result_large_err, reason = "boxing a batch would allocate for each message")]
 impl Port {
     pub(crate) fn new(doorbell: Arc<Doorbell>) -> (Self, Mailbox) {
         let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);

@@ -134,7 +134,8 @@ impl CoreThreads {
         last_core: LastCore,
     ) -> Result<(Self, Option<HostedCore>), OpenError> {
         apply_backend_retention(&mut config, &extensions.registry)?;
-        let cpu_claims = cpus::select(&config.cores)?;
+        let select = if config.is_pinned { cpus::select } else { cpus::select_unpinned };
+        let cpu_claims = select(&config.cores)?;
         let core_count = cpu_claims.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
         check_descriptors(core_count)?;

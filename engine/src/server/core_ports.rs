@@ -124,7 +124,7 @@ impl CorePorts {
 /// Returns the address at which clients reach the main port that is bound to `address`.
 fn main_endpoint(config: &Config, mut address: SocketAddr, cluster_ip: Option<IpAddr>) -> Endpoint {
     if address.ip().to_canonical().is_unspecified() {
-        address.set_ip(cluster_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
+        address.set_ip(cluster_ip.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into()));
     }
     config.announce.clone().unwrap_or_else(|| address.into())
 }
@@ -151,7 +151,9 @@ impl Block<'_> {
             true => (config.core_ports.first_tls, config.tls.address),
             false => (config.core_ports.first, config.listen.iter().find_map(|it| it.tcp())),
         };
-        if let Some(first) = configured.or(main.map(|it| it.port()).filter(|port| *port == 0)) {
+        if let Some(first) =
+            configured.or_else(|| main.map(|it| it.port()).filter(|port| *port == 0))
+        {
             return self.bind(config, first);
         }
         match self.bind(config, default_first_port(self.main.port)) {

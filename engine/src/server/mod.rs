@@ -408,7 +408,7 @@ impl Server {
             longest_bytes = longest_bytes.max(reply.value.map_or(reply.bytes.len(), |it| it.len()));
             match (current.as_deref_mut(), reply.value) {
                 (Some(session), Some(value)) => {
-                    session.deliver_value(state, sequence, value.clone())
+                    session.deliver_value(state, sequence, value.clone());
                 }
                 (session, _) => deliver_part(state, session, sequence, reply.part, reply.bytes),
             }

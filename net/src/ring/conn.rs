@@ -161,9 +161,9 @@ mod tests {
     #[test]
     fn reused_slot_rejects_its_old_id() {
         let mut connections = Connections::default();
-        let old = connections.insert(socket());
+        let old = connections.insert(socket().into());
         connections.remove(old);
-        let new = connections.insert(socket());
+        let new = connections.insert(socket().into());
         assert_eq!(old.slot(), new.slot());
         assert!(connections.get_mut(old).is_none());
         assert!(connections.get_mut(new).is_some());

@@ -79,7 +79,7 @@ fn long_pipeline_keeps_backpressure_across_moves() {
     let (mut send, value) = (client.sender(), "v".repeat(400));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            keys.iter().for_each(|key| send(&encode(&["SET", key, &value]).repeat(40_000)))
+            keys.iter().for_each(|key| send(&encode(&["SET", key, &value]).repeat(40_000)));
         });
         (0..80_000).for_each(|_| assert_eq!(client.reply_bytes(), b"+OK\r\n"));
     });

@@ -236,3 +236,15 @@ fn direct_replies_keep_order_in_full_socket() {
     }
     assert_eq!(client.cmd("ECHO end"), bulk("end"));
 }
+
+#[test]
+fn pipeline_over_many_cores_keeps_its_order() {
+    let node = Node::start_with(
+        gridkv_tests::node::Shape { cores: 1, shards: 8 },
+        &[("cores", "8"), ("pinned", "false")],
+    );
+    let (mut client, keys) = (node.connect(), node.keys_per_shard(50));
+    client.pipeline(keys.iter().map(|key| format!("SET {key} {key}")));
+    let replies = client.pipeline(keys.iter().map(|key| format!("GET {key}")));
+    assert_eq!(replies, keys.iter().map(bulk).collect::<Vec<_>>());
+}
