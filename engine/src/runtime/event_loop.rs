@@ -326,7 +326,9 @@ impl<D: Driver> EventLoop<'_, D> {
         let window = match state.settings.idle {
             Idle::Batch(window) => Some(window),
             // In-process callers and replicas are never delayed unless the operator asks for it.
-            Idle::Auto if state.now >= self.callers_active_until && !state.is_replicated() => {
+            Idle::Auto
+                if state.now >= self.callers_active_until && state.core.replication.is_none() =>
+            {
                 Some(AUTO_BATCH_WINDOW)
             }
             _ => None,
