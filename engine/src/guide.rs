@@ -98,6 +98,7 @@ macro_rules! links {
 [`CONTRIBUTING.md`]: ../../../../../.github/CONTRIBUTING.md
 [tidy]: ../../../../../tests/tests/tidy/main.rs
 [three-commands]: ../../../../../README.md#run-a-server-or-a-cluster
+[slot-model]: ../../../../../tests/model/src/lib.rs
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs
 [`routing.py`]: ../../../../../tests/clients/routing.py

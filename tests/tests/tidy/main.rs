@@ -11,7 +11,7 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 9] = [
+const PACKAGES: [&str; 10] = [
     "bench",
     "cluster",
     "engine",
@@ -19,6 +19,7 @@ const PACKAGES: [&str; 9] = [
     "net",
     "storage",
     "tests",
+    "tests/model",
     "tests/sim",
     "tests/xtask",
 ];
@@ -110,6 +111,7 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 fn packages_depend_only_downwards() {
     let allowed = BTreeMap::from([
         ("gridkv-cluster", vec![]),
+        ("gridkv-model", vec![]),
         ("gridkv-xtask", vec![]),
         ("gridkv-net", vec!["gridkv-cluster"]),
         ("gridkv-storage", vec!["gridkv-cluster"]),

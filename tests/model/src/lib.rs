@@ -1,0 +1,70 @@
+//! An executable model of the slot-leader protocol. **The engine does not implement this protocol
+//! yet**: it runs CASPaxos for each key. This package is the specification of its replacement.
+//!
+//! Each slot has a leader that executes commands once and replicates batches of their effects.
+//! Plain writes of untagged keys stay leaderless. Each module states its rules and implements them:
+//!
+//! | rules | module | subject |
+//! |---|---|---|
+//! | C | [`consensus`] | takeover and batches |
+//! | P, R | [`clients`] | plain writes and reads |
+//! | A | [`repair`] | catch-up and anti-entropy |
+//! | M | [`membership`] | quorums, slot migration and lost disks |
+//! | G | [`tombstones`] | tombstone garbage collection |
+//! | S | [`snapshots`] | snapshots |
+//!
+//! To read the code as the protocol, take every `self.omits(..)` as false. The tests enable one
+//! [omission] at a time and require a violation.
+//!
+//! # Promises
+//!
+//! 1. An acknowledged write is never lost while fewer than W replicas lose their disks.
+//! 2. A write that starts after another was acknowledged wins over it, despite clock skew.
+//! 3. Operations through a leader are linearizable, and see every acknowledged plain write.
+//! 4. A transaction is atomic and isolated across crashes, failover, migration and snapshots.
+//! 5. While a majority is connected, clients see pauses, not errors.
+//! 6. Every write reports its outcome, and deleted data never comes back.
+//!
+//! [`history::Invariant`] lists the checks. Of promise 5, only the absence of deadlock is
+//! checked ([`progress`]), and of promise 6 only the second half.
+//!
+//! # Scope
+//!
+//! The model has one slot on three or five replicas, with majority quorums, one spare member and
+//! skewed clocks. Messages are lost, duplicated, delayed and reordered. Schedules are random,
+//! because counterexamples are too deep for an exhaustive search: a pass is evidence, not proof.
+//!
+//! Each step is durable at once, and clocks never go back. A read at `quorum`, the repair of one
+//! key and the pinning of all logs take one step each. Not modelled are execution ahead of the
+//! batch in flight, forwarding, leases, expiry, `FLUSHALL`, rolled-back directories, removal of
+//! dead members, changes of the replication factor, and atomicity over several untagged keys.
+//!
+//! **The rules are incomplete once a majority of the replicas is recovering.** Promise 1 no longer
+//! applies then, but the slot must still return to service, and M3 waits for a batch that no quorum
+//! can choose. An implementation needs a further rule for this case.
+//!
+//! # Running
+//!
+//! ```text
+//! cargo test -p gridkv-model
+//! GRIDKV_MODEL_SEEDS=1000000 cargo test -p gridkv-model
+//! cargo doc -p gridkv-model --document-private-items
+//! ```
+
+#![cfg(any(test, doc))]
+#![allow(rustdoc::private_intra_doc_links, reason = "the package has no public items")]
+
+mod clients;
+mod consensus;
+mod history;
+mod membership;
+mod model;
+mod omission;
+mod progress;
+mod repair;
+mod schedule;
+mod snapshots;
+mod state;
+#[cfg(test)]
+mod tests;
+mod tombstones;

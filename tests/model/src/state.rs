@@ -1,0 +1,312 @@
+//! The state of one slot: its replicas, the topology and the messages in flight.
+
+use crate::history::History;
+use crate::omission::Omission;
+
+pub(crate) type NodeId = usize;
+pub(crate) type Key = usize;
+/// A hybrid logical clock reading, unique among all nodes. Zero is below every version.
+pub(crate) type Version = u32;
+/// One record for each key.
+pub(crate) type Records = [Record; KEY_COUNT];
+
+pub(crate) const NODE_COUNT_MAX: usize = 6;
+pub(crate) const KEY_COUNT: usize = 4;
+/// The keys that only batches write.
+pub(crate) const TAGGED: std::ops::Range<Key> = 0..UNTAGGED;
+/// The key that receives both batches and plain writes.
+pub(crate) const UNTAGGED: Key = 3;
+/// One clock tick. The remainder of a version is the node that issued it.
+pub(crate) const TICK: Version = 8;
+/// When more messages are in flight, one of medium age is lost.
+const MESSAGE_COUNT_MAX: usize = 64;
+
+/// A set of nodes or keys, one bit each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Set(pub u8);
+
+impl Set {
+    pub(crate) fn has(self, member: usize) -> bool {
+        self.0 >> member & 1 == 1
+    }
+
+    pub(crate) fn insert(&mut self, member: usize) {
+        self.0 |= 1 << member;
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = usize> {
+        (0..NODE_COUNT_MAX).filter(move |it| self.has(*it))
+    }
+
+    pub(crate) fn filter(self, keep: impl Fn(usize) -> bool) -> Self {
+        Self(self.iter().filter(|it| keep(*it)).map(|it| 1 << it).sum())
+    }
+
+    pub(crate) fn is_majority_of(self, all: Self) -> bool {
+        2 * (self.0 & all.0).count_ones() > all.0.count_ones()
+    }
+}
+
+/// A value, identified by its version, or a tombstone. The default is an absent record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Record {
+    pub version: Version,
+    pub is_live: bool,
+}
+
+/// The default means that no term has been promised.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Term {
+    pub epoch: u16,
+    pub counter: u32,
+    pub leader: NodeId,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct BatchId {
+    pub number: u16,
+    pub version: Version,
+    /// The epoch in which the batch was executed.
+    pub epoch: u16,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Batch {
+    pub id: BatchId,
+    pub keys: Set,
+    /// False if the batch deletes its keys.
+    pub is_live: bool,
+}
+
+impl Batch {
+    pub(crate) fn record(self) -> Record {
+        Record { version: self.id.version, is_live: self.is_live }
+    }
+}
+
+/// A replica's durable consensus state. It is never repaired or restored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Head {
+    pub promised: Term,
+    pub applied: BatchId,
+    /// The accepted successor of `applied`, and the term in which it was accepted.
+    pub open: Option<(Term, Batch)>,
+    /// The lowest version of all batches accepted since `applied` last advanced.
+    pub unsettled: Option<Version>,
+}
+
+/// The volatile state of a candidate or leader. Its term is [`Head::promised`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Leader {
+    pub phase: Phase,
+    /// The replicas that have promised or, after that phase, have accepted `in_flight`.
+    pub votes: Set,
+    /// The open batch to adopt, among the promises so far.
+    pub adopted: Option<(Term, Batch)>,
+    pub in_flight: Option<Batch>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd, Hash)]
+pub(crate) enum Phase {
+    #[default]
+    Preparing,
+    Adopting,
+    Opening,
+    Serving,
+}
+
+/// An anti-entropy pass in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Pass {
+    pub peer: NodeId,
+    pub next_key: Key,
+    /// The batch up to which the store will be complete after the pass.
+    pub target: BatchId,
+}
+
+/// What the members agree on by a separate consensus, which the model takes as given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Topology {
+    pub epoch: u16,
+    pub current: Set,
+    /// Equal to `current` unless the slot is migrating.
+    pub next: Set,
+    pub round: u16,
+    pub fence: Version,
+    pub known_fence: Version,
+    pub horizon: Version,
+}
+
+impl Topology {
+    pub(crate) fn replicas(self) -> Set {
+        Set(self.current.0 | self.next.0)
+    }
+
+    pub(crate) fn is_migrating(self) -> bool {
+        self.current != self.next
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Node {
+    pub store: Records,
+    pub head: Head,
+    pub clock: Version,
+    /// The latest topology that this node has learned.
+    pub view: Topology,
+    pub is_recovering: bool,
+    pub leader: Option<Leader>,
+    pub pass: Option<Pass>,
+    /// The peers with which a pass has completed in this view.
+    pub compared: Set,
+    /// True if one of those peers had promised a term.
+    pub has_seen_term: bool,
+    /// The floor to report in this view's garbage collection round.
+    pub floor: Version,
+    /// This node's part of a snapshot, until it rolls its log.
+    pub part: Option<Part>,
+}
+
+/// A pinned write-ahead log, reduced to the newest records at or below the cut.
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Part {
+    pub cut: Version,
+    pub records: Records,
+}
+
+/// A cluster-wide snapshot: the union of the parts that have been rolled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Snapshot {
+    pub rolled: Set,
+    pub records: Records,
+}
+
+impl Node {
+    /// Stores and logs a record, unless it is superseded.
+    pub(crate) fn merge(&mut self, key: Key, record: Record) {
+        self.clock = self.clock.max(record.version);
+        if record > self.store[key] {
+            self.store[key] = record;
+            if let Some(part) = self.part.as_mut().filter(|it| record.version <= it.cut) {
+                part.records[key] = part.records[key].max(record);
+            }
+        }
+    }
+
+    pub(crate) fn advance(&mut self, applied: BatchId) {
+        self.clock = self.clock.max(applied.version);
+        self.head = Head { applied, open: None, unsettled: None, ..self.head };
+    }
+
+    /// Returns the version of the open batch, if it writes `key`.
+    pub(crate) fn open_version(&self, key: Key) -> Option<Version> {
+        self.head.open.filter(|(_, it)| it.keys.has(key)).map(|(_, it)| it.id.version)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Message {
+    pub from: NodeId,
+    pub to: NodeId,
+    pub epoch: u16,
+    pub body: Body,
+    pub sent_at: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) enum Body {
+    Prepare(Term),
+    Promise(Head, Record),
+    Accept {
+        term: Term,
+        batch: Batch,
+        previous: BatchId,
+    },
+    Accepted(Term, Batch),
+    Chosen(Batch),
+    /// An index into [`World::reads`].
+    Confirm(usize),
+    /// An index into [`World::writes`].
+    Write(usize),
+}
+
+/// A leader's read of all keys.
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Read {
+    pub term: Term,
+    pub records: Records,
+    pub votes: Set,
+    /// For the checker: true if the result includes everything acknowledged before the read.
+    pub is_current: bool,
+}
+
+/// A plain write of [`UNTAGGED`].
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(crate) struct Write {
+    pub record: Record,
+    pub replies: [Option<Term>; NODE_COUNT_MAX],
+    /// For the checker: true if the version is above everything acknowledged before the write.
+    pub is_newest: bool,
+}
+
+/// The whole state. The protocol reports to `history`, but never bases a decision on it.
+#[derive(Clone, Debug, Default, PartialEq, Hash)]
+pub(crate) struct World {
+    pub omission: Option<Omission>,
+    /// The time, in steps.
+    pub now: u32,
+    pub nodes: Vec<Node>,
+    pub network: Vec<Message>,
+    pub topology: Topology,
+    /// The floors reported in the current garbage collection round.
+    pub floors: [Option<Version>; NODE_COUNT_MAX],
+    pub snapshot: Snapshot,
+    pub reads: Vec<Read>,
+    pub writes: Vec<Write>,
+    pub history: History,
+}
+
+impl World {
+    /// Returns an empty slot in a cluster that has one more member than replicas.
+    pub(crate) fn new(replica_count: usize, omission: Option<Omission>) -> Self {
+        let current = Set((1 << replica_count) - 1);
+        let topology = Topology { epoch: 1, current, next: current, ..Topology::default() };
+        let nodes = vec![Node { view: topology, ..Node::default() }; replica_count + 1];
+        Self { omission, nodes, topology, ..Self::default() }
+    }
+
+    pub(crate) fn omits(&self, omission: Omission) -> bool {
+        self.omission == Some(omission)
+    }
+
+    /// Returns a node's wall clock. Clocks differ by up to 40 steps.
+    pub(crate) fn wall_clock(&self, me: NodeId) -> Version {
+        (self.now + [0, 40, 20][me % 3]) * TICK + me as Version
+    }
+
+    pub(crate) fn new_version(&mut self, me: NodeId) -> Version {
+        let logical = (self.nodes[me].clock / TICK + 1) * TICK + me as Version;
+        self.nodes[me].clock = logical.max(self.wall_clock(me));
+        self.nodes[me].clock
+    }
+
+    pub(crate) fn send(&mut self, from: NodeId, to: NodeId, body: Body) {
+        if self.network.len() == MESSAGE_COUNT_MAX {
+            self.network.remove(MESSAGE_COUNT_MAX / 2);
+        }
+        self.network.push(Message {
+            from,
+            to,
+            epoch: self.nodes[from].view.epoch,
+            body,
+            sent_at: self.now,
+        });
+    }
+
+    /// Sends a message to all replicas, including the sender.
+    pub(crate) fn broadcast(&mut self, from: NodeId, body: Body) {
+        for to in self.nodes[from].view.replicas().iter() {
+            self.send(from, to, body);
+        }
+    }
+}

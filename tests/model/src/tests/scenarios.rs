@@ -1,0 +1,204 @@
+//! Counterexamples that random schedules rarely find. Each must be harmless under the full rules.
+
+use std::mem::take;
+
+use crate::history::Invariant::{self, *};
+use crate::omission::Omission::{self, *};
+use crate::state::{NodeId, Set, UNTAGGED, World};
+
+const ALL: Set = Set(u8::MAX);
+
+fn set(members: &[usize]) -> Set {
+    ALL.filter(|it| members.contains(&it))
+}
+
+#[track_caller]
+fn assert_catches(
+    omission: Omission,
+    invariant: Invariant,
+    replica_count: usize,
+    scenario: fn(&mut World),
+) {
+    for (omission, expected) in [(None, None), (Some(omission), Some(invariant))] {
+        let mut world = World::new(replica_count, omission);
+        scenario(&mut world);
+        world.check_disks();
+        assert_eq!(world.history.violated, expected, "omission: {omission:?}");
+    }
+}
+
+fn run_round(world: &mut World) {
+    world.now += 100;
+    (0..world.nodes.len()).for_each(|it| world.run_round(it));
+}
+
+fn delete_and_purge(world: &mut World, leader: NodeId, keys: Set, connected: Set) {
+    world.execute(leader, keys, false);
+    world.deliver_all(connected);
+    (0..5).for_each(|_| run_round(world));
+    (0..world.nodes.len()).for_each(|it| world.purge(it));
+}
+
+#[test]
+fn value_read_at_leader_survives_failover() {
+    assert_catches(NoWriteBack, BatchesAreCurrent, 3, |world| {
+        world.take_over(0, ALL);
+        world.plain_write(0, set(&[0]));
+        world.deliver_all(ALL);
+        world.leader_read(0);
+        world.deliver_all(ALL);
+        world.take_over(1, set(&[1, 2]));
+    });
+}
+
+#[test]
+fn replayed_batch_resurrects_nothing() {
+    assert_catches(PassKeepsHead, NoResurrection, 3, |world| {
+        world.take_over(0, ALL);
+        world.execute(0, set(&[0]), true);
+        world.deliver_all(set(&[0, 1]));
+        let delayed = take(&mut world.network);
+        delete_and_purge(world, 0, set(&[0]), set(&[0, 1]));
+        world.network = delayed;
+        world.deliver_all(ALL);
+    });
+}
+
+#[test]
+fn delayed_confirmation_resurrects_nothing() {
+    assert_catches(ResolutionIgnoresHorizon, NoResurrection, 3, |world| {
+        world.plain_write(0, ALL);
+        world.take_over(0, ALL);
+        world.leader_read(0);
+        let delayed = take(&mut world.network);
+        delete_and_purge(world, 0, set(&[UNTAGGED]), ALL);
+        world.network = delayed;
+        world.deliver_all(ALL);
+    });
+}
+
+#[test]
+fn leader_sees_write_below_the_fence() {
+    for omission in [ResolutionObeysFence, EarlyHorizon] {
+        assert_catches(omission, BatchesAreCurrent, 3, |world| {
+            world.plain_write(0, set(&[0, 1]));
+            (0..2).for_each(|_| run_round(world));
+            // Only node 2 knows the fence when the write arrives.
+            world.run_round(2);
+            world.deliver_all(ALL);
+            [0, 1, 3].into_iter().for_each(|it| world.run_round(it));
+            world.learn_topology(2);
+            world.take_over(2, set(&[1, 2]));
+        });
+    }
+}
+
+#[test]
+fn snapshot_waits_for_replaced_batch() {
+    assert_catches(ReplacementSettles, SnapshotsAreComplete, 5, |world| {
+        world.take_over(0, ALL);
+        world.execute(0, set(&[0]), true);
+        let delayed = take(&mut world.network);
+        world.start_snapshot();
+        (1..5).for_each(|it| world.roll_log(it));
+        // A batch above the cut replaces the only accepted copy of the first.
+        world.campaign(1);
+        world.deliver_all(set(&[1, 3, 4]));
+        world.execute(1, set(&[1]), true);
+        world.deliver_all(set(&[0, 1]));
+        world.roll_log(0);
+        // The first batch is chosen nevertheless.
+        world.network = delayed;
+        world.deliver_all(set(&[0, 2]));
+        world.take_over(2, set(&[2, 3, 4]));
+    });
+}
+
+#[test]
+fn former_replica_set_acknowledges_nothing() {
+    assert_catches(IgnoreEpoch, OneBatchPerNumber, 3, |world| {
+        world.migrate(0);
+        (1..4).for_each(|it| world.learn_topology(it));
+        (1..3).for_each(|peer| world.compare_all(3, peer));
+        world.report_backfill(3);
+        (1..4).for_each(|it| world.learn_topology(it));
+        world.take_over(0, set(&[0, 1]));
+        world.take_over(2, set(&[2, 3]));
+    });
+}
+
+#[test]
+fn lost_promise_does_not_bypass_the_leader() {
+    assert_catches(RecoveringAcknowledges, BatchesAreCurrent, 3, |world| {
+        world.take_over(0, set(&[0, 1]));
+        world.lose_disk(1);
+        world.learn_topology(2);
+        // Neither replica knows of a term, and the write is newer than anything that was lost.
+        world.now += 100;
+        world.plain_write(2, ALL);
+        world.deliver_all(set(&[1, 2]));
+        // The leader misses the write, and its batch is adopted in the new epoch.
+        world.execute(0, set(&[UNTAGGED]), true);
+        world.learn_topology(0);
+        world.compare_all(2, 0);
+        world.take_over(2, set(&[0, 2]));
+    });
+}
+
+#[test]
+fn restarted_replica_rejects_deposed_leader() {
+    assert_catches(ForgetPromise, LeaderReadsAreCurrent, 3, |world| {
+        world.take_over(0, ALL);
+        world.take_over(2, set(&[1, 2]));
+        world.execute(2, set(&[0]), true);
+        world.deliver_all(set(&[1, 2]));
+        world.restart(1);
+        world.leader_read(0);
+        world.deliver_all(set(&[0, 1]));
+    });
+}
+
+#[test]
+fn plain_write_survives_successive_disk_losses() {
+    assert_catches(BackfillFromOnePeer, WritesSurvive, 3, |world| {
+        world.plain_write(0, set(&[0, 1]));
+        world.deliver_all(ALL);
+        world.lose_disk(0);
+        world.learn_topology(2);
+        world.compare_all(0, 2);
+        world.report_backfill(0);
+        world.lose_disk(1);
+    });
+}
+
+#[test]
+fn open_batch_survives_successive_disk_losses() {
+    assert_catches(RecoverWithoutBatch, WritesSurvive, 3, |world| {
+        world.take_over(0, ALL);
+        world.execute(0, set(&[0]), true);
+        // Node 2 misses `Accept`, and node 1 misses `Chosen`.
+        world.network.retain(|it| it.to != 2);
+        while world.nodes[0].head.open.is_some() {
+            let message = world.network.remove(0);
+            world.deliver(message);
+        }
+        world.lose_disk(0);
+        (1..3).for_each(|it| world.learn_topology(it));
+        (1..3).for_each(|peer| world.compare_all(0, peer));
+        world.report_backfill(0);
+        world.lose_disk(1);
+    });
+}
+
+#[test]
+fn delayed_plain_write_resurrects_nothing() {
+    assert_catches(NoFence, NoResurrection, 3, |world| {
+        world.plain_write(0, ALL);
+        world.deliver_all(set(&[0, 1]));
+        let delayed = take(&mut world.network);
+        world.take_over(0, ALL);
+        delete_and_purge(world, 0, set(&[UNTAGGED]), ALL);
+        world.network = delayed;
+        world.deliver_all(ALL);
+    });
+}
