@@ -49,7 +49,7 @@
 //! gridkv = { path = "../gridkv/engine", default-features = false, features = ["embedded"] }
 //! ```
 //!
-//! The `embedded` feature builds the single-process store, in 71 crates. `node` adds the Redis
+//! The `embedded` feature builds the single-process store, in 72 crates. `node` adds the Redis
 //! protocol, the admin port and clustering. GridKV runs on Linux, and io_uring requires 6.1. Keys
 //! can be up to 64 KiB, and values up to 16 MiB by default.
 //!
