@@ -95,6 +95,10 @@ impl CorePorts {
         }
         let (mut listeners, mut sockets): (Vec<Vec<_>>, Vec<Vec<_>>) =
             (0..layout.core_count).map(|_| (Vec::new(), Vec::new())).unzip();
+        let option_of = |it: &ClientListener| if it.is_tls { "tls_listen" } else { "listen" };
+        let mut taken: Vec<_> =
+            main.iter().filter_map(|it| Some((it.address.tcp()?, option_of(it)))).collect();
+        taken.extend(config.admin.map(|address| (address, "admin")));
         for (is_tls, set) in [(false, &mut announced.plain), (true, &mut announced.tls)] {
             let of_kind = main.iter().filter(|it| it.is_tls == is_tls);
             let addresses: Vec<SocketAddr> = of_kind.filter_map(|it| it.address.tcp()).collect();
@@ -105,9 +109,10 @@ impl CorePorts {
                 main.port = address.port();
             }
             let block = Block { ports: &ports, hosts: distinct_hosts(&addresses), is_tls, main };
-            let (port_set, bound) = block.open(config)?;
+            let (port_set, bound) = block.open(config).map_err(|it| name_overlap(it, &taken))?;
             *set = Some(port_set);
             for (listener, socket) in bound {
+                taken.extend(listener.listener.address.tcp().map(|it| (it, block.option())));
                 sockets[listener.port.cores[0]].push(socket);
                 listeners[listener.port.cores[0]].push(listener);
             }
@@ -119,6 +124,19 @@ impl CorePorts {
         }
         Ok(Self { router, listeners, sockets })
     }
+}
+
+/// If `error` is about a port that this node has `taken` itself, names the option that took it.
+fn name_overlap(error: OpenError, taken: &[(SocketAddr, &str)]) -> OpenError {
+    if let OpenError::AddressInUse { address, option } = &error
+        && let Ok(port) = address.parse().map(|it: SocketAddr| it.port())
+        && let Some((_, other)) = taken.iter().find(|(it, _)| it.port() == port)
+    {
+        let reason =
+            format!("the range overlaps `{other}` at port {port}; each core needs two ports");
+        return invalid_option(option, &reason);
+    }
+    error
 }
 
 /// Returns the address at which clients reach the main port that is bound to `address`.
@@ -234,6 +252,17 @@ mod tests {
                 assert!(cores.len() <= core_count.div_ceil(count));
             }
         }
+    }
+
+    #[test]
+    fn overlap_names_the_other_option() {
+        let taken = [("0.0.0.0:7002".parse().unwrap(), "listen")];
+        let message = |address: &str| {
+            let error = OpenError::AddressInUse { address: address.into(), option: "core_ports" };
+            name_overlap(error, &taken).to_string()
+        };
+        assert!(message("[::]:7002").contains("overlaps `listen` at port 7002"));
+        assert!(message("[::]:7004").contains("another process"));
     }
 
     #[test]
