@@ -317,7 +317,7 @@ fn capacity_begins_with_the_number() {
     report.rows[0].confirmations[0].reason = Some(FailureReason::Latency);
     assert!(report.page().summary[0].contains("sustains no rate") && report.failure().is_some());
     report.rows[0].confirmations.clear();
-    assert!(report.page().summary[0].ends_with("in short runs only."));
+    assert!(report.page().summary[0].ends_with("no rate was confirmed within a p99 of 2.00 ms."));
     report.rows[0].means = Summary::default();
     report.best.clear();
     assert!(report.page().summary[0].ends_with(

@@ -15,6 +15,7 @@
 mod choice;
 mod machine;
 
+use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
@@ -94,7 +95,7 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
 }
 
 /// Runs rounds until `round` breaks or, after [`ROUND_COUNT_MIN`] rounds, another one as long as
-/// the last would miss `deadline`.
+/// the last would miss `deadline`. Warns if the minimum number of rounds will miss it.
 fn run_rounds_until(
     deadline: Instant,
     mut round: impl FnMut(usize) -> Result<ControlFlow<()>, String>,
@@ -105,6 +106,15 @@ fn run_rounds_until(
         let is_out_of_time = number >= ROUND_COUNT_MIN && started_at + last_duration > deadline;
         if is_out_of_time || round(number)?.is_break() {
             break;
+        }
+        if number == 0 && started_at + started_at.elapsed() * ROUND_COUNT_MIN as u32 > deadline {
+            // The error cannot be reported if standard error is closed.
+            let _ = writeln!(
+                io::stderr(),
+                "warning: --budget is too short for this phase, which needs {ROUND_COUNT_MIN} rounds \
+                 of about {:.0?} each; a shorter --duration or --warmup saves time",
+                started_at.elapsed()
+            );
         }
         last_duration = started_at.elapsed();
     }

@@ -149,6 +149,7 @@ fn embedded_engine_is_tuned_within_its_loss() {
     let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
     run.assert_cleaned_up();
     let report = run.json();
+    assert!(String::from_utf8_lossy(&run.output.stderr).contains("--budget is too short"));
     let trials = report["trials"].as_array().unwrap();
     assert!(trials.iter().all(|it| it["row"]["refusal"].is_null()), "{report}");
     // On a busy machine, possibly no rate passes.

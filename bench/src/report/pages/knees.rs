@@ -45,7 +45,9 @@ pub(super) fn summary(row: &Row, bound: Bound) -> String {
 pub(super) fn throughput(row: &Row, bound: Bound) -> String {
     let Some(point) = row.sustained() else {
         let knee = tables::mean_cell(&row.means, Metric::Rate);
-        return format!("{knee} requests per second within a {bound}, in short runs only");
+        return format!(
+            "saturation at about {knee} requests per second; no rate was confirmed within a {bound}"
+        );
     };
     let qualifier = if row.is_lower_bound() { "at least " } else { "" };
     let rounds = match row.rounds.iter().filter(|it| it.rate.is_none()).count() {
