@@ -129,8 +129,13 @@ impl UnreadReplies {
 
     /// Returns true if a client with `client_bytes` unread must be paused: the total has reached
     /// `limit` and the client exceeds an equal share of it.
+    ///
+    /// Shares shrink as clients arrive, so their sum is unbounded. From a quarter above the limit,
+    /// a client must therefore read all its replies first.
     pub fn must_pause(&self, client_bytes: usize, limit: usize) -> bool {
-        self.bytes() >= limit && client_bytes > limit / self.client_count.bytes().max(1)
+        let Some(excess) = self.bytes().checked_sub(limit) else { return false };
+        let share = if excess < limit / 4 { limit / self.client_count.bytes().max(1) } else { 0 };
+        client_bytes > share
     }
 }
 
@@ -276,6 +281,20 @@ mod tests {
         assert!(unread.must_pause(50, 100) && !unread.must_pause(10, 100));
         unread.replace(60, 0);
         assert!(!unread.must_pause(60, 100));
+    }
+
+    #[test]
+    fn late_clients_add_one_reply_each() {
+        let unread = UnreadReplies::default();
+        for _ in 0..100 {
+            let mut bytes = 0;
+            while !unread.must_pause(bytes, 1_000) {
+                unread.replace(bytes, bytes + 1);
+                bytes += 1;
+            }
+            assert!(bytes > 0, "a client without unread replies is served");
+        }
+        assert!(unread.bytes() <= 1_250 + 100, "{}", unread.bytes());
     }
 
     #[test]

@@ -7,9 +7,9 @@
 //! - The incomplete requests of all clients are limited by `input_limit`. Beyond it, the clients
 //!   with the most input are disconnected. Unauthenticated clients have a small separate share.
 //! - Unread replies are counted whenever a session is put back. Above `waiting_limit`, clients with
-//!   more than their share are paused. If that persists, or above twice the limit, the clients
-//!   whose large backlogs have stalled longest are disconnected, so none delays the others for
-//!   long.
+//!   more than their share are paused. If that persists, or if copied replies take twice the limit,
+//!   the clients whose large backlogs have stalled longest are disconnected, so none delays the
+//!   others for long.
 //! - A receive buffer is returned to the ring before the next event loop iteration.
 
 pub(crate) mod accept;
@@ -358,7 +358,11 @@ impl Server {
     ) {
         let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
+        let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
         let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
+        if has_failed {
+            state.recorder.requests.count_failure(&request_start);
+        }
         state.record_completion(request_start, reply_bytes, &session.client);
         self.put_back_or_close(state, session, reply_bytes);
     }

@@ -37,12 +37,7 @@ const VECTORED_BYTES_MAX: usize = 1 << 20;
 impl Server {
     /// Sends all ready output and closes finished connections. Called once per iteration, last.
     pub(crate) fn flush(&mut self, state: &mut ServerState) {
-        // Allow the limit once for replies, and once more for requests that started before it was
-        // reached.
-        let unread_max = state.settings.waiting_limit.saturating_mul(2);
-        if self.unread.bytes() > unread_max {
-            self.disconnect_slow_readers(state, unread_max, state.now);
-        }
+        self.enforce_unread_limit(state);
         self.enforce_input_limit(state);
         state.shared.loads[state.id].set_pre_auth_count(self.unauthenticated.len());
         state.counters.pre_auth_disconnects = self.unauthenticated.evicted_count();
@@ -153,7 +148,7 @@ impl Server {
             self.buffer_pool.push(buffer);
         }
         if let Some(mut session) = self.take_session(id) {
-            session.sending_bytes = 0;
+            (session.sending_bytes, session.sending_referenced_bytes) = (0, 0);
             session.output_progress_at = state.now;
             self.put_back(session);
         }
@@ -210,6 +205,7 @@ impl Server {
         value: Bytes,
     ) {
         let mut bytes = output.len() + value.len();
+        let mut referenced_bytes = value.len();
         let mut parts = vec![Bytes::from(output), value];
         loop {
             let mut output = take_output(state, session);
@@ -222,17 +218,19 @@ impl Server {
             parts.push(output.into());
             let Some(value) = value else { break };
             bytes += value.len();
+            referenced_bytes += value.len();
             parts.push(value);
         }
         if let Some(tls) = &mut session.tls {
             parts.iter_mut().for_each(|part| *part = tls.encrypt(part).into());
+            referenced_bytes = 0;
         }
         if parts[0].is_empty() {
             return self.ring.close(session.connection);
         }
         state.counters.output_bytes += bytes as u64;
         session.output_progress_at = state.now;
-        session.sending_bytes = bytes;
+        (session.sending_bytes, session.sending_referenced_bytes) = (bytes, referenced_bytes);
         self.ring.send_parts(session.connection, parts);
     }
 }

@@ -15,33 +15,47 @@ const BLOCKING_READER_TIMEOUT: Duration = Duration::from_secs(2);
 const SHRINK_AFTER: Duration = Duration::from_millis(100);
 
 impl Server {
-    /// Disconnects clients that have been inactive since `cutoff`, while the total size of unread
-    /// replies exceeds `limit`.
+    /// Disconnects clients at once if copied replies take twice `waiting_limit`. The margin is for
+    /// pushes and for requests that had already started, which a pause cannot stop.
+    ///
+    /// A value that is sent by reference takes no additional memory unless its key changes, so its
+    /// reader has [`BLOCKING_READER_TIMEOUT`] to make progress.
+    pub(super) fn enforce_unread_limit(&mut self, state: &mut ServerState) {
+        let limit = state.settings.waiting_limit.saturating_mul(2);
+        if self.unread.bytes() > limit {
+            (self.awaits_capacity, self.awaits_slow_readers) = (true, true);
+            self.disconnect_slow_readers(state, Session::copied_bytes, limit, state.now);
+        }
+    }
+
+    /// Disconnects clients that have been inactive since `cutoff`, while the sum of their
+    /// `backlog` in bytes exceeds `limit`.
     ///
     /// Among the clients with at least the average backlog, the longest inactive one is
     /// disconnected first. A client that does read always has a few replies in flight, and a client
     /// that is already closing may still receive its replies.
-    pub(super) fn disconnect_slow_readers(
+    fn disconnect_slow_readers(
         &mut self,
         state: &mut ServerState,
+        backlog: fn(&Session) -> usize,
         limit: usize,
         cutoff: Instant,
     ) {
         let is_closing = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut candidates: Vec<_> = self.sessions.iter_mut().flatten().collect();
-        candidates.retain(|it| it.private_bytes() > 0 && !is_closing(it));
-        let mut bytes: usize = candidates.iter().map(|it| it.private_bytes()).sum();
+        candidates.retain(|it| backlog(it) > 0 && !is_closing(it));
+        let mut bytes: usize = candidates.iter().map(|it| backlog(it)).sum();
         while bytes > limit {
             let average = bytes / candidates.len();
             let index = (0..candidates.len())
-                .filter(|index| candidates[*index].private_bytes() >= average)
+                .filter(|index| backlog(candidates[*index]) >= average)
                 .min_by_key(|index| candidates[*index].inactive_since())
                 .expect("a client has at least the average");
             if candidates[index].inactive_since() > cutoff {
                 return;
             }
             let session = candidates.swap_remove(index);
-            bytes -= session.private_bytes();
+            bytes -= backlog(session);
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "waiting_limit reached by unread replies: disconnecting");
@@ -79,7 +93,8 @@ impl Server {
         if self.awaits_slow_readers
             && let Some(cutoff) = state.now.checked_sub(BLOCKING_READER_TIMEOUT)
         {
-            self.disconnect_slow_readers(state, state.settings.waiting_limit, cutoff);
+            let limit = state.settings.waiting_limit;
+            self.disconnect_slow_readers(state, Session::private_bytes, limit, cutoff);
         }
         let idle_timeout = state.settings.client_timeout;
         let output_timeout = state.settings.output_timeout;

@@ -187,3 +187,13 @@ fn status_page_is_self_contained_and_live() {
     node.stop();
     run_cli(&["status", "--admin", &admin.to_string()]).assert_code(2);
 }
+
+#[test]
+fn failed_calls_include_forwarded_requests() {
+    let node = Node::on_two_cores();
+    let (mut client, keys) = (node.connect(), node.key_per_shard());
+    client.set_each(&keys, "text");
+    keys.iter().for_each(|key| client.assert_error(&format!("INCR {key}"), "ERR"));
+    let stats = text(&client.cmd("INFO commandstats"));
+    assert!(stats.contains(&format!("failed_calls={}\r", keys.len())), "{stats}");
+}

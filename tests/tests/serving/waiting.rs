@@ -8,7 +8,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, scan_with, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
-use gridkv_tests::wait_for;
+use gridkv_tests::{retry_on_stall, wait_for};
 
 use crate::info;
 
@@ -99,7 +99,8 @@ fn unread_replies_are_bounded_and_delay_nobody() {
     let mut client = node.connect();
     let value = "v".repeat(8 << 20);
     client.call_ok(&["SET", "key", &value]);
-    let requests = encode(&["GET", "key"]).repeat(10);
+    // Unlike `GET`, this copies the value.
+    let requests = encode(&["GETRANGE", "key", "1", "-1"]).repeat(10);
     // Clients that read their replies stay connected while others are disconnected.
     let is_done = Arc::new(AtomicBool::new(false));
     let readers = [(); 4].map(|()| {
@@ -130,6 +131,63 @@ fn unread_replies_are_bounded_and_delay_nobody() {
     wait_for("all are removed", || info(&mut client, "connected_clients") == 1);
     assert!(info(&mut client, "gridkv_unread_bytes") < MIB);
     node.stop();
+}
+
+/// Replies by reference exceed twice the limit with one request per client. Copied replies would
+/// exceed it if each client took a full share or a full window.
+#[test]
+fn prompt_readers_are_paused_but_stay_connected() {
+    let value = "v".repeat(4 << 20);
+    let cases = [("4MiB", "GET", ""), ("64MiB", "GETRANGE", " 0 -1")];
+    for (shape, (limit, name, range)) in
+        SHAPES[..2].iter().flat_map(|it| cases.map(|case| (*it, case)))
+    {
+        retry_on_stall(|| {
+            let node = Node::start_with(shape, &[("waiting_limit", limit)]);
+            let (mut observer, keys) = (node.connect(), node.key_per_shard());
+            observer.set_each(&keys, &value);
+            let mut readers = [(); 8].map(|()| node.connect());
+            std::thread::scope(|scope| {
+                for (reader, key) in
+                    readers.iter_mut().zip(keys.iter().flat_map(|it| [it, it]).cycle())
+                {
+                    reader.send_raw(format!("{name} {key}{range}\r\n").repeat(16).as_bytes());
+                    scope.spawn(|| (0..16).for_each(|_| assert!(reader.reply() == bulk(&value))));
+                }
+            });
+            assert_eq!(info(&mut observer, "client_output_buffer_limit_disconnections"), 0);
+        });
+    }
+}
+
+/// No client is paused here, but unread replies must not keep old values in memory indefinitely.
+#[test]
+fn unread_references_are_released_after_a_timeout() {
+    let node = Node::start_with(SHAPES[0], &[("waiting_limit", "4MiB"), ("output_timeout", "1h")]);
+    let (mut observer, mut non_reader) = (node.connect(), node.connect());
+    observer.call_ok(&["SET", "key", &"v".repeat(16 << 20)]);
+    non_reader.send(&["GET", "key"]);
+    wait_for("the client is disconnected", || {
+        info(&mut observer, "client_output_buffer_limit_disconnections") == 1
+    });
+}
+
+/// Another core must not answer the client directly while an earlier reply is outstanding.
+#[test]
+fn direct_reply_waits_for_an_earlier_read() {
+    let control = Control::default();
+    let node = Node::open(control.install(builder(SHAPES[1])));
+    let (mut client, mut observer, keys) = (node.connect(), node.connect(), node.key_per_shard());
+    for (slow, fast) in [(&keys[0], &keys[1]), (&keys[1], &keys[0])] {
+        observer.set_each(&keys, "old");
+        control.put_on_disk(slow);
+        client.send(&["GET", slow]);
+        wait_for("the read starts", || control.reads().contains(slow));
+        client.send(&["SET", fast, "new"]);
+        wait_for("the write is applied", || observer.call(&["GET", fast]) == bulk("new"));
+        control.complete_read(slow);
+        assert_eq!((client.reply(), client.reply()), (bulk("old"), ok()));
+    }
 }
 
 /// A `SCAN` with a huge `COUNT` returns all keys in replies of bounded size.

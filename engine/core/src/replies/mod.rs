@@ -126,6 +126,8 @@ pub struct ReplyQueue<B, H> {
     waiting_value_count: usize,
     /// The ready bytes in all slots.
     queued_bytes: usize,
+    /// The part of `queued_bytes` that refers to stored values.
+    referenced_bytes: usize,
     /// The number of slots with shared frames. `shared_bytes` counts their remaining bytes.
     shared_count: usize,
     shared_bytes: usize,
@@ -145,6 +147,7 @@ impl<B, H> Default for ReplyQueue<B, H> {
             waiting_count: 0,
             waiting_value_count: 0,
             queued_bytes: 0,
+            referenced_bytes: 0,
             shared_count: 0,
             shared_bytes: 0,
         }
@@ -190,6 +193,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     /// Appends a non-empty value as a bulk string, without copying it.
     pub fn push_value(&mut self, value: Bytes) {
         self.queued_bytes += bulk_len(&value);
+        self.referenced_bytes += value.len();
         self.push(QueuedReply::Value(value));
     }
 
@@ -294,6 +298,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             QueuedReply::Waiting(it) if it.is_verbatim() => it.context.clone(),
             _ => return self.gather_part(index, PartOutcome::Reply, &[]),
         };
+        self.referenced_bytes += value.len();
         self.fill(index, QueuedReply::Value(value), len);
         Some((context, len))
     }
@@ -474,6 +479,11 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         self.output.len() + self.queued_bytes + self.tail.len()
     }
 
+    /// Returns the bytes of the values that are queued by reference.
+    pub const fn referenced_bytes(&self) -> usize {
+        self.referenced_bytes
+    }
+
     /// Returns true if there are bytes to send, either now or once their hold is released.
     pub fn has_output(&self) -> bool {
         !self.output.is_empty()
@@ -526,6 +536,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         write_header(output, b'$', value.len());
         self.output.extend_from_slice(b"\r\n");
         self.queued_bytes -= bulk_len(&value);
+        self.referenced_bytes -= value.len();
         self.pop_slot();
         self.flush();
         Some(value)

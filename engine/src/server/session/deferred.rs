@@ -31,6 +31,9 @@ impl Session {
         }
         self.adjust_window(bytes.len());
         if let Some(completed) = self.replies.deliver(sequence, part, bytes) {
+            if part == PartOutcome::Failed {
+                state.recorder.requests.count_failure(&completed.0);
+            }
             self.complete(state, sequence, completed);
         }
     }

@@ -162,8 +162,9 @@ pub(crate) struct Session {
     /// Pushes that are waiting for the end of a reply.
     deferred_pushes: DeferredPushes,
     pub(super) publisher: Publisher,
-    /// Bytes of the output that is being sent.
+    /// Bytes of the output that is being sent, and the part that refers to stored values.
     pub(super) sending_bytes: usize,
+    pub(super) sending_referenced_bytes: usize,
     /// Bytes of unread replies that the core has accounted to this session.
     pub(super) charged_bytes: usize,
     /// Set while it counts as unauthenticated, and the input bytes accounted as such.
@@ -231,6 +232,7 @@ impl Session {
             deferred_pushes: DeferredPushes::default(),
             publisher: Publisher::default(),
             sending_bytes: 0,
+            sending_referenced_bytes: 0,
             charged_bytes: 0,
             is_pre_auth: false,
             pre_auth_bytes: 0,
@@ -371,7 +373,9 @@ impl Session {
     #[inline]
     fn is_full(&self, state: &ServerState) -> bool {
         let expected_bytes = state.value_bytes_max(self.replies.waiting_value_count());
+        // Until short replies have widened the window, assume that values are large.
         self.replies.waiting_count() >= self.window
+            || (self.window <= WINDOW_INITIAL && expected_bytes >= WINDOW_BYTES)
             || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
     }
 
@@ -671,6 +675,11 @@ impl Session {
     /// Like [`Session::unread_bytes`], excluding frames shared with other subscribers.
     pub(super) fn private_bytes(&self) -> usize {
         self.replies.private_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes
+    }
+
+    /// Like [`Session::private_bytes`], excluding values that are sent by reference.
+    pub(super) fn copied_bytes(&self) -> usize {
+        self.private_bytes() - self.replies.referenced_bytes() - self.sending_referenced_bytes
     }
 
     /// Returns the memory held for the client, in bytes.

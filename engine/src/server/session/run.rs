@@ -272,6 +272,9 @@ impl Session {
             None => {}
             Some(Completed { result, hold: None }) => {
                 if let Some((start, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
+                    if result == PartOutcome::Failed {
+                        state.recorder.requests.count_failure(&start);
+                    }
                     state.record_completion(start, reply_bytes, &self.client);
                 }
             }

@@ -75,7 +75,7 @@ pub(crate) struct CommandLatency {
     /// Latencies in nanoseconds.
     pub(crate) histogram: Histogram<u64>,
     pub(crate) nanos: u64,
-    /// Number of requests that failed immediately.
+    /// Number of requests that failed. A request that runs in parts counts if its last part fails.
     pub(crate) failed_count: u64,
 }
 
@@ -224,6 +224,14 @@ impl Requests {
         self.stats.replies.record(reply_bytes);
         self.count(command, 1);
         if has_failed {
+            self.latency(index_of(command)).failed_count += 1;
+        }
+    }
+
+    /// Counts a deferred request whose reply is an error.
+    #[cold]
+    pub(crate) fn count_failure(&mut self, start: &RequestStart) {
+        if let Some(command) = start.command {
             self.latency(index_of(command)).failed_count += 1;
         }
     }
