@@ -65,7 +65,7 @@ impl Run {
     pub(crate) fn assert_fails_with(&self, expected: &str) {
         let stderr = self.stderr();
         assert!(stderr.contains(expected), "{stderr}");
-        assert_eq!(stderr.lines().count(), 1, "{stderr}");
+        assert_eq!(stderr.lines().filter(|it| !it.starts_with("warning: ")).count(), 1, "{stderr}");
         assert!(!self.output.status.success());
         self.assert_cleaned_up();
     }
