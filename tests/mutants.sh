@@ -39,7 +39,7 @@ simulator() {
     timeout 1200 cargo build --release --quiet -j2 -p gridkv-sim 2>"$log"
     if timeout 7200 "$CARGO_TARGET_DIR/release/sim" "${kind[@]}" \
         --first 0 --seeds "$seeds" --threads "$threads" --failures 1 >>"$log" 2>&1; then
-        timeout 1200 cargo test -j2 --lib -p gridkv-sim -- cuts >>"$log" 2>&1 \
+        timeout 1200 cargo test -j2 --lib -p gridkv-sim -- cuts failover schedules >>"$log" 2>&1 \
             || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log"
         return
     fi

@@ -58,23 +58,23 @@ impl HybridClock {
         Version { timestamp: next, node: self.node }
     }
 
-    /// Issues the next version for a plain write, which is never a [ballot](Version::is_ballot).
+    /// Issues the next version for a plain write: see [`Version::is_from_leader`].
     #[inline]
     pub(crate) fn tick_plain(&mut self, physical: Timestamp) -> Version {
         let version = self.tick_at(physical);
-        if version.is_ballot() { self.tick_at(physical) } else { version }
+        if version.is_from_leader() { self.tick_at(physical) } else { version }
     }
 
-    /// Issues the next [ballot](Version::is_ballot). The `count - 1` timestamps below it are
-    /// reserved for the caller. `count` must be positive.
-    pub(crate) fn tick_ballot(&mut self, physical: Timestamp, count: usize) -> Version {
-        let first = self.tick_at(physical);
-        // Rounds up to an odd timestamp, which marks a ballot.
-        self.latest = Timestamp((first.timestamp.0 + count as u64 - 1) | 1);
-        Version { timestamp: self.latest, ..first }
+    /// Issues the next version for a write by a slot leader: see [`Version::is_from_leader`].
+    #[inline]
+    pub fn tick_as_leader(&mut self, physical: Timestamp) -> Version {
+        let version = self.tick_at(physical);
+        self.latest.0 |= 1;
+        Version { timestamp: self.latest, ..version }
     }
 
     /// Returns the version that [`HybridClock::tick`] would issue next.
+    #[inline]
     pub fn peek(&self, wall: WallTime) -> Version {
         let next = Timestamp(self.latest.0 + 1).max(Timestamp::from_wall(wall));
         Version { timestamp: next, node: self.node }
@@ -86,6 +86,7 @@ impl HybridClock {
     ///
     /// Returns [`DriftError`] and leaves the clock unchanged if `remote` is more than `drift_max`
     /// ahead of `wall`.
+    #[inline]
     pub fn observe(&mut self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
         self.check(remote, wall)?;
         self.latest = self.latest.max(remote);
@@ -98,6 +99,7 @@ impl HybridClock {
     /// # Errors
     ///
     /// Returns [`DriftError`] if `remote` is more than `drift_max` ahead of `wall`.
+    #[inline]
     pub fn check(&self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
         let ahead = remote.wall().saturating_since(wall);
         if ahead > self.drift_max {

@@ -8,11 +8,11 @@
 //! - [`token`]: key placement with [`Slot`], [`Token`] and [`ShardRange`]
 //! - [`mutation`]: [`Mutation`], the form in which a write is sent and stored
 //! - [`hash`]: the encoding of hash values
-//! - [`receipts`]: the saved replies of requests that must take effect exactly once
 //! - [`time`]: [`Instant`] and [`WallTime`], which callers pass in
 //! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
 //! - [`wire`]: the inter-node wire format and its version
-//! - [`quorum`]: coordinators and replicas for single-key reads, writes and read-modify-writes
+//! - [`quorum`]: coordinators and replicas for plain reads and writes
+//! - [`leader`]: consensus per slot, for read-modify-writes and transactions
 //! - [`anti_entropy`]: finds and repairs differences between replicas
 //! - [`hlc`]: [`HybridClock`], the source of versions
 //! - [`identity`]: node identity, trust and authentication
@@ -36,13 +36,13 @@ pub mod hash;
 pub mod hlc;
 #[cfg(feature = "membership")]
 pub mod identity;
+pub mod leader;
 #[cfg(feature = "membership")]
 pub mod member;
 pub mod model;
 pub mod mutation;
 pub mod probe;
 pub mod quorum;
-pub mod receipts;
 pub mod registry;
 pub mod state;
 #[cfg(feature = "membership")]

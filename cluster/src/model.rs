@@ -70,9 +70,9 @@ impl Version {
     /// The highest possible version.
     pub const MAX: Self = Self { timestamp: Timestamp(u64::MAX), node: NodeId(u16::MAX) };
 
-    /// Returns true if a consensus round wrote the record. Ballots have odd timestamps, and plain
-    /// writes have even ones.
-    pub(crate) const fn is_ballot(self) -> bool {
+    /// Returns true if a slot leader wrote the record. Leaders issue odd timestamps, and plain writes
+    /// have even ones.
+    pub const fn is_from_leader(self) -> bool {
         self.timestamp.0 & 1 == 1
     }
 }

@@ -22,6 +22,7 @@
 //! aligned integers and optional fields would add 56 bytes. The archive length and the key length
 //! already locate both parts.
 
+use std::cell::RefCell;
 use std::mem::offset_of;
 use std::rc::Rc;
 
@@ -44,9 +45,8 @@ pub enum ValueType {
     String = 0,
     /// A map of fields to values: see [`Fields`](crate::hash::Fields).
     Hash = 1,
-    /// A value of another type, followed by the replies to requests that must not run twice: see
-    /// [`receipts`](crate::receipts). Visible only to stores and replicas.
-    WithReceipts = 2,
+    /// A value of another type with a trailer. Only release 0.2.0 wrote it, for `GRIDKV ONCE`.
+    Legacy = 2,
 }
 
 impl ValueType {
@@ -60,9 +60,27 @@ impl ValueType {
         match number {
             0 => Some(Self::String),
             1 => Some(Self::Hash),
-            2 => Some(Self::WithReceipts),
+            2 => Some(Self::Legacy),
             _ => None,
         }
+    }
+
+    /// Returns the type and value within the bytes of a [`ValueType::Legacy`] record. Malformed
+    /// bytes are read as a string.
+    ///
+    /// ```text
+    ///  | value | ignored bytes | their length, 4, little-endian | type of the value, 1 |
+    /// ```
+    #[cold]
+    #[must_use]
+    pub fn decode_legacy(bytes: &[u8]) -> (Self, &[u8]) {
+        let parse = || {
+            let (number, rest) = bytes.split_last()?;
+            let value_type = Self::of_number((*number).into()).filter(|it| *it != Self::Legacy)?;
+            let (rest, len) = rest.split_last_chunk()?;
+            Some((value_type, &rest[..rest.len().checked_sub(u32::from_le_bytes(*len) as usize)?]))
+        };
+        parse().unwrap_or((Self::String, bytes))
     }
 
     /// Returns the Redis name of the type.
@@ -71,7 +89,7 @@ impl ValueType {
         match self {
             Self::String => "string",
             Self::Hash => "hash",
-            Self::WithReceipts => "receipts",
+            Self::Legacy => "legacy",
         }
     }
 }
@@ -80,7 +98,7 @@ impl ValueType {
 ///
 /// Applying a mutation is a merge: it replaces only an older [`Version`], so duplicates and
 /// reordering are harmless.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Mutation<'a> {
     /// The key, which may contain any bytes.
     pub key: &'a [u8],
@@ -93,6 +111,17 @@ pub struct Mutation<'a> {
     /// Time at which the value expires. An expiry without a value marks a record that has expired
     /// and whose value was freed; a tombstone has no expiry.
     pub expires_at: Option<WallTime>,
+}
+
+impl std::fmt::Debug for Mutation<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "\"{}\" at {}", self.key.escape_ascii(), self.version)?;
+        if let Some(value) = self.value {
+            let start = value[..value.len().min(64)].escape_ascii();
+            write!(f, ": {:?} \"{start}\" of {} bytes", self.value_type, value.len())?;
+        }
+        self.expires_at.map_or(Ok(()), |at| write!(f, " until {at}"))
+    }
 }
 
 impl<'a> Mutation<'a> {
@@ -110,11 +139,12 @@ impl<'a> Mutation<'a> {
         Self { expires_at, ..self }
     }
 
-    /// Returns the mutation as clients see it, with any receipts removed.
+    /// Returns the mutation as clients see it, with a [`ValueType::Legacy`] value decoded.
+    #[inline]
     #[must_use]
-    pub fn without_receipts(self) -> Self {
-        let Some(bytes) = self.value else { return self };
-        let (value_type, value, _) = crate::receipts::split(self.value_type, bytes);
+    pub fn decoded(self) -> Self {
+        let (ValueType::Legacy, Some(bytes)) = (self.value_type, self.value) else { return self };
+        let (value_type, value) = ValueType::decode_legacy(bytes);
         Self { value: Some(value), value_type, ..self }
     }
 
@@ -161,6 +191,41 @@ pub const KEY_LEN_MAX: usize = KEY_LEN_MASK as usize;
 /// log.
 pub type Archive = Rc<AlignedVec>;
 
+/// Limits on the number of archives that a thread keeps for reuse, and on the capacity of each.
+const SPARE_COUNT_MAX: usize = 2_048;
+const SPARE_BYTES_MAX: usize = 512;
+
+thread_local! {
+/// Unshared archives. Like the allocator's cache, they have no effect on behavior.
+static SPARE: RefCell<Vec<Archive>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Like [`encode`], but reuses a [recycled](recycle) archive if the mutation is small.
+#[must_use]
+pub fn archive(mutation: &Mutation<'_>) -> Archive {
+    if encoded_bytes(payload_bytes(mutation)) <= SPARE_BYTES_MAX
+        && let Some(mut archive) = SPARE.with_borrow_mut(Vec::pop)
+    {
+        let bytes = Rc::get_mut(&mut archive).expect("a spare archive is not shared");
+        bytes.clear();
+        encode_into(mutation, bytes);
+        return archive;
+    }
+    Rc::new(encode(mutation))
+}
+
+/// Drops a reference to an archive. If it was the last one, [`archive`] may reuse the memory.
+#[inline]
+pub fn recycle(mut archive: Archive) {
+    if Rc::get_mut(&mut archive).is_some_and(|bytes| bytes.capacity() <= SPARE_BYTES_MAX) {
+        SPARE.with_borrow_mut(|spare| {
+            if spare.len() < SPARE_COUNT_MAX {
+                spare.push(archive);
+            }
+        });
+    }
+}
+
 /// A mutation without its final version. The coordinator stamps a version on it for each attempt.
 ///
 /// A draft is already serialized, so stamping does not re-encode the value.
@@ -180,6 +245,7 @@ impl Draft {
 
     /// Returns the mutation with the most recently stamped version, or [`Version::ZERO`] before the
     /// first stamp.
+    #[inline(always)]
     pub fn mutation(&self) -> Mutation<'_> {
         access_local(&self.0)
     }
@@ -228,10 +294,20 @@ pub fn encode(mutation: &Mutation<'_>) -> AlignedVec {
 /// # Panics
 ///
 /// Panics under the same condition as [`encode`].
+#[inline]
 pub fn encode_into<const ALIGNMENT: usize>(
     mutation: &Mutation<'_>,
     bytes: &mut AlignedVec<ALIGNMENT>,
 ) {
+    bytes.reserve(encoded_bytes(payload_bytes(mutation)));
+    bytes.extend_from_slice(mutation.key);
+    bytes.extend_from_slice(mutation.value.unwrap_or_default());
+    bytes.extend_from_slice(&encode_root(mutation));
+}
+
+/// Returns the part of the archive that follows the key and the value.
+#[inline(always)]
+pub(crate) fn encode_root(mutation: &Mutation<'_>) -> [u8; ROOT_BYTES] {
     let Mutation { key, value, version, expires_at, .. } = *mutation;
     assert!(key.len() <= KEY_LEN_MAX);
     let key_len = u32::try_from(key.len()).expect("a key's length has 24 bits");
@@ -239,12 +315,11 @@ pub fn encode_into<const ALIGNMENT: usize>(
     let expiry_flag = if expires_at.is_some() { HAS_EXPIRY } else { 0 };
     let flags = value_flag | expiry_flag | (u32::from(mutation.type_number()) << KEY_LEN_BITS);
     let expiry = expires_at.map_or(0, WallTime::as_millis);
-    bytes.reserve(encoded_bytes(payload_bytes(mutation)));
-    bytes.extend_from_slice(key);
-    bytes.extend_from_slice(value.unwrap_or_default());
-    bytes.extend_from_slice(&version.timestamp.0.to_le_bytes());
-    bytes.extend_from_slice(&(expiry | u64::from(version.node.0) << EXPIRY_BITS).to_le_bytes());
-    bytes.extend_from_slice(&(key_len | flags).to_le_bytes());
+    let mut root = [0; ROOT_BYTES];
+    root[..8].copy_from_slice(&version.timestamp.0.to_le_bytes());
+    root[8..16].copy_from_slice(&(expiry | u64::from(version.node.0) << EXPIRY_BITS).to_le_bytes());
+    root[16..].copy_from_slice(&(key_len | flags).to_le_bytes());
+    root
 }
 
 /// Returns the combined size of the key and value in bytes.
@@ -268,9 +343,9 @@ pub const fn encoded_bytes(payload_bytes: usize) -> usize {
 /// # Errors
 ///
 /// Returns [`AccessError`] if the bytes are not a valid archive.
-#[inline]
+#[inline(always)]
 pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
-    let root = rkyv::access::<Root, rancor::Error>(bytes).map_err(|_| AccessError)?;
+    let root = rkyv::api::low::access::<Root, rancor::Failure>(bytes).map_err(|_| AccessError)?;
     let payload = &bytes[..bytes.len() - ROOT_BYTES];
     let key_len_and_flags = root.key_len_and_flags.to_native();
     let key_len = key_len_and_flags & KEY_LEN_MASK;
@@ -299,7 +374,7 @@ pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
 }
 
 /// Like [`access`], for an archive that this node encoded or has already validated.
-#[inline]
+#[inline(always)]
 pub(crate) fn access_local(bytes: &[u8]) -> Mutation<'_> {
     access(bytes).expect("a local archive is valid")
 }

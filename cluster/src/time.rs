@@ -25,6 +25,7 @@ impl Instant {
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
+    #[inline]
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -35,6 +36,7 @@ impl Add<Duration> for Instant {
     type Output = Self;
 
     /// Saturates after 584 years.
+    #[inline]
     fn add(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -68,6 +70,7 @@ impl WallTime {
     pub const MAX: Self = Self((1 << 48) - 1);
 
     /// Returns the time `millis` milliseconds after the Unix epoch, capped at [`WallTime::MAX`].
+    #[inline]
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         if millis > Self::MAX.0 { Self::MAX } else { Self(millis) }
@@ -80,6 +83,7 @@ impl WallTime {
     }
 
     /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
+    #[inline]
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -90,6 +94,7 @@ impl Add<Duration> for WallTime {
     type Output = Self;
 
     /// Adds whole milliseconds, saturating at [`WallTime::MAX`].
+    #[inline]
     fn add(self, duration: Duration) -> Self {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self::from_millis(self.0.saturating_add(millis))
@@ -100,6 +105,7 @@ impl Sub<Duration> for WallTime {
     type Output = Self;
 
     /// Subtracts whole milliseconds, saturating at the Unix epoch.
+    #[inline]
     fn sub(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
     }
@@ -137,6 +143,7 @@ impl Now {
     }
 
     /// Returns the wall time as the physical component of a version, to about 15 ns.
+    #[inline]
     pub const fn timestamp(self) -> Timestamp {
         Timestamp(Timestamp::from_wall(self.wall).0 | self.fraction as u64)
     }

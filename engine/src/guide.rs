@@ -38,7 +38,6 @@ macro_rules! links {
 [`Builder::storage`]: crate::Builder::storage
 [`Error::CoreStopped`]: crate::Error::CoreStopped
 [`Error::Panicked`]: crate::Error::Panicked
-[`Error::Replicated`]: crate::Error::Replicated
 [`Error::outcome`]: crate::Error::outcome
 [`Handle::with_consistency`]: crate::Handle::with_consistency
 [`Handle::compare_and_set`]: crate::Handle::compare_and_set
@@ -55,7 +54,7 @@ macro_rules! links {
 [`NotAppliedReason`]: crate::NotAppliedReason
 [`Change`]: gridkv_cluster::topology::Change
 [`Config::lan`]: gridkv_cluster::swim::Config::lan
-[`LeaseGrants`]: ../../../src/gridkv_cluster/quorum/lease.rs.html
+[leader]: gridkv_cluster::leader
 [`HybridClock`]: gridkv_cluster::HybridClock
 [`Member`]: gridkv_cluster::member::Member
 [`Mutation`]: gridkv_cluster::Mutation

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Version, mutation};
 use rkyv::util::AlignedVec;
 
@@ -67,9 +68,11 @@ pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
 }
 
 impl ChangeLog {
-    /// Appends a mutation that the store has applied.
+    /// Appends a mutation that the store has applied, unless its record is hidden.
     pub fn push(&mut self, mutation: &Mutation<'_>) {
-        self.push_entry(CHANGED, mutation);
+        if !is_hidden(mutation.key) {
+            self.push_entry(CHANGED, mutation);
+        }
     }
 
     /// Appends an entry for the removal of all records up to a version.

@@ -14,6 +14,13 @@ pub(crate) fn prefetch_line(address: usize) {
     let _ = address;
 }
 
+/// Prefetches the first 512 bytes of `value` into the CPU cache.
+#[inline]
+pub fn prefetch<T: ?Sized>(value: &T) {
+    let address = std::ptr::from_ref(value).addr();
+    (address & !63..address + size_of_val(value).min(512)).step_by(64).for_each(prefetch_line);
+}
+
 /// Returns a bit mask in which bit `i` is set if `bytes[i]` equals `byte`.
 #[inline]
 #[cfg(target_arch = "x86_64")]

@@ -68,6 +68,7 @@ pub use backend::{
     StoreEvent, Ticket, Tombstones,
 };
 pub use bytes::Bytes;
+pub use cpu::prefetch;
 pub use gridkv_cluster::registry::UnknownName;
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;

@@ -11,8 +11,8 @@ use gridkv::storage::{
     Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket,
 };
 use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
-use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::{Instant, Slot};
 
 /// State that all shards of a node share with the test.
 #[derive(Debug, Default)]
@@ -419,16 +419,13 @@ impl Replicable for SlowStore {
         self.memory.floor()
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Error> {
-        if through > self.memory.promised() {
-            self.memory.promise(through)?;
-            self.appended += 1;
-        }
+    fn put_head(&mut self, _: Slot, _: Option<&[u8]>) -> Result<(), Error> {
+        self.appended += 1;
         Ok(())
     }
 
-    fn promised(&self) -> Version {
-        self.memory.promised()
+    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+        Vec::new()
     }
 
     fn version_max(&self) -> Version {

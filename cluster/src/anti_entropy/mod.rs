@@ -159,6 +159,9 @@ pub enum AntiEntropyOutput {
         /// The serialized record.
         record: Archive,
     },
+    /// Merge the head in this serialized [record](PeerRequestKind::Heads), and pass a reply with this
+    /// ID to [`AntiEntropy::on_merged`].
+    MergeHead(RequestId, Vec<u8>),
     /// Purge the record with this token if it still has this version. The record was deleted, but
     /// this core's store has lost the tombstone.
     Purge(Token, Version),
@@ -402,6 +405,11 @@ impl AntiEntropy {
         self.request_id += 1;
         let request =
             PeerRequest { id: self.request_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
+        if pass.is_fetching_heads {
+            let heads = records.iter().map_while(Result::ok).map(|(archive, _)| archive.to_vec());
+            self.outputs.extend(heads.map(|it| AntiEntropyOutput::MergeHead(request.id, it)));
+            return;
+        }
         let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A tombstone or expired record may already be purged here but not yet on the peer.
@@ -543,7 +551,8 @@ impl AntiEntropy {
         let query = pass.next_request(now, versions);
         self.stats.requests += 1;
         self.request_id += 1;
-        let kind = PeerRequestKind::Compare;
+        let kind =
+            if pass.is_fetching_heads { PeerRequestKind::Heads } else { PeerRequestKind::Compare };
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {
             to: pass.peer,
             token: query.range.first,
@@ -561,8 +570,7 @@ impl AntiEntropy {
             let is_incomplete = self.is_incomplete && !section.is_caught_up(&view, is_recovering);
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
                 let rank = (!is_incomplete, peer.due_at, index);
-                if next.is_none_or(|(previous, _)| rank < previous)
-                    && is_available(&view, peer.node)
+                if next.is_none_or(|(previous, _)| rank < previous) && view.is_responsive(peer.node)
                 {
                     next = Some((rank, peer));
                 }
@@ -572,7 +580,8 @@ impl AntiEntropy {
         let Some(member) = view.topology.by_node(peer.node) else { return };
         let timeout = self.config.request_timeout * 2;
         let section = &self.sections[index];
-        self.pass = Some(Pass::new(index, section, peer, member.shard_count, now, timeout));
+        let pass = Pass::new(index, section, peer, member.shard_count, now, timeout);
+        self.pass.insert(pass).is_fetching_heads = is_recovering || !section.is_stable();
     }
 
     /// Completes a comparison and schedules the next one.
@@ -624,7 +633,7 @@ impl AntiEntropy {
     fn schedule(&mut self) {
         let Some(view) = &self.view else { return };
         let peers = self.sections.iter().flat_map(|section| &section.peers);
-        let reachable = peers.filter(|peer| is_available(view, peer.node));
+        let reachable = peers.filter(|peer| view.is_responsive(peer.node));
         self.next_pass_at = reachable.map(|peer| peer.due_at).min();
     }
 }
@@ -634,11 +643,6 @@ impl AntiEntropy {
 fn transfer_time(response: Option<&Mutation<'_>>, rate: u64) -> Duration {
     let bytes = response.and_then(|it| it.value).map_or(0, <[u8]>::len);
     Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
-}
-
-/// Returns true if the peer is reachable and not suspected.
-fn is_available(view: &View, node: NodeId) -> bool {
-    view.reachable.contains(&node) && !view.suspected.contains(&node)
 }
 
 /// Returns `timestamp` minus the drift and a safety margin. All writes up to the result had arrived

@@ -76,6 +76,9 @@ pub(super) struct Pass {
     merge_count: usize,
     is_peer_complete: bool,
     has_failed: bool,
+    /// True while the peer's heads are fetched, which precedes its records (rule M2 of
+    /// [`crate::leader`]).
+    pub(super) is_fetching_heads: bool,
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
     pub(super) started_at: Instant,
@@ -105,6 +108,7 @@ impl Pass {
             merge_count: 0,
             is_peer_complete: true,
             has_failed: false,
+            is_fetching_heads: false,
             refusal: None,
             started_at: now,
             deadline: now + timeout,
@@ -119,6 +123,10 @@ impl Pass {
         }
         if self.in_flight.is_some() {
             return PassProgress::Waiting;
+        }
+        if self.pending.is_empty() && std::mem::take(&mut self.is_fetching_heads) {
+            let differs = self.newer_than > Timestamp::ZERO;
+            self.pending.push(PendingRange { range: self.section_range, differs });
         }
         if self.pending.is_empty() && self.newer_than > Timestamp::ZERO {
             self.newer_than = Timestamp::ZERO;
@@ -162,7 +170,11 @@ impl Pass {
                 }
             }
         };
-        let next = versions.scan_versions(range, DIGEST_KEY_COUNT, &mut visit);
+        let next = if self.is_fetching_heads {
+            None
+        } else {
+            versions.scan_versions(range, DIGEST_KEY_COUNT, &mut visit)
+        };
         if let Some(next) = next.filter(|next| range.contains(*next)) {
             split(&mut range, Token(next.0 - 1));
         }

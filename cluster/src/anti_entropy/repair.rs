@@ -8,10 +8,13 @@ use super::AntiEntropy;
 use super::section::Peer;
 use crate::model::NodeId;
 use crate::time::Instant;
+use crate::token::Token;
 use crate::wire::message::Reason;
 
 /// Number of repairs whose start time is retained.
 const REPAIR_COUNT_MAX: usize = 16;
+/// Delay of a comparison for a slot leader, which lets many slots share it.
+const LEADER_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// A repair abandons a peer when comparisons with it are failing and none has succeeded for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,6 +92,28 @@ impl AntiEntropy {
             }
         }
         progress
+    }
+
+    /// Returns true if this node has all records of the token's slot that `node` had at `since`.
+    /// Otherwise schedules a comparison.
+    pub fn ensure_merged(
+        &mut self,
+        now: Instant,
+        token: Token,
+        node: NodeId,
+        since: Instant,
+    ) -> bool {
+        let index = self.sections.partition_point(|section| section.range.last < token);
+        let section = self.sections.get_mut(index).filter(|section| section.range.contains(token));
+        let Some(peer) = section.and_then(|it| it.peer_mut(node)) else { return false };
+        if peer.is_compared_since(since) {
+            return peer.refusal.is_none() && !peer.has_skipped_tombstones;
+        }
+        if peer.due_at > now + LEADER_SYNC_DELAY {
+            peer.due_at = now + LEADER_SYNC_DELAY;
+            self.schedule();
+        }
+        false
     }
 
     /// Requires each section to be compared with each peer in a pass that starts at or after

@@ -10,6 +10,7 @@ use crate::topology::placement::Placement;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
 use crate::wire::comparison::{ComparisonRequest, ReplyWriter, Summary};
+use crate::wire::message::Leadership;
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -103,6 +104,9 @@ struct Cluster {
     now: Now,
     replicas: BTreeMap<u16, ReplicaData>,
     bytes: usize,
+    /// The heads of each peer, and the IDs of the merges of heads, which tests must complete.
+    heads: ReplicaData,
+    head_merges: Vec<u64>,
     /// Members whose replies report that they may be incomplete.
     recovering: Vec<u16>,
     has_recovered: bool,
@@ -133,6 +137,8 @@ impl Cluster {
             now: Now::new(Instant::ZERO + Duration::from_secs(1), wall),
             replicas: (1..).zip(replicas.iter().cloned()).collect(),
             bytes: 0,
+            heads: ReplicaData::default(),
+            head_merges: Vec::new(),
             recovering: Vec::new(),
             has_recovered: false,
             rejects_merges: false,
@@ -169,7 +175,12 @@ impl Cluster {
             AntiEntropyOutput::PeerRequest { to, request, query, .. } => {
                 let mutation = mutation::access(&query).unwrap();
                 let query = ComparisonRequest::decode(&mutation).unwrap();
-                let response = respond(&self.replicas[&to.0], &query, 100);
+                let is_heads = request.kind == PeerRequestKind::Heads;
+                let response = respond(
+                    if is_heads { &self.heads } else { &self.replicas[&to.0] },
+                    &query,
+                    100,
+                );
                 self.bytes += mutation.value.unwrap().len() + response.len();
                 let is_complete = !self.recovering.contains(&to.0);
                 let reply = Reply::new(request.id, ReplyKind::Compared { is_complete });
@@ -188,9 +199,10 @@ impl Cluster {
                 let local =
                     self.replicas.get_mut(&self.number).unwrap().0.entry(token).or_default();
                 *local = (*local).max(record.version);
-                let kind = ReplyKind::Written { replaced: false };
+                let kind = ReplyKind::Written { replaced: false, leadership: Leadership::Unknown };
                 self.local.on_merged(self.now, Reply::new(request.id, kind), None);
             }
+            AntiEntropyOutput::MergeHead(id, _) => self.head_merges.push(id),
             AntiEntropyOutput::Recovered { .. } => self.has_recovered = true,
             AntiEntropyOutput::Purge(token, version) => {
                 let removed = self.replicas.get_mut(&self.number).unwrap().0.remove(&token);
@@ -566,5 +578,24 @@ fn damaged_store_prefers_peers_that_lost_nothing() {
         cluster.recovering = vec![2];
         cluster.run();
         assert_eq!(cluster.replicas[&1].0.contains_key(&Token(5)), is_fetched, "{count} replicas");
+    }
+}
+
+/// Rule M2 of [`crate::leader`].
+#[test]
+fn recovering_node_merges_heads_before_records() {
+    for (topology, is_recovering) in [(recovering(), true), (topology(3, 3), false)] {
+        let mut cluster = Cluster::new(topology, &first_empty(1));
+        cluster.heads = dataset(1);
+        cluster.run();
+        assert_eq!(cluster.head_merges.len(), usize::from(is_recovering));
+        assert_eq!(cluster.replicas[&1].0.is_empty(), is_recovering);
+        while let Some(id) = cluster.head_merges.pop() {
+            assert!(!cluster.has_recovered);
+            let kind = ReplyKind::Written { replaced: false, leadership: Leadership::Unknown };
+            cluster.local.on_merged(cluster.now, Reply::new(id, kind), None);
+            cluster.run();
+        }
+        assert_eq!((&cluster.replicas[&1], cluster.has_recovered), (&dataset(1), is_recovering));
     }
 }

@@ -12,8 +12,9 @@ use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
-    Applied, Archive, ClientId, Computed, Config, Context, Coordinator, CoordinatorOutput, Level,
-    LogSlice, OpId, OpKind, QuorumConfig, RecordError, RecordStore, Replica, ReplicaState, View,
+    Applied, Archive, ClientId, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
+    OpError, OpId, OpKind, QuorumConfig, RecordError, RecordStore, ReplicaState, SlotStatus, View,
+    serve,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -21,7 +22,7 @@ use crate::topology::placement::Placement;
 use crate::topology::tests::{member, migrations, topology};
 use crate::topology::{Change, Member, Topology};
 use crate::wire::message::{
-    self, Lease, Message, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind,
+    self, Leadership, Message, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind,
 };
 
 const CONFIG: Config = Config {
@@ -92,27 +93,35 @@ fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
 }
 
 fn peer_request(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
-    use PeerRequestKind::{Accept, Clock, Prepare, Read, Repair, Write};
+    use PeerRequestKind::{Clock, Heads, Merge, Read, Repair, Write};
     let id = source.number();
     let epoch = if source.one_in(8) { source.number() } else { epoch };
-    PeerRequest { id, epoch, kind: source.pick(&[Write, Read, Prepare, Accept, Repair, Clock]) }
+    PeerRequest { id, epoch, kind: source.pick(&[Write, Read, Merge, Heads, Repair, Clock]) }
+}
+
+fn leadership(source: &mut Source<'_>) -> Leadership {
+    use Leadership::{Outdated, Promised, Serving, Unknown};
+    let (counter, node) = (u32::from(source.byte() % 3), u16::from(source.byte() % 6));
+    source.pick(&[
+        Leadership::None,
+        Unknown,
+        Outdated,
+        Promised(counter, node),
+        Serving(counter, node),
+    ])
 }
 
 fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
-        0 => ReplyKind::Written { replaced: source.flag() },
-        1 => ReplyKind::Found { is_accepted: source.flag() },
-        2 => ReplyKind::Promised { is_accepted: source.flag() },
-        3 => ReplyKind::Accepted,
+        2 => ReplyKind::Omitted { version: version(source, wall).into() },
+        0 => ReplyKind::Written { replaced: source.flag(), leadership: leadership(source) },
+        1 => ReplyKind::Found { pending: Version::ZERO.into() },
+        3 => ReplyKind::Found { pending: version(source, wall).into() },
         4 => ReplyKind::Preempted { by: version(source, wall).into() },
         5 => ReplyKind::Clock,
         _ => ReplyKind::Refused { epoch: source.number(), reason: source.pick(&REASONS) },
     };
-    let lease = source.one_in(4).then(|| Lease {
-        holder: NodeId(u16::from(source.byte() % 4)),
-        remaining_ms: source.number() as u32,
-    });
-    Reply { id: request, kind, lease }
+    Reply { id: request, kind }
 }
 
 /// Possibly corrupts a message body and decodes it. A message that cannot be parsed is dropped.
@@ -128,7 +137,6 @@ fn transmit(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'
 /// A store that is sometimes busy and sometimes rejects operations.
 struct Store {
     records: BTreeMap<Vec<u8>, AlignedVec>,
-    promised: Version,
     fault: Option<RecordError>,
 }
 
@@ -160,16 +168,6 @@ impl RecordStore for Store {
         Ok(Applied::Won { replaced: previous.as_ref().is_some_and(is_live) })
     }
 
-    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
-        self.fault.map_or(Ok(()), Err)?;
-        self.promised = self.promised.max(through);
-        Ok(())
-    }
-
-    fn promise_bound(&self) -> Version {
-        self.promised
-    }
-
     fn flush_cutoff(&self) -> Version {
         Version::ZERO
     }
@@ -179,9 +177,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
     use ReplicaState::{Empty, Frozen, Serving};
     let mut wall = START;
     let mut clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
-    let promised = version(source, wall);
-    let mut store = Store { records: BTreeMap::new(), promised, fault: None };
-    let mut replica = Replica::new(promised);
+    let mut store = Store { records: BTreeMap::new(), fault: None };
     let mut view = initial_view(source);
     while !source.is_empty() {
         if source.one_in(16) {
@@ -193,7 +189,13 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
             1 => Some(RecordError::Refused(Reason::DiskFull)),
             _ => None,
         };
+        let status = SlotStatus {
+            leadership: leadership(source),
+            pending: version(source, wall),
+            is_reserved: source.one_in(8),
+        };
         let context = Context {
+            slot_status: &|_| status,
             started_at: WallTime::EPOCH,
             view: &view,
             replica_state: source.pick(&[Serving, Serving, Frozen, Empty]),
@@ -206,12 +208,10 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
         transmit(source, &body, |message| {
             let Message::PeerRequest(request, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
-            let response =
-                replica.handle(&mut store, &mut clock, &context, request, token, &mutation);
+            let response = serve(&mut store, &mut clock, &context, request, token, &mutation);
             let reply = response.ok().and_then(|response| response.reply);
             assert!(reply.is_none_or(|it| it.id == request.id));
         });
-        assert!(replica.promise_count() <= KEYS.len() * 8);
     }
 }
 
@@ -221,9 +221,8 @@ struct Harness {
     now: Now,
     requests: Vec<u64>,
     log: Vec<Archive>,
-    /// Requested computations that the driver will complete later.
-    computing: Vec<OpId>,
-    keys: BTreeMap<OpId, &'static [u8]>,
+    /// The writes that wait for a leader.
+    leaderless: Vec<OpId>,
     started_count: usize,
     completed_count: usize,
 }
@@ -236,8 +235,7 @@ impl Harness {
             now: Now::new(Instant::ZERO, START),
             requests: Vec::new(),
             log: Vec::new(),
-            computing: Vec::new(),
-            keys: BTreeMap::new(),
+            leaderless: Vec::new(),
             started_count: 0,
             completed_count: 0,
         }
@@ -270,13 +268,13 @@ impl Harness {
                 self.coordinator.on_view(now, next);
             }
             _ => {
-                if let Some(op) = self.computing.pop() {
-                    let computed = self.compute(source, op);
-                    self.coordinator.on_computed(now, op, computed);
+                if let Some(op) = self.leaderless.pop() {
+                    let result = source.pick(&[Ok(()), Err(OpError::NoLeader)]);
+                    self.coordinator.on_leader_found(now, op, result);
                 }
             }
         }
-        self.drain(source);
+        self.drain();
     }
 
     fn start_operation(&mut self, source: &mut Source<'_>) {
@@ -285,15 +283,17 @@ impl Harness {
             [Level::One, Level::Quorum, Level::Count(count), Level::All, Level::Linearizable];
         let (key, level) = (source.pick(&KEYS), source.pick(&levels));
         let value = source.flag().then_some(&b"some value"[..]);
-        let kind = match source.below(3) {
+        let kind = match source.below(4) {
             0 => OpKind::Read,
+            2 => OpKind::Verify {
+                pending: Version::ZERO,
+                record: source.flag().then(|| archive(source, self.now.wall).into()),
+            },
             1 => OpKind::Write(Draft::new(key, value, None)),
-            _ => OpKind::Rmw,
+            _ => OpKind::Await(version(source, self.now.wall)),
         };
         let token = Slot::for_key(key).first();
-        // A new operation may request a computation immediately.
-        let op = self.coordinator.begin(self.now, ClientId(0), token, key, level, kind);
-        self.keys.insert(op, key);
+        self.coordinator.begin(self.now, ClientId(0), token, key, level, kind);
         self.started_count += 1;
     }
 
@@ -313,18 +313,20 @@ impl Harness {
     }
 
     /// Executes the coordinator's outputs in order.
-    fn drain(&mut self, source: &mut Source<'_>) {
-        let (mut count, mut catch_ups, mut computes) = (0, VecDeque::new(), VecDeque::new());
+    fn drain(&mut self) {
+        let (mut count, mut catch_ups) = (0, VecDeque::new());
         loop {
             while let Some(output) = self.coordinator.poll_output() {
                 count += 1;
                 assert!(count <= 5_000, "one event caused too many outputs");
                 match output {
                     CoordinatorOutput::Send { request, .. } => self.requests.push(request.id),
-                    CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
+                    CoordinatorOutput::Record { .. }
+                    | CoordinatorOutput::Done { .. }
+                    | CoordinatorOutput::InDoubt(_) => {
                         self.completed_count += 1;
                     }
-                    CoordinatorOutput::Compute { op, .. } => computes.push_back(op),
+                    CoordinatorOutput::NeedLeader { op, .. } => self.leaderless.push(op),
                     CoordinatorOutput::AppendLog { sequence, mutation } => {
                         self.log.push(mutation);
                         assert_eq!(self.log.len() as u64, sequence);
@@ -335,13 +337,6 @@ impl Harness {
             if let Some((peer, from)) = catch_ups.pop_front() {
                 let slice = self.read_log(from);
                 self.coordinator.on_log_read(self.now, peer, &slice);
-            } else if let Some(op) = computes.pop_front() {
-                if source.one_in(4) {
-                    self.computing.push(op);
-                } else {
-                    let computed = self.compute(source, op);
-                    self.coordinator.on_computed(self.now, op, computed);
-                }
             } else {
                 break;
             }
@@ -350,14 +345,6 @@ impl Harness {
         assert!(self.completed_count <= self.started_count, "an operation ends once");
         // Bounded by the client operations plus one catch-up batch per peer.
         assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * LogSlice::COUNT_MAX);
-    }
-
-    fn compute(&self, source: &mut Source<'_>, op: OpId) -> Computed {
-        if source.one_in(3) {
-            return Computed::Keep;
-        }
-        let value = source.flag().then_some(&b"made"[..]);
-        Computed::Put(Draft::new(self.keys[&op], value, None))
     }
 
     fn read_log(&self, from: u64) -> LogSlice {

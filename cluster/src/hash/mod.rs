@@ -14,8 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - The encoding is canonical, so a replica that applies a [`delta`] obtains exactly the
-//!   proposer's value.
+//! - The encoding is canonical, so equal hashes have equal bytes.
 //! - Any bytes can be parsed in bounded time. Out-of-bounds ranges are read as empty.
 //!
 //! # Expiry
@@ -25,7 +24,6 @@
 //! parsing the value. The key's own expiry is then stored in the value. An expired field keeps its
 //! bytes until the hash is next written.
 
-pub mod delta;
 mod edit;
 #[cfg(test)]
 mod tests;

@@ -6,8 +6,6 @@ use proptest::prelude::*;
 use smallvec::SmallVec;
 
 use super::*;
-use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Mutation, ValueType};
 
 type Entry = (Vec<u8>, Option<WallTime>);
 type Model = BTreeMap<Vec<u8>, Entry>;
@@ -44,11 +42,6 @@ fn apply_to_model(model: &mut Model, name: &[u8], entry: Option<&Entry>) {
         Some(entry) => model.insert(name.to_vec(), entry.clone()),
         None => model.remove(name),
     };
-}
-
-fn record(value: &[u8], timestamp: u64) -> Mutation<'_> {
-    let version = Version { timestamp: Timestamp(timestamp), node: NodeId(2) };
-    Mutation { value_type: ValueType::Hash, ..Mutation::new(b"k", Some(value), version) }
 }
 
 /// This encoding is stored on disk and sent to other nodes, so it must not change.
@@ -125,23 +118,6 @@ proptest! {
         prop_assert_eq!(Fields::new(&bytes).record_expiry(None), record_expiry);
     }
 
-    #[test]
-    fn delta_rebuilds_the_value_from_its_base(
-        mut model in model(0.2), changes in vec((name(), option::of(entry(0.2))), 0..4),
-    ) {
-        model.insert(b"ballast".into(), (vec![0; 250_000], None));
-        let before = encode(&model, None);
-        changes.iter().for_each(|(name, entry)| apply_to_model(&mut model, name, entry.as_ref()));
-        let after = encode(&model, Some(WallTime::from_millis(7)));
-        let archive = delta::encode(&record(&before, 1), &record(&after, 2)).unwrap();
-        let bytes = mutation::access(&archive).unwrap().value.unwrap();
-        let changed = changes.iter().map(|(name, entry)| name.len() + entry.as_ref().map_or(0, |it| it.0.len()));
-        prop_assert!(bytes.len() <= changed.sum::<usize>() + 128);
-        prop_assert!(delta::apply(&record(&before, 1), bytes) == Some(after));
-        prop_assert!(delta::apply(&record(&before, 3), bytes).is_none());
-        model.insert(b"ballast".into(), (vec![1; 250_000], None));
-        prop_assert!(delta::apply(&record(&encode(&model, None), 1), bytes).is_none());
-    }
 
     #[test]
     fn damaged_hash_costs_no_more_than_its_bytes(

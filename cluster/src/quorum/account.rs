@@ -24,10 +24,17 @@ impl Account {
         self.bytes.get()
     }
 
-    /// Charges `bytes` until the last reference to the charge is dropped.
-    pub(super) fn charge(&self, bytes: usize) -> Rc<Charge> {
+    /// Charges `bytes` until the charge is dropped.
+    pub(super) fn charge(&self, bytes: usize) -> Charge {
         self.bytes.set(self.bytes.get() + bytes);
-        Rc::new(Charge { account: Rc::clone(&self.bytes), bytes })
+        Charge { account: Rc::clone(&self.bytes), bytes }
+    }
+}
+
+impl Charge {
+    pub(super) fn resize(&mut self, bytes: usize) {
+        self.account.set(self.account.get() - self.bytes + bytes);
+        self.bytes = bytes;
     }
 }
 
@@ -35,23 +42,5 @@ impl Drop for Charge {
     fn drop(&mut self) {
         let remaining = self.account.get().checked_sub(self.bytes);
         self.account.set(remaining.expect("the account covers its charges"));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn charge_lasts_until_its_last_holder_drops() {
-        let account = Account::default();
-        let first = account.charge(10);
-        let (second, copy) = (account.charge(5), Rc::clone(&first));
-        assert_eq!(account.bytes(), 15);
-        drop(first);
-        drop(second);
-        assert_eq!(account.bytes(), 10);
-        drop(copy);
-        assert_eq!(account.bytes(), 0);
     }
 }

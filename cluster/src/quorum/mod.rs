@@ -2,21 +2,16 @@
 //! the data.
 //!
 //! ```text
-//!   client -- begin --> Coordinator -- Write, Read, Prepare, Accept --> Replica -- RecordStore
-//!          <-- Done --              <-- Written, Found, Promised, .. --
+//!   client -- begin --> Coordinator -- Write, Read -----> replica -- RecordStore
+//!          <-- Done --              <-- Written, Found --
 //! ```
 //!
-//! Every core of every node has a [`Coordinator`], and every shard's store has a [`Replica`].
+//! Every core of every node has a [`Coordinator`], and every shard's store is a replica ([`serve`]).
 //! Neither performs I/O, blocks or reads a clock. The driver, real or simulated, executes their
 //! outputs and delays each reply until the store's write-ahead log is durable as far as the reply's
 //! [`Hold`] requires.
 //!
-//! # One register per key
-//!
-//! A key's version is its ballot: a replica accepts a write unless it has promised or accepted a
-//! higher one. A read-modify-write, whose result depends on the old value, first obtains promises
-//! (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). A plain write does not,
-//! which is why only consensus operations are linearizable with respect to each other.
+//! Read-modify-writes and linearizable requests go to [slot leaders](crate::leader) instead.
 //!
 //! # Guarantees
 //!
@@ -26,7 +21,6 @@
 //!   intersect, for any clocks within the allowed drift.
 //! - A write with too few reachable replicas is rejected before anything is sent. A write that was
 //!   sent but not decided is reported as *unknown*, never as failed.
-//! - At `linearizable`, a key expires exactly once, because only the coordinator evaluates expiry.
 //! - Every mutation that reaches a replica is merged by version, so duplicates and reordering are
 //!   harmless.
 
@@ -34,7 +28,6 @@ mod account;
 mod catch_up;
 mod coordinator;
 mod expiry;
-mod lease;
 mod op;
 mod pipelines;
 mod read;
@@ -51,13 +44,13 @@ pub use crate::mutation::Archive;
 
 pub use self::catch_up::PeerLag;
 pub use self::coordinator::{
-    Config, Coordinator, CoordinatorOutput, LogSlice, Stats, split_request_id,
+    Config, Coordinator, CoordinatorOutput, LogSlice, OpTable, Stats, split_request_id,
 };
-pub use self::lease::LeaseGrants;
-pub use self::op::{ClientId, Computed, Level, OpError, OpId, OpKind, Outcome};
+pub use self::op::{ClientId, Level, OpError, OpId, OpKind, Outcome};
 pub use self::replica::{
-    Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, RecordError,
-    RecordStore, Replica, ReplicaState, Response, admit_anti_entropy,
+    Applied, Busy, Context, Hold, RecordError, RecordStore, ReplicaState, Response, SlotStatus,
+    admit_anti_entropy, serve,
 };
+pub use self::round::Round;
 pub use self::thresholds::QuorumConfig;
 pub use self::view::View;

@@ -1,7 +1,5 @@
 //! Single-key operations, their outcomes, and the status of their requests to each replica.
 
-use std::rc::Rc;
-
 use smallvec::SmallVec;
 
 use super::account::Charge;
@@ -10,7 +8,7 @@ use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
 use crate::time::Instant;
 use crate::token::Token;
-use crate::topology::replica_set::ReplicaSet;
+use crate::topology::replica_set::{ReplicaSet, majority};
 use crate::wire::message::Reason;
 
 /// The ID of an operation. It is unique on its core for the lifetime of the node.
@@ -18,7 +16,8 @@ use crate::wire::message::Reason;
 pub struct OpId(pub u64);
 
 /// Identifies a source of operations, such as a connection. Its operations on one key take effect
-/// in the order in which they started, even if they are pipelined.
+/// in the order in which they started, even if they are pipelined. A read may see a later write,
+/// unless the driver delays that write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientId(pub u64);
 
@@ -42,22 +41,18 @@ pub enum Level {
 pub enum OpKind {
     /// Read the record of the key.
     Read,
+    /// Like `Read`, when the local replica has just given this [reply](crate::wire::message::ReplyKind::Found).
+    /// Other replicas then return their record only if it is newer.
+    Verify {
+        /// The key's version in the open batch, or zero.
+        pending: Version,
+        /// The local record.
+        record: Option<Archive>,
+    },
     /// Write this value unconditionally.
     Write(Draft),
-    /// Read-modify-write: atomically replace the record with one that the driver computes from it.
-    Rmw,
-}
-
-/// The driver's result for [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
-#[derive(Clone, Debug)]
-pub enum Computed {
-    /// Leave the record unchanged.
-    Keep,
-    /// Leave the record unchanged after a deletion found nothing to delete. A write held by only a
-    /// minority of the replicas must not reappear later.
-    KeepDeleted,
-    /// Replace the record with this one.
-    Put(Draft),
+    /// Wait until a write quorum has this version or a newer one, and read the record.
+    Await(Version),
 }
 
 /// The outcome of an operation.
@@ -124,6 +119,16 @@ pub enum OpError {
     /// Too many operations or bytes are in flight.
     #[error("too many operations are in flight")]
     Overloaded,
+    /// No leader of the key's slot completed the operation in time.
+    #[error("no leader of the slot reached a majority of its replicas in time")]
+    NoLeader,
+}
+
+impl OpError {
+    /// Returns true if the memory or the disks of the replicas are full.
+    pub const fn is_lack_of_space(self) -> bool {
+        matches!(self, Self::Refused(Reason::DiskFull | Reason::OutOfMemory))
+    }
 }
 
 const fn refusal_message(reason: Reason) -> &'static str {
@@ -136,13 +141,14 @@ const fn refusal_message(reason: Reason) -> &'static str {
         Reason::OutOfMemory => "the memory of the replicas is full",
         Reason::Failed => "the replicas cannot read or write their disks",
         Reason::Overloaded => "the replicas are overloaded",
+        Reason::TooLarge => "the write is too large for the replicas",
     }
 }
 
 /// The state of one replica in an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The request has not been sent, because the replica has not been reachable.
+    /// The request has not been sent, because the replica has not been reachable or needed.
     Unsent,
     /// The request must be retried later, because the replica's topology differs or is changing.
     RetryPending(Reason),
@@ -152,7 +158,7 @@ pub(super) enum Status {
     Acked,
     /// The replica has rejected the request, and a retry would not help.
     Refused(Reason),
-    /// The replica has promised or accepted a higher version.
+    /// The replica accepts only higher versions.
     Preempted,
     /// The replica discarded a plain write in favor of a newer record, which may have been
     /// acknowledged before the write started.
@@ -162,6 +168,14 @@ pub(super) enum Status {
 }
 
 impl Status {
+    /// Rejections that a topology change causes are retried. All others are final.
+    pub(super) const fn for_refusal(reason: Reason) -> Self {
+        match reason {
+            Reason::Epoch | Reason::Frozen | Reason::NotReplica => Self::RetryPending(reason),
+            _ => Self::Refused(reason),
+        }
+    }
+
     /// Returns true if the replica has acknowledged the request or still may.
     pub(super) const fn may_ack(self) -> bool {
         matches!(self, Self::Acked | Self::Sent | Self::RetryPending(_))
@@ -193,10 +207,19 @@ pub(super) struct Targets {
 }
 
 impl Targets {
+    #[inline(always)]
     pub(super) fn new(set: &ReplicaSet) -> Self {
         assert!(!set.nodes().is_empty(), "a slot has a replica");
+        let unsent = |node: &NodeId| (*node, Status::Unsent);
+        let mut inline = [unsent(&NodeId(0)); 5];
+        let nodes = if set.nodes().len() <= inline.len() {
+            inline.iter_mut().zip(set.nodes()).for_each(|(entry, node)| entry.0 = *node);
+            SmallVec::from_buf_and_len(inline, set.nodes().len())
+        } else {
+            set.nodes().iter().map(unsent).collect()
+        };
         Self {
-            nodes: set.nodes().iter().map(|node| (*node, Status::Unsent)).collect(),
+            nodes,
             current_count: set.current().len(),
             next_mask: set.next_mask(),
             epoch: set.epoch(),
@@ -206,7 +229,12 @@ impl Targets {
     /// Targets only `node`, which must be in the current set.
     pub(super) fn single(node: NodeId, set: &ReplicaSet) -> Self {
         assert!(set.current().contains(&node), "a sole target is a current replica");
-        Self::new(&ReplicaSet::stable([node].into_iter().collect(), set.epoch()))
+        Self {
+            nodes: smallvec::smallvec![(node, Status::Unsent)],
+            current_count: 1,
+            next_mask: 0,
+            epoch: set.epoch(),
+        }
     }
 
     /// Returns the epoch that requests to these replicas refer to.
@@ -215,6 +243,7 @@ impl Targets {
     }
 
     /// Ignores a node that is not a target.
+    #[inline]
     pub(super) fn set_status(&mut self, node: NodeId, status: Status) {
         if let Some((_, stored)) = self.nodes.iter_mut().find(|(target, _)| *target == node) {
             *stored = status;
@@ -226,11 +255,13 @@ impl Targets {
         self.nodes.iter_mut().for_each(|(_, status)| *status = Status::Unsent);
     }
 
+    #[inline]
     pub(super) fn status(&self, node: NodeId) -> Option<Status> {
         self.nodes.iter().find(|(target, _)| *target == node).map(|(_, status)| *status)
     }
 
     /// Returns true if the reply of `node` is outstanding.
+    #[inline]
     pub(super) fn awaits(&self, node: NodeId) -> bool {
         self.status(node) == Some(Status::Sent)
     }
@@ -250,7 +281,7 @@ impl Targets {
     }
 
     /// Returns the shortfall of the first set in which the matching replicas are not a quorum.
-    #[inline]
+    #[inline(always)]
     pub(super) fn shortfall(
         &self,
         quorum: JointQuorum,
@@ -286,6 +317,31 @@ impl Targets {
         }
     }
 
+    /// Returns a copy in which exactly the replicas that match `predicate` have acknowledged.
+    pub(super) fn select(&self, predicate: impl Fn(NodeId, Status) -> bool) -> Self {
+        let select = |&(node, status)| {
+            (node, if predicate(node, status) { Status::Acked } else { Status::Unsent })
+        };
+        Self { nodes: self.nodes.iter().map(select).collect(), ..*self }
+    }
+
+    /// Returns the quorum that consists of a majority of each set.
+    pub(super) const fn majority(&self) -> JointQuorum {
+        JointQuorum {
+            current: majority(self.current_count),
+            next: majority(self.next_mask.count_ones() as usize),
+        }
+    }
+
+    /// Returns the replicas whose reply or retry is outstanding.
+    pub(super) fn pending(&self) -> impl Iterator<Item = NodeId> {
+        let pending = self
+            .nodes
+            .iter()
+            .filter(|(_, it)| matches!(it, Status::Sent | Status::RetryPending(_)));
+        pending.map(|(node, _)| *node)
+    }
+
     pub(super) fn ack_count(&self) -> usize {
         self.count(|it| it == Status::Acked)
     }
@@ -308,32 +364,20 @@ impl Targets {
 
     /// Returns true if no reply or retry is outstanding.
     pub(super) fn is_complete(&self) -> bool {
-        self.count(|it| matches!(it, Status::Sent | Status::RetryPending(_))) == 0
+        self.pending().next().is_none()
     }
 }
 
 /// Fields common to all operations.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct OpMeta {
     pub(super) token: Token,
-    pub(super) key: Rc<[u8]>,
+
     pub(super) client: ClientId,
     pub(super) level: Level,
     pub(super) deadline: Instant,
-    /// The memory charge for the request's key and value.
-    pub(super) charge: Option<Rc<Charge>>,
-}
-
-/// A record as returned by one replica.
-#[derive(Clone, Debug)]
-pub(super) struct ReplicaRecord {
-    pub(super) from: NodeId,
-    pub(super) rank: Rank,
-    /// False if a repair may have merged the record below a promise.
-    pub(super) is_accepted: bool,
-    /// `None` if the replica has no record, or if the record cannot be the result and was dropped.
-    pub(super) record: Option<Archive>,
-    pub(super) charge: Option<Rc<Charge>>,
+    /// The memory charge for the key, and for the value that is written or was read.
+    pub(super) charge: Option<Charge>,
 }
 
 /// Orders the replicas' records for a key. The newer version wins, and for equal versions, the
@@ -342,12 +386,6 @@ pub(super) struct ReplicaRecord {
 pub(super) struct Rank {
     pub(super) version: Version,
     pub(super) has_value: bool,
-}
-
-/// Returns the newest record that the replicas returned. Among equal records, only the first was
-/// retained in full.
-pub(super) fn newest(records: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
-    records.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
 
 #[cfg(test)]
@@ -359,9 +397,8 @@ pub(super) mod tests {
     const STALE_EPOCH: Status = Status::RetryPending(Reason::Epoch);
 
     pub(in crate::quorum) fn op_meta(level: Level) -> OpMeta {
-        let key = Rc::from(&b"k"[..]);
         let client = ClientId::default();
-        OpMeta { token: Token::MIN, key, client, level, deadline: Instant::ZERO, charge: None }
+        OpMeta { token: Token::MIN, client, level, deadline: Instant::ZERO, charge: None }
     }
 
     pub(in crate::quorum) fn stable_set(nodes: &[u16], epoch: u64) -> ReplicaSet {
@@ -451,17 +488,5 @@ pub(super) mod tests {
         assert_eq!(targets(&[(1, FULL), (2, STALE_EPOCH)]).last_refusal(), Some(Reason::Epoch));
         let reported = OpError::Refused(Reason::DiskFull).to_string();
         assert_eq!(reported, "the disk of the replicas is full");
-    }
-
-    #[test]
-    fn first_equal_record_counts_as_newest() {
-        let reported = |from, number| {
-            let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
-            let rank = Rank { version, has_value: true };
-            ReplicaRecord { from, rank, is_accepted: true, record: None, charge: None }
-        };
-        let reported = [reported(NodeId(1), 4), reported(NodeId(2), 5), reported(NodeId(3), 5)];
-        assert_eq!(newest(&reported).map(|it| it.from), Some(NodeId(2)));
-        assert!(newest(&[]).is_none());
     }
 }

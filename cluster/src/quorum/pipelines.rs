@@ -25,6 +25,7 @@ pub(super) struct Pipelines(FxHashMap<(Token, ClientId), SmallVec<[OpId; 2]>>);
 
 impl Pipelines {
     /// Appends a write. Returns true if it is blocked.
+    #[inline]
     pub(super) fn push_write(&mut self, meta: &OpMeta, id: OpId) -> bool {
         let ops = self.0.entry((meta.token, meta.client)).or_default();
         ops.push(id);
@@ -33,6 +34,7 @@ impl Pipelines {
 
     /// Appends a read if it follows a write, in which case it is blocked. Returns true if it was
     /// appended.
+    #[inline]
     pub(super) fn push_read(&mut self, meta: &OpMeta, id: OpId) -> bool {
         let Some(ops) = self.0.get_mut(&(meta.token, meta.client)) else { return false };
         ops.push(id);
@@ -49,6 +51,7 @@ impl Pipelines {
     }
 
     /// Removes an operation. If it was the first and others remain, returns the new first one.
+    #[inline]
     pub(super) fn remove(&mut self, meta: &OpMeta, id: OpId) -> Option<OpId> {
         let Entry::Occupied(mut entry) = self.0.entry((meta.token, meta.client)) else {
             unreachable!("the operation is in a pipeline")

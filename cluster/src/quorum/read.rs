@@ -1,24 +1,14 @@
-//! Quorum read: returns the newest record among R distinct replicas or, for a linearizable read,
-//! the record that a majority agrees on.
+//! Quorum read: returns the newest record among R distinct replicas.
 //!
 //! A read sends nothing itself. Each call returns its progress.
-//!
-//! # Why a matching majority is enough for a linearizable read
-//!
-//! No lower ballot can undo a version that a majority has accepted, and the proposer of every
-//! higher ballot has seen that version, or a higher one, in its own majority. A version
-//! acknowledged before the read started is held by a majority, which intersects the read's
-//! majority, so the agreed version cannot be older.
-
-use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::op::{Level, OpError, OpMeta, Rank, ReplicaRecord, Status, Targets, newest};
+use super::op::{Level, OpError, OpMeta, Rank, Status, Targets};
 use crate::model::{NodeId, Version};
 use crate::mutation::Archive;
+use crate::mutation::{self, Mutation};
 use crate::quorum::thresholds::JointQuorum;
-use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 
 /// The state of a read after an event.
@@ -27,25 +17,15 @@ pub(super) enum ReadProgress {
     Pending,
     /// The read completed with this record.
     Decided(Option<Archive>),
-    /// The replicas disagree. A consensus round that changes nothing must converge them on one
-    /// record.
-    Diverged,
+    /// An open batch has a newer record. Only the slot's leader knows whether it is committed.
+    InDoubt,
     Failed(OpError),
 }
 
-/// A read's use of a [lease](super::lease).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LeaseUse {
-    Unused,
-    /// The read requests a lease, and every remote replica that has replied so far granted at least
-    /// `term`.
-    Requesting {
-        sent: Now,
-        term: Duration,
-    },
-    /// The read holds a lease. Only the local replica is read, and it must have this version.
-    Held(Version),
-}
+/// The key of a read, which is stored inline unless it is long.
+pub(super) type ReadKey = SmallVec<[u8; 64]>;
+
+const ABSENT: Rank = Rank { version: Version::ZERO, has_value: false };
 
 /// A read in flight, with the records received so far.
 #[derive(Debug)]
@@ -53,49 +33,96 @@ pub(super) struct QuorumRead {
     pub(super) meta: OpMeta,
     pub(super) targets: Targets,
     pub(super) quorum: JointQuorum,
-    replies: SmallVec<[ReplicaRecord; 5]>,
+    pub(super) key: ReadKey,
+    /// The version that each replica has reported.
+    replies: SmallVec<[(NodeId, Version); 3]>,
+    /// The newest record among the replies, and its rank.
+    record: Option<Archive>,
+    rank: Rank,
+    /// True while the read was sent to only as many replicas as it needs.
+    pub(super) may_hedge: bool,
     /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
     /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
-    pub(super) lease_use: LeaseUse,
+    /// The newest version in the open batch of any replica that has replied.
+    pub(super) pending: Version,
+    /// If set, only replicas with at least this version count.
+    pub(super) awaited: Option<Version>,
 }
 
 impl QuorumRead {
+    #[inline(always)]
     pub(super) fn new(meta: OpMeta, targets: Targets, quorum: JointQuorum) -> Self {
         Self {
             meta,
             targets,
             quorum,
             replies: SmallVec::new(),
+            key: ReadKey::new(),
+            record: None,
+            rank: ABSENT,
+            may_hedge: false,
             attempt: 0,
             is_decided: false,
             is_blocked: false,
-            lease_use: LeaseUse::Unused,
+            pending: Version::ZERO,
+            awaited: None,
         }
     }
 
-    /// Returns true if a record of this rank may be the result and must be retained.
-    pub(super) fn needs_record(&self, rank: Rank) -> bool {
-        newest(&self.replies).is_none_or(|newest| newest.rank < rank)
+    /// Returns the mutation to send: the key, and the version of the value that is already here.
+    pub(super) fn request(&self) -> Archive {
+        let known = if self.rank.has_value && self.awaited.is_none() {
+            self.rank.version
+        } else {
+            Version::ZERO
+        };
+        mutation::archive(&Mutation::new(&self.key, None, known))
     }
 
-    /// Counts a replica's record, unless the reply is a duplicate or was not requested.
-    pub(super) fn on_record(&mut self, reply: ReplicaRecord) -> ReadProgress {
-        if !self.targets.awaits(reply.from) {
-            return ReadProgress::Pending;
+    /// Counts a replica's record, unless the reply is a duplicate or was not requested. Calls `record`
+    /// if it is the newest so far.
+    #[inline]
+    pub(super) fn add_record(
+        &mut self,
+        from: NodeId,
+        rank: Rank,
+        record: impl FnOnce() -> Option<Archive>,
+    ) {
+        if !self.targets.awaits(from) {
+            return;
         }
-        self.targets.set_status(reply.from, Status::Acked);
-        self.replies.push(reply);
-        self.evaluate()
+        self.targets.set_status(from, Status::Acked);
+        self.replies.push((from, rank.version));
+        if rank > self.rank {
+            (self.rank, self.record) = (rank, record());
+            let bytes = self.key.len() + self.record_bytes();
+            if let Some(charge) = &mut self.meta.charge {
+                charge.resize(bytes);
+            }
+        }
+    }
+
+    /// Counts a reply without a record, unless the record that made it redundant has been discarded.
+    pub(super) fn add_omitted(&mut self, from: NodeId, version: Version) {
+        let rank = Rank { version, has_value: true };
+        if rank <= self.rank {
+            self.add_record(from, rank, || None);
+        }
+    }
+
+    fn clear_replies(&mut self) {
+        self.replies.clear();
+        (self.rank, self.record) = (ABSENT, None);
     }
 
     /// Retargets the read to the current replicas of its key. If the set has changed, all are read
     /// again, because a replica that counts only now may have replied before it was backfilled.
     pub(super) fn retarget(&mut self, set: &ReplicaSet) {
         if set.epoch() != self.targets.epoch() {
-            self.replies.clear();
+            self.clear_replies();
             self.targets = Targets::new(set);
             self.attempt = self.attempt.wrapping_add(1);
         }
@@ -103,15 +130,15 @@ impl QuorumRead {
 
     /// Discards all replies so that the request is resent.
     pub(super) fn restart(&mut self) {
-        self.replies.clear();
+        self.clear_replies();
         self.targets.reset();
         self.attempt = self.attempt.wrapping_add(1);
     }
 
     /// Discards all replies if one came from a store that the replica has since lost.
     pub(super) fn discard_reply(&mut self, node: NodeId) {
-        if self.replies.iter().any(|reply| reply.from == node) {
-            self.replies.clear();
+        if self.replies.iter().any(|(from, _)| *from == node) {
+            self.clear_replies();
             self.targets.reset();
         }
     }
@@ -135,17 +162,14 @@ impl QuorumRead {
             return ReadProgress::Failed(error);
         }
         self.is_decided = true;
-        if self.meta.level == Level::Linearizable && !self.replicas_agree() {
-            return ReadProgress::Diverged;
-        }
         assert!(self.replies.len() >= self.quorum.current.max(self.quorum.next));
-        let newest = newest(&self.replies).expect("a quorum is not empty");
-        ReadProgress::Decided(newest.record.clone())
-    }
-
-    fn replicas_agree(&self) -> bool {
-        let version = self.replies[0].rank.version;
-        self.replies.iter().all(|it| it.is_accepted && it.rank.version == version)
+        if self.pending > self.rank.version
+            && self.meta.level != Level::One
+            && self.awaited.is_none()
+        {
+            return ReadProgress::InDoubt;
+        }
+        ReadProgress::Decided(self.record.clone())
     }
 
     /// Fails the read at its deadline.
@@ -161,29 +185,26 @@ impl QuorumRead {
     pub(super) fn release_charges(&mut self) {
         assert!(self.is_decided);
         self.meta.charge = None;
-        self.replies.iter_mut().for_each(|reply| reply.charge = None);
     }
 
-    /// Returns the total size of the retained records.
+    /// Returns the size of the retained record.
     pub(super) fn record_bytes(&self) -> usize {
-        let records = self.replies.iter().filter_map(|reply| reply.record.as_ref());
-        records.map(|record| record.len()).sum()
+        self.record.as_ref().map_or(0, |record| record.len())
     }
 
     /// Returns the newest record and the replicas that returned an older one. Each replica is
     /// returned only once.
+    #[inline(always)]
     pub(super) fn take_stale(&mut self) -> Option<(Archive, SmallVec<[NodeId; 5]>)> {
         assert!(self.is_decided, "read repair starts after the read is decided");
-        let newest = newest(&self.replies)?.clone();
-        let record = newest.record?;
         let mut stale = SmallVec::new();
-        for reply in &mut self.replies {
-            if reply.rank.version < newest.rank.version {
-                reply.rank = newest.rank;
-                stale.push(reply.from);
+        for (from, version) in &mut self.replies {
+            if *version < self.rank.version {
+                *version = self.rank.version;
+                stale.push(*from);
             }
         }
-        if stale.is_empty() { None } else { Some((record, stale)) }
+        if stale.is_empty() { None } else { Some((self.record.clone()?, stale)) }
     }
 }
 
@@ -193,7 +214,6 @@ mod tests {
 
     use super::*;
     use crate::model::Timestamp;
-    use crate::mutation::{self, Mutation};
     use crate::quorum::op::tests::{op_meta, sent_targets, stable_set};
     use crate::wire::message::Reason;
 
@@ -203,12 +223,32 @@ mod tests {
     }
 
     /// Returns a replica's reply: a version, with or without a value.
-    fn reply(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaRecord {
+    fn reply(from: u16, number: u64, value: Option<&[u8]>) -> (NodeId, Rank, Option<Archive>) {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
         let record = Mutation::new(b"k", value, version);
         let record = (number > 0).then(|| Rc::new(mutation::encode(&record)));
         let rank = Rank { version, has_value: value.is_some() };
-        ReplicaRecord { from: NodeId(from), rank, is_accepted: true, record, charge: None }
+        (NodeId(from), rank, record)
+    }
+
+    impl QuorumRead {
+        fn on_record(
+            &mut self,
+            (from, rank, record): (NodeId, Rank, Option<Archive>),
+        ) -> ReadProgress {
+            self.add_record(from, rank, || record);
+            self.evaluate()
+        }
+    }
+
+    #[test]
+    fn omitted_record_counts_only_while_redundant() {
+        let mut read = sent_read(Level::Quorum);
+        for ack_count in [0, 2] {
+            read.add_omitted(NodeId(2), reply(2, 5, None).1.version);
+            assert_eq!(read.targets.ack_count(), ack_count);
+            deliver(&mut read, 1, 5, b"v");
+        }
     }
 
     /// A comparable form of [`ReadProgress`].
@@ -216,15 +256,15 @@ mod tests {
     enum Summary {
         Pending,
         Found(Option<Vec<u8>>),
-        Diverged,
+        InDoubt,
         Failed(OpError),
     }
-    use Summary::{Diverged, Failed, Found, Pending};
+    use Summary::{Failed, Found, InDoubt, Pending};
 
     fn summary(progress: ReadProgress) -> Summary {
         match progress {
             ReadProgress::Pending => Pending,
-            ReadProgress::Diverged => Diverged,
+            ReadProgress::InDoubt => InDoubt,
             ReadProgress::Failed(error) => Failed(error),
             ReadProgress::Decided(record) => {
                 let record = record.as_ref().map(|it| mutation::access(it).unwrap());
@@ -253,29 +293,10 @@ mod tests {
     }
 
     #[test]
-    fn read_prefers_values_and_newer_versions() {
+    fn read_prefers_a_value_at_equal_versions() {
         let mut read = sent_read(Level::Quorum);
         read.on_record(reply(1, 5, None));
-        assert!(read.needs_record(reply(2, 5, Some(b"v")).rank));
-        assert!(!read.needs_record(reply(2, 5, None).rank), "equal rank");
-        assert!(!read.needs_record(reply(2, 4, Some(b"u")).rank));
-        assert!(read.needs_record(reply(2, 6, None).rank));
         assert_eq!(deliver(&mut read, 2, 5, b"v"), found(b"v"));
-    }
-
-    #[test]
-    fn replicas_agree_when_all_accepted_one_version() {
-        for (second, expected) in [
-            (reply(2, 5, Some(b"v")), found(b"v")),
-            (reply(2, 6, Some(b"w")), Diverged),
-            (reply(2, 4, Some(b"u")), Diverged),
-            (ReplicaRecord { is_accepted: false, ..reply(2, 5, Some(b"v")) }, Diverged),
-        ] {
-            let mut read = sent_read(Level::Linearizable);
-            assert_eq!(deliver(&mut read, 1, 5, b"v"), Pending);
-            assert_eq!(summary(read.on_record(second)), expected);
-            assert_eq!(deliver(&mut read, 3, 5, b"v"), Pending, "already decided");
-        }
     }
 
     #[test]

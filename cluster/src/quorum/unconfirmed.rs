@@ -44,12 +44,13 @@ impl UnconfirmedWrites {
         deadline: Instant,
     ) -> Option<u64> {
         let pending = self.peers.entry(peer).or_default();
-        let position = match pending.back() {
-            Some(last) if last.id >= id => search(pending, id),
-            _ => Err(pending.len()),
-        };
-        let index = position.expect_err("a write is registered once per peer");
-        pending.insert(index, PendingAck { id, sequence, deadline });
+        let ack = PendingAck { id, sequence, deadline };
+        if pending.back().is_none_or(|last| last.id < id) {
+            pending.push_back(ack);
+        } else {
+            pending
+                .insert(search(pending, id).expect_err("a write is registered once per peer"), ack);
+        }
         if pending.len() <= PER_PEER_MAX {
             return None;
         }
@@ -61,8 +62,13 @@ impl UnconfirmedWrites {
     /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
     pub(super) fn remove(&mut self, peer: NodeId, id: RequestId) -> Option<u64> {
         let pending = self.peers.get_mut(&peer)?;
-        let is_first = pending.front()?.id == id;
-        let position = if is_first { 0 } else { search(pending, id).ok()? };
+        if pending.front()?.id == id {
+            return Some(pending.pop_front()?.sequence);
+        }
+        if pending.back()?.id < id {
+            return None;
+        }
+        let position = search(pending, id).ok()?;
         Some(pending.remove(position)?.sequence)
     }
 

@@ -45,22 +45,26 @@ impl View {
     }
 
     /// Returns the epoch of the topology.
+    #[inline]
     pub fn epoch(&self) -> u64 {
         self.topology.epoch
     }
 
     /// Returns true if this node is a current or future replica of the token.
+    #[inline]
     pub fn is_replica(&self, token: Token) -> bool {
         self.local.is_some_and(|local| self.placement.replica_set(token).nodes().contains(&local))
     }
 
     /// Returns the epoch in which the token's replica set last changed. Replica requests and
     /// replies refer to this epoch, regardless of other topology changes.
+    #[inline]
     pub fn slot_epoch(&self, token: Token) -> u64 {
         self.placement.replica_set(token).epoch()
     }
 
     /// Returns this node's number if it is a current replica of the token and serves reads.
+    #[inline]
     pub fn local_replica(&self, token: Token) -> Option<NodeId> {
         let local = self.local?;
         (self.serves_reads && self.placement.replicas(token).contains(&local)).then_some(local)
@@ -71,17 +75,9 @@ impl View {
         self.topology.recovering.contains(&node.0)
     }
 
-    /// Returns the token's first reachable replica, which is the preferred proposer. A suspected
-    /// replica is chosen only if all are suspected.
-    pub fn proposer(&self, token: Token) -> Option<NodeId> {
-        self.proposer_except(token, None)
-    }
-
-    /// Like [`View::proposer`], but never returns `excluded`.
-    pub fn proposer_except(&self, token: Token, excluded: Option<NodeId>) -> Option<NodeId> {
-        let is_candidate = |node: &NodeId| Some(*node) != excluded && self.reachable.contains(node);
-        let mut reachable = self.placement.replicas(token).iter().copied().filter(is_candidate);
-        let first = reachable.clone().next();
-        reachable.find(|node| !self.suspected.contains(node)).or(first)
+    /// Returns true if a member is reachable and not suspected.
+    #[inline]
+    pub fn is_responsive(&self, node: NodeId) -> bool {
+        self.reachable.contains(&node) && !self.suspected.contains(&node)
     }
 }

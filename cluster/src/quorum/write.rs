@@ -11,7 +11,7 @@
 //! after this write began, so it is concurrent and may win. Other plain writes thus cannot starve
 //! this one.
 //!
-//! A record from a consensus round never counts as concurrent: it may carry an older value under a
+//! A record from a slot leader never counts as concurrent: it may carry an older value under a
 //! newer version, as after `EXPIRE`. The write is retried until it is above that record.
 //!
 //! This is the two-phase write of Lynch and Shvartsman ("Robust emulation of shared memory using
@@ -24,11 +24,14 @@
 //! - A write that was sent and not acknowledged has an unknown outcome unless every replica
 //!   rejected it.
 
-use super::op::{OpError, OpMeta, Outcome, Status, Targets};
+use smallvec::SmallVec;
+
+use super::op::{Level, OpError, OpMeta, Outcome, Status, Targets};
 use crate::model::{NodeId, Version};
 use crate::mutation::{Archive, Draft};
 use crate::quorum::thresholds::JointQuorum;
 use crate::topology::replica_set::ReplicaSet;
+use crate::wire::message::Leadership;
 
 /// The state of a write after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +43,8 @@ pub(super) enum WriteProgress {
     Preempted,
     /// A retry would succeed, but so may this attempt, if the remaining replicas reply soon.
     Contended,
+    /// A quorum has the write, but the slot's leader may not.
+    LeaderMissing,
 }
 
 /// A plain write in flight.
@@ -63,11 +68,16 @@ pub(super) struct QuorumWrite {
     replaced: bool,
     /// True if an earlier attempt may have been stored on some replica.
     may_be_stored: bool,
+    /// The replies to this attempt that did not rule out a slot leader.
+    leaderships: SmallVec<[(NodeId, Leadership); 3]>,
+    pub(super) has_leader_timer: bool,
+    pub(super) has_requested_leader: bool,
     is_decided: bool,
 }
 
 impl QuorumWrite {
-    pub(super) const fn new(
+    #[inline(always)]
+    pub(super) fn new(
         meta: OpMeta,
         targets: Targets,
         quorum: JointQuorum,
@@ -86,11 +96,15 @@ impl QuorumWrite {
             is_blocked: false,
             replaced: false,
             may_be_stored: false,
+            leaderships: SmallVec::new(),
+            has_leader_timer: false,
+            has_requested_leader: false,
             is_decided: false,
         }
     }
 
     /// Handles a replica's reply, or records that none will arrive.
+    #[inline]
     pub(super) fn on_reply(
         &mut self,
         from: NodeId,
@@ -105,7 +119,7 @@ impl QuorumWrite {
     /// Handles a replica that has discarded this attempt for a record of version `newer`.
     pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
         let is_concurrent =
-            self.record_first_reply(from, newer) <= self.version && !newer.is_ballot();
+            self.record_first_reply(from, newer) <= self.version && !newer.is_from_leader();
         self.on_reply(from, if is_concurrent { Status::Acked } else { Status::Superseded }, false)
     }
 
@@ -133,6 +147,14 @@ impl QuorumWrite {
             return WriteProgress::Pending;
         }
         if self.targets.has_quorum(self.quorum, |it| it == Status::Acked) {
+            if !self.is_visible_to_leaders() {
+                let has_conflict = self.targets.count(Status::is_conflict) > 0;
+                return if has_conflict {
+                    WriteProgress::Preempted
+                } else {
+                    WriteProgress::LeaderMissing
+                };
+            }
             let outcome = Outcome::Acknowledged { replaced: self.replaced, version: self.version };
             return self.decide(outcome);
         }
@@ -152,10 +174,71 @@ impl QuorumWrite {
         self.decide(self.failure_outcome(error))
     }
 
+    /// Records what a replica that has stored this attempt knows about the slot's leader.
+    #[inline]
+    pub(super) fn on_leadership(&mut self, from: NodeId, leadership: Leadership) {
+        // A reply counts even if it was considered lost.
+        if leadership != Leadership::None && !self.leaderships.contains(&(from, leadership)) {
+            self.leaderships.push((from, leadership));
+        }
+    }
+
+    /// Returns true if every batch that is executed from now on sees the write, or if the consistency
+    /// level does not promise that (rule P1 of [`crate::leader`]).
+    fn is_visible_to_leaders(&self) -> bool {
+        let majority = self.targets.majority();
+        if self.leaderships.is_empty()
+            || self.meta.level == Level::One
+            || self.quorum.current < majority.current
+        {
+            return true;
+        }
+        let serving_term = |&(node, leadership)| match leadership {
+            Leadership::Serving(counter, leader)
+                if self.targets.status(node) == Some(Status::Acked) =>
+            {
+                Some((counter, leader))
+            }
+            _ => None,
+        };
+        let serving = self.leaderships.iter().filter_map(serving_term).max();
+        // If all replicas have replied, a term that none of them remembers has left no batch either.
+        let is_unanimous = self.targets.ack_count() == self.targets.nodes.len()
+            && self.leaderships.iter().all(|(_, it)| *it == Leadership::Unknown);
+        // After a reply under an earlier term, a batch may have overwritten the write without reading it.
+        let counts = |node, status| {
+            let mut replies = self.leaderships.iter().filter(|(from, _)| *from == node);
+            status == Status::Acked
+                && match replies.next().map(|(_, it)| *it) {
+                    Some(
+                        Leadership::Promised(counter, leader)
+                        | Leadership::Serving(counter, leader),
+                    ) => Some((counter, leader)) == serving,
+                    Some(_) => is_unanimous,
+                    None => serving.is_none(),
+                }
+        };
+        self.targets.select(counts).has_quorum(majority, |it| it == Status::Acked)
+    }
+
+    /// Returns the replica whose acknowledgement would probably complete the write, and its status.
+    pub(super) fn presumed_leader(&self) -> Option<(NodeId, Status)> {
+        let term = |&(_, leadership)| match leadership {
+            Leadership::Promised(counter, leader) => Some((counter, NodeId(leader))),
+            Leadership::Outdated => Some((0, NodeId(0))),
+            _ => None,
+        };
+        let leader = self.leaderships.iter().filter_map(term).max().map(|(_, leader)| leader);
+        let node = leader.or_else(|| self.targets.pending().next())?;
+        Some((node, self.targets.status(node)?))
+    }
+
     /// Returns true if the replicas that have replied would form a quorum for a higher version.
     pub(super) fn is_contended(&self) -> bool {
         let has_replied = |it: Status| it == Status::Acked || it.is_conflict();
-        !self.is_blocked && self.targets.has_quorum(self.quorum, has_replied)
+        !self.is_blocked
+            && self.targets.count(Status::is_conflict) > 0
+            && self.targets.has_quorum(self.quorum, has_replied)
     }
 
     /// Fails the write at its deadline.
@@ -163,7 +246,17 @@ impl QuorumWrite {
         if self.is_decided {
             return WriteProgress::Pending;
         }
-        self.decide(self.failure_outcome(self.targets.timeout_error(self.quorum)))
+        let has_quorum =
+            !self.is_blocked && self.targets.has_quorum(self.quorum, |it| it == Status::Acked);
+        self.fail(if has_quorum {
+            OpError::NoLeader
+        } else {
+            self.targets.timeout_error(self.quorum)
+        })
+    }
+
+    pub(super) fn fail(&mut self, error: OpError) -> WriteProgress {
+        self.decide(self.failure_outcome(error))
     }
 
     fn failure_outcome(&self, error: OpError) -> Outcome {
@@ -192,6 +285,8 @@ impl QuorumWrite {
         self.attempt = self.attempt.wrapping_add(1);
         self.retry_count = 0;
         self.first_replies.clear();
+        self.leaderships.clear();
+        self.has_leader_timer = false;
     }
 
     /// Discards the acknowledgement of a replica that has lost its store.
@@ -215,9 +310,16 @@ impl QuorumWrite {
     /// Starts another attempt with a higher version.
     pub(super) fn retry(&mut self, version: Version) {
         assert!(version > self.version);
+        self.version = version;
+        self.restart();
+    }
+
+    /// Starts another attempt with the same version.
+    pub(super) fn restart(&mut self) {
         assert!(!self.is_decided, "a decided write is not retried");
         self.may_be_stored |= self.targets.may_be_applied();
-        self.version = version;
+        self.leaderships.clear();
+        self.has_leader_timer = false;
         self.attempt = self.attempt.wrapping_add(1);
         // Capped at half the range, so that wrapped attempt numbers stay unambiguous.
         self.retry_count = (self.retry_count + 1).min(u8::MAX / 2);
@@ -295,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn larger_promise_leads_to_another_try() {
+    fn preemption_leads_to_another_try() {
         let mut write = sent_write(2);
         assert_eq!(write.on_reply(NodeId(1), Status::Preempted, false), Pending);
         assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);

@@ -54,6 +54,13 @@ pub(super) fn crc16(bytes: &[u8]) -> u16 {
     rest.first().map_or(crc, |byte| crc << 8 ^ TABLES[0][usize::from(byte ^ (crc >> 8) as u8)])
 }
 
+/// Returns the two bytes whose CRC is `crc`, by running the shift register backwards.
+pub(super) fn preimage(crc: u16) -> [u8; 2] {
+    let unshift =
+        |crc: u16, _| if crc & 1 == 0 { crc >> 1 } else { (crc ^ POLYNOMIAL) >> 1 | 0x8000 };
+    (0..u16::BITS).fold(crc, unshift).to_be_bytes()
+}
+
 /// Adds the next `LEN` bytes to the CRC, if there are as many. Returns the CRC and the rest.
 #[inline(always)]
 fn optional_step<const LEN: usize>(crc: u16, bytes: &[u8]) -> (u16, &[u8]) {

@@ -13,6 +13,7 @@
 //! within its slot.
 
 mod crc16;
+pub mod hidden;
 mod shard;
 
 use std::fmt;

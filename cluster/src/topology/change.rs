@@ -443,7 +443,7 @@ mod tests {
     use super::*;
     use crate::topology::NAME_BYTES_MAX;
     use crate::topology::tests::{member, rebalanced, topology};
-    use crate::wire::{VERSION, VERSION_MIN};
+    use crate::wire::VERSION;
 
     /// The owner of a revoked key is removed and cannot rejoin.
     #[test]
@@ -561,16 +561,16 @@ mod tests {
     fn cluster_version_is_common_and_never_falls() {
         let with_version = |number, version| Member { version, ..member(number) };
         let join = |before: &Topology, member| before.apply(&Change::Join(member));
-        let first = Topology::bootstrap(7, [7; 16], 3, with_version(1, VERSION_MIN));
+        let first = Topology::bootstrap(7, [7; 16], 3, with_version(1, VERSION - 1));
         let two = join(&first, with_version(2, VERSION)).unwrap().unwrap();
-        assert_eq!((first.version, two.version), (VERSION_MIN, VERSION_MIN));
+        assert_eq!((first.version, two.version), (VERSION - 1, VERSION - 1));
         let upgraded = join(&two, with_version(1, VERSION)).unwrap().unwrap();
         assert_eq!((upgraded.version, &upgraded.recovering[..]), (VERSION, &[][..]));
         for number in [1, 3] {
-            assert_eq!(join(&upgraded, with_version(number, VERSION_MIN)), Err(Refusal::Outdated));
+            assert_eq!(join(&upgraded, with_version(number, VERSION - 1)), Err(Refusal::Outdated));
         }
         let mut false_claim = upgraded;
-        false_claim.members[0].version = VERSION_MIN;
+        false_claim.members[0].version = VERSION - 1;
         assert_eq!(Topology::decode(&false_claim.encode()), Err(crate::topology::DecodeError));
     }
 

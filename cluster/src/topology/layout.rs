@@ -27,7 +27,7 @@ use super::slots::NodeSet;
 use super::{Member, Topology};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot, Token};
-use crate::wire::{VERSION_EVEN_RANGES, VERSION_ZONES};
+use crate::wire::VERSION_EVEN_RANGES;
 
 /// A cached layout with a hash of its inputs. A layout takes a millisecond to compute for a hundred
 /// members, and backfill progress does not change it. The cache is ignored when topologies are
@@ -233,9 +233,6 @@ fn preference_list(
 
 /// Returns the zones that constrain slot migration.
 fn zone_hashes(topology: &Topology) -> Vec<(u16, u64)> {
-    if topology.version < VERSION_ZONES {
-        return Vec::new();
-    }
     let members = topology.members.iter().filter(|member| !member.zone.is_empty());
     members.map(|member| (member.node, xxh3_64(member.zone.as_bytes()))).collect()
 }
@@ -299,7 +296,7 @@ mod tests {
     use crate::topology::placement::Placement;
     use crate::topology::slots;
     use crate::topology::tests::{join, member, migrations, rebalanced};
-    use crate::wire::{VERSION, VERSION_MIN};
+    use crate::wire::VERSION;
 
     fn steps(mut current: Vec<u16>, target: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
         // The tens digit of a member's number is its zone. Members below 10 have no zone.
@@ -471,17 +468,5 @@ mod tests {
         }
         assert_ne!(shares(&now), [60.0; 5]);
         assert_eq!(shares(&join(&now, now.members[0].clone())), [60.0; 5]);
-    }
-
-    /// All members must compute the same migration steps.
-    #[test]
-    fn zones_apply_once_all_members_support_them() {
-        let zone_count = |version| {
-            let in_zone =
-                |number: u16| Member { zone: format!("z{number}"), version, ..member(number) };
-            let first = Topology::bootstrap(7, [7; 16], 3, in_zone(1));
-            first.with(&Change::Join(in_zone(2))).layout().zones.len()
-        };
-        assert_eq!((zone_count(VERSION_MIN), zone_count(VERSION_ZONES)), (0, 2));
     }
 }

@@ -6,8 +6,6 @@
 
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
-use std::net::IpAddr;
-
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::ports::PortAnnouncement;
@@ -25,34 +23,21 @@ pub enum Call {
     Count,
     /// Return whether all records up to this version have been flushed.
     HasCleared { timestamp: u64, node: u16 },
-    /// Return whether a client of this family has requested the slot map from this node. Sent only
-    /// by nodes running earlier versions.
-    KnowsClientFamily(ClientFamily),
     /// Take a snapshot with this name that includes all versions up to the timestamp `cut`.
     Snapshot { name: String, cut: u64 },
     /// Return whether the snapshot with this name is complete, and its path.
     SnapshotStatus(String),
     /// Return about `budget` live keys in `first..end`, in byte order.
     Range { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
-    /// Return the node's health report. Requires [`VERSION_REPORTS`](super::VERSION_REPORTS).
+    /// Return the node's health report.
     Report,
     /// Start the repair with this ID unless it has already started, and return its progress.
-    /// Requires [`VERSION_REPAIR`](super::VERSION_REPAIR).
     Repair(u64),
-    /// Record the caller's client ports, and return those of this node. Requires
-    /// [`VERSION_CORE_PORTS`](super::VERSION_CORE_PORTS).
+    /// Record the caller's client ports, and return those of this node.
     Ports(Box<PortAnnouncement>),
-}
-
-/// The properties, as seen by a server, that all connections of one client share.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct ClientFamily {
-    /// Source address of the connections.
-    pub host: IpAddr,
-    /// Name of the client library.
-    pub library: Vec<u8>,
-    /// Version of the client library.
-    pub version: Vec<u8>,
+    /// Return true if the node knows the fate of every batch that it had accepted this many
+    /// milliseconds ago.
+    IsSettled(u32),
 }
 
 /// A node's health report.
@@ -71,8 +56,8 @@ pub struct Report {
 /// The reply to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CallReply {
-    /// Keys, and the token at which to resume; `None` at the end.
-    Keys(Vec<Vec<u8>>, Option<u64>),
+    /// Stored keys, the token at which to resume (`None` at the end), and the keys of open batches.
+    Keys(Vec<Vec<u8>>, Option<u64>, Vec<Vec<u8>>),
     /// A number of keys.
     Count(u64),
     /// A boolean result.
@@ -83,8 +68,8 @@ pub enum CallReply {
     NotServing,
     /// The call failed for this reason.
     Failed(String),
-    /// Keys, and the key at which to resume; `None` at the end.
-    Range(Vec<Vec<u8>>, Option<Vec<u8>>),
+    /// Stored keys, the key at which to resume (`None` at the end), and the keys of open batches.
+    Range(Vec<Vec<u8>>, Option<Vec<u8>>, Vec<Vec<u8>>),
     /// The node does not maintain key order.
     Unordered,
     /// The node's health report.
@@ -136,21 +121,19 @@ mod tests {
     #[test]
     fn calls_and_replies_round_trip() {
         let scan = Call::Scan { from: 1, to: u64::MAX, budget: 3 };
-        let host = IpAddr::from([127, 0, 0, 1]);
-        let family = ClientFamily { host, library: b"redis-py".to_vec(), version: Vec::new() };
         let has_cleared = Call::HasCleared { timestamp: 4, node: 5 };
         let snapshot = Call::Snapshot { name: "a".to_owned(), cut: 8 };
         let status = Call::SnapshotStatus("a".to_owned());
         let range = Call::Range { first: b"a".to_vec(), end: None, budget: 9 };
-        let others = [Call::KnowsClientFamily(family), snapshot, status, range, Call::Report];
+        let others = [snapshot, status, range, Call::Report];
         for call in [scan, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }
-        let keys = CallReply::Keys(vec![b"a".to_vec(), Vec::new()], Some(9));
+        let keys = CallReply::Keys(vec![b"a".to_vec(), Vec::new()], Some(9), vec![b"c".to_vec()]);
         let failed = CallReply::Failed("why".to_owned());
         let path = CallReply::Path("/a".to_owned());
         let (count, boolean) = (CallReply::Count(1), CallReply::Bool(true));
-        let range = CallReply::Range(vec![b"a".to_vec()], Some(b"b".to_vec()));
+        let range = CallReply::Range(vec![b"a".to_vec()], Some(b"b".to_vec()), Vec::new());
         let report = Report { problems: vec!["why".to_owned()], ..Report::default() };
         let others = [CallReply::Unordered, CallReply::NotServing, CallReply::Report(report)];
         for reply in [keys, count, boolean, failed, path, range].into_iter().chain(others) {

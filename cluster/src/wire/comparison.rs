@@ -16,6 +16,7 @@
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
+use super::message::carrier;
 use super::{aligned, take, take_prefixed};
 use crate::anti_entropy::{
     Digest, RECENT_COUNT_MAX, SUBRANGE_COUNT, TokenRange, VERSION_COUNT_MAX,
@@ -161,12 +162,8 @@ fn from_wire(record: &WireRecord) -> (Token, Version) {
     (Token(token), Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
 }
 
-/// Placeholder version for the carrier mutation, because every valid record has a nonzero version.
-const CARRIER_VERSION: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
-
 fn encode_carrier(first: Token, value: &[u8]) -> AlignedVec {
-    let key = first.0.to_be_bytes();
-    mutation::encode(&Mutation::new(&key, Some(value), CARRIER_VERSION))
+    mutation::encode(&carrier(&first.0.to_be_bytes(), value))
 }
 
 /// Builds the reply to an anti-entropy request.
@@ -361,7 +358,7 @@ mod tests {
             assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(reply));
         }
         let mut writer = ReplyWriter::records(&versions(2));
-        let record = |key| Mutation::new(key, Some(b"v"), CARRIER_VERSION);
+        let record = |key| Mutation::new(key, Some(b"v"), carrier(&[], &[]).version);
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
         let bytes = writer.finish(Some(Token(9)));
@@ -380,7 +377,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_are_read_without_a_panic(key: Vec<u8>, value: Vec<u8>, kind in 0_u8..5) {
             let value: Vec<u8> = std::iter::once(kind).chain(value).collect();
-            let mutation = Mutation::new(&key, Some(&value), CARRIER_VERSION);
+            let mutation = Mutation::new(&key, Some(&value), carrier(&[], &[]).version);
             drop(ComparisonRequest::decode(&mutation));
             if let Ok(ComparisonReply::Records(records)) = ComparisonReply::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());

@@ -1,12 +1,13 @@
 //! Feeds arbitrary and corrupted bytes to each decoder in this module: see [`crate::fuzz`].
 
 use super::call::{Call, CallReply};
-use super::command::{CommandReply, ForwardedCommand};
+use super::codec::Packed;
 use super::comparison::{ComparisonReply, ComparisonRequest};
 use super::frame::FrameReader;
 use super::message::{self, Message};
 use super::{body, preamble};
 use crate::fuzz::{self, Source};
+use crate::leader;
 use crate::mutation::{self, Mutation};
 
 /// Returns the bytes of each sample message.
@@ -34,9 +35,13 @@ fn run_decoders(bytes: &[u8]) {
     }
     let _ = (Call::decode(bytes), CallReply::decode(bytes), body::read(bytes));
     let mut rest = bytes;
-    while !rest.is_empty() && ForwardedCommand::decode(&mut rest).is_ok() {}
-    let mut rest = bytes;
-    while !rest.is_empty() && CommandReply::decode(&mut rest).is_ok() {}
+    if let Some(message) = leader::Message::unpack(&mut rest) {
+        let mut packed = Vec::new();
+        message.pack(&mut packed);
+        assert_eq!(packed.len(), bytes.len() - rest.len());
+        assert_eq!(leader::Message::unpack(&mut &packed[..]), Some(message));
+    }
+    let _ = leader::HeadState::unpack(&mut &bytes[..]);
     let aligned = super::aligned(bytes);
     for message in message::read(&aligned) {
         if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {

@@ -4,20 +4,17 @@
 //! serialized mutation. A frame carries many messages back to back:
 //!
 //! ```text
-//!  0          4              8                  8 + head, to 8      + mutation, to 8
-//!  | head len | mutation len | head (rkyv) .... | mutation (rkyv) .. |
+//!  0              4      5       6      8    16     24
+//!  | mutation len | kind | flags | node | id | word | mutation (rkyv), padded to a multiple of 8 |
 //! ```
 //!
-//! Both lengths are in bytes and exclude the padding to a multiple of 8. A length of 0 means no
-//! mutation. A bare key is sent as a mutation without a value.
-//!
-//! The enclosing frame has a checksum or a MAC, but decoding is safe on arbitrary bytes regardless.
-
-#![allow(missing_docs, reason = "rkyv generates undocumented items")]
+//! Integers are little-endian. A length of 0 means no mutation. A bare key is sent as a mutation
+//! without a value. `word` holds an epoch, or forms a version or a term together with `node`. The
+//! enclosing frame has a checksum or a MAC, but decoding is safe on arbitrary bytes regardless.
 
 use rkyv::util::AlignedVec;
-use rkyv::{Archive, Deserialize, Serialize, rancor};
 
+use super::field;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 
@@ -28,23 +25,25 @@ pub type RequestId = u64;
 pub const NO_REPLY: RequestId = 0;
 
 /// The wire form of a version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WireVersion(u64, u16);
 
 impl From<Version> for WireVersion {
+    #[inline]
     fn from(version: Version) -> Self {
         Self(version.timestamp.0, version.node.0)
     }
 }
 
 impl From<WireVersion> for Version {
+    #[inline]
     fn from(WireVersion(timestamp, node): WireVersion) -> Self {
         Self { timestamp: Timestamp(timestamp), node: NodeId(node) }
     }
 }
 
 /// The reason why a replica rejects a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     /// The request refers to a different topology than the replica's.
     Epoch,
@@ -66,10 +65,12 @@ pub enum Reason {
     Failed,
     /// The replica is overloaded.
     Overloaded,
+    /// The batch exceeds the size limit of the store.
+    TooLarge,
 }
 
 /// A coordinator's request to a replica. It concerns the key of the accompanying mutation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRequest {
     /// ID echoed in the reply, or [`NO_REPLY`].
     pub id: RequestId,
@@ -80,17 +81,13 @@ pub struct PeerRequest {
 }
 
 /// The kinds of requests to a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRequestKind {
     /// Apply the mutation.
     Write,
-    /// Return the record of the key.
+    /// Return the record of the key. If the mutation has a version, the coordinator already has
+    /// that record: see [`ReplyKind::Omitted`].
     Read,
-    /// Paxos phase 1: promise to accept nothing for the key below the ballot, which is the
-    /// mutation's version, and return the record.
-    Prepare,
-    /// Paxos phase 2: accept the mutation, whose version is the ballot.
-    Accept,
     /// Merge the mutation, because the replica has an older version or missed this one while
     /// unreachable.
     Repair,
@@ -107,86 +104,63 @@ pub enum PeerRequestKind {
     /// Compare a token range for anti-entropy. The mutation is a
     /// [`ComparisonRequest`](super::comparison::ComparisonRequest).
     Compare,
-    /// Like [`PeerRequestKind::Prepare`], but from a node that is itself a replica, so the value of
-    /// a large hash is omitted from the reply.
-    PrepareBrief,
-    /// Like [`PeerRequestKind::Accept`], but with a [delta](crate::hash::delta) in place of the
-    /// value.
-    AcceptDelta,
-    /// Like [`PeerRequestKind::Read`], but from the key's first replica, which also requests a
-    /// [`Lease`].
-    ReadForLease,
-}
-
-impl PeerRequestKind {
-    /// Returns the basic request kind that this kind is a variant of, or `self` if it is already
-    /// basic.
-    pub const fn base_kind(self) -> Self {
-        match self {
-            Self::PrepareBrief => Self::Prepare,
-            Self::AcceptDelta => Self::Accept,
-            Self::ReadForLease => Self::Read,
-            other => other,
-        }
-    }
+    /// Return the [heads](crate::leader::Head) in a token range. Request and reply have the form of a
+    /// comparison, and each returned record is a [`carrier`] whose key is a slot's first token.
+    Heads,
+    /// The mutation is a [`carrier`] of requests about [slot leaders](crate::leader).
+    Slots,
 }
 
 /// A replica's reply to a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// ID of the request. It includes the attempt number, so late replies can be recognized.
     pub id: RequestId,
     /// The result of the request.
     pub kind: ReplyKind,
-    /// The lease that the replica has granted for the key's slot. It is encoded outside the reply,
-    /// whose wire format predates leases.
-    #[rkyv(with = rkyv::with::Skip)]
-    pub lease: Option<Lease>,
 }
 
 impl Reply {
-    /// Creates a reply without a lease.
+    /// Creates a reply.
     pub const fn new(id: RequestId, kind: ReplyKind) -> Self {
-        Self { id, kind, lease: None }
+        Self { id, kind }
     }
 }
 
-/// Permission for a node to serve linearizable reads from its local replica: see
-/// [`LeaseGrants`](crate::quorum::LeaseGrants).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lease {
-    /// The lease holder; 0 if the replica has restarted and does not know the holder.
-    pub holder: NodeId,
-    /// Remaining duration of the lease, in milliseconds.
-    pub remaining_ms: u32,
+/// What a replica knows about the leader of a slot. Terms are given by their counter and leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Leadership {
+    /// The replica has never promised a term.
+    #[default]
+    None,
+    /// The replica is recovering, and may have forgotten a promise.
+    Unknown,
+    /// The replica's promise is from an earlier epoch.
+    Outdated,
+    /// The replica has promised this term.
+    Promised(u32, u16),
+    /// The replica is the serving leader of this term.
+    Serving(u32, u16),
 }
 
 /// The result of a request. The request kind determines which results are possible.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyKind {
     /// The mutation was applied or had already been superseded. If a plain write was superseded,
-    /// the reply carries a mutation with the newer version and neither key nor value. Nodes running
-    /// release 0.2.0 ignore it.
+    /// the reply carries a mutation with the newer version and neither key nor value.
     Written {
         /// True if the write replaced a live value.
         replaced: bool,
+        /// The state of the slot when the write was applied.
+        leadership: Leadership,
     },
     /// The accompanying mutation is the replica's record. No mutation means that the replica has no
     /// record.
     Found {
-        /// True if the record is known to come from a write or a proposal, not from a repair below
-        /// a promise.
-        is_accepted: bool,
+        /// The key's version in the replica's open batch, or zero.
+        pending: WireVersion,
     },
-    /// The replica promises to accept nothing below the ballot. The accompanying mutation is its
-    /// record.
-    Promised {
-        /// As for [`ReplyKind::Found`].
-        is_accepted: bool,
-    },
-    /// The ballot is accepted.
-    Accepted,
-    /// The request was preempted: the replica has already promised or accepted a higher version.
+    /// The request was preempted: the replica accepts only higher versions.
     Preempted {
         /// The higher version.
         by: WireVersion,
@@ -210,23 +184,104 @@ pub enum ReplyKind {
         /// True if the replica is known to hold every write that it acknowledged in the range.
         is_complete: bool,
     },
-    /// Like [`ReplyKind::Promised`], but the record's value is omitted.
-    PromisedBrief {
-        /// As for [`ReplyKind::Found`].
-        is_accepted: bool,
+    /// The accompanying mutation is a [`carrier`] of responses about [slot leaders](crate::leader).
+    Slots,
+    /// The replica's record is no newer than the version in the read request, and its open batch has
+    /// no newer record either.
+    Omitted {
+        /// The version of the record, or zero.
+        version: WireVersion,
     },
-    /// The replica's version is not the base of the delta. Nothing was accepted.
-    BaseMissing,
 }
 
-/// The header of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-enum Header {
-    PeerRequest(PeerRequest),
-    Reply(Reply),
-    /// A reply with the fields of a [`Lease`]. They fit in the padding after the tag, so the header
-    /// size is unchanged.
-    LeasedReply(u16, u32, Reply),
+/// The fields of a header that depend on the kind of the message.
+#[derive(Clone, Copy, Debug)]
+struct Header {
+    kind: u8,
+    flags: u8,
+    node: u16,
+    word: u64,
+}
+
+/// The kind of all requests. Their flags are an index into [`REQUEST_KINDS`].
+const REQUEST: u8 = 0;
+
+/// In the order of their declaration, like [`REASONS`].
+pub(super) const REQUEST_KINDS: [PeerRequestKind; 10] = [
+    PeerRequestKind::Write,
+    PeerRequestKind::Read,
+    PeerRequestKind::Repair,
+    PeerRequestKind::Merge,
+    PeerRequestKind::Clock,
+    PeerRequestKind::StoreWatermark,
+    PeerRequestKind::ReadWatermark,
+    PeerRequestKind::Compare,
+    PeerRequestKind::Heads,
+    PeerRequestKind::Slots,
+];
+
+const REASONS: [Reason; 11] = [
+    Reason::Epoch,
+    Reason::Frozen,
+    Reason::NotReplica,
+    Reason::Empty,
+    Reason::Recovering,
+    Reason::Drift,
+    Reason::DiskFull,
+    Reason::OutOfMemory,
+    Reason::Failed,
+    Reason::Overloaded,
+    Reason::TooLarge,
+];
+
+impl Header {
+    #[inline(always)]
+    fn of_reply(reply: ReplyKind) -> Self {
+        let (kind, flags, node, word) = match reply {
+            ReplyKind::Written { replaced, leadership } => {
+                let (kind, counter, node) = match leadership {
+                    Leadership::None => (1, 0, 0),
+                    Leadership::Unknown => (2, 0, 0),
+                    Leadership::Outdated => (3, 0, 0),
+                    Leadership::Promised(counter, node) => (4, counter, node),
+                    Leadership::Serving(counter, node) => (5, counter, node),
+                };
+                (kind, replaced.into(), node, counter.into())
+            }
+            ReplyKind::Found { pending } => (6, 0, pending.1, pending.0),
+            ReplyKind::Omitted { version } => (7, 0, version.1, version.0),
+            ReplyKind::Preempted { by } => (8, 0, by.1, by.0),
+            ReplyKind::Refused { epoch, reason } => (9, reason as u8, 0, epoch),
+            ReplyKind::Clock => (10, 0, 0, 0),
+            ReplyKind::StoredWatermark { mark } => (11, 0, mark.1, mark.0),
+            ReplyKind::Compared { is_complete } => (12, is_complete.into(), 0, 0),
+            ReplyKind::Slots => (13, 0, 0, 0),
+        };
+        Self { kind, flags, node, word }
+    }
+
+    #[inline(always)]
+    fn to_reply(self) -> Option<ReplyKind> {
+        let Self { kind, flags, node, word } = self;
+        let version = WireVersion(word, node);
+        let written = |leadership| ReplyKind::Written { replaced: flags != 0, leadership };
+        Some(match kind {
+            1 => written(Leadership::None),
+            2 => written(Leadership::Unknown),
+            3 => written(Leadership::Outdated),
+            4 => written(Leadership::Promised(word.try_into().ok()?, node)),
+            5 => written(Leadership::Serving(word.try_into().ok()?, node)),
+            6 => ReplyKind::Found { pending: version },
+            7 => ReplyKind::Omitted { version },
+            8 => ReplyKind::Preempted { by: version },
+            9 => ReplyKind::Refused { epoch: word, reason: *REASONS.get(usize::from(flags))? },
+            10 => ReplyKind::Clock,
+            11 => ReplyKind::StoredWatermark { mark: version },
+            12 => ReplyKind::Compared { is_complete: flags != 0 },
+            13 => ReplyKind::Slots,
+            _ => return None,
+        })
+    }
 }
 
 /// A parsed message.
@@ -243,106 +298,92 @@ pub enum Message<'a> {
 #[error("malformed replication message")]
 pub struct DecodeError;
 
-const LENGTHS_BYTES: usize = 8;
+const HEADER_BYTES: usize = 24;
 const ALIGNMENT: usize = 8;
 
 /// Appends a request to a frame body. The length of `body` is a multiple of 8 before and after the
 /// call. `mutation` is serialized (see [`mutation::encode`]).
+#[inline]
 pub fn push_request(header: PeerRequest, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(!mutation.is_empty(), "a request has a key");
-    push(Header::PeerRequest(header), mutation, body);
+    let PeerRequest { id, epoch, kind } = header;
+    push(id, Header { kind: REQUEST, flags: kind as u8, node: 0, word: epoch }, mutation, body);
 }
 
 /// Appends a reply to a frame body, like [`push_request`]. An empty `record` means no record.
+#[inline]
 pub fn push_reply(reply: Reply, record: &[u8], body: &mut Vec<u8>) {
-    let head = match reply.lease {
-        None => Header::Reply(reply),
-        Some(Lease { holder, remaining_ms }) => Header::LeasedReply(holder.0, remaining_ms, reply),
-    };
-    push(head, record, body);
+    push(reply.id, Header::of_reply(reply.kind), record, body);
 }
 
-fn push(head: Header, mutation: &[u8], body: &mut Vec<u8>) {
+#[inline(always)]
+fn push(
+    id: RequestId,
+    Header { kind, flags, node, word }: Header,
+    mutation: &[u8],
+    body: &mut Vec<u8>,
+) {
     assert!(body.len().is_multiple_of(ALIGNMENT));
-    let start = body.len();
-    body.extend_from_slice(&[0; LENGTHS_BYTES]);
-    rkyv::api::high::to_bytes_in::<_, rancor::Error>(&head, &mut *body)
-        .expect("writing into memory does not fail");
-    let head_bytes = body.len() - start - LENGTHS_BYTES;
-    pad(body);
-    body.extend_from_slice(mutation);
-    pad(body);
-    let head_bytes = u32::try_from(head_bytes).expect("a head is small");
-    let mutation_bytes = u32::try_from(mutation.len()).expect("a mutation is below 4 GiB");
-    super::put(body, start, head_bytes.to_le_bytes());
-    super::put(body, start + size_of::<u32>(), mutation_bytes.to_le_bytes());
-}
-
-fn pad(body: &mut Vec<u8>) {
-    body.resize(body.len().next_multiple_of(ALIGNMENT), 0);
-}
-
-/// Iterates over the messages in a frame body, which must be 8-byte aligned. Stops after the first
-/// invalid one.
-pub fn read(body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, DecodeError>> {
-    let mut rest = body;
-    let mut has_failed = false;
-    std::iter::from_fn(move || {
-        if rest.is_empty() || has_failed {
-            return None;
-        }
-        let message = read_one(&mut rest);
-        has_failed = message.is_err();
-        Some(message)
-    })
-}
-
-fn take_padded<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    Some(&rest.split_off(..len.next_multiple_of(ALIGNMENT))?[..len])
-}
-
-fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
-    let head_len = u32::from_le_bytes(super::take(rest).ok_or(DecodeError)?) as usize;
-    let archive_len = u32::from_le_bytes(super::take(rest).ok_or(DecodeError)?) as usize;
-    let head = take_padded(rest, head_len).ok_or(DecodeError)?;
-    let archive = take_padded(rest, archive_len).ok_or(DecodeError)?;
-    let head = rkyv::from_bytes::<Header, rancor::Error>(head).map_err(|_| DecodeError)?;
-    let mutation = if archive.is_empty() {
-        None
-    } else {
-        Some(mutation::access(archive).map_err(|_| DecodeError)?)
-    };
-    let reply = match head {
-        Header::PeerRequest(header) => {
-            return mutation.map(|it| Message::PeerRequest(header, it)).ok_or(DecodeError);
-        }
-        Header::Reply(reply) => reply,
-        Header::LeasedReply(holder, remaining_ms, reply) => {
-            Reply { lease: Some(Lease { holder: NodeId(holder), remaining_ms }), ..reply }
-        }
-    };
-    let is_plausible = is_plausible_reply(reply.kind, mutation.as_ref());
-    if is_plausible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
-}
-
-/// Returns true if a correct replica could have sent this reply: an absent record always has
-/// `is_accepted` set, and a record has a nonzero version.
-fn is_plausible_reply(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
-    match (kind, record) {
-        (ReplyKind::Found { is_accepted } | ReplyKind::Promised { is_accepted }, None) => {
-            is_accepted
-        }
-        (ReplyKind::PromisedBrief { .. }, None) => false,
-        (_, Some(record)) => record.version > Version::ZERO,
-        (_, None) => true,
+    let len = u32::try_from(mutation.len()).expect("a mutation is below 4 GiB");
+    let first =
+        u64::from(len) | u64::from(kind) << 32 | u64::from(flags) << 40 | u64::from(node) << 48;
+    body.reserve(HEADER_BYTES + mutation.len() + ALIGNMENT);
+    for field in [first, id, word] {
+        body.extend_from_slice(&field.to_le_bytes());
+    }
+    if !mutation.is_empty() {
+        body.extend_from_slice(mutation);
+        let end = body.len().next_multiple_of(ALIGNMENT);
+        body.extend_from_slice(&[0; ALIGNMENT]);
+        body.truncate(end);
     }
 }
 
-/// Encodes a key as a mutation without a value. `version` is the ballot of a prepare; a read
-/// ignores it.
-#[must_use]
+/// Iterates over the messages in a frame body. Stops after the first
+/// invalid one.
+#[inline]
+pub fn read(body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, DecodeError>> {
+    let mut rest = body;
+    let mut has_failed = false;
+    std::iter::from_fn(
+        #[inline(always)]
+        move || {
+            if rest.is_empty() || has_failed {
+                return None;
+            }
+            let message = read_one(&mut rest).ok_or(DecodeError);
+            has_failed = message.is_err();
+            Some(message)
+        },
+    )
+}
+
+#[inline(always)]
+fn read_one<'a>(rest: &mut &'a [u8]) -> Option<Message<'a>> {
+    let (bytes, after) = rest.split_first_chunk::<HEADER_BYTES>()?;
+    let len = u32::from_le_bytes(field(bytes, 0)) as usize;
+    let (id, word) = (u64::from_le_bytes(field(bytes, 8)), u64::from_le_bytes(field(bytes, 16)));
+    let header =
+        Header { kind: bytes[4], flags: bytes[5], node: u16::from_le_bytes(field(bytes, 6)), word };
+    *rest = after.get(len.checked_next_multiple_of(ALIGNMENT)?..)?;
+    let mutation = if len == 0 { None } else { Some(mutation::access(&after[..len]).ok()?) };
+    if header.kind == REQUEST {
+        let kind = *REQUEST_KINDS.get(usize::from(header.flags))?;
+        return Some(Message::PeerRequest(PeerRequest { id, epoch: word, kind }, mutation?));
+    }
+    let is_plausible = mutation.is_none_or(|record| record.version > Version::ZERO);
+    is_plausible.then_some(Message::Reply(Reply::new(id, header.to_reply()?), mutation))
+}
+
+/// Encodes a key and a version as a mutation without a value.
 pub fn encode_key(key: &[u8], version: Version) -> AlignedVec {
     mutation::encode(&Mutation::new(key, None, version))
+}
+
+/// Wraps bytes other than a record in a mutation, so that a message can carry them.
+pub const fn carrier<'a>(key: &'a [u8], value: &'a [u8]) -> Mutation<'a> {
+    // Every valid record has a nonzero version.
+    Mutation::new(key, Some(value), Version { timestamp: Timestamp(1), node: NodeId(0) })
 }
 
 #[cfg(test)]
@@ -351,45 +392,29 @@ mod tests {
 
     use super::*;
     use crate::wire::aligned;
-    use crate::wire::samples::{REQUEST_KINDS, reply_kinds};
+    use crate::wire::samples::reply_kinds;
 
-    fn headers() -> Vec<Header> {
-        let (id, epoch) = (u64::MAX, 3);
-        let requests =
-            REQUEST_KINDS.map(|kind| Header::PeerRequest(PeerRequest { id, epoch, kind }));
-        let kinds = reply_kinds().into_iter().chain([ReplyKind::Found { is_accepted: false }]);
-        let replies = kinds.map(|kind| Header::Reply(Reply::new(id, kind)));
-        let leased = Header::LeasedReply(3, 500, Reply::new(id, ReplyKind::Accepted));
-        requests.into_iter().chain(replies).chain([leased]).collect()
+    /// Returns a body with messages of every kind, and those messages.
+    fn sample() -> (Vec<u8>, Vec<Message<'static>>) {
+        let (id, epoch, mutation) = (u64::MAX, 3, carrier(b"key", b"some value"));
+        let (mut body, mut messages, archive) =
+            (Vec::new(), Vec::new(), mutation::encode(&mutation));
+        for request in REQUEST_KINDS.map(|kind| PeerRequest { id, epoch, kind }) {
+            push_request(request, &archive, &mut body);
+            messages.push(Message::PeerRequest(request, mutation));
+        }
+        let refusals = REASONS.map(|reason| ReplyKind::Refused { epoch, reason });
+        for reply in reply_kinds().into_iter().chain(refusals).map(|kind| Reply::new(id, kind)) {
+            push_reply(reply, &archive, &mut body);
+            push_reply(reply, &[], &mut body);
+            messages.extend([Message::Reply(reply, Some(mutation)), Message::Reply(reply, None)]);
+        }
+        (body, messages)
     }
 
     #[test]
     fn messages_round_trip_in_order() {
-        let version = Version { timestamp: Timestamp(77), node: NodeId(3) };
-        let value = Some(&b"some value"[..]);
-        let mutation = Mutation::new(b"key", value, version);
-        let (mut body, mut expected) = (Vec::new(), Vec::new());
-        for (number, head) in headers().into_iter().enumerate() {
-            match head {
-                Header::PeerRequest(header) => {
-                    push_request(header, &mutation::encode(&mutation), &mut body);
-                    expected.push(Message::PeerRequest(header, mutation));
-                }
-                Header::Reply(reply) => {
-                    let omits_record = is_plausible_reply(reply.kind, None) && number % 2 == 0;
-                    let record = (!omits_record).then_some(mutation);
-                    let archive = record.as_ref().map(mutation::encode).unwrap_or_default();
-                    push_reply(reply, &archive, &mut body);
-                    expected.push(Message::Reply(reply, record));
-                }
-                Header::LeasedReply(holder, remaining_ms, reply) => {
-                    let lease = Some(Lease { holder: NodeId(holder), remaining_ms });
-                    push_reply(Reply { lease, ..reply }, &[], &mut body);
-                    expected.push(Message::Reply(Reply { lease, ..reply }, None));
-                }
-            }
-        }
-        let body = aligned(&body);
+        let (body, expected) = sample();
         let messages: Vec<_> = read(&body).map(Result::unwrap).collect();
         assert_eq!(messages, expected);
     }
@@ -397,45 +422,36 @@ mod tests {
     #[test]
     fn request_without_a_key_is_malformed() {
         let mut body = Vec::new();
-        push(headers()[0], &[], &mut body);
+        push(1, Header { kind: REQUEST, flags: 0, node: 0, word: 0 }, &[], &mut body);
         assert_eq!(read(&aligned(&body)).collect::<Vec<_>>(), [Err(DecodeError)]);
     }
 
-    /// A coordinator that trusted such a reply would propose a record that does not exist.
+    /// A coordinator that trusted such a reply would return a record that does not exist.
     #[test]
     fn impossible_record_is_malformed() {
-        let kinds =
-            |is_accepted| [ReplyKind::Found { is_accepted }, ReplyKind::Promised { is_accepted }];
         let is_valid = |kind, record: &[u8]| {
             let mut body = Vec::new();
             push_reply(Reply::new(1, kind), record, &mut body);
             read(&aligned(&body)).next().unwrap().is_ok()
         };
         let written = Version { timestamp: Timestamp(1), node: NodeId(1) };
-        for is_accepted in [true, false] {
-            for kind in kinds(is_accepted) {
-                assert_eq!(is_valid(kind, &[]), is_accepted, "an absent record is in order");
-                assert!(!is_valid(kind, &encode_key(b"key", Version::ZERO)));
-                assert!(is_valid(kind, &encode_key(b"key", written)));
-            }
-        }
+        let kind = ReplyKind::Found { pending: Version::ZERO.into() };
+        assert!(is_valid(kind, &[]) && is_valid(kind, &encode_key(b"key", written)));
+        assert!(!is_valid(kind, &encode_key(b"key", Version::ZERO)));
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_are_read_without_a_panic(bytes: Vec<u8>) {
-            prop_assert!(read(&aligned(&bytes)).count() <= bytes.len() / LENGTHS_BYTES + 1);
+            prop_assert!(read(&aligned(&bytes)).count() <= bytes.len() / HEADER_BYTES + 1);
         }
 
         #[test]
         fn damaged_messages_are_read_without_a_panic(at: prop::sample::Index, flip in 1_u8..) {
-            let mut body = Vec::new();
-            for head in headers() {
-                push(head, &encode_key(b"some key", Version::ZERO), &mut body);
-            }
+            let (mut body, _) = sample();
             let at = at.index(body.len());
             body[at] ^= flip;
-            prop_assert!(read(&aligned(&body)).count() <= headers().len() + 1);
+            prop_assert!(read(&aligned(&body)).count() <= sample().1.len() + 1);
         }
     }
 }

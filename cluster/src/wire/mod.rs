@@ -12,7 +12,7 @@
 //! | [`body`] | bodies other than messages: a length and a request or reply tag |
 //! | [`message`] | replication requests and replies between coordinators and replicas |
 //! | [`comparison`] | anti-entropy requests and replies |
-//! | [`command`] | forwarded client commands and their replies |
+//! | [`codec`] | the encoding of the messages of [slot leaders](crate::leader) |
 //! | [`call`] | remote calls other than replication |
 //! | [`ports`] | the client ports of a node |
 //! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
@@ -29,7 +29,7 @@
 //!
 //! - The encoding of an existing message never changes. `samples.txt` holds one example of each,
 //!   and a test checks them.
-//! - A new message is appended to its enum and gated on a new [`VERSION`]: see [`VERSION_REPORTS`].
+//! - A new message is appended to its enum and sent only once the topology has a new [`VERSION`].
 //! - To drop support for upgrades from the oldest version, raise [`VERSION_MIN`] and delete the
 //!   code that only such nodes need. Nodes without a common version reject each other with a clear
 //!   error, because every connection starts with the versions.
@@ -39,7 +39,7 @@
 
 pub mod body;
 pub mod call;
-pub mod command;
+pub mod codec;
 pub mod comparison;
 pub mod frame;
 #[cfg(test)]
@@ -54,41 +54,14 @@ mod samples;
 use rkyv::util::AlignedVec;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 19;
+pub const VERSION: u16 = 20;
 
 /// The oldest inter-node protocol version that this build supports.
-pub const VERSION_MIN: u16 = 12;
-
-/// The first version that keeps a slot's replicas in different zones during migration. All nodes
-/// must compute the same steps: see [`layout`](crate::topology).
-pub(crate) const VERSION_ZONES: u16 = 13;
-
-/// The first version that supports [`Refusal::WouldLose`](crate::topology::Refusal::WouldLose).
-pub(crate) const VERSION_LOSS: u16 = 13;
-
-/// The first version that supports health reports: see [`call::Call::Report`].
-pub const VERSION_REPORTS: u16 = 14;
-
-/// The first version that supports hashes and the abbreviated requests for them.
-pub const VERSION_HASHES: u16 = 15;
-
-/// The first version that forwards pub/sub messages: see [`pubsub`].
-pub const VERSION_PUBSUB: u16 = 15;
-
-/// The first version that stores [`receipts`](crate::receipts).
-pub const VERSION_RECEIPTS: u16 = 16;
-
-/// The first version that grants and honors [leases](message::Lease).
-pub(crate) const VERSION_LEASES: u16 = 17;
+pub const VERSION_MIN: u16 = 20;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
+/// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
-
-/// The first version that supports cluster-wide repair: see [`call::Call::Repair`].
-pub const VERSION_REPAIR: u16 = 18;
-
-/// The first version in which members announce their client ports: see [`call::Call::Ports`].
-pub const VERSION_CORE_PORTS: u16 = 19;
 
 /// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,6 +75,7 @@ impl From<Malformed> for &'static str {
 }
 
 /// Reads a field of a fixed-size header.
+#[inline]
 fn field<const N: usize>(header: &[u8], offset: usize) -> [u8; N] {
     *header[offset..].first_chunk().expect("the field lies within the header")
 }

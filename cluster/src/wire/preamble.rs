@@ -67,7 +67,7 @@ impl Preamble {
     pub fn incompatibility(self, is_encrypted: bool) -> Option<String> {
         if self.version < VERSION_MIN || self.version_min > VERSION {
             return Some(format!(
-                "the peer uses cluster protocol version {}, but this node supports versions {VERSION_MIN} to {VERSION}",
+                "the peer uses cluster protocol version {}, but this node supports versions {VERSION_MIN} to {VERSION}: stop all nodes, then start them with the same release",
                 self.version
             ));
         }

@@ -124,8 +124,7 @@ pub struct ChangesHeader {
     pub wall_ms: u64,
 }
 
-/// The body of a [`Kind::PubSub`](super::frame::Kind::PubSub) frame. Requires
-/// [`VERSION_PUBSUB`](super::VERSION_PUBSUB).
+/// The body of a [`Kind::PubSub`](super::frame::Kind::PubSub) frame.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PeerMessage {
     /// A batch of [`Entry::Message`].

@@ -8,12 +8,11 @@
 use std::fmt::Write;
 use std::num::NonZeroU8;
 
-use super::call::{Call, CallReply, ClientFamily, Report};
-use super::command::{CommandOutcome, CommandReply, ForwardedCommand};
+use super::call::{Call, CallReply, Report};
 use super::comparison::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
-    Lease, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
+    Leadership, PeerRequest, REQUEST_KINDS, Reason, Reply, ReplyKind, push_reply, push_request,
 };
 use super::ports::{NodePorts, PortAnnouncement, PortSet};
 use super::preamble::Preamble;
@@ -91,22 +90,6 @@ fn responses() -> Vec<Response> {
     ]
 }
 
-pub(super) const REQUEST_KINDS: [PeerRequestKind; 13] = [
-    PeerRequestKind::Write,
-    PeerRequestKind::Read,
-    PeerRequestKind::Prepare,
-    PeerRequestKind::Accept,
-    PeerRequestKind::Repair,
-    PeerRequestKind::Merge,
-    PeerRequestKind::Clock,
-    PeerRequestKind::StoreWatermark,
-    PeerRequestKind::ReadWatermark,
-    PeerRequestKind::Compare,
-    PeerRequestKind::PrepareBrief,
-    PeerRequestKind::AcceptDelta,
-    PeerRequestKind::ReadForLease,
-];
-
 fn peer_requests() -> Vec<Vec<u8>> {
     let (value, expires_at) = (Some(&b"value"[..]), Some(WallTime::from_millis(5)));
     let mutation = Mutation::new(b"key", value, VERSION_7).with_expiry(expires_at);
@@ -119,19 +102,22 @@ fn peer_requests() -> Vec<Vec<u8>> {
     REQUEST_KINDS.map(push).to_vec()
 }
 
-pub(super) fn reply_kinds() -> [ReplyKind; 11] {
+pub(super) fn reply_kinds() -> [ReplyKind; 13] {
+    let written = |leadership| ReplyKind::Written { replaced: true, leadership };
     [
-        ReplyKind::Written { replaced: true },
-        ReplyKind::Found { is_accepted: true },
-        ReplyKind::Promised { is_accepted: true },
-        ReplyKind::Accepted,
+        written(Leadership::None),
+        written(Leadership::Unknown),
+        written(Leadership::Outdated),
+        written(Leadership::Promised(4, 3)),
+        written(Leadership::Serving(4, 3)),
+        ReplyKind::Found { pending: VERSION_7.into() },
         ReplyKind::Preempted { by: VERSION_7.into() },
         ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
         ReplyKind::Clock,
         ReplyKind::StoredWatermark { mark: VERSION_7.into() },
         ReplyKind::Compared { is_complete: true },
-        ReplyKind::PromisedBrief { is_accepted: true },
-        ReplyKind::BaseMissing,
+        ReplyKind::Slots,
+        ReplyKind::Omitted { version: VERSION_7.into() },
     ]
 }
 
@@ -141,9 +127,7 @@ fn replies() -> Vec<Vec<u8>> {
         push_reply(reply, &[], &mut body);
         body
     };
-    let lease = Some(Lease { holder: NodeId(3), remaining_ms: 500 });
-    let leased = Reply { lease, ..Reply::new(6, ReplyKind::Accepted) };
-    reply_kinds().into_iter().map(|kind| Reply::new(6, kind)).chain([leased]).map(push).collect()
+    reply_kinds().into_iter().map(|kind| Reply::new(6, kind)).map(push).collect()
 }
 
 fn comparisons() -> Vec<Vec<u8>> {
@@ -164,32 +148,16 @@ fn comparisons() -> Vec<Vec<u8>> {
     ]
 }
 
-fn commands() -> Vec<Vec<u8>> {
-    let command = ForwardedCommand {
-        id: 6,
-        deadline: WallTime::from_millis(5),
-        protocol: 3,
-        is_relayed: true,
-        args: [&b"INCR"[..], b"key"].into_iter().collect(),
-    };
-    let (id, clock, outcome) = (6, Timestamp(9), CommandOutcome::Reply);
-    let reply = CommandReply { id, clock, version: VERSION_7, outcome, bytes: b":1\r\n" };
-    vec![command.encode(), reply.encode()]
-}
-
 fn calls() -> Vec<Vec<u8>> {
-    let host = [10, 0, 0, 1].into();
-    let family = ClientFamily { host, library: b"lib".to_vec(), version: b"1".to_vec() };
     let calls = [
         Call::Scan { from: 1, to: 2, budget: 3 },
         Call::Count,
         Call::HasCleared { timestamp: 4, node: 5 },
-        Call::KnowsClientFamily(family),
         Call::Snapshot { name: "name".to_owned(), cut: 4 },
         Call::SnapshotStatus("name".to_owned()),
     ];
     let responses = [
-        CallReply::Keys(vec![b"key".to_vec()], Some(3)),
+        CallReply::Keys(vec![b"key".to_vec()], Some(3), vec![b"open".to_vec()]),
         CallReply::Count(4),
         CallReply::Bool(true),
         CallReply::Path("/path".to_owned()),
@@ -203,7 +171,7 @@ fn calls() -> Vec<Vec<u8>> {
 /// Returns the messages added in version 12.
 fn ranges() -> Vec<Vec<u8>> {
     let call = Call::Range { first: b"a".to_vec(), end: Some(b"b".to_vec()), budget: 3 };
-    let response = CallReply::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
+    let response = CallReply::Range(vec![b"key".to_vec()], Some(b"next".to_vec()), Vec::new());
     vec![call.encode(6), response.encode(6), CallReply::Unordered.encode(6)]
 }
 
@@ -235,7 +203,8 @@ fn samples() -> String {
         ("ask", peer_requests()),
         ("reply", replies()),
         ("comparison", comparisons()),
-        ("command", commands()),
+        ("leader", crate::leader::tests::message_samples()),
+        ("head", vec![crate::leader::tests::head_sample()]),
         ("call", calls()),
         ("range", ranges()),
         ("report", reports()),

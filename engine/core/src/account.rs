@@ -94,6 +94,11 @@ impl WorkBudget {
         self.spent.add(usize::try_from(elapsed.as_nanos()).unwrap_or(usize::MAX));
     }
 
+    /// Returns the work done since the last reset.
+    pub(crate) fn spent(&self) -> usize {
+        self.spent.bytes()
+    }
+
     /// Returns true if the budget is exhausted and the core should yield.
     #[inline]
     pub fn is_spent(&self) -> bool {
@@ -147,6 +152,11 @@ pub struct ChargeGuard {
 }
 
 impl ChargeGuard {
+    pub(crate) fn resize(&mut self, bytes: usize) {
+        self.account.replace(self.bytes, bytes);
+        self.bytes = bytes;
+    }
+
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }

@@ -2,6 +2,7 @@
 
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::topology::Refusal;
+use gridkv_cluster::wire::message::Reason;
 use gridkv_storage::ReadError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -27,6 +28,9 @@ pub enum Error {
         /// The maximum key length in bytes.
         max_bytes: usize,
     },
+    /// The key starts with the bytes `\xffgridkv{`, which are reserved. Not applied.
+    #[error("keys that start with \\xffgridkv{{ are reserved and cannot be written")]
+    ReservedKey,
     /// The value exceeds `max_value`. Not applied.
     #[error("value of {bytes} bytes is longer than the {max_bytes} allowed")]
     ValueTooLarge {
@@ -60,10 +64,6 @@ pub enum Error {
     /// A string operation was used on a hash, or a hash operation on a string. Not applied.
     #[error("the key holds another type of value")]
     WrongType,
-    /// A cluster member runs a version that cannot store hashes or the recorded replies of `once`.
-    /// Not applied.
-    #[error("this operation requires all members of the cluster to be upgraded")]
-    NotUpgraded,
     /// An exactly-once call (`Handle::once`) was rejected. Not applied.
     #[error("once: {0}")]
     Once(OnceRefusal),
@@ -195,18 +195,9 @@ pub enum OnceRefusal {
     /// may have been applied earlier.
     #[error("a later request of this sequence was already applied")]
     Superseded,
-    /// The call would remove the key, which is where its reply is recorded.
-    #[error("the request would remove the key that stores its reply")]
-    RemovesKey,
     /// The reply is larger than 4 KiB.
     #[error("the reply exceeds the limit of 4096 bytes for a recorded reply")]
     AnswerTooLarge,
-    /// The key has 64 KiB of recorded replies that must still be retained. Try again later, or use
-    /// sequence numbers.
-    #[error(
-        "the key has too many recorded replies: try again later, or use one id with sequence numbers"
-    )]
-    Full,
 }
 
 /// The outcome of a failed write.
@@ -219,6 +210,14 @@ pub enum Outcome {
 }
 
 impl Error {
+    /// Returns the error for a replicated operation that has had no effect.
+    pub(crate) const fn not_applied(why: OpError) -> Self {
+        match why {
+            OpError::Refused(Reason::DiskFull) => Self::DiskFull,
+            _ => Self::NotApplied { why },
+        }
+    }
+
     /// Returns whether the store may have changed.
     #[must_use]
     pub const fn outcome(&self) -> Outcome {
@@ -231,12 +230,12 @@ impl Error {
             Self::TimedOut { outcome } | Self::Panicked { outcome, .. } => *outcome,
             Self::OutOfMemory { .. }
             | Self::KeyTooLarge { .. }
+            | Self::ReservedKey
             | Self::ValueTooLarge { .. }
             | Self::TransactionOutOfMemory { .. }
             | Self::TransactionTooLarge { .. }
             | Self::NotAnInteger
             | Self::WrongType
-            | Self::NotUpgraded
             | Self::Once(_)
             | Self::Codec(_)
             | Self::Keyspace(_)

@@ -1,7 +1,5 @@
 //! The destinations of replies: clients, other cores and other nodes.
 
-use gridkv_cluster::WallTime;
-
 /// The sender of a request, to which the reply goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`id` is the sender's ID for the request")]
@@ -10,8 +8,6 @@ pub enum ReplyTo {
     Client(ReplySlot),
     /// Another core, on behalf of one of its clients.
     Core { core: usize, id: u64 },
-    /// Another node, on behalf of one of its clients, which waits until `deadline`.
-    Peer { link: LinkId, id: u64, deadline: WallTime },
 }
 
 /// The destination of a client's reply: a connection and a position in its reply queue.

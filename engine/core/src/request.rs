@@ -50,17 +50,24 @@ impl Request {
         args: &[&[u8]],
     ) -> Self {
         let RequestHeader { command, protocol, token, client, .. } = header;
-        let bytes = args.concat();
-        let mut end = 0;
-        let mut ends = SmallVec::<[usize; 3]>::with_capacity(args.len());
-        for arg in args {
-            end += arg.len();
-            ends.push(end);
-        }
-        let charge = account.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
-        Self { reply_to, command, protocol, token, client, bytes, ends, charge }
+        let (bytes, ends, charge) = (Vec::new(), SmallVec::new(), account.charge(0));
+        let mut request = Self { reply_to, command, protocol, token, client, bytes, ends, charge };
+        request.set_args(args);
+        request
     }
 
+    fn set_args(&mut self, args: &[&[u8]]) {
+        self.bytes.clear();
+        self.ends.clear();
+        self.bytes.reserve_exact(args.iter().map(|arg| arg.len()).sum());
+        for arg in args {
+            self.bytes.extend_from_slice(arg);
+            self.ends.push(self.bytes.len());
+        }
+        self.charge.resize(size_of::<Self>() + self.bytes.len() + size_of_val(&self.ends[..]));
+    }
+
+    #[inline]
     fn arg(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.bytes[start..self.ends[index]]
@@ -92,13 +99,72 @@ impl Request {
         name.chain(self.args()).collect()
     }
 
+    #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         self.arg(self.command.part_key_index())
     }
 
     /// Runs the command, and appends the reply to `out`.
     pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
-        let args: SmallVec<[&[u8]; 8]> = self.args().collect();
-        self.command.run_part(shard, self.token, &args, out, self.protocol)
+        let (mut args, mut start) = (SmallVec::<[&[u8]; 8]>::new(), 0);
+        for &end in &self.ends {
+            args.push(&self.bytes[start..end]);
+            start = end;
+        }
+        self.command.run_timed(shard, self.token, &args, out, self.protocol)
+    }
+}
+
+/// Limits on the number of requests and of replies that a pool keeps, and on the capacity of each.
+const SPARE_COUNT_MAX: usize = 2_048;
+const SPARE_BYTES_MAX: usize = 512;
+
+/// The memory of completed requests and of their replies, for reuse.
+#[derive(Default)]
+pub(crate) struct RequestPool {
+    #[expect(clippy::vec_box, reason = "the boxes are reused")]
+    requests: Vec<Box<Request>>,
+    replies: Vec<Vec<u8>>,
+}
+
+impl RequestPool {
+    /// Like [`Request::new`]. All requests of a pool must have the same account.
+    #[inline]
+    pub(crate) fn request(
+        &mut self,
+        account: &Account,
+        reply_to: ReplyTo,
+        header: RequestHeader,
+        args: &[&[u8]],
+    ) -> Box<Request> {
+        let Some(mut request) = self.requests.pop() else {
+            return Box::new(Request::new(account, reply_to, header, args));
+        };
+        (request.reply_to, request.command, request.protocol) =
+            (reply_to, header.command, header.protocol);
+        (request.token, request.client) = (header.token, header.client);
+        request.set_args(args);
+        request
+    }
+
+    /// Returns an empty buffer.
+    pub(crate) fn reply(&mut self) -> Vec<u8> {
+        self.replies.pop().unwrap_or_default()
+    }
+
+    pub(crate) fn recycle(&mut self, mut request: Box<Request>) {
+        let bytes = request.bytes.capacity() + request.ends.capacity() * size_of::<usize>();
+        if bytes <= SPARE_BYTES_MAX && self.requests.len() < SPARE_COUNT_MAX {
+            request.charge.resize(0);
+            self.requests.push(request);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn recycle_reply(&mut self, mut reply: Vec<u8>) {
+        if reply.capacity() <= SPARE_BYTES_MAX && self.replies.len() < SPARE_COUNT_MAX {
+            reply.clear();
+            self.replies.push(reply);
+        }
     }
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Token, WallTime};
 use gridkv_storage::read_index::ReadIndex;
 use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
@@ -61,6 +62,7 @@ impl Views {
             StoreEvent::Applied(token, mutation) => {
                 self.withdraw(token);
                 match mutation.value {
+                    _ if is_hidden(mutation.key) => {}
                     Some(_) => self.insert(token, mutation.key, mutation.expires_at),
                     None => self.remove(token, mutation.key),
                 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Slot, Token, Version};
 use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
@@ -19,6 +19,9 @@ use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
+
+/// More keys than this are read separately, as by `MGET`.
+const ATOMIC_KEY_COUNT_MAX: usize = 32_767;
 
 enum Operation {
     Get,
@@ -100,6 +103,8 @@ impl Handle {
     }
 
     /// Returns the values of `keys` in order, using one message per core instead of one per key.
+    /// In a cluster, up to 32,767 keys that share a slot are read atomically and linearizably,
+    /// except at [`Consistency::One`](crate::Consistency::One).
     ///
     /// # Errors
     ///
@@ -109,9 +114,28 @@ impl Handle {
         &self,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Vec<u8>>>, Error> {
-        let add = |batch: Batch, key: K| batch.get(key.as_ref());
-        let results = keys.into_iter().fold(self.batch(), add).run().await;
+        let keys: Vec<Vec<u8>> = keys.into_iter().map(|key| key.as_ref().to_vec()).collect();
+        if self.is_replicated()
+            && self.level() != Level::One
+            && (2..=ATOMIC_KEY_COUNT_MAX).contains(&keys.len())
+            && keys.windows(2).all(|pair| Slot::for_key(&pair[0]) == Slot::for_key(&pair[1]))
+        {
+            return self.get_at_leader(keys).await;
+        }
+        let results = keys.into_iter().fold(self.batch(), Batch::get).run().await;
         results.into_iter().map(|result| result.map(BatchResult::into_value)).collect()
+    }
+
+    /// Reads keys of one slot atomically.
+    async fn get_at_leader(&self, keys: Vec<Vec<u8>>) -> Result<Vec<Option<Vec<u8>>>, Error> {
+        let first = keys[0].clone();
+        let read = move |shard: &mut Shard, _: &[u8]| {
+            let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            let mut values = vec![None; keys.len()];
+            shard.get_many(&keys, |index, value| values[index] = value.map(<[u8]>::to_vec))?;
+            Ok(values)
+        };
+        self.with_consistency(Level::Linearizable).on_owner(Access::Read, first, read).await
     }
 }
 

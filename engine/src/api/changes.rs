@@ -347,7 +347,7 @@ impl Changes {
                     ChangeRead::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
                     ChangeRead::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
                     ChangeRead::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
-                        return Some(visit(ChangeItem::Changed(mutation.without_receipts())));
+                        return Some(visit(ChangeItem::Changed(mutation.decoded())));
                     }
                     _ => {}
                 }

@@ -13,6 +13,8 @@
 //!    nor the clock of any other node whose writes are stored here. Every clock of this node is
 //!    advanced past the cut, so later writes are newer than the cut and are excluded from the
 //!    snapshot.
+//!    In a cluster, the thread then waits for the outcome of the open batches, whose records may
+//!    have been acknowledged but are not in the stores.
 //! 3. Each shard rolls its WAL, so that all older writes are in immutable files, and waits until
 //!    those are durable.
 //! 4. The files are hard-linked into the snapshot's directory.
@@ -48,6 +50,7 @@ use gridkv_storage::directory::{
     ClusterPart, DirectoryError, NameError, SnapshotName, SnapshotSpec,
 };
 
+use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
 use crate::api::handle::Handle;
 use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader};
 use crate::config::Config;
@@ -125,6 +128,9 @@ pub enum SnapshotError {
     /// it was taken.
     #[error("slots moved while the snapshot was taken: try again after rebalancing")]
     Moved,
+    /// The node has accepted writes whose outcome it cannot learn without a majority of replicas.
+    #[error("the outcome of recent writes is unknown: try again when all members are reachable")]
+    Unsettled,
     /// The snapshot's files could not be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -363,7 +369,7 @@ fn not_on_disk(handle: &Handle) -> SnapshotError {
 pub(crate) fn start(
     handle: &Handle,
     name: Option<&str>,
-    cut: Option<Timestamp>,
+    cut: Option<ClusterCut>,
 ) -> Result<ResultReceiver, SnapshotError> {
     let snapshots = &handle.node().snapshots;
     let data = snapshots.data.upgrade().ok_or_else(|| not_on_disk(handle))?;
@@ -418,7 +424,7 @@ struct Coordinator {
     data: Arc<DataDir>,
     name: SnapshotName,
     /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
-    cluster_cut: Option<Timestamp>,
+    cluster_cut: Option<ClusterCut>,
     created_at: WallTime,
     started_at: Instant,
 }
@@ -564,13 +570,16 @@ impl Coordinator {
         let latest = pins.pin()?;
         let ownership = self.ownership()?;
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
-        let cut = self.cluster_cut.unwrap_or(local_cut);
+        let cut = self.cluster_cut.map_or(local_cut, |it| it.cut);
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
         self.wait_for_cut(cut);
         let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
         block_on(self.handle.on_all_cores(advance_clocks))?;
+        let check =
+            self.cluster_cut.map_or::<SettleCheck, _>(is_node_settled, |it| it.are_members_settled);
+        wait_until_settled(&self.handle, check).ok_or(SnapshotError::Unsettled)?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
             let rolled = block_on(self.handle.run_retryable(core, roll_logs()))?;

@@ -63,7 +63,7 @@ pub struct ClusterConfig {
     /// Minimum number of replicas that must acknowledge a write; `None` for a majority. Used only
     /// by the node that bootstraps the cluster.
     pub copies_min: Option<u8>,
-    /// Rejects multi-key MULTI transactions in a cluster, where they are not isolated.
+    /// Rejects cross-slot MULTI transactions in a cluster, where they are not isolated.
     pub is_multi_strict: bool,
     /// Number of replicas that a write at `quorum` waits for; `None` for a majority.
     pub write_quorum: Option<u8>,
@@ -75,7 +75,7 @@ pub struct ClusterConfig {
     pub request_timeout: Duration,
     /// Maximum time by which another node's clock may be ahead of this node's.
     pub clock_drift_max: Duration,
-    /// Lets the first replica of a key serve linearizable reads locally under a lease.
+    /// Lets the leader of a slot serve linearizable reads locally under a lease.
     pub has_read_leases: bool,
     /// Size per core, in bytes, of the buffer of recent writes from which a peer catches up after
     /// an outage.

@@ -201,7 +201,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "minimum number of replicas that must acknowledge a write; used only when the cluster is \
          formed";
     "multi": "any|strict" = "any",
-        "multi-key MULTI in a cluster (any: runs without isolation; strict: is rejected)";
+        "cross-slot MULTI in a cluster (any: runs without isolation; strict: is rejected)";
     "write_quorum": "N|majority" = "majority",
         "replicas that a write at quorum waits for";
     "read_quorum": "N|majority" = "majority",
@@ -214,7 +214,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
     "max_clock_drift": "TIME" = "500ms",
         "how far ahead another node's clock may be";
     "read_leases": "true|false" = "false",
-        "let a key's first replica serve repeated linearizable reads locally; writes wait for the \
+        "let a slot's leader serve linearizable reads without messages; a failover waits for the \
          lease, up to max_clock_drift";
     "sync_log": "SIZE" = "16MiB",
         "buffer of recent writes, from which a reconnected peer catches up";

@@ -20,7 +20,8 @@ use gridkv_core::error::Error;
 
 use super::calls::call;
 use crate::api::handle::Handle;
-use crate::backup::snapshot::start;
+use crate::backup::settle::{ClusterCut, wait_until_settled};
+use crate::backup::snapshot::{SnapshotError, start};
 use crate::runtime::clock::wall_time;
 
 /// Time within which the request must reach all members.
@@ -45,6 +46,8 @@ pub(crate) enum ClusterSnapshotError {
     UnexpectedReply { member: String, reply: CallReply },
     #[error(transparent)]
     Engine(#[from] Error),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
 }
 
 impl ClusterSnapshotError {
@@ -107,6 +110,8 @@ fn require_all_alive(handle: &Handle) -> Result<ClusterState> {
 
 /// Asks every member to start a snapshot at a common cut. Does not wait for completion.
 fn start_on_all_members(handle: &Handle, state: &ClusterState, name: &str) -> Result<()> {
+    // Otherwise a write after the cut could supersede an acknowledged batch before it is logged.
+    wait_until_settled(handle, are_members_settled).ok_or(SnapshotError::Unsettled)?;
     let drift_max = handle.node().config.cluster.clock_drift_max;
     let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
     for member in &state.topology.members {
@@ -117,6 +122,15 @@ fn start_on_all_members(handle: &Handle, state: &ClusterState, name: &str) -> Re
         }
     }
     Ok(())
+}
+
+fn are_members_settled(handle: &Handle, since: Instant) -> bool {
+    let is_settled = |member: &Member| {
+        let age_ms = since.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
+        block_on(call(handle, member.node(), Call::IsSettled(age_ms))) == Ok(CallReply::Bool(true))
+    };
+    block_on(handle.cluster_state())
+        .is_ok_and(|state| state.topology.members.iter().all(is_settled))
 }
 
 /// Polls a member until its part of the snapshot is complete.
@@ -134,7 +148,7 @@ fn wait_for_member(handle: &Handle, member: &Member, name: &str) -> Result<Membe
 
 /// Starts this node's part of a cluster-wide snapshot.
 pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
-    match start(handle, Some(name), Some(cut)) {
+    match start(handle, Some(name), Some(ClusterCut { cut, are_members_settled })) {
         Ok(_) => CallReply::SNAPSHOT_STARTED,
         Err(error) => CallReply::Failed(error.to_string()),
     }

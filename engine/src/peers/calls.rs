@@ -20,6 +20,7 @@ use gridkv_cluster::{Instant, Token};
 use gridkv_core::error::Error;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
+use gridkv_core::scan::replicated::pending_keys;
 use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
@@ -30,6 +31,7 @@ use super::link::Target;
 use super::redis_view::leaders::Leaders;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
+use crate::backup::settle::is_settled;
 use crate::runtime::executor::Priority;
 use crate::runtime::node::{CONTROL_CORE, Node};
 
@@ -215,13 +217,17 @@ fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &C
 
 /// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallReply {
+    let mut pending = Vec::new();
     if matches!(call, Call::Scan { .. } | Call::Range { .. } | Call::Count) {
-        let is_serving = |host: &mut PeerHost| {
-            host.replication().is_some_and(|it| it.replica_state() == ReplicaState::Serving)
+        let call = call.clone();
+        let list_pending = move |host: &mut PeerHost| {
+            let serving =
+                host.replication().filter(|it| it.replica_state() == ReplicaState::Serving);
+            serving.map(|it| pending_keys(&call, it.pending_records()))
         };
-        match handle.on_all_cores(is_serving).await {
-            Ok(cores) if cores.contains(&false) => return CallReply::NotServing,
-            Ok(_) => {}
+        match handle.on_all_cores(list_pending).await {
+            Ok(cores) if cores.contains(&None) => return CallReply::NotServing,
+            Ok(cores) => pending.extend(cores.into_iter().flatten().flatten()),
             Err(error) => return CallReply::Failed(error.to_string()),
         }
     }
@@ -230,14 +236,15 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             Ok(backup::start_local_snapshot(handle, &name, Timestamp(cut)))
         }
         Call::SnapshotStatus(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
+        Call::IsSettled(age_ms) => {
+            is_settled(handle, Duration::from_millis(age_ms.into())).await.map(CallReply::Bool)
+        }
         Call::Report => super::reports::local_report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
         Call::Ports(received) => {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
         }
-        // Sent by older nodes, which then show all keys to their clients.
-        Call::KnowsClientFamily(_) => Ok(CallReply::Bool(false)),
-        Call::Count => key_count(handle).await.map(CallReply::Count),
+        Call::Count => key_count(handle).await,
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |host: &mut PeerHost| {
@@ -247,30 +254,42 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             cores.map(|cores| CallReply::Bool(cores.into_iter().all(|it| it)))
         }
         Call::Scan { from, to, budget } => {
-            scan_tokens(handle, Token(from), Token(to), budget as usize).await
+            scan_tokens(handle, Token(from), Token(to), budget as usize, pending).await
         }
         Call::Range { first, end, budget } => {
             let range = KeyRange { first, end };
             ordered::step_local(handle, &range, budget as usize).await.map(|step| {
-                step.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next))
+                step.map_or(CallReply::Unordered, |(keys, next)| {
+                    CallReply::Range(keys, next, pending)
+                })
             })
         }
     };
     result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
 }
 
+/// The reply to [`Call::Count`] from a node that has no keys, but hidden records or open batches.
+pub(super) const ONLY_HIDDEN_RECORDS: CallReply = CallReply::Bool(true);
+
 /// Returns the number of keys on this node. Zero is reported only once no crash can bring a key
 /// back, because the caller then skips the flush.
-async fn key_count(handle: &Handle) -> Result<u64, Error> {
-    let count = handle.stats().await?.key_count;
-    if count == 0 {
+async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
+    let has_pending = |host: &mut PeerHost| {
+        host.replication().is_some_and(|it| it.pending_records().next().is_some())
+    };
+    let has_pending = handle.on_all_cores(has_pending).await?.contains(&true);
+    let stats = handle.stats().await?;
+    if stats.key_count == 0 {
+        if stats.hidden_count > 0 || has_pending {
+            return Ok(ONLY_HIDDEN_RECORDS);
+        }
         for core in 0..handle.node().layout.core_count {
             handle
                 .on_shards(core, |shards| shards.iter_mut().for_each(Shard::sync_and_hold))
                 .await?;
         }
     }
-    Ok(count)
+    Ok(CallReply::Count(stats.key_count))
 }
 
 /// Returns this node's keys with tokens in `from..=to`, and the token at which to resume if the
@@ -280,6 +299,7 @@ async fn scan_tokens(
     from: Token,
     to: Token,
     mut budget: usize,
+    pending: Vec<Vec<u8>>,
 ) -> Result<CallReply, Error> {
     let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
     while let Some(cursor) = next
@@ -295,7 +315,7 @@ async fn scan_tokens(
         budget -= step_budget;
     }
     let next = next.filter(|next| *next <= to).map(|next| next.0);
-    Ok(CallReply::Keys(keys, next))
+    Ok(CallReply::Keys(keys, next, pending))
 }
 
 /// The combined survey of the cores that have reported so far.

@@ -6,7 +6,6 @@
 //! [`BATCH_BYTES_MAX`], a larger entry gets its own, and an entry that fits in no frame is
 //! rejected before it is copied.
 
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{self, BODY_BYTES_MAX};
 
 /// Maximum size of a body shared by several entries, in bytes.
@@ -18,11 +17,9 @@ const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Maximum overhead of an entry in a body: lengths, headers and padding.
 const OVERHEAD_BYTES_MAX: usize = 512;
 
-/// Queued entries of one kind. The default queue holds replication messages, which have no tag.
+/// Queued replication messages.
 #[derive(Default)]
 pub(super) struct FrameQueue {
-    /// The first byte of each body.
-    tag: Option<u8>,
     /// The completed frames, oldest first.
     full: Vec<Vec<u8>>,
     /// The frame being filled. Empty if it has no entries.
@@ -34,11 +31,6 @@ pub(super) struct FrameQueue {
 }
 
 impl FrameQueue {
-    /// Creates a queue of entries in [bodies](body) that start with `tag`.
-    pub(super) fn tagged(tag: u8) -> Self {
-        Self { tag: Some(tag), ..Self::default() }
-    }
-
     pub(super) fn queued_bytes(&self) -> usize {
         self.full_bytes + self.current.len()
     }
@@ -57,12 +49,7 @@ impl FrameQueue {
         if self.current.is_empty() {
             let typical = self.typical_bytes.min(RESERVE_BYTES_MAX);
             self.current.reserve(typical.max(len + OVERHEAD_BYTES_MAX));
-            if let Some(tag) = self.tag {
-                body::begin(&mut self.current);
-                self.current.push(tag);
-            } else {
-                frame::begin(&mut self.current);
-            }
+            frame::begin(&mut self.current);
         }
         Some(&mut self.current)
     }
@@ -88,7 +75,7 @@ mod tests {
     use super::*;
 
     /// Bytes before the first entry.
-    const PREFIX_BYTES: usize = HEADER_BYTES + 4 + 1;
+    const PREFIX_BYTES: usize = HEADER_BYTES;
 
     fn push(queue: &mut FrameQueue, byte: u8, len: usize) {
         queue.frame_for(len).unwrap().extend_from_slice(&vec![byte; len]);
@@ -105,7 +92,7 @@ mod tests {
     /// frame.
     #[test]
     fn batch_splits_into_enough_frames() {
-        let mut queue = FrameQueue::tagged(9);
+        let mut queue = FrameQueue::default();
         let (third, oversized) = (BATCH_BYTES_MAX / 3, BATCH_BYTES_MAX + 1);
         for (byte, len) in [(1, third), (1, third), (2, third), (3, oversized), (4, 10), (4, 10)] {
             push(&mut queue, byte, len);
@@ -118,7 +105,7 @@ mod tests {
 
     #[test]
     fn oversized_message_is_refused_before_copying() {
-        let mut queue = FrameQueue::tagged(9);
+        let mut queue = FrameQueue::default();
         push(&mut queue, 1, 10);
         assert!(queue.frame_for(BODY_BYTES_MAX).is_none());
         assert!(queue.frame_for(usize::MAX).is_none());

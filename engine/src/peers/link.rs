@@ -15,7 +15,6 @@ use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
-use gridkv_cluster::wire::message::{self, PeerRequest, Reply};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
 use gridkv_core::dispatch::PeerShard;
@@ -80,9 +79,6 @@ pub(super) struct Link {
     pub(super) writer: FrameWriter,
     /// Queued replication messages.
     messages: FrameQueue,
-    /// Queued commands for the peer, and queued replies to the peer's commands.
-    commands: FrameQueue,
-    command_replies: FrameQueue,
     /// The bodies of queued frames that are not batched.
     pub(super) other_frames: Vec<(Kind, Vec<u8>)>,
     /// The unsent final handshake message, and the integrity check of the frames that follow it.
@@ -120,8 +116,6 @@ impl Link {
             reader: FrameReader::default(),
             writer: FrameWriter::default(),
             messages: FrameQueue::default(),
-            commands: FrameQueue::tagged(body::REQUEST),
-            command_replies: FrameQueue::tagged(body::REPLY),
             other_frames: Vec::new(),
             final_handshake_message: None,
             next_send_integrity: None,
@@ -160,34 +154,21 @@ impl Link {
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
-        let commands = self.commands.queued_bytes() + self.command_replies.queued_bytes();
         let others: usize = self.other_frames.iter().map(|(_, body)| body.len()).sum();
-        self.messages.queued_bytes() + commands + others
+        self.messages.queued_bytes() + others
     }
 
-    /// Queues a request to a replica. Returns `false` if it is too large for a frame.
-    pub(super) fn push_request(&mut self, request: PeerRequest, archive: &[u8]) -> bool {
-        let Some(frame) = self.messages.frame_for(archive.len()) else { return false };
-        message::push_request(request, archive, frame);
-        self.traffic.messages_out += 1;
-        true
-    }
-
-    /// Queues a replica's reply. Returns `false` if it is too large for a frame.
-    pub(super) fn push_reply(&mut self, reply: Reply, record: &[u8]) -> bool {
-        let Some(frame) = self.messages.frame_for(record.len()) else { return false };
-        message::push_reply(reply, record, frame);
-        self.traffic.messages_out += 1;
-        true
-    }
-
-    /// Queues a command (`tag` is [`body::REQUEST`]) or its reply ([`body::REPLY`]). Returns
-    /// `false` if it is too large for a frame.
-    pub(super) fn push_command(&mut self, tag: u8, entry: &[u8]) -> bool {
-        let queue = if tag == body::REPLY { &mut self.command_replies } else { &mut self.commands };
-        let Some(frame) = queue.frame_for(entry.len()) else { return false };
-        frame.extend_from_slice(entry);
-        self.traffic.messages_out += 1;
+    /// Queues `count` messages of about `len` bytes in total, which `write` appends to a frame. Returns
+    /// `false` if they are too large for one.
+    pub(super) fn push_messages(
+        &mut self,
+        count: u64,
+        len: usize,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> bool {
+        let Some(frame) = self.messages.frame_for(len) else { return false };
+        write(frame);
+        self.traffic.messages_out += count;
         true
     }
 
@@ -264,11 +245,6 @@ impl Link {
         }
         for mut frame in self.messages.take() {
             self.writer.finish(Kind::Messages, wall_ms, 0, &mut frame);
-            append(out, frame);
-            *frame_count += 1;
-        }
-        for mut frame in self.commands.take().chain(self.command_replies.take()) {
-            body::finish(&mut self.writer, Kind::Command, wall_ms, 0, &mut frame);
             append(out, frame);
             *frame_count += 1;
         }

@@ -22,7 +22,6 @@ use gridkv_cluster::identity::{
 };
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::topology::{Epoch, Topology};
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Integrity, Kind};
 use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
@@ -282,12 +281,13 @@ impl Links {
         links.chain(closing).chain(self.unauthenticated.poll_timeout()).chain(now).min()
     }
 
-    /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send_request(
+    /// Queues requests on the link to a peer's shard. Returns `false` if they will not arrive.
+    pub(super) fn send_requests(
         &mut self,
         to: PeerShard,
-        request: PeerRequest,
-        archive: &[u8],
+        count: u64,
+        len: usize,
+        write: impl FnOnce(&mut Vec<u8>),
     ) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("dial creates the link");
@@ -295,7 +295,7 @@ impl Links {
             return false;
         }
         let was_empty = link.queued_bytes() == 0;
-        let is_queued = link.push_request(request, archive);
+        let is_queued = link.push_messages(count, len, write);
         if was_empty && is_queued {
             self.flush_queue.push(id);
         }
@@ -304,12 +304,22 @@ impl Links {
 
     /// Queues a reply on the link that carried the request, if that link still exists.
     pub(super) fn send_reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
+        self.send_replies(id, 1, record.len(), |frame| message::push_reply(reply, record, frame));
+    }
+
+    pub(super) fn send_replies(
+        &mut self,
+        id: LinkId,
+        count: u64,
+        len: usize,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if !link.is_open() || link.is_full() {
             return;
         }
         let was_empty = link.queued_bytes() == 0;
-        if link.push_reply(reply, record) && was_empty {
+        if link.push_messages(count, len, write) && was_empty {
             self.flush_queue.push(id);
         }
     }
@@ -323,32 +333,6 @@ impl Links {
             }
         }
         Ok(())
-    }
-
-    /// Queues a command on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send_command(&mut self, to: PeerShard, entry: &[u8]) -> bool {
-        let id = self.dial(to.into());
-        let link = self.links.get_mut(&id).expect("dial creates the link");
-        if link.is_failing() || link.is_full() {
-            return false;
-        }
-        let is_queued = link.push_command(body::REQUEST, entry);
-        self.flush_queue.push(id);
-        is_queued
-    }
-
-    /// Queues the reply to a command on the link that carried it, if that link still exists.
-    pub(super) fn send_command_reply(&mut self, id: LinkId, entry: &[u8]) {
-        let Some(link) = self.links.get_mut(&id) else { return };
-        if link.is_open() && !link.is_full() {
-            link.push_command(body::REPLY, entry);
-            self.flush_queue.push(id);
-        }
-    }
-
-    /// Returns true if the link connects control cores instead of shards.
-    pub(super) fn is_control(&self, id: LinkId) -> bool {
-        self.links.get(&id).is_some_and(|link| link.shard == CONTROL)
     }
 
     /// Queues a frame of any other kind. It is dropped if it is too large or the queue is full.

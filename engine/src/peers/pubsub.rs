@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::VERSION_PUBSUB;
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{NodeId, Now, ShardRange};
 use gridkv_core::machine::Core;
@@ -33,7 +32,7 @@ fn member_state(core: &Core) -> Option<&ClusterState> {
 /// Returns the link for this core's messages to a member, or `None` if the member cannot receive
 /// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
-    let topology = &member_state(core).filter(|it| it.topology.version >= VERSION_PUBSUB)?.topology;
+    let topology = &member_state(core)?.topology;
     let member = topology.by_node(to)?;
     let (first_token, _) = core.shards.token_bounds()?;
     let shard = ShardRange::owner(first_token, member.shard_count).0;

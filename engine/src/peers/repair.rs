@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use gridkv_cluster::anti_entropy::RepairFailure;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::wire::VERSION_REPAIR;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
@@ -29,8 +28,6 @@ pub(crate) struct RepairStatus {
 enum PollError {
     #[error("is unreachable")]
     Unreachable,
-    #[error("runs an older protocol; run `gridkv repair` there")]
-    Outdated,
     #[error("did not respond")]
     NoResponse,
 }
@@ -63,9 +60,6 @@ async fn poll_member(
     let is_remote = state.local != Some(member.node());
     if is_remote && !state.alive.contains(&member.node()) {
         return Err(PollError::Unreachable);
-    }
-    if is_remote && member.version < VERSION_REPAIR {
-        return Err(PollError::Outdated);
     }
     match super::calls::call(handle, member.node(), Call::Repair(id)).await {
         Ok(CallReply::Repair { pending, problems }) => Ok(RepairStatus { pending, problems }),

@@ -1,21 +1,13 @@
 //! Executes the outputs of a core's replication state machine.
 
 use gridkv_cluster::member::Input;
+use gridkv_cluster::wire::message::push_request;
 use gridkv_cluster::{NodeId, Now};
 use gridkv_core::dispatch::{Replication, ReplicationOutput};
 use gridkv_core::shards::Shards;
 
 use super::control;
 use super::host::PeerHost;
-
-/// A message that could not be sent.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Undelivered {
-    /// A request to a replica on the given peer.
-    Request(NodeId),
-    /// The forwarded command with this ID.
-    Command(u64),
-}
 
 impl PeerHost {
     /// Handles link events and due replication work until none is left. Returns true if there was
@@ -49,26 +41,32 @@ impl PeerHost {
         result
     }
 
-    /// Executes one output. Returns a message that could not be sent, which is reported to the
+    /// Executes one output. Returns the peer to which a request could not be sent, which is reported to the
     /// state machine after all outputs.
     ///
     /// Outputs for the control core are dropped if its mailbox is full. They are emitted again.
-    pub(crate) fn execute_output(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
+    pub(crate) fn execute_output(&mut self, output: ReplicationOutput) -> Option<NodeId> {
         let cluster = self.cluster_mut();
         match output {
             ReplicationOutput::PeerRequest { to, request, mutation } => {
-                let is_sent = cluster.links.send_request(to, request, &mutation);
-                return (!is_sent).then_some(Undelivered::Request(to.node));
-            }
-            ReplicationOutput::Command { to, id, encoded } => {
-                let is_sent = cluster.links.send_command(to, &encoded);
-                return (!is_sent).then_some(Undelivered::Command(id));
+                let is_sent = cluster.links.send_requests(to, 1, mutation.len(), |frame| {
+                    push_request(request, &mutation, frame);
+                });
+                return (!is_sent).then_some(to.node);
             }
             ReplicationOutput::PeerReply { link, reply, record } => {
                 cluster.links.send_reply(link, reply, record.as_deref().unwrap_or_default());
             }
-            ReplicationOutput::CommandReply { link, encoded } => {
-                cluster.links.send_command_reply(link, &encoded);
+            ReplicationOutput::PeerRequests { to, messages, count } => {
+                let is_sent = cluster
+                    .links
+                    .send_requests(to, count, messages.len(), |frame| frame.extend(&messages));
+                return (!is_sent).then_some(to.node);
+            }
+            ReplicationOutput::PeerReplies { link, messages, count } => {
+                cluster
+                    .links
+                    .send_replies(link, count, messages.len(), |frame| frame.extend(&messages));
             }
             ReplicationOutput::Span(span) => self.log_span(&span),
             ReplicationOutput::Backfilled(backfills) => {

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::wire::VERSION_REPORTS;
 use gridkv_cluster::wire::call::{Call, CallReply, Report};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
@@ -50,7 +49,6 @@ pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     let state = handle.cluster_state().await?;
     let started_at = Instant::now();
     let peers = state.topology.members.iter().filter(|it| Some(it.node()) != state.local);
-    let peers = peers.filter(|it| it.version >= VERSION_REPORTS);
     let mut reports = BTreeMap::new();
     for member in peers.filter(|it| state.alive.contains(&it.node())) {
         if started_at.elapsed() > ROUND_TIMEOUT {

@@ -95,10 +95,12 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
     let (mut record_count, mut shares) = (0, 0.0);
     for node in &cluster_state.alive {
-        if let Ok(CallReply::Count(count)) = super::calls::call(handle, *node, Call::Count).await {
-            record_count += count;
-            shares += cluster_state.placement.share(*node);
+        match super::calls::call(handle, *node, Call::Count).await {
+            Ok(CallReply::Count(count)) => record_count += count,
+            Ok(reply) if reply == super::calls::ONLY_HIDDEN_RECORDS => {}
+            _ => continue,
         }
+        shares += cluster_state.placement.share(*node);
     }
     if shares == 0.0 {
         return Err(Error::NotApplied { why: OpError::TooFew { reachable: 0, needed: 1 } });

@@ -91,7 +91,6 @@ pub(crate) struct ShardStatus {
     pub(crate) core: usize,
     pub(crate) keys: u64,
     pub(crate) tombstones: u64,
-    pub(crate) promises: usize,
     pub(crate) takes_writes: bool,
 }
 
@@ -381,16 +380,15 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
             core: state.id,
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
-            promises: shard.promise_count(),
             takes_writes: !shard.has_failed() && !shard.is_disk_full() && !shard.is_out_of_memory(),
         }
     });
     let mut status =
         CoreStatus { shards: shards.collect(), now: state.instant(), ..CoreStatus::default() };
-    status.metrics.promise_count = status.shards.iter().map(|shard| shard.promises as u64).sum();
     let (Some(replication), Some(cluster)) = (&state.core.replication, cluster) else {
         return status;
     };
+    status.metrics.led_slot_count = replication.led_slot_count() as u64;
     let coordinator = replication.coordinator();
     let next = coordinator.next_sequence();
     status.lags = coordinator
@@ -490,7 +488,7 @@ impl Status {
             gauge("members_suspect", "Suspected members.", count(MemberState::Suspect)),
             gauge("members_dead", "Unreachable members.", count(MemberState::Dead)),
             gauge("operations", "Replicated operations in flight.", metrics.op_count),
-            gauge("promises", "Per-key Paxos promises held.", metrics.promise_count),
+            gauge("led_slots", "Slots that this node leads.", metrics.led_slot_count),
             gauge("lag_writes", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             gauge("uncompared", "Members awaiting their first anti-entropy.", uncompared),
             gauge("moving_slots", "Slots being migrated.", u64::from(self.migrating_slots)),
@@ -507,11 +505,12 @@ impl Status {
             counter("caught_up_total", "Writes resent to lagging peers.", stats.hints_sent),
             counter("lost_writes_total", "Writes dropped from catch-up.", dropped_hints),
             counter("rounds_total", "Consensus rounds.", stats.rounds),
-            counter("changes_total", "Read-modify-write operations.", stats.round_ops),
+            counter("changes_total", "Commands run as a slot leader.", stats.round_ops),
+            counter("takeovers_total", "Slot leader elections won.", stats.takeovers),
             counter("handed_over_total", "Commands forwarded.", metrics.forwarded_count),
             counter("retries_total", "Consensus retries.", stats.retries),
             counter("lease_reads_total", "Reads under a lease.", stats.lease_reads),
-            counter("long_reads_total", "Reads that took two rounds.", stats.slow_reads),
+            counter("long_reads_total", "Plain reads repeated at a leader.", stats.slow_reads),
             counter("link_bytes_in_total", "Bytes received from peers.", metrics.bytes_in),
             counter("link_bytes_out_total", "Bytes sent to peers.", metrics.bytes_out),
             counter("link_frames_in_total", "Frames from peers.", metrics.frames_in),

@@ -194,18 +194,6 @@ impl PeerHost {
                 Ok(1)
             }
             Kind::Handshake => Err("the peer repeated its handshake".to_owned()),
-            Kind::Command if !links.is_control(id) => {
-                let node = links.node_of(id).ok_or("the peer is not a member")?;
-                let body = body()?;
-                let read = self.drive_replication(now, |it, shards| match body {
-                    [body::REQUEST, commands @ ..] => it.on_commands(now, shards, id, commands),
-                    [body::REPLY, replies @ ..] => {
-                        it.on_command_replies(now, shards, node, replies)
-                    }
-                    _ => Err("malformed command frame"),
-                });
-                Ok(read.unwrap_or(Ok(0))?)
-            }
             kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
                 let result = self.with_control(|it, context| it.on_frame(context, id, kind, body));

@@ -26,7 +26,6 @@ use crate::config::Idle;
 use crate::error::OpenError;
 use crate::peers::PeerState;
 use crate::peers::host::{PeerDriver, PeerHost};
-use crate::peers::replicas::Undelivered;
 use crate::runtime::mailbox::{Call, CallTarget, Message};
 use crate::runtime::plugin::{Driver, DriverEvent};
 use crate::runtime::state::{CoreMetrics, CoreState};
@@ -121,7 +120,7 @@ impl Driver for ServerCore {
                 let Self { state, server } = self;
                 match output {
                     CoreOutput::ReplyPart(reply_slot, part, bytes) => {
-                        server.deliver(state, reply_slot, part, &bytes);
+                        server.deliver(state, reply_slot, part, bytes);
                     }
                     CoreOutput::Reply(reply_slot, mut reply) => {
                         reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
@@ -139,11 +138,8 @@ impl Driver for ServerCore {
                     }
                 }
             }
-            let Some(message) = undelivered.pop_front() else { return };
-            self.state.core.with_replication(|replication, shards| match message {
-                Undelivered::Request(node) => replication.on_lost(now, shards, node),
-                Undelivered::Command(id) => replication.on_send_failed(now, shards, id),
-            });
+            let Some(node) = undelivered.pop_front() else { return };
+            self.state.core.with_replication(|it, shards| it.on_lost(now, shards, node));
         }
     }
 

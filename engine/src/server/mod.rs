@@ -383,18 +383,24 @@ impl Server {
         Some(unread_bytes)
     }
 
-    /// Delivers part of a reply from another core or from disk.
+    /// Delivers part of a reply, and the parts for the same client that follow it in the core's outputs.
     pub(crate) fn deliver(
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
         part: PartOutcome,
-        bytes: &[u8],
+        bytes: Vec<u8>,
     ) {
         let mut session = self.take_session(reply_slot.connection.into());
-        deliver_part(state, session.as_deref_mut(), reply_slot.sequence, part, bytes);
+        let (mut next, mut longest_bytes) = (Some((reply_slot, part, bytes)), 0);
+        while let Some((ReplySlot { connection, sequence }, part, bytes)) = next {
+            deliver_part(state, session.as_deref_mut(), sequence, part, &bytes);
+            longest_bytes = longest_bytes.max(bytes.len());
+            state.core.recycle_reply(bytes);
+            next = state.core.poll_reply_part(connection);
+        }
         if let Some(session) = session {
-            self.put_back_or_close(state, session, bytes.len());
+            self.put_back_or_close(state, session, longest_bytes);
         }
     }
 

@@ -30,7 +30,7 @@ use std::time::Duration;
 use ambassador::delegatable_trait;
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 pub use self::eviction::Eviction;
 pub use self::key_range::KeyRange;
@@ -39,6 +39,10 @@ pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::reserve::Reserve;
 pub use self::stats::{LogStats, Stats};
+
+/// Size of the largest [head](Replicable::put_head) that may use the disk space reserved for
+/// deletions, in bytes.
+pub const RESERVED_HEAD_BYTES_MAX: usize = 256 << 10;
 
 /// The result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -450,23 +454,22 @@ pub trait Replicable {
         self.floor()
     }
 
-    /// Raises the bound returned by [`Replicable::promised`]. The caller promises not to accept
-    /// any version up to `through`, for any key, except from the proposer that received the
-    /// promise. The bound never decreases.
+    /// Replaces the *head* of a slot, its opaque consensus state. `None` removes it. Costs one WAL
+    /// append and no disk read. A store without a WAL does nothing.
     ///
-    /// The store only persists the bound; the caller must enforce it. It becomes durable
-    /// together with the entries appended by the time the call returns, and has the same durability
-    /// guarantees as a mutation.
+    /// The head is durable at [`Log::appended`]. If it is recovered, so is every mutation applied
+    /// before it. Heads are local to the store: they are not scanned, counted, cleared, purged or
+    /// restored from a snapshot.
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`], [`Error::DiskFull`], [`Error::LogFailed`]; the bound is unchanged.
-    fn promise(&mut self, through: Version) -> Result<(), Error>;
+    /// Any [`Error`] except [`Error::OutOfMemory`]; the head is unchanged. On a full disk, a head
+    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion.
+    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error>;
 
-    /// Returns the highest promise, including those made before a restart, or [`Version::ZERO`] if
-    /// none was made. Promises affect neither [`Replicable::version_max`] nor
-    /// [`Replicable::floor`].
-    fn promised(&self) -> Version;
+    /// Returns the heads that were recovered when the store was opened, in slot order. Later calls
+    /// return none. Unless [`LogStats::lost_count`] is zero, heads may be missing or outdated.
+    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)>;
 
     /// Returns the highest version that the store has ever applied, including before a restart.
     fn version_max(&self) -> Version {
@@ -520,6 +523,9 @@ pub trait Replicable {
 }
 
 /// Scans, statistics and other operations on the entire keyspace of a store.
+///
+/// Scans, random samples, key counts, eviction and the [`Observer`] skip
+/// [hidden records](gridkv_cluster::token::hidden). All other operations include them.
 #[delegatable_trait]
 pub trait Keyspace {
     /// Visits live records in token order, starting at `from`, until about `budget` index slots
@@ -634,7 +640,9 @@ pub mod parts {
 
     pub use bytes::Bytes;
     pub use gridkv_cluster::anti_entropy::TokenRange;
-    pub use gridkv_cluster::{Instant, Mutation, Token, TokenKey, ValueType, Version, WallTime};
+    pub use gridkv_cluster::{
+        Instant, Mutation, Slot, Token, TokenKey, ValueType, Version, WallTime,
+    };
 
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,

@@ -10,6 +10,9 @@ pub struct Stats {
     pub expiring_key_count: u64,
     /// Sum of the expiry times of those keys, in milliseconds since the Unix epoch.
     pub expiry_sum_ms: u128,
+    /// [Hidden records](gridkv_cluster::token::hidden) with a value. They do not count as keys, but
+    /// are included in all sizes.
+    pub hidden_count: u64,
     /// Tombstones retained by the store.
     pub tombstone_count: u64,
     /// Bytes of the live keys and values.
@@ -33,11 +36,18 @@ pub struct Stats {
 }
 
 impl Stats {
+    /// Returns true if the store has no keys, hidden records or tombstones.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.key_count + self.hidden_count + self.tombstone_count == 0
+    }
+
     /// Adds the statistics of another store.
     pub const fn add(&mut self, other: &Self) {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
+        self.hidden_count += other.hidden_count;
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;

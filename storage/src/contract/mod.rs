@@ -3,6 +3,7 @@
 //! A backend's tests call [`check`] with a function that opens an empty store. Each check is named
 //! after the property that it verifies, and panics if the store violates that property.
 
+mod hidden;
 mod range;
 mod replication;
 
@@ -11,7 +12,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use gridkv_cluster::{
-    Instant, Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
+    Instant, Mutation, NodeId, ShardRange, Slot, Timestamp, Token, TokenKey, ValueType, Version,
+    WallTime,
 };
 
 use crate::backend::{
@@ -49,6 +51,7 @@ pub fn check(open: Open<'_>) {
     batch_is_applied_atomically(open);
     statistics_match_a_scan(open);
     random_records_are_live_and_varied(open);
+    hidden::check(open);
     range::check(open);
     replication::check(open);
 }
@@ -174,6 +177,18 @@ pub fn wait_until_durable(store: &mut dyn Storage) {
         store.tick(Instant::ZERO);
         std::thread::yield_now();
     }
+}
+
+/// Replaces the head of a slot, waiting while the store is busy.
+pub(crate) fn put_head(
+    store: &mut dyn Storage,
+    slot: Slot,
+    head: Option<&[u8]>,
+) -> Result<(), Error> {
+    retry(store, |store| match store.put_head(slot, head) {
+        Err(Error::Busy(ticket)) => Step::Loading(ticket),
+        result => Step::Done(result),
+    })
 }
 
 /// Returns the live value of a key, reading it from disk if necessary.

@@ -14,7 +14,7 @@ pub(super) fn check(open: Open<'_>) {
 
 /// Returns all keys of a range, or `None` if the store does not maintain key order. Between steps,
 /// calls `after_step` with the key at which the scan resumes.
-fn scan_range(
+pub(super) fn scan_range(
     store: &mut dyn Storage,
     range: &KeyRange,
     now: WallTime,

@@ -1,4 +1,4 @@
-//! Contract checks for replication: accepted records and promises.
+//! Contract checks for replication: accepted records and heads.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Mutation, NodeId, Token, Version, WallTime};
 
 use super::{
-    INSERTED, Open, REPLACED, START, apply, collect_expired, delete, get, key, options, retry, set,
-    token_of, try_apply, version, wait_for, wait_until_durable,
+    INSERTED, Open, REPLACED, START, apply, collect_expired, delete, get, key, options, put_head,
+    retry, set, token_of, try_apply, version, wait_for, wait_until_durable,
 };
 use crate::backend::{
     Accepted, Applied, Error, Eviction, Lookup, Options, Record, Step, Storage, Tombstones,
@@ -20,7 +20,7 @@ pub(super) fn check(open: Open<'_>) {
     rejected_write_keeps_accepted_record(open);
     clearing_sets_the_floor(open);
     tombstones_are_counted(open);
-    promise_never_decreases(open);
+    heads_are_logged_and_invisible(open);
     scan_output_reproduces_the_store(open);
     version_scan_matches_mutation_scan(open);
     purged_range_leaves_no_trace(open);
@@ -55,7 +55,11 @@ fn read_accepted(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
 }
 
 /// Passes all accepted records of a store to `visit`, in steps of `budget`.
-fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutation<'_>)) {
+pub(super) fn scan_accepted(
+    store: &mut dyn Storage,
+    budget: usize,
+    visit: &mut dyn FnMut(&Mutation<'_>),
+) {
     let mut from = Some(Token::MIN);
     let mut last_visited = None;
     while let Some(token) = from {
@@ -345,18 +349,24 @@ fn tombstones_are_counted(open: Open<'_>) {
     assert!(store.stats().memory_bytes <= with_tombstones);
 }
 
-/// The promise bound never decreases, and does not affect the versions of keys.
-fn promise_never_decreases(open: Open<'_>) {
+/// A head advances the WAL, needs no memory, and is not a record.
+fn heads_are_logged_and_invisible(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
-    assert_eq!(store.promised(), Version::ZERO);
-    for (promise, promised) in [(5, 5), (3, 5), (5, 5), (9, 9)] {
-        store.promise(version(promise)).expect("there is free space");
-        assert_eq!(store.promised(), version(promised));
+    assert_eq!(store.take_heads(), []);
+    store.set_memory_limit(Some(1), Eviction::Refuse);
+    let empty = store.stats();
+    for head in [Some(&[7; 5_000][..]), None, Some(&[]), Some(b"head")] {
+        put_head(&mut *store, token_of(b"k").slot(), head).expect("there is free space");
+        assert_eq!(store.appended() > store.durable(), store.log_stats().is_some());
+        wait_until_durable(&mut *store);
     }
+    let stats = store.stats();
+    assert_eq!((stats.key_count, stats.tombstone_count, stats.payload_bytes), (0, 0, 0));
+    assert!(stats.memory_bytes <= empty.memory_bytes);
     assert_eq!((store.version_max(), store.floor()), (Version::ZERO, Version::ZERO));
-    assert_eq!(apply(&mut *store, &set(b"k", b"v", 1), START), INSERTED);
-    store.clear(version(20)).expect("there is free space");
-    assert_eq!(store.promised(), version(9));
+    assert_eq!(super::scan_all(&mut *store, 1_000, START), []);
+    let all = TokenRange { first: Token::MIN, last: Token::MAX };
+    store.scan_versions(all, 1 << 20, &mut |token, _| panic!("{token:?} has no record"));
 }
 
 /// Applying the output of a scan to another store produces the same accepted records for all keys.

@@ -2,7 +2,7 @@
 //! reads neither the records nor the segments' tables of contents.
 //!
 //! ```text
-//!  | header, one block, written last | 40 bytes per sealed file | index dump |
+//!  | header, one block, written last | 40 bytes per sealed file | 16 bytes per head | index dump |
 //!                                    ^ body
 //! ```
 //!
@@ -10,14 +10,15 @@
 //! valid if it is complete and names the highest existing segment. A store starts a new segment
 //! before its first write, which invalidates the checkpoint as soon as it could become stale.
 
-use gridkv_cluster::Version;
+use gridkv_cluster::{Slot, Version};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FileStorage;
 use super::format::{
     FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at,
 };
-use super::index::{DumpReader, Index};
+use super::heads::{HeadIndex, HeadMeta};
+use super::index::{DumpReader, Index, Location};
 use super::log::{FileMeta, FileState};
 use super::read_ahead::{ByteRange, ReadAhead};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking, zeroed};
@@ -33,11 +34,11 @@ const MAGIC_AT: usize = 8;
 const FORMAT_AT: usize = 16;
 const SEGMENT_MAX_AT: usize = 20;
 const FILE_COUNT_AT: usize = 24;
+const HEAD_COUNT_AT: usize = 28;
 const VERSION_MAX_AT: usize = 32;
 const FLOOR_AT: usize = 48;
 const BODY_BYTES_AT: usize = 64;
 const BODY_CHECKSUM_AT: usize = 72;
-const PROMISED_AT: usize = 80;
 const TOKEN_KEY_ID_AT: usize = 96;
 const HEADER_BYTES: usize = 104;
 
@@ -50,17 +51,20 @@ const TOMBSTONE_BYTES_AT: usize = 24;
 const EXPIRED_BYTES_AT: usize = 32;
 const FILE_ENTRY_BYTES: usize = 40;
 
+/// Size of a head's entry in the body: slot, file number, offset and payload size.
+const HEAD_ENTRY_BYTES: usize = 16;
+
 /// The first block of a checkpoint. [`Replicable`](crate::Replicable) defines the bounds
-/// `version_max`, `floor` and `promised`.
+/// `version_max` and `floor`.
 struct Header {
     /// The highest segment at the time of the checkpoint.
     segment_max: SegmentId,
     file_count: u32,
+    head_count: u32,
     version_max: Version,
     floor: Version,
     body_bytes: u64,
     body_checksum: u64,
-    promised: Version,
     /// Id of the hash key with which the tokens in the index were computed.
     token_key_id: u64,
 }
@@ -72,11 +76,11 @@ impl Header {
         put_u32(&mut block, FORMAT_AT, FORMAT);
         put_u32(&mut block, SEGMENT_MAX_AT, self.segment_max.0);
         put_u32(&mut block, FILE_COUNT_AT, self.file_count);
+        put_u32(&mut block, HEAD_COUNT_AT, self.head_count);
         put_version(&mut block, VERSION_MAX_AT, self.version_max);
         put_version(&mut block, FLOOR_AT, self.floor);
         put_u64(&mut block, BODY_BYTES_AT, self.body_bytes);
         put_u64(&mut block, BODY_CHECKSUM_AT, self.body_checksum);
-        put_version(&mut block, PROMISED_AT, self.promised);
         put_u64(&mut block, TOKEN_KEY_ID_AT, self.token_key_id);
         let checksum = xxh3_64(&block[MAGIC_AT..HEADER_BYTES]);
         put_u64(&mut block, 0, checksum);
@@ -91,11 +95,11 @@ impl Header {
         is_valid.then(|| Self {
             segment_max: SegmentId(u32_at(header, SEGMENT_MAX_AT)),
             file_count: u32_at(header, FILE_COUNT_AT),
+            head_count: u32_at(header, HEAD_COUNT_AT),
             version_max: version_at(header, VERSION_MAX_AT),
             floor: version_at(header, FLOOR_AT),
             body_bytes: u64_at(header, BODY_BYTES_AT),
             body_checksum: u64_at(header, BODY_CHECKSUM_AT),
-            promised: version_at(header, PROMISED_AT),
             token_key_id: u64_at(header, TOKEN_KEY_ID_AT),
         })
     }
@@ -128,12 +132,28 @@ fn apply_file_entry(entry: &[u8], files: &mut [Option<FileMeta>]) -> Option<()> 
     Some(())
 }
 
+fn encode_head_entry(slot: Slot, meta: &HeadMeta) -> impl Iterator<Item = u8> {
+    let Location { file, offset } = meta.location;
+    [slot.number().into(), file.0, offset, meta.payload_bytes]
+        .into_iter()
+        .flat_map(u32::to_le_bytes)
+}
+
+/// Returns `None` unless the entry refers to the data of a sealed file.
+fn decode_head_entry(entry: &[u8], files: &[Option<FileMeta>]) -> Option<(Slot, HeadMeta)> {
+    let [slot, file, offset, payload_bytes] = [0, 4, 8, 12].map(|at| u32_at(entry, at));
+    let meta = HeadMeta { location: Location { file: FileId(file), offset }, payload_bytes };
+    let file = files.get(file as usize)?.filter(|file| file.state == FileState::Sealed)?;
+    let fits = u64::from(offset) + meta.record_bytes() <= u64::from(file.data_end);
+    fits.then_some((Slot::new(slot.try_into().ok()?)?, meta))
+}
+
 /// The data of a valid checkpoint.
 pub(super) struct Checkpoint {
     pub(super) index: Index,
+    pub(super) heads: HeadIndex,
     pub(super) version_max: Version,
     pub(super) floor: Version,
-    pub(super) promised: Version,
 }
 
 /// Reads a directory's checkpoint and applies it to `files`. Returns `None` and leaves `files`
@@ -160,16 +180,16 @@ pub(super) fn load<D: Disk>(
     }
     let mut updated = files.clone();
     let mut body = BodyReader::new(disk, header.body_bytes);
-    let index = body.read(file_count, &mut updated);
+    let indexes = body.read(&header, &mut updated);
     let is_valid = body.checksum.digest() == header.body_checksum;
     body.chunks.cancel(disk).ok()?;
     if !is_valid {
         return None;
     }
-    let index = index?;
+    let (heads, index) = indexes?;
     *files = updated;
-    let Header { version_max, floor, promised, .. } = header;
-    Some(Checkpoint { index, version_max, floor, promised })
+    let Header { version_max, floor, .. } = header;
+    Some(Checkpoint { index, heads, version_max, floor })
 }
 
 /// The unread remainder of a checkpoint's body.
@@ -190,26 +210,35 @@ impl<'a, D: Disk> BodyReader<'a, D> {
         Self { disk, chunks, remaining_bytes: bytes, checksum: Xxh3::new() }
     }
 
-    /// Applies the entries of `file_count` files, and returns the index that follows them.
-    fn read(&mut self, file_count: usize, files: &mut [Option<FileMeta>]) -> Option<Index> {
+    /// Applies the entries of the files, and returns the heads and the index that follow them.
+    fn read(
+        &mut self,
+        header: &Header,
+        files: &mut [Option<FileMeta>],
+    ) -> Option<(HeadIndex, Index)> {
+        let file_bytes = header.file_count as usize * FILE_ENTRY_BYTES;
+        let head_bytes = header.head_count as usize * HEAD_ENTRY_BYTES;
         let mut rest = Vec::new();
-        while rest.len() < file_count * FILE_ENTRY_BYTES {
+        while rest.len() < file_bytes + head_bytes {
             self.read_chunk(|chunk| rest.extend_from_slice(chunk))?;
         }
         // A segment that is not listed was preallocated but never used.
         for file in files.iter_mut().flatten().filter(|file| file.state == FileState::Sealed) {
             file.state = FileState::Free;
         }
-        let (entries, rest) = rest.split_at(file_count * FILE_ENTRY_BYTES);
+        let (entries, rest) = rest.split_at(file_bytes);
         for entry in entries.chunks_exact(FILE_ENTRY_BYTES) {
             apply_file_entry(entry, files)?;
         }
+        let (entries, rest) = rest.split_at(head_bytes);
+        let heads = entries.chunks_exact(HEAD_ENTRY_BYTES).map(|it| decode_head_entry(it, files));
+        let heads = heads.collect::<Option<_>>()?;
         let mut reader = DumpReader::new();
         reader.feed(rest)?;
         while self.remaining_bytes > 0 {
             self.read_chunk(|chunk| reader.feed(chunk))??;
         }
-        reader.finish()
+        Some((heads, reader.finish()?))
     }
 
     /// Passes the next chunk to `visit`. Returns `None` at the end of the body or on a read error.
@@ -253,6 +282,7 @@ impl<D: Disk> FileStorage<D> {
                 file_count += 1;
             }
         }
+        entries.extend(self.heads.iter().flat_map(|(slot, meta)| encode_head_entry(*slot, meta)));
         let body_bytes = entries.len() as u64 + self.index.dump_bytes();
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
@@ -266,11 +296,11 @@ impl<D: Disk> FileStorage<D> {
         let header = Header {
             segment_max,
             file_count,
+            head_count: u32::try_from(self.heads.len()).expect("a slot has one head"),
             version_max: self.log.version_max,
             floor: self.floor,
             body_bytes,
             body_checksum,
-            promised: self.log.promised,
             token_key_id: self.token_key.id(),
         };
         let op = Op::Write { file, offset: 0, buffer: header.encode(), is_durable: true };

@@ -529,19 +529,23 @@ impl<D: Disk> FileStorage<D> {
     /// Copies a record if it is live, or a tombstone if it may still shadow an older record.
     fn copy_record(&mut self, job: &Job, record: &Record<'_>, offset: u32) -> CopyOutcome {
         let (kind, mutation) = (record.header.kind, &record.mutation);
-        if kind == Kind::Promise {
-            // The header that frees this file carries the promise, as do all later headers.
-            return CopyOutcome::Done;
-        }
-        if kind == Kind::Purge {
-            let entry = scan::toc_entry(record, offset as usize, &self.token_key);
-            return self.copy_purge_record(job, &entry);
+        let location = Location { file: job.file, offset };
+        match kind {
+            Kind::Promise => return CopyOutcome::Done,
+            Kind::Purge => {
+                let entry = scan::toc_entry(record, offset as usize, &self.token_key);
+                return self.copy_purge_record(job, &entry);
+            }
+            Kind::Head => {
+                let copied = self.copy_head(mutation, location);
+                return if copied.is_ok() { CopyOutcome::Done } else { self.on_append_rejected() };
+            }
+            Kind::Value | Kind::Tombstone | Kind::Expired | Kind::Clear => {}
         }
         let token = self.token_key.token(mutation.key);
         if kind.has_key() && self.purges.is_purged(token, LogLocation::new(job.segment, offset)) {
             return CopyOutcome::Done;
         }
-        let location = Location { file: job.file, offset };
         let key_id = self.key_id(token, mutation.key);
         let meta = if kind.has_key() { self.index.find(key_id) } else { None };
         if meta.is_some_and(|newest| newest.location != location) {

@@ -14,7 +14,7 @@
 //!                                   +--------+--------+--------+--------+
 //!                                   24           40       56         72      80       84      92
 //!                                   +------------+--------+----------+-------+--------+-------+
-//!                                   | highest    | floor  | promise  | token | file   | prior |
+//!                                   | highest    | floor  | unused   | token | file   | prior |
 //!                                   | version    |        |          | key   | size   | end   |
 //!                                   +------------+--------+----------+-------+--------+-------+
 //!
@@ -36,7 +36,7 @@
 //!                                   +--------+-------------+----------+-----------+--------+
 //!
 //!  contents, 36 bytes per record    token | timestamp | expiry or origin, node | offset
-//!                                   | payload size, kind | fingerprint
+//!                                   | payload size, kind | fingerprint, hidden flag
 //!  trailer, 64 bytes                checksum | magic | segment | count | data_end | purge count
 //!                                   | highest version
 //! ```
@@ -81,9 +81,9 @@ pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 5;
-/// The oldest readable format. Later formats only add value types, which older builds would mistake
-/// for corruption.
+pub(crate) const FORMAT: u32 = 6;
+/// The oldest readable format. Later formats only add value types and record kinds, which older
+/// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
 /// Alignment of records, in bytes.
 pub(crate) const GRANULE_BYTES: usize = 8;
@@ -133,13 +133,14 @@ pub(crate) enum Kind {
     Tombstone = 2,
     /// The removal of all keys up to this version.
     Clear = 3,
-    /// A promise that the shard accepts no version up to this one, except from the proposer that
-    /// received the promise.
+    /// The bound of per-key consensus, written up to format 5. It is ignored.
     Promise = 4,
     /// An expired record whose value was freed.
     Expired = 5,
     /// A [purge](super::purge) of all records of a token range that precede a WAL location.
     Purge = 6,
+    /// The [head](super::heads) of a slot or, without a value, its removal.
+    Head = 7,
 }
 
 impl Kind {
@@ -162,7 +163,7 @@ impl Kind {
 
     /// Returns true if the record's version field is the version of a write.
     pub(crate) const fn has_version(self) -> bool {
-        !matches!(self, Self::Promise | Self::Purge)
+        !matches!(self, Self::Promise | Self::Purge | Self::Head)
     }
 
     const fn from_code(code: u32) -> Option<Self> {
@@ -173,6 +174,7 @@ impl Kind {
             4 => Some(Self::Promise),
             5 => Some(Self::Expired),
             6 => Some(Self::Purge),
+            7 => Some(Self::Head),
             _ => None,
         }
     }
@@ -243,8 +245,6 @@ pub(crate) struct SegmentHeader {
     pub(crate) version_max: Version,
     /// Keys without a record have no version above this one.
     pub(crate) floor: Version,
-    /// The highest promise so far.
-    pub(crate) promised: Version,
     /// Id of the hash key with which the tokens in the table of contents were computed.
     pub(crate) token_key_id: u64,
     pub(crate) file_bytes: u32,
@@ -273,7 +273,6 @@ impl SegmentHeader {
         put_u32(header, header::SEGMENT, self.segment.map_or(NO_SEGMENT, |segment| segment.0));
         put_version(header, header::VERSION_MAX, self.version_max);
         put_version(header, header::FLOOR, self.floor);
-        put_version(header, header::PROMISED, self.promised);
         put_u64(header, header::TOKEN_KEY_ID, self.token_key_id);
         put_u32(header, header::FILE_BYTES, self.file_bytes);
         // Segments are numbered from 1, so zero means none.
@@ -308,7 +307,6 @@ pub(crate) fn parse_header(block: &[u8]) -> HeaderBlock {
         segment: (segment != NO_SEGMENT).then_some(SegmentId(segment)),
         version_max: version_at(block, header::VERSION_MAX),
         floor: version_at(block, header::FLOOR),
-        promised: version_at(block, header::PROMISED),
         token_key_id: u64_at(block, header::TOKEN_KEY_ID),
         file_bytes: u32_at(block, header::FILE_BYTES),
         prior_end: (prior_end.segment > SegmentId(0)).then_some(prior_end),
@@ -486,7 +484,7 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     let kind = Kind::from_code(packed >> ARCHIVE_BITS & KIND_MASK)?;
     let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
     let is_consistent = mutation.key.len() == u32_at(header, record::KEY_LEN) as usize
-        && mutation.value.is_some() == (kind == Kind::Value);
+        && (mutation.value.is_some() == (kind == Kind::Value) || kind == Kind::Head);
     let origin = if end > archive_end { SegmentId(u32_at(encoded, archive_end)) } else { segment };
     let header = RecordHeader { kind, origin };
     let record = Record { header, mutation, bytes: end.next_multiple_of(GRANULE_BYTES) };
@@ -513,6 +511,7 @@ pub(crate) struct TocEntry {
     pub(crate) token: Token,
     /// Distinguishes keys with the same token.
     pub(crate) fingerprint: u32,
+    pub(crate) is_hidden: bool,
     pub(crate) version: Version,
     pub(crate) expires_at: Option<WallTime>,
     pub(crate) kind: Kind,
@@ -531,6 +530,8 @@ pub(crate) const FINGERPRINT_BITS: u32 = 28;
 const PAYLOAD_MASK: u32 = (1 << PAYLOAD_BITS) - 1;
 /// Flag for an entry whose record has an expiry.
 const HAS_EXPIRY: u32 = 1 << 31;
+/// Flag above the fingerprint for the entry of a hidden record.
+const IS_HIDDEN: u32 = 1 << 31;
 
 /// Largest payload size that an entry can represent.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = PAYLOAD_MASK as usize;
@@ -542,7 +543,9 @@ impl TocEntry {
     pub(crate) fn encode(&self) -> [u8; TOC_ENTRY_BYTES] {
         let expiry_or_origin = match self.kind {
             Kind::Value | Kind::Expired => self.expires_at.map_or(0, WallTime::as_millis),
-            Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
+            Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge | Kind::Head => {
+                u64::from(self.origin.0)
+            }
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
         let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
@@ -555,7 +558,8 @@ impl TocEntry {
         bytes[entry::NODE..entry::OFFSET].copy_from_slice(&self.version.node.0.to_le_bytes());
         put_u32(&mut bytes, entry::OFFSET, self.offset);
         put_u32(&mut bytes, entry::SIZE_AND_KIND, packed_size);
-        put_u32(&mut bytes, entry::FINGERPRINT, self.fingerprint);
+        let hidden_flag = if self.is_hidden { IS_HIDDEN } else { 0 };
+        put_u32(&mut bytes, entry::FINGERPRINT, self.fingerprint | hidden_flag);
         bytes
     }
 
@@ -574,7 +578,8 @@ impl TocEntry {
         let timestamp = Timestamp(u64_at(bytes, entry::TIMESTAMP));
         Some(Self {
             token: Token(u64_at(bytes, entry::TOKEN)),
-            fingerprint: u32_at(bytes, entry::FINGERPRINT),
+            fingerprint: u32_at(bytes, entry::FINGERPRINT) & !IS_HIDDEN,
+            is_hidden: u32_at(bytes, entry::FINGERPRINT) & IS_HIDDEN != 0,
             version: Version { timestamp, node: NodeId(u16_at(bytes, entry::NODE)) },
             expires_at: (packed_size & HAS_EXPIRY != 0)
                 .then(|| WallTime::from_millis(expiry_or_origin)),

@@ -35,7 +35,6 @@ pub(super) struct Inventory {
     pub(super) segments: Vec<SegmentInfo>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
-    pub(super) promised: Version,
     pub(super) damages: Vec<Damage>,
     /// The highest segment number in any header.
     pub(super) segment_max: SegmentId,
@@ -183,7 +182,6 @@ impl Inventory {
     fn merge_watermarks(&mut self, header: &SegmentHeader) {
         self.version_max = self.version_max.max(header.version_max);
         self.floor = self.floor.max(header.floor);
-        self.promised = self.promised.max(header.promised);
         self.segment_max = self.segment_max.max(header.segment.unwrap_or_default());
     }
 
@@ -233,7 +231,6 @@ mod tests {
             segment: Some(SegmentId(1)),
             version_max: Version::ZERO,
             floor: Version::ZERO,
-            promised: Version::ZERO,
             token_key_id: 7,
             file_bytes: 1 << 20,
             prior_end: None,

@@ -12,7 +12,8 @@
 //! | `format` | the on-disk format of a segment |
 //! | `log` | appends, group commit, segment files |
 //! | `index` | the location of each key's record, in 26 bytes per key |
-//! | `replication` | the replication interface: tombstones, full mutations, promises |
+//! | `replication` | the replication interface: tombstones, full mutations |
+//! | `heads` | the consensus state of each slot |
 //! | `purge` | purging the records of slots that have moved away |
 //! | `reads` | loading records into memory |
 //! | `recover` | recovery from the files of a directory |
@@ -45,6 +46,7 @@ mod compact;
 mod damage;
 mod error;
 pub(crate) mod format;
+mod heads;
 pub(crate) mod index;
 mod inventory;
 mod log;
@@ -73,12 +75,14 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
 pub use self::error::RecoveryError;
 use self::format::{Kind, record_bytes};
+use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
 use self::log::{Append, AppendError, Priority, Wal};
 pub use self::offline::{
@@ -135,6 +139,9 @@ pub struct FileOptions {
 pub struct FileStorage<D> {
     log: Wal<D>,
     index: Index,
+    heads: HeadIndex,
+    /// The heads found at startup, until they are taken.
+    recovered_heads: Vec<(Slot, Vec<u8>)>,
     cache: MemoryStorage,
     reads: Reads,
     scan_reads: ScanReads,
@@ -283,6 +290,7 @@ impl<D: Disk> FileStorage<D> {
             expires_at: written.expires_at,
             payload_bytes: format::size_u32(payload_bytes(written)),
             is_tombstone: is_dead,
+            is_hidden: is_hidden(mutation.key),
         };
         if is_dead {
             self.cache.remove_record(token, mutation.key);
@@ -331,10 +339,10 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Appends a clear or a promise. Freeing space needs both, so they have a deletion's priority.
-    fn append_marker(&mut self, kind: Kind, version: Version) -> Result<Location, Error> {
+    /// Appends a clear. It frees space, so it has a deletion's priority.
+    fn append_clear(&mut self, version: Version) -> Result<Location, Error> {
         self.append(&Append {
-            kind,
+            kind: Kind::Clear,
             origin: None,
             mutation: &Mutation::new(b"", None, version),
             token: Token::MIN,
@@ -390,13 +398,14 @@ impl<D: Disk> FileStorage<D> {
 
     /// Reclaims an expired record.
     fn expire(&mut self, key_id: KeyId) {
-        self.counters.expired_count += 1;
-        if let Some(observer) = &self.observer
+        let Some(meta) = self.index.find(key_id) else { return };
+        self.counters.expired_count += u64::from(!meta.is_hidden);
+        if !meta.is_hidden
+            && let Some(observer) = &self.observer
             && let Some(token) = self.range.token_at(key_id.position)
         {
             observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
         }
-        let Some(meta) = self.index.find(key_id) else { return };
         match self.tombstones {
             Tombstones::Drop => {
                 self.floor = self.floor.max(meta.version);
@@ -451,7 +460,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, RecordMeta)> {
-        let is_live = |meta: &RecordMeta| meta.is_live(now);
+        let is_live = |meta: &RecordMeta| meta.is_live(now) && !meta.is_hidden;
         for _ in 0..SAMPLE_ATTEMPTS_MAX {
             let sample = self.index.sample(self.rng.u64(..), self.rng.u64(..));
             if let Some((key_id, meta)) = sample.filter(|(_, meta)| is_live(meta)) {

@@ -21,8 +21,7 @@ use super::recover::{RecoveryOptions, RecoveryReport};
 use super::scan::{Scan, scan, scan_records};
 use super::{FileOptions, FileStorage};
 use crate::backend::{
-    Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Replicable as _,
-    Tombstones,
+    Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Tombstones,
 };
 use crate::directory::{Directory, SnapshotInfo};
 use crate::disk::{
@@ -174,7 +173,7 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
         torn_bytes: recovered.torn_bytes,
         damages: recovered.damages,
         version_max: store.log.version_max,
-        key_count: totals.key_count,
+        key_count: totals.key_count - totals.hidden_count,
         payload_bytes: totals.payload_bytes,
         live_bytes: stats.live_bytes,
         disk_bytes: stats.disk_bytes,
@@ -279,7 +278,7 @@ impl<D: Disk> FileStorage<D> {
             uses_store_key && last.is_none_or(|(listed, actual)| listed.token == actual.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &TocEntry| match entry.kind {
-            Kind::Purge => *entry,
+            Kind::Purge | Kind::Head => *entry,
             kind if kind.has_key() && has_tokens => *entry,
             _ => TocEntry { token: Token::MIN, fingerprint: 0, ..*entry },
         };
@@ -316,7 +315,7 @@ impl<D: Disk> FileStorage<D> {
                     *stored = (*stored).max(version);
                 }
                 Kind::Clear => deleted.cleared = deleted.cleared.max(version),
-                Kind::Tombstone | Kind::Expired | Kind::Value | Kind::Promise | Kind::Purge => {}
+                _ => {}
             }
         });
         Ok(())
@@ -437,11 +436,10 @@ pub fn read_copies<D: Disk + Clone>(
     let includes = &|_, _: &[u8]| true;
     let source =
         MergeSource { shard_count: copies.len(), are_replicas: true, open: &open, includes };
-    let (restored, _) = source.visit(window, &mut |mutation| {
+    source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
-    })?;
-    Ok(restored)
+    })
 }
 
 /// The shards whose records are merged.
@@ -467,31 +465,27 @@ impl<D: Disk> MergeSource<'_, D> {
         let token_key = to.token_key();
         let targets = (0..shard_count).map(|index| TargetShard::open(to, index, method));
         let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
-        let (mut restored, promised) = self.visit(window, &mut |mutation| {
+        let mut restored = self.visit(window, &mut |mutation| {
             let token = token_key.token(mutation.key);
             let target = &mut targets[usize::from(ShardRange::owner(token, shard_count).0)];
             target.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
         })?;
-        for target in &mut targets {
+        for target in &targets {
             let stats = target.store.stats();
             restored.key_count += stats.key_count;
             restored.payload_bytes += stats.payload_bytes;
-            // Every shard needs the promise: one source shard may hold tokens of all new shards.
-            target.retry(|store| store.promise(promised))?;
         }
         targets.iter_mut().try_for_each(TargetShard::close)?;
         Ok(restored)
     }
 
-    /// Visits the live records, except those that another shard has deleted. Returns statistics,
-    /// and the highest version that any shard has promised.
+    /// Visits the live records, except those that another shard has deleted.
     fn visit(
         &self,
         RestoreWindow { cleared, cut }: RestoreWindow,
         visit: &mut dyn FnMut(&Mutation<'_>) -> Result<(), OfflineError>,
-    ) -> Result<(RestoreStats, Version), OfflineError> {
+    ) -> Result<RestoreStats, OfflineError> {
         let mut restored = RestoreStats::default();
-        let mut promised = Version::ZERO;
         let mut deleted = Deletions { keys: BTreeMap::new(), cleared };
         if self.are_replicas {
             for number in 0..self.shard_count {
@@ -505,7 +499,6 @@ impl<D: Disk> MergeSource<'_, D> {
         for number in 0..self.shard_count {
             let (mut store, recovered) = (self.open)(number)?;
             restored.damaged_count += recovered.damages.len() as u64;
-            promised = promised.max(store.promised());
             let mut missing_count = store.index.totals().key_count;
             restored.read_shard_count += 1;
             restored.read_record_count += missing_count;
@@ -521,7 +514,7 @@ impl<D: Disk> MergeSource<'_, D> {
             let count = self.shard_count;
             tracing::info!(shard = number, of = count, "finished reading a source shard");
         }
-        Ok((restored, promised))
+        Ok(restored)
     }
 }
 

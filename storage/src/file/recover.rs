@@ -31,6 +31,7 @@ use super::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, read_key, read_toc,
     record_bytes, record_bytes_max, size_u32, toc_bytes,
 };
+use super::heads::{HeadIndex, HeadMeta};
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
 use super::inventory::{Inventory, SegmentInfo, read, read_error, take_inventory};
 use super::log::{FileState, RecoveredWal, Wal};
@@ -67,6 +68,7 @@ pub struct RecoveryReport {
     pub damages: Vec<Damage>,
 }
 
+#[derive(Clone, Copy)]
 pub(super) struct RecoveryOptions {
     /// Records with higher timestamps are ignored.
     pub(super) cut: Timestamp,
@@ -108,8 +110,7 @@ impl<D: Disk> FileStorage<D> {
         let loaded = checkpoint.and_then(|bytes| {
             checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key_id)
         });
-        let promised = inventory.promised;
-        let recovered = RecoveredWal { files, segment_max, version_max, floor, promised };
+        let recovered = RecoveredWal { files, segment_max, version_max, floor };
         let segment_bytes = file_options.segment_bytes as usize;
         let mut log =
             Wal::new(disk, segment_bytes, file_options.durability, recovered, token_key_id);
@@ -119,6 +120,8 @@ impl<D: Disk> FileStorage<D> {
         let mut store = Self {
             log,
             index: Index::new(),
+            heads: HeadIndex::new(),
+            recovered_heads: Vec::new(),
             cache: MemoryStorage::new_cache(options, file_options.cache_bytes_max),
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
@@ -148,13 +151,16 @@ impl<D: Disk> FileStorage<D> {
             removal_position: LogPosition(0),
         };
         let report = RecoveryReport { damages: inventory.damages, ..RecoveryReport::default() };
-        let report = match loaded {
+        let mut report = match loaded {
             Some(loaded) => {
                 store.load_purges(segments.iter())?;
                 store.load_checkpoint(loaded, report)
             }
             None => Recovery::new(&mut store, report, recovery).run(segments)?,
         };
+        if !recovery.is_offline {
+            store.load_heads(&mut report.damages)?;
+        }
         store.damaged_count = report.damages.len() as u64;
         store.lost_count = report.damages.iter().filter(|it| it.loses_records()).count() as u64;
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
@@ -162,13 +168,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn load_checkpoint(&mut self, loaded: Checkpoint, report: RecoveryReport) -> RecoveryReport {
-        let Checkpoint { index, version_max, floor, promised } = loaded;
+        let Checkpoint { index, heads, version_max, floor } = loaded;
         self.index = index;
+        self.heads = heads;
         self.log.version_max = self.log.version_max.max(version_max);
         self.floor = self.floor.max(floor);
         self.cleared = self.floor;
         self.log.floor = self.floor;
-        self.log.promised = self.log.promised.max(promised);
         let sealed = self.log.files.iter().flatten().filter(|file| file.state == FileState::Sealed);
         self.log.prior_end = sealed.clone().map(|it| LogLocation::new(it.id, it.data_end)).max();
         let totals = self.index.totals();
@@ -537,12 +543,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         id: SegmentId,
         entry: &TocEntry,
     ) -> Option<(KeyId, RecordMeta)> {
-        if entry.kind == Kind::Promise {
-            // A promise above the cut also counts, because a higher promise is harmless.
-            self.store.log.promised = self.store.log.promised.max(entry.version);
+        let store = &mut *self.store;
+        if entry.kind == Kind::Head {
+            let location = Location { file, offset: entry.offset };
+            let meta = HeadMeta { location, payload_bytes: entry.payload_bytes };
+            store.heads.insert(entry.token.slot(), meta);
             return None;
         }
-        let store = &mut *self.store;
         if entry.kind.has_version() {
             if entry.version.timestamp > self.options.cut {
                 return None;
@@ -575,6 +582,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             expires_at: entry.expires_at,
             payload_bytes: entry.payload_bytes,
             is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Expired),
+            is_hidden: entry.is_hidden,
         };
         Some((key_id, meta))
     }
@@ -601,6 +609,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
             live.iter().for_each(|meta| store.add_live_bytes(meta));
         }
+        store.add_live_head_bytes();
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
             store.index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| {

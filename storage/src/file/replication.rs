@@ -1,17 +1,10 @@
 //! The replication interface of the file store: accepted records, including tombstones, and
-//! promises.
-//!
-//! # Where a promise is stored
-//!
-//! A promise is a WAL record. It is repeated in the header of every segment that is started or
-//! freed afterwards. Compaction therefore never needs to copy the record, because a header carries
-//! the promise before the record's segment is reclaimed. A snapshot contains only segments with
-//! records, so the promise is appended again before those segments are closed.
+//! heads.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Mutation, Token, TokenKey, Version};
+use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version};
 
-use super::format::{self, Kind};
+use super::format;
 use super::index::{KeyId, RecordMeta};
 use super::log::AppendError;
 use super::reads::LoadedRecord;
@@ -69,16 +62,12 @@ impl<D: Disk> Replicable for FileStorage<D> {
         self.cleared
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Error> {
-        if through > self.log.promised {
-            self.append_marker(Kind::Promise, through)?;
-        }
-        assert!(self.log.promised >= through);
-        Ok(())
+    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
+        self.append_head(slot, head)
     }
 
-    fn promised(&self) -> Version {
-        self.log.promised
+    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+        std::mem::take(&mut self.recovered_heads)
     }
 
     fn version_max(&self) -> Version {

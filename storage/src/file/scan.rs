@@ -5,12 +5,14 @@
 //! the other segments.
 
 use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::{Token, TokenKey, Version};
+use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::{Slot, Token, TokenKey, Version};
 
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, GRANULE_BYTES, Kind, LogLocation,
     RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, fingerprint, read_record, size_u32,
 };
+use super::heads;
 use super::purge::Purge;
 use crate::disk::BLOCK_BYTES;
 
@@ -140,12 +142,15 @@ pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
         Kind::Value | Kind::Tombstone | Kind::Expired => {
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }
+        // With a malformed key, the record is reported as corrupt when the heads are loaded.
+        Kind::Head => (heads::slot_of(mutation.key).map_or(Token::MAX, Slot::first), 0),
         // These records have no key, so their token and fingerprint are unused.
         Kind::Clear | Kind::Promise => (Token::MIN, 0),
     };
     TocEntry {
         token,
         fingerprint,
+        is_hidden: is_hidden(mutation.key),
         version: mutation.version,
         expires_at: mutation.expires_at,
         kind: record.header.kind,

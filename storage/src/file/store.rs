@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
-use super::format::{Kind, record_bytes, record_bytes_max, toc_bytes};
+use super::format::{record_bytes, record_bytes_max, toc_bytes};
 use super::index::{KeyId, RecordMeta};
 use super::log::{FileState, Priority};
 use super::reads::{Purpose, ReadRequest};
@@ -29,7 +29,7 @@ const PENDING_SAMPLES_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
     /// Rejects a mutation whose key or value is too long, or that does not fit into a segment.
-    fn check_size(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
+    pub(super) fn check_size(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
         let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
         let is_large = key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX;
         if is_large || !self.log.fits_segment(record_bytes_max(key_bytes + value_bytes)) {
@@ -315,10 +315,6 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll(&mut self) -> Result<(), Error> {
-        if self.log.promised > Version::ZERO && !self.log.has_promise() {
-            // A snapshot's files must contain the promise, even if older files have been freed.
-            self.append_marker(Kind::Promise, self.log.promised)?;
-        }
         self.log.force_roll().map_err(|error| self.rejection_error(error, Priority::Client))
     }
 
@@ -450,7 +446,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             return Ok(());
         }
         let is_newest = version >= self.log.version_max;
-        let location = self.append_marker(Kind::Clear, version)?;
+        let location = self.append_clear(version)?;
         self.floor = self.floor.max(version);
         self.cleared = self.cleared.max(version);
         self.log.floor = self.floor;
@@ -467,6 +463,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             }
         }
         remaining.iter().for_each(|(_, meta)| self.add_live_bytes(meta));
+        self.add_live_head_bytes();
         // Other shards may need the space.
         self.trigger_compaction();
         Ok(())
@@ -475,8 +472,9 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     fn stats(&self) -> Stats {
         let totals = self.index.totals();
         Stats {
-            key_count: totals.key_count,
-            expiring_key_count: totals.expiring_key_count,
+            key_count: totals.key_count - totals.hidden_count,
+            expiring_key_count: totals.expiring_key_count - totals.expiring_hidden_count,
+            hidden_count: totals.hidden_count,
             expiry_sum_ms: totals.expiry_sum_ms,
             // With `Tombstones::Drop`, tombstones exist only until they are durable.
             tombstone_count: match self.tombstones {

@@ -118,6 +118,7 @@ mod tests {
             [0, 1, 111, 112, 113, 114, per_chunk - 2, per_chunk - 1, per_chunk, per_chunk + 1];
         for count in numbers.into_iter().chain([3 * per_chunk, 3 * per_chunk + 7]) {
             let entry = |number: usize| TocEntry {
+                is_hidden: number.is_multiple_of(3),
                 token: Token(number as u64),
                 fingerprint: 5,
                 version: Version::ZERO,

@@ -25,7 +25,7 @@
 //! # Batches
 //!
 //! All writes between two event loop iterations form one atomic batch, which also includes the
-//! store's [`StoreState`]. After any crash, the counts, floor and promise are therefore consistent
+//! store's [`StoreState`]. After any crash, the counts, floor and heads are therefore consistent
 //! with the records.
 //!
 //! # Blocking on the core
@@ -48,13 +48,14 @@ mod trees;
 mod tests;
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::{fs, io};
 
 use fastrand::Rng;
-use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;
 use self::range_scan::Listings;
@@ -104,6 +105,8 @@ pub(crate) struct LsmStorage {
     loads: Loads,
     listings: Listings,
     state: StoreState,
+    /// The heads found at startup, until they are taken; `None` if they could not be read.
+    recovered_heads: Option<Vec<(Slot, Vec<u8>)>>,
     /// While records with versions up to `cleared` remain in the trees, the token at which their
     /// removal resumes.
     clear_cursor: Option<Token>,
@@ -154,6 +157,8 @@ struct PendingBatch {
     batch: Box<fjall::OwnedWriteBatch>,
     /// A job that must run before the batch.
     clear_job: Option<Job>,
+    /// Kept apart from `batch`, which a clear discards.
+    heads: BTreeMap<Slot, Option<fjall::Slice>>,
     write_count: u64,
     bytes: u64,
     /// The earliest expiry key among these writes.
@@ -227,6 +232,7 @@ impl LsmStorage {
             loads: Loads::default(),
             listings: Listings::default(),
             state: StoreState { is_clearing: false, ..state },
+            recovered_heads: None,
             wiped: Version::ZERO,
             clear_cursor: state.is_sweeping.then_some(options.range.first()),
             clear_position: LogPosition::default(),
@@ -247,6 +253,8 @@ impl LsmStorage {
             damaged_count: Cell::new(0),
             observer: None,
         };
+        store.recovered_heads =
+            store.trees.read_heads().map_err(|it| store.report_damage(&it)).ok();
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         Ok(store)
     }
@@ -275,7 +283,7 @@ impl LsmStorage {
         let batch = &mut self.pending.batch;
         let name = meta.and_then(|meta| meta.name_entry());
         // The trees do not accept an empty key, so a range scan looks it up separately.
-        if !key.is_empty() && name != old.and_then(|old| old.name_entry()) {
+        if !key.is_empty() && !is_hidden(key) && name != old.and_then(|old| old.name_entry()) {
             let name_key = record::name_key(&self.token_key, key);
             match name {
                 Some(at) => batch.insert(names, &*name_key, record::encode_name_value(key, at)),
@@ -283,7 +291,7 @@ impl LsmStorage {
             }
         }
         if let Some(old) = old {
-            self.state.totals.subtract(&old);
+            self.state.totals.subtract(key, &old);
             if old.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
                 batch.remove(values, &tree_key[..]);
             }
@@ -294,7 +302,7 @@ impl LsmStorage {
         let stored = new.map(StoredRecord::new);
         match (&stored, new) {
             (Some(stored), Some(mutation)) => {
-                self.state.totals.add(&RecordMeta::from_mutation(mutation));
+                self.state.totals.add(key, &RecordMeta::from_mutation(mutation));
                 self.pending.bytes += stored.bytes() as u64;
                 if let Some(value) = &stored.value {
                     batch.insert(values, &tree_key[..], value.clone());
@@ -327,10 +335,13 @@ impl LsmStorage {
 
     /// Reclaims an expired record.
     fn expire(&mut self, token: Token, key: &[u8], meta: RecordMeta) {
-        self.counters.expired_count += 1;
+        self.counters.expired_count += u64::from(!is_hidden(key));
         let RecordMeta { version, expires_at, .. } = meta;
         let is_cleared = version <= self.state.cleared;
-        if !is_cleared && let Some(observer) = &self.observer {
+        if !is_cleared
+            && !is_hidden(key)
+            && let Some(observer) = &self.observer
+        {
             observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
         }
         // A cleared record needs no tombstone, because the floor covers it.
@@ -398,6 +409,14 @@ impl LsmStorage {
             return;
         }
         let mut pending = std::mem::replace(&mut self.pending, PendingBatch::new(&self.trees));
+        for (slot, head) in pending.heads {
+            let key = slot.number().to_be_bytes();
+            pending.bytes += head.as_ref().map_or(0, |head| head.len() as u64);
+            match head {
+                Some(head) => pending.batch.insert(&self.trees.heads, key, head),
+                None => pending.batch.remove(&self.trees.heads, key),
+            }
+        }
         pending.batch.insert(&self.trees.state, record::STATE_KEY, self.state.encode());
         self.log_counters.commit_count += 1;
         self.log_counters.written_bytes += pending.bytes;
@@ -507,7 +526,14 @@ fn cache_entry(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry,
 impl PendingBatch {
     fn new(trees: &Trees) -> Self {
         let batch = Box::new(trees.database.batch());
-        Self { batch, clear_job: None, write_count: 0, bytes: 0, expiry_min: None }
+        Self {
+            batch,
+            clear_job: None,
+            heads: BTreeMap::new(),
+            write_count: 0,
+            bytes: 0,
+            expiry_min: None,
+        }
     }
 
     const fn is_empty(&self) -> bool {

@@ -5,7 +5,8 @@
 //!  tree `values`:   the same                            -> value longer than INLINE_BYTES_MAX
 //!  tree `expiries`: milliseconds, 8 | key in `records`  -> tag, 1 | mutation without its value
 //!  tree `names`:    key                                 -> empty, or expiry in milliseconds, 8
-//!  tree `state`:    a single key                        -> 14 integers of 8 | expiry sum, 16
+//!  tree `heads`:    slot, 2                             -> head
+//!  tree `state`:    a single key                        -> 14 integers of 8 | expiry sum, 16 | 2 of 8
 //! ```
 //!
 //! Records are therefore sorted by token, and scanning them reads no large values. `names` holds
@@ -19,6 +20,7 @@ use std::borrow::Cow;
 use std::io;
 
 use fjall::Slice;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
@@ -250,27 +252,40 @@ fn encode(tag: u8, mutation: &Mutation<'_>) -> Slice {
 pub(super) struct Totals {
     pub(super) key_count: u64,
     pub(super) expiring_key_count: u64,
+    /// The hidden records among `key_count` and among `expiring_key_count`.
+    pub(super) hidden_count: u64,
+    pub(super) expiring_hidden_count: u64,
+    /// Excludes hidden records.
     pub(super) expiry_sum_ms: u128,
     pub(super) tombstone_count: u64,
     pub(super) payload_bytes: u64,
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, meta: &RecordMeta) {
+    pub(super) fn add(&mut self, key: &[u8], meta: &RecordMeta) {
         self.key_count += u64::from(meta.is_value());
         self.tombstone_count += u64::from(!meta.is_value());
-        if let Some(expires_at) = meta.value_expiry() {
-            self.expiring_key_count += 1;
+        let expiring_count = u64::from(meta.value_expiry().is_some());
+        self.expiring_key_count += expiring_count;
+        if is_hidden(key) {
+            self.hidden_count += u64::from(meta.is_value());
+            self.expiring_hidden_count += expiring_count;
+        } else if let Some(expires_at) = meta.value_expiry() {
             self.expiry_sum_ms += u128::from(expires_at.as_millis());
         }
         self.payload_bytes += meta.payload_bytes();
     }
 
-    pub(super) fn subtract(&mut self, meta: &RecordMeta) {
+    pub(super) fn subtract(&mut self, key: &[u8], meta: &RecordMeta) {
         self.key_count -= u64::from(meta.is_value());
         self.tombstone_count -= u64::from(!meta.is_value());
-        if let Some(expires_at) = meta.value_expiry() {
-            self.expiring_key_count -= 1;
+        let expiring_count = u64::from(meta.value_expiry().is_some());
+        self.expiring_key_count -= expiring_count;
+        if is_hidden(key) {
+            // The counts omit keys that were written before the prefix was reserved.
+            self.hidden_count = self.hidden_count.saturating_sub(meta.is_value().into());
+            self.expiring_hidden_count = self.expiring_hidden_count.saturating_sub(expiring_count);
+        } else if let Some(expires_at) = meta.value_expiry() {
             // The sum may omit records that were written before it was persisted.
             self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expires_at.as_millis().into());
         }
@@ -284,7 +299,6 @@ pub(super) struct StoreState {
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) cleared: Version,
-    pub(super) promised: Version,
     pub(super) totals: Totals,
     /// True while the trees are being emptied. Recovery completes the operation.
     pub(super) is_clearing: bool,
@@ -293,8 +307,8 @@ pub(super) struct StoreState {
 }
 
 /// The format version of the state and the records, and the oldest readable one. Format 3 added
-/// value types, and format 4 added receipts.
-const FORMAT: u64 = 4;
+/// value types, format 4 receipts, and format 5 heads and hidden records.
+const FORMAT: u64 = 5;
 const FORMAT_MIN: u64 = 2;
 const FLAG_CLEARING: u64 = 1;
 const FLAG_SWEEPING: u64 = 2;
@@ -304,13 +318,18 @@ impl StoreState {
         let clearing = if self.is_clearing { FLAG_CLEARING } else { 0 };
         let sweeping = if self.is_sweeping { FLAG_SWEEPING } else { 0 };
         let mut fields = vec![FORMAT, clearing | sweeping];
-        for version in [self.version_max, self.floor, self.cleared, self.promised] {
+        // The fourth version is unused since format 5.
+        for version in [self.version_max, self.floor, self.cleared, Version::ZERO] {
             fields.extend([version.timestamp.0, u64::from(version.node.0)]);
         }
-        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, expiry_sum_ms } =
+        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, .. } =
             self.totals;
         fields.extend([key_count, expiring_key_count, tombstone_count, payload_bytes]);
-        fields.into_iter().flat_map(u64::to_be_bytes).chain(expiry_sum_ms.to_be_bytes()).collect()
+        let mut bytes: Vec<u8> = fields.into_iter().flat_map(u64::to_be_bytes).collect();
+        bytes.extend(self.totals.expiry_sum_ms.to_be_bytes());
+        bytes.extend(self.totals.hidden_count.to_be_bytes());
+        bytes.extend(self.totals.expiring_hidden_count.to_be_bytes());
+        bytes
     }
 
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
@@ -318,26 +337,35 @@ impl StoreState {
             return Err(DecodeError);
         }
         let flags = take_u64(&mut bytes)?;
+        let mut version = || take_version(&mut bytes);
+        let [version_max, floor, cleared, _] = [version()?, version()?, version()?, version()?];
         Ok(Self {
             is_clearing: flags & FLAG_CLEARING != 0,
             is_sweeping: flags & FLAG_SWEEPING != 0,
-            version_max: take_version(&mut bytes)?,
-            floor: take_version(&mut bytes)?,
-            cleared: take_version(&mut bytes)?,
-            promised: take_version(&mut bytes)?,
+            version_max,
+            floor,
+            cleared,
             totals: Totals {
                 key_count: take_u64(&mut bytes)?,
                 expiring_key_count: take_u64(&mut bytes)?,
                 tombstone_count: take_u64(&mut bytes)?,
                 payload_bytes: take_u64(&mut bytes)?,
-                expiry_sum_ms: match bytes {
-                    // Stores created before this sum was persisted start it at zero.
-                    [] => 0,
-                    sum => u128::from_be_bytes(sum.try_into().map_err(|_| DecodeError)?),
-                },
+                expiry_sum_ms: u128::from_be_bytes(take_or_zero(&mut bytes)?),
+                hidden_count: u64::from_be_bytes(take_or_zero(&mut bytes)?),
+                expiring_hidden_count: u64::from_be_bytes(take_or_zero(&mut bytes)?),
             },
         })
     }
+}
+
+/// Takes a trailing field that older formats do not have.
+fn take_or_zero<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], DecodeError> {
+    if bytes.is_empty() {
+        return Ok([0; N]);
+    }
+    let (field, rest) = bytes.split_first_chunk().ok_or(DecodeError)?;
+    *bytes = rest;
+    Ok(*field)
 }
 
 fn take_u64(bytes: &mut &[u8]) -> Result<u64, DecodeError> {

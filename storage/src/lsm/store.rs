@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
@@ -14,8 +15,8 @@ use super::threads::{DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-    Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats, Step,
-    Ticket, Tombstones,
+    Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable, Reporting,
+    Reserve, Stats, Step, Ticket, Tombstones,
 };
 use crate::memory::check_size;
 
@@ -254,6 +255,7 @@ impl Log for LsmStorage {
             live_bytes: self.state.totals.payload_bytes,
             segment_count: (trees.records.table_count() + trees.values.table_count()) as u64,
             damaged_count: self.damaged_count.get(),
+            lost_count: u64::from(self.recovered_heads.is_none()),
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
@@ -285,18 +287,17 @@ impl Replicable for LsmStorage {
         self.state.cleared
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Error> {
-        if through <= self.state.promised {
-            return Ok(());
-        }
-        self.check_space(DELETION_FREE_BYTES_MIN)?;
-        self.state.promised = through;
+    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
+        check_size(&Mutation::new(b"", head, Version::ZERO))?;
+        let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
+        self.check_space(if is_small { DELETION_FREE_BYTES_MIN } else { FREE_BYTES_MIN })?;
+        self.pending.heads.insert(slot, head.map(fjall::Slice::from));
         self.append();
         Ok(())
     }
 
-    fn promised(&self) -> Version {
-        self.state.promised
+    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+        self.recovered_heads.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     fn version_max(&self) -> Version {
@@ -379,7 +380,7 @@ impl Keyspace for LsmStorage {
             Step::Done(records) => records,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        records.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(scan_entry(it)));
+        records.iter().filter(|it| is_listed(it, now)).for_each(|it| visit(scan_entry(it)));
         Step::Done(next)
     }
 
@@ -420,8 +421,8 @@ impl Keyspace for LsmStorage {
     }
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
-        let Totals { key_count, tombstone_count, .. } = self.state.totals;
-        if key_count == 0 {
+        let Totals { key_count, hidden_count, tombstone_count, .. } = self.state.totals;
+        if key_count == hidden_count {
             return Step::Done(None);
         }
         // Samples are interchangeable, so use any that has been loaded, even for another request.
@@ -439,7 +440,7 @@ impl Keyspace for LsmStorage {
             }
         };
         let examined = sample.examined + records.len() as u64;
-        records.retain(|it| it.meta().is_live(now));
+        records.retain(|it| is_listed(it, now));
         if records.is_empty() {
             if examined > key_count + tombstone_count {
                 return Step::Done(None);
@@ -499,7 +500,8 @@ impl Keyspace for LsmStorage {
         self.clear_cursor = None;
         self.wiped = version;
         state.is_sweeping = false;
-        self.pending = PendingBatch::new(&self.trees);
+        let heads = std::mem::take(&mut self.pending.heads);
+        self.pending = PendingBatch { heads, ..PendingBatch::new(&self.trees) };
         let mut intent = Box::new(self.trees.database.batch());
         let intent_state = StoreState { is_clearing: true, ..self.state };
         intent.insert(&self.trees.state, record::STATE_KEY, intent_state.encode());
@@ -511,14 +513,14 @@ impl Keyspace for LsmStorage {
     }
 
     fn stats(&self) -> Stats {
-        let Totals { key_count, expiring_key_count, tombstone_count, payload_bytes, expiry_sum_ms } =
-            self.state.totals;
+        let totals = self.state.totals;
         Stats {
-            key_count,
-            expiring_key_count,
-            expiry_sum_ms,
-            tombstone_count,
-            payload_bytes,
+            key_count: totals.key_count - totals.hidden_count,
+            expiring_key_count: totals.expiring_key_count - totals.expiring_hidden_count,
+            hidden_count: totals.hidden_count,
+            expiry_sum_ms: totals.expiry_sum_ms,
+            tombstone_count: totals.tombstone_count,
+            payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
             ..self.counters
@@ -618,7 +620,7 @@ impl LsmStorage {
         })
     }
 
-    fn report_damage(&self, error: &fjall::Error) {
+    pub(super) fn report_damage(&self, error: &fjall::Error) {
         tracing::error!(
             directory = %self.directory.display(), %error, "cannot read records during a scan"
         );
@@ -631,6 +633,10 @@ fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
         Some(record) if record.expires_at.is_none_or(|at| at > now) => Lookup::Found(record),
         _ => Lookup::Absent,
     }
+}
+
+fn is_listed(record: &ScannedRecord, now: WallTime) -> bool {
+    record.meta().is_live(now) && !is_hidden(record.key())
 }
 
 fn scan_entry(record: &ScannedRecord) -> Entry<'_> {

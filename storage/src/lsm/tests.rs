@@ -105,6 +105,36 @@ fn crash(directory: &TempDir) -> TempDir {
 }
 
 #[test]
+fn heads_survive_a_clear_and_a_crash() {
+    let (directory, mut store) = create();
+    let [written, pending, removed] = [1, 256, 300].map(|number| Slot::new(number).unwrap());
+    for slot in [written, pending, removed] {
+        store.put_head(slot, Some(b"old")).unwrap();
+    }
+    set(&mut *store, b"key", b"v", 1);
+    wait_until_durable(&mut *store);
+    let large = vec![7; 20 << 20];
+    store.put_head(pending, None).unwrap();
+    store.put_head(pending, Some(&large)).unwrap();
+    store.put_head(removed, None).unwrap();
+    store.clear(version(2)).unwrap();
+    wait_until_durable(&mut *store);
+    let image = crash(&directory);
+    let mut reopened = open(&image, Tombstones::Drop);
+    assert!(reopened.take_heads() == [(written, b"old".to_vec()), (pending, large)]);
+    assert_eq!(reopened.log_stats().unwrap().lost_count, 0);
+}
+
+#[test]
+fn unreadable_head_counts_as_lost() {
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap();
+    trees.heads.insert("not a slot", "head").unwrap();
+    drop(trees);
+    assert_eq!(open(&directory, Tombstones::Keep).log_stats().unwrap().lost_count, 1);
+}
+
+#[test]
 fn crash_keeps_durable_records_counts_and_marks() {
     let (directory, mut store) = create();
     let large = vec![7; 100_000];
@@ -115,13 +145,12 @@ fn crash_keeps_durable_records_counts_and_marks() {
     set(&mut *store, b"large", &large, 300);
     set(&mut *store, &long_key, b"v", 301);
     delete(&mut *store, b"key:7", 302);
-    store.promise(version(400)).unwrap();
     wait_until_durable(&mut *store);
     // This write is not durable, and may or may not survive.
     set(&mut *store, b"late", b"v", 303);
     let image = crash(&directory);
     let mut reopened = open(&image, Tombstones::Drop);
-    assert_eq!((reopened.promised(), reopened.floor()), (version(400), version(302)));
+    assert_eq!(reopened.floor(), version(302));
     assert!(reopened.version_max() >= version(302));
     assert_eq!(value_of(&mut *reopened, b"large", START), Some(large));
     assert_eq!(value_of(&mut *reopened, &long_key, START).as_deref(), Some(&b"v"[..]));

@@ -6,6 +6,7 @@ use std::{io, thread};
 
 use fjall::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Readable};
+use gridkv_cluster::Slot;
 
 use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
 
@@ -22,6 +23,7 @@ pub(super) struct Trees {
     pub(super) values: Keyspace,
     pub(super) expiries: Keyspace,
     pub(super) names: Keyspace,
+    pub(super) heads: Keyspace,
     /// The store's state, under a single key.
     pub(super) state: Keyspace,
 }
@@ -44,8 +46,9 @@ impl Trees {
         let values = database.keyspace("values", separated)?;
         let expiries = database.keyspace("expiries", options)?;
         let names = database.keyspace("names", options)?;
+        let heads = database.keyspace("heads", options)?;
         let state = database.keyspace("state", options)?;
-        Ok(Self { database, records, values, expiries, names, state })
+        Ok(Self { database, records, values, expiries, names, heads, state })
     }
 
     /// Reads the store's state. Returns `None` for a new store.
@@ -56,6 +59,17 @@ impl Trees {
         state.map(Some).map_err(|_| {
             io::Error::other("the store was written by an incompatible version of GridKV").into()
         })
+    }
+
+    /// Reads the heads in slot order.
+    pub(super) fn read_heads(&self) -> fjall::Result<Vec<(Slot, Vec<u8>)>> {
+        let mut heads = Vec::new();
+        for guard in self.heads.iter() {
+            let (key, head) = guard.into_inner()?;
+            let number = key[..].try_into().ok().map(u16::from_be_bytes);
+            heads.push((number.and_then(Slot::new).ok_or(DecodeError)?, head.to_vec()));
+        }
+        Ok(heads)
     }
 
     /// Returns the free disk space in bytes, or `u64::MAX` if it cannot be determined.
@@ -89,8 +103,8 @@ impl Trees {
         self.state.rotate_memtable().map(drop)
     }
 
-    fn all(&self) -> [&Keyspace; 5] {
-        [&self.records, &self.values, &self.expiries, &self.names, &self.state]
+    fn all(&self) -> [&Keyspace; 6] {
+        [&self.records, &self.values, &self.expiries, &self.names, &self.heads, &self.state]
     }
 
     /// Flushes the memtables to disk. Stops waiting, without an error, after [`FLUSH_TIME_MAX`].

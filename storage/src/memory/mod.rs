@@ -26,8 +26,9 @@ use bytes::Bytes;
 use eviction::{Lfu, Waiters};
 use fastrand::Rng;
 use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{
-    Instant, Mutation, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
+    Instant, Mutation, ShardRange, Slot, Token, TokenKey, ValueType, Version, WallTime,
 };
 
 use crate::backend::{
@@ -62,10 +63,11 @@ pub struct MemoryStorage {
     table: Table,
     range: ShardRange,
     floor: Version,
-    promised: Version,
     tombstones: Tombstones,
     memory_bytes_max: Option<u64>,
     eviction: Eviction,
+    /// True if another store has all records, so that hidden ones may be evicted too.
+    is_cache: bool,
     /// Present exactly if `eviction` is an LFU policy.
     lfu: Option<Lfu>,
     waiters: Waiters,
@@ -92,10 +94,10 @@ impl MemoryStorage {
             table: Table::new(Locator { range: options.range, token_of }),
             range: options.range,
             floor: Version::ZERO,
-            promised: Version::ZERO,
             tombstones: options.tombstones,
             memory_bytes_max: None,
             eviction: Eviction::Refuse,
+            is_cache: false,
             lfu: None,
             waiters: Waiters::default(),
             rng: Rng::with_seed(options.seed),
@@ -126,6 +128,9 @@ impl MemoryStorage {
 
     /// Counts and reports a value that is about to be expired or evicted.
     fn record_removal(&mut self, slot: SlotRef, cause: RemovalCause) {
+        if is_hidden(self.table.item(slot).key()) {
+            return;
+        }
         match cause {
             RemovalCause::Expired => self.counters.expired_count += 1,
             RemovalCause::Evicted => self.counters.evicted_count += 1,
@@ -221,13 +226,13 @@ impl MemoryStorage {
     fn random_slot(&mut self, now: WallTime) -> Option<SlotRef> {
         for _ in 0..RANDOM_ATTEMPTS_MAX {
             if let Some(slot) = self.table.sample(&mut self.rng)
-                && is_live(self.table.item(slot), now)
+                && is_listed(self.table.item(slot), now)
             {
                 return Some(slot);
             }
         }
         let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
-        self.table.find_first(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_live(item, now))
+        self.table.find_first(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_listed(item, now))
     }
 
     /// Removes all items up to `version`. Their memory is freed later, by [`Self::reclaim`].
@@ -244,13 +249,14 @@ impl MemoryStorage {
 impl MemoryStorage {
     /// Creates a cache of at most `bytes_max` bytes for the store that has these options.
     pub(crate) fn new_cache(options: &Options, bytes_max: u64) -> Self {
-        Self::new(&Options {
+        let store = Self::new(&Options {
             memory_bytes_max: Some(bytes_max),
             eviction: Eviction::Lfu,
             disk: None,
             tombstones: Tombstones::Drop,
             ..options.clone()
-        })
+        });
+        Self { is_cache: true, ..store }
     }
 
     /// Returns the slot of the key's live record. Counts as an access, even on a miss.
@@ -500,13 +506,12 @@ impl Replicable for MemoryStorage {
         self.floor
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), Error> {
-        self.promised = self.promised.max(through);
+    fn put_head(&mut self, _: Slot, _: Option<&[u8]>) -> Result<(), Error> {
         Ok(())
     }
 
-    fn promised(&self) -> Version {
-        self.promised
+    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+        Vec::new()
     }
 
     fn scan_accepted(
@@ -583,7 +588,7 @@ impl Keyspace for MemoryStorage {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
         Step::Done(self.scan_items(from, Token::MAX, budget, &mut |token, item| {
-            if is_live(item, now) {
+            if is_listed(item, now) {
                 visit(entry(token, item));
             }
         }))
@@ -631,8 +636,9 @@ impl Keyspace for MemoryStorage {
     fn stats(&self) -> Stats {
         let totals = self.table.totals();
         Stats {
-            key_count: totals.key_count,
-            expiring_key_count: totals.expiring_key_count,
+            key_count: totals.key_count - totals.hidden_count,
+            expiring_key_count: totals.expiring_key_count - totals.expiring_hidden_count,
+            hidden_count: totals.hidden_count,
             expiry_sum_ms: totals.expiry_sum_ms,
             tombstone_count: totals.tombstone_count,
             payload_bytes: totals.payload_bytes,
@@ -656,6 +662,10 @@ impl Keyspace for MemoryStorage {
 
 fn is_live(item: Item<'_>, now: WallTime) -> bool {
     !item.is_tombstone() && !is_expired(item, now)
+}
+
+fn is_listed(item: Item<'_>, now: WallTime) -> bool {
+    is_live(item, now) && !is_hidden(item.key())
 }
 
 fn entry(token: Token, item: Item<'_>) -> Entry<'_> {

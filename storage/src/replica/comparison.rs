@@ -46,9 +46,9 @@ pub(super) fn handle(
     peer_request: PeerRequest,
     mutation: &Mutation<'_>,
 ) -> Result<Response, WaitReason> {
-    let respond = |kind, record| {
+    let respond = |kind, record: Option<rkyv::util::AlignedVec>| {
         let reply = Some(Reply::new(peer_request.id, kind));
-        Ok(Response { reply, record, hold: Hold::Nothing })
+        Ok(Response { reply, record: record.map(Into::into), hold: Hold::Nothing })
     };
     let is_complete = match admit_anti_entropy(context, peer_request, token) {
         Ok(is_complete) => is_complete,

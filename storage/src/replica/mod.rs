@@ -31,7 +31,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gridkv_cluster::quorum::{self, Busy, Context, Hold, Replica, ReplicaState};
+use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
@@ -53,7 +53,7 @@ pub struct Response<S> {
     /// The reply, including the id of its request.
     pub reply: Reply,
     /// The archived record that accompanies the reply.
-    pub record: Option<AlignedVec>,
+    pub record: Option<mutation::Archive>,
 }
 
 /// A request that is waiting for the store.
@@ -74,13 +74,10 @@ struct Queue<S> {
 /// A store together with its replica state.
 pub struct ReplicaStore<S> {
     store: Box<dyn Storage>,
-    replica: Replica,
     /// The current durability, which starts as the store's own but can be changed.
     durability: Durability,
     /// The durability with which the store was opened.
     store_durability: Durability,
-    /// WAL position of the most recent promise bound.
-    promise_position: LogPosition,
     /// The waiting messages of each token.
     queues: BTreeMap<Token, Queue<S>>,
     /// The token whose queue waits for each ticket.
@@ -100,11 +97,9 @@ impl<S> ReplicaStore<S> {
     /// Creates a replica on a store that was just opened with the given durability.
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
         Self {
-            replica: Replica::new(store.promised()),
             store,
             durability,
             store_durability: durability,
-            promise_position: LogPosition::default(),
             queues: BTreeMap::new(),
             tickets: BTreeMap::new(),
             waiting_count: 0,
@@ -137,9 +132,12 @@ impl<S> ReplicaStore<S> {
     /// Handles a coordinator's request. `mutation` is the message's payload, and `token` is the
     /// token of its key.
     ///
+    /// Returns the reply if it may be sent at once. Otherwise [`ReplicaStore::poll_reply`] returns it later.
+    ///
     /// # Panics
     ///
     /// Panics if a reply has not been polled yet.
+    #[inline(always)]
     pub fn on_request(
         &mut self,
         clock: &mut HybridClock,
@@ -148,15 +146,19 @@ impl<S> ReplicaStore<S> {
         token: Token,
         request: PeerRequest,
         mutation: &Mutation<'_>,
-    ) {
+    ) -> Option<Response<S>> {
         assert!(self.replies.is_empty(), "all replies must be polled before the next message");
         if let Some(queue) = self.queues.get_mut(&token) {
             let message = QueuedPeerRequest::new(source, request, mutation);
             self.waiting_count += 1;
             self.waiting_bytes += message.memory_bytes();
-            return queue.messages.push_back(message);
+            queue.messages.push_back(message);
+            return None;
         }
         match self.execute(clock, context, token, request, mutation) {
+            Ok((quorum::Response { reply, record, .. }, None)) => {
+                return Some(Response { source, token, reply: reply?, record });
+            }
             Ok((response, durable_at)) => self.queue_reply(source, token, response, durable_at),
             Err(wait_reason) => {
                 let message = QueuedPeerRequest::new(source, request, mutation);
@@ -168,6 +170,34 @@ impl<S> ReplicaStore<S> {
             }
         }
         self.assert_invariants();
+        None
+    }
+
+    /// Serves a plain read if it has to wait for nothing and is not rejected. Returns the key's version
+    /// in the open batch, and its record.
+    #[inline]
+    pub fn try_read(
+        &mut self,
+        clock: &mut HybridClock,
+        context: &Context<'_>,
+        token: Token,
+        key: &[u8],
+    ) -> Option<(Version, Option<mutation::Archive>)> {
+        if self.queues.contains_key(&token) {
+            return None;
+        }
+        let request = PeerRequest {
+            id: 0,
+            epoch: context.view.slot_epoch(token),
+            kind: PeerRequestKind::Read,
+        };
+        let (response, durable_at) = self
+            .execute(clock, context, token, request, &Mutation::new(key, None, Version::ZERO))
+            .ok()?;
+        match (response.reply?.kind, durable_at) {
+            (ReplyKind::Found { pending }, None) => Some((pending.into(), response.record)),
+            _ => None,
+        }
     }
 
     /// Handles a ready ticket of the store. Returns false if no message was waiting for the ticket,
@@ -261,11 +291,6 @@ impl<S> ReplicaStore<S> {
         self.held.len()
     }
 
-    /// Returns the number of per-key promises.
-    pub fn promise_count(&self) -> usize {
-        self.replica.promise_count()
-    }
-
     /// Returns the bytes needed by the most recent write that was rejected for lack of memory, or
     /// `None` if no write was.
     pub const fn rejected_bytes(&self) -> Option<u64> {
@@ -280,12 +305,12 @@ impl<S> ReplicaStore<S> {
     /// Returns true if the store has neither values nor tombstones.
     pub fn is_empty(&self) -> bool {
         let stats = self.store.stats();
-        stats.key_count == 0 && stats.tombstone_count == 0
+        stats.is_empty()
     }
 
-    /// Returns the highest version that the store has ever used, including promises.
+    /// Returns the highest version that the store has ever used.
     pub fn version_watermark(&self) -> Version {
-        self.store.version_max().max(self.store.promised()).max(self.store.floor())
+        self.store.version_max().max(self.store.floor())
     }
 
     /// Permanently removes all records up to `version`, unless that has already been done.
@@ -326,6 +351,19 @@ impl<S> ReplicaStore<S> {
             self.consumers.on_applied(token, mutation);
         }
         Ok(applied)
+    }
+
+    /// Like [`ReplicaStore::apply`], for a record that is already committed and may use the reserve.
+    pub fn merge(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+    ) -> Result<(), Error> {
+        if self.store.repair(token, mutation, now, Reserve::Repair)? != Applied::Superseded {
+            self.consumers.on_applied(token, mutation);
+        }
+        Ok(())
     }
 
     /// Modifies a value in place, like [`Records::patch`](crate::Records::patch), and notifies the
@@ -373,6 +411,7 @@ impl<S> ReplicaStore<S> {
     }
 
     /// Returns the replica's reply, and the WAL position that must be durable before it is sent.
+    #[inline(always)]
     fn execute(
         &mut self,
         clock: &mut HybridClock,
@@ -391,12 +430,11 @@ impl<S> ReplicaStore<S> {
             store: &mut *self.store,
             now: context.wall,
             wait_reason: &mut wait_reason,
-            promise_position: &mut self.promise_position,
             consumers: &mut self.consumers,
             reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
             rejected_bytes: &mut self.rejected_bytes,
         };
-        match self.replica.handle(&mut view, clock, context, request, token, mutation) {
+        match quorum::serve(&mut view, clock, context, request, token, mutation) {
             Ok(response) => {
                 let durable_at = self.hold_position(response.hold, token, mutation.key);
                 Ok((response, durable_at))
@@ -414,7 +452,6 @@ impl<S> ReplicaStore<S> {
         let position = match hold {
             Hold::Nothing => return None,
             Hold::Record => record()?,
-            Hold::Promise => record().unwrap_or_default().max(self.promise_position),
             Hold::Appended => self.store.appended(),
         };
         (position > self.store.durable()).then_some(position)

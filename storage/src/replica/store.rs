@@ -5,7 +5,7 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 use crate::backend::{
-    self, Accepted, Error, LogPosition, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
+    self, Accepted, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
 
@@ -49,8 +49,6 @@ pub(super) struct StoreView<'a> {
     pub(super) now: WallTime,
     /// Set if the message must wait.
     pub(super) wait_reason: &'a mut Option<WaitReason>,
-    /// WAL position of the most recent promise bound.
-    pub(super) promise_position: &'a mut LogPosition,
     pub(super) consumers: &'a mut ChangeConsumers,
     /// The reserve that a repair may use.
     pub(super) reserve: Reserve,
@@ -76,6 +74,7 @@ impl StoreView<'_> {
     }
 
     /// Notifies the consumers if the store has applied a mutation.
+    #[inline]
     fn on_result(
         &mut self,
         token: Token,
@@ -94,6 +93,7 @@ impl StoreView<'_> {
 }
 
 impl RecordStore for StoreView<'_> {
+    #[inline]
     fn latest<'a>(
         &'a mut self,
         token: Token,
@@ -112,6 +112,7 @@ impl RecordStore for StoreView<'_> {
         Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
     }
 
+    #[inline]
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, RecordError> {
         self.store.accepted(token, key).version().map_err(|OnDisk| {
             *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
@@ -119,6 +120,7 @@ impl RecordStore for StoreView<'_> {
         })
     }
 
+    #[inline]
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
         let result = self.store.apply(token, mutation, self.now);
         self.on_result(token, mutation, result)
@@ -129,17 +131,7 @@ impl RecordStore for StoreView<'_> {
         self.on_result(token, mutation, result)
     }
 
-    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
-        self.store.promise(through).map_err(|error| self.classify_error(error))?;
-        assert!(self.store.promised() >= through);
-        *self.promise_position = self.store.appended();
-        Ok(())
-    }
-
-    fn promise_bound(&self) -> Version {
-        self.store.promised()
-    }
-
+    #[inline]
     fn flush_cutoff(&self) -> Version {
         self.store.floor()
     }

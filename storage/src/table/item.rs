@@ -30,7 +30,7 @@ use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_proven
 use std::slice;
 
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime, receipts};
+use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime};
 
 use crate::arena::VALUE_ALIGNMENT;
 use crate::backend::Patch;
@@ -395,8 +395,8 @@ impl<'a> Item<'a> {
     /// even if its key has none.
     pub(crate) fn key_expiry(self) -> Option<WallTime> {
         let expires_at = self.expires_at()?;
-        match receipts::split(self.value_type(), self.value()?) {
-            (ValueType::Hash, value, _) => Fields::new(value).key_expiry(Some(expires_at)),
+        match (self.value_type(), self.value()?) {
+            (ValueType::Hash, value) => Fields::new(value).key_expiry(Some(expires_at)),
             _ => Some(expires_at),
         }
     }

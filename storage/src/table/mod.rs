@@ -35,6 +35,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use bytes::Bytes;
 use fastrand::Rng;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use crate::backend::Patch;
@@ -93,8 +94,12 @@ pub(crate) struct Totals {
     /// Items that are not tombstones.
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
-    /// The expiring items that also have an [`Item::key_expiry`].
+    /// The expiring items that also have an [`Item::key_expiry`] and are not hidden.
     pub(crate) volatile_key_count: u64,
+    /// The hidden records among `key_count` and among `expiring_key_count`.
+    pub(crate) hidden_count: u64,
+    pub(crate) expiring_hidden_count: u64,
+    /// Excludes hidden records.
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
     /// Bytes of keys and values, excluding tombstones.
@@ -108,11 +113,14 @@ impl Totals {
     fn for_item(slot: HeapSlot, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
-        let expires_at = if is_tombstone { None } else { item.expires_at() };
+        let is_hidden = !is_tombstone && is_hidden(item.key());
+        let expires_at = if is_tombstone || is_hidden { None } else { item.expires_at() };
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
-            volatile_key_count: u64::from(slot.has_expiry() && item.key_expiry().is_some()),
+            volatile_key_count: u64::from(expires_at.is_some() && item.key_expiry().is_some()),
+            hidden_count: u64::from(is_hidden),
+            expiring_hidden_count: u64::from(is_hidden && slot.has_expiry()),
             expiry_sum_ms: expires_at.map_or(0, |it| it.as_millis().into()),
             tombstone_count: u64::from(is_tombstone),
             payload_bytes: if is_tombstone { 0 } else { item.payload_bytes() },
@@ -124,6 +132,8 @@ impl Totals {
         self.key_count += other.key_count;
         self.expiring_key_count += other.expiring_key_count;
         self.volatile_key_count += other.volatile_key_count;
+        self.hidden_count += other.hidden_count;
+        self.expiring_hidden_count += other.expiring_hidden_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
         self.tombstone_count += other.tombstone_count;
         self.payload_bytes += other.payload_bytes;
@@ -135,6 +145,8 @@ impl Totals {
         self.key_count -= other.key_count;
         self.expiring_key_count -= other.expiring_key_count;
         self.volatile_key_count -= other.volatile_key_count;
+        self.hidden_count -= other.hidden_count;
+        self.expiring_hidden_count -= other.expiring_hidden_count;
         self.expiry_sum_ms -= other.expiry_sum_ms;
         self.tombstone_count -= other.tombstone_count;
         self.payload_bytes -= other.payload_bytes;

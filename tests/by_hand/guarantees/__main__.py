@@ -69,7 +69,7 @@ def main():
     parser.add_argument("binary", nargs="?", type=lambda path: Path(path).resolve(), help="the gridkv binary")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="checks whose module.name contains one of these")
     parser.add_argument("--nodes", type=int, choices=(3, 5), help="leave out clusters of the other size")
-    parser.add_argument("--previous", type=Path, metavar="BINARY", help="the release that the upgrade check starts on")
+    parser.add_argument("--previous", type=Path, metavar="BINARY", help="the release (after 0.2.0) to upgrade from")
     parser.add_argument("--list", action="store_true", help="print the checks and their promises")
     arguments = parser.parse_args()
     selected = [

@@ -4,8 +4,79 @@ import re
 import tarfile
 import time
 
-from client import Load, Skip, at, expect, expect_none, until
-from harness import PORTS, REPOSITORY, check
+from client import Load, Skip, at, expect, expect_none, failed, until
+from harness import MIXED, PORTS, REPOSITORY, check
+
+
+@check(storage=MIXED)
+def transfers_keep_their_sum(cluster):
+    """A transaction or script over one hash tag is atomic and isolated, across crashes, failover and slot migration."""
+    cluster.start()
+    tag, replicas = cluster.tag()
+    keys, seen = [f"{tag}{i}" for i in range(3)], set()
+    script = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
+
+    def audit(balances):
+        expect(sum(int(balance or 0) for balance in balances) == 0, f"the balances are {balances}")
+        seen.add(tuple(balances))
+
+    def step(worker, i):
+        source, target = keys[i % 3], keys[(i + 1) % 3]
+        transaction = [("MULTI",), ("DECRBY", source, i), ("INCRBY", target, i), ("EXEC",)]
+        cluster.any().pipeline(transaction if worker % 2 else [("EVAL", script, 2, source, target, i)])
+        if not failed(balances := cluster.any()("MGET", *keys)):
+            audit(balances)
+
+    with Load(step) as load:
+        fail_over(cluster, replicas[0], load)
+        cluster.disturb(load)
+        cluster.add().start()
+        cluster.settle()
+        load.advance()
+    audit(cluster.any().must("MGET", *keys))
+    expect(len(seen) > 20, f"only {len(seen)} different balances were read")
+
+
+def fail_over(cluster, leader, load):
+    """Under load: SIGSTOP and resume the preferred leader, then kill -9 and restart it."""
+    load.advance()
+    for fault in leader.pause, leader.kill:
+        fault()
+        time.sleep(2)
+        cluster.revive()
+        until(lambda: leader.metric("cluster_led_slots"), f"leadership to return to {leader}")
+        load.advance()
+
+
+@check()
+def contention_causes_no_error(cluster):
+    """Contention never causes an error."""
+    cluster.start(request_timeout="10s")  # A busy machine must not cause timeouts.
+    commands = [("SET", "k", 1), ("INCR", "k"), ("GET", "k"), ("EXPIRE", "k", 100), ("DEL", "k")]
+
+    def step(worker, i):
+        command = at(("one", "quorum", "all", "linearizable")[worker % 4], *commands[(worker + i) % 5])
+        expect(not failed(reply := cluster.any()(*command)), f"{command} answered {reply}")
+
+    with Load(step, workers=48) as load:
+        load.advance(100)
+
+
+@check(storage=MIXED)
+def failover_causes_no_error(cluster):
+    """While a healthy majority of a slot's replicas is connected, their clients see pauses, not errors, unless a pause
+    exceeds `--request-timeout` or the level needs more replicas.
+    """
+    cluster.start()
+    tag, (leader, *survivors) = cluster.tag()
+
+    def step(worker, i):
+        # The key without braces is in the same slot, and takes plain writes.
+        replies = survivors[worker % 2].client.pipeline([("INCR", f"{tag}{worker}"), ("SET", tag[1:-1], i)])
+        expect(replies == [i + 1, "OK"], f"step {i} answered {replies}")
+
+    with Load(step) as load:
+        fail_over(cluster, leader, load)
 
 
 @check()

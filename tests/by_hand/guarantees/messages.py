@@ -34,13 +34,13 @@ def concurrent_hash_fields_are_kept(cluster):
 
 @check(storage=["file"])
 def request_with_id_takes_effect_once(cluster):
-    """A request with an ID takes effect only once, through any node and across crashes, for as long as its value
-    exists.
+    """A request with an ID takes effect only once, through any node and across crashes, for two minutes or until
+    `FLUSHALL`.
     """
     nodes, answers = cluster.start(skew=True), {}
 
     def step(worker, i):
-        request = ("GRIDKV", "ONCE", f"id{i}", "INCR", f"counter{worker}:{i // 100}")  # A key keeps 1,300 answers.
+        request = ("GRIDKV", "ONCE", f"id{i}", "INCR", f"counter{worker}:{i // 100}")
         for _ in range(2):
             (answers[request],) = until(lambda: not failed(reply := cluster.any()(*request)) and [reply], "an answer")
             expect(answers[request] == i % 100 + 1, f"{request} answered {answers[request]}")

@@ -1,44 +1,15 @@
-//! Takeover and replication of batches: Multi-Paxos with a log of length one.
-//!
-//! A batch has a number, a version and whole records, all of that version. It enters a store only
-//! once it is *chosen*, that is, accepted by a quorum in one term. Every change to a [`Head`] is
-//! durable before a message that depends on it is sent.
-//!
-//! - **C1.** A replica ignores `Prepare` and `Accept` below its promised term. A higher term
-//!   becomes its promise and ends its own leadership. A restart ends leadership too.
-//! - **C2.** A candidate is a current replica. It promises a new term itself, sends `Prepare`, and
-//!   collects the heads of a quorum. It gives up if one of them has applied more than it has.
-//! - **C3.** Among the open batches with its next number, it adopts the one accepted in the highest
-//!   term, and proposes it unchanged in its own term.
-//! - **C4.** It then proposes an *opening batch* of its own, which may be empty. Once that is
-//!   chosen, no batch of an earlier term can be, and the leader is *serving*.
-//! - **C5.** A leader executes batch n on its store after applying n - 1. The version is above that
-//!   of n - 1, of every record in the store, and of every floor or cut that the node has passed.
-//! - **C6.** A leader accepts a batch itself before it sends `Accept`, so that a batch never exists
-//!   only in the network, where garbage collection and snapshots cannot wait for it.
-//! - **C7.** `Accept` names the id of n - 1. A replica whose open batch has that id applies it. If
-//!   it has now applied n - 1, it makes n its open batch and votes. It also votes if this very
-//!   batch is the last that it applied. Otherwise it does not vote.
-//! - **C8.** With a quorum of votes, the leader applies the batch, replies to the clients and sends
-//!   `Chosen`. Applying merges the records by version and advances the head, atomically.
+//! Elections and batches: rules C1 to C6.
 
 use crate::history::Milestone;
 use crate::omission::Omission::*;
 use crate::state::{
-    Batch, BatchId, Body, Head, Leader, NodeId, Phase, Record, Set, Term, UNTAGGED, World,
+    Ballot, Batch, Body, Head, Leader, NodeId, Phase, Record, Records, Set, Term, UNTAGGED, World,
 };
 
 impl World {
     /// C1. Returns false if the message must be ignored.
-    fn promise(&mut self, me: NodeId, term: Term) -> bool {
-        if !self.can_vote(me) || term < self.nodes[me].head.promised {
-            return false;
-        }
-        let node = &mut self.nodes[me];
-        if term > node.head.promised {
-            (node.head.promised, node.leader) = (term, None);
-        }
-        true
+    pub(crate) fn promise(&mut self, me: NodeId, term: Term) -> bool {
+        self.can_vote(me) && self.nodes[me].raise_promise(term)
     }
 
     fn leader_in(&self, me: NodeId, term: Term) -> Option<Leader> {
@@ -46,13 +17,13 @@ impl World {
     }
 
     pub(crate) fn restart(&mut self, me: NodeId) {
-        (self.nodes[me].leader, self.nodes[me].pass) = (None, None);
+        let node = &mut self.nodes[me];
+        (node.leader, node.pass, node.abandoned) = (None, None, None);
         if self.omits(ForgetPromise) {
             self.nodes[me].head.promised = Term::default();
         }
     }
 
-    /// C2.
     pub(crate) fn campaign(&mut self, me: NodeId) {
         let view = self.nodes[me].view;
         let term = Term { epoch: view.epoch, counter: self.now, leader: me };
@@ -64,131 +35,199 @@ impl World {
 
     pub(crate) fn on_prepare(&mut self, me: NodeId, term: Term) {
         if self.promise(me, term) {
-            let node = &self.nodes[me];
-            self.send(me, term.leader, Body::Promise(node.head, node.store[UNTAGGED]));
+            self.send(me, term.leader, Body::Promise(self.nodes[me].head));
         }
     }
 
-    /// C2, C3 and P4.
-    pub(crate) fn on_promise(&mut self, me: NodeId, from: NodeId, head: Head, record: Record) {
+    /// C2. Any quorum will do, even one without the candidate.
+    pub(crate) fn on_promise(&mut self, me: NodeId, from: NodeId, head: Head) {
         let leader = self.leader_in(me, head.promised);
         let Some(mut leader) = leader.filter(|it| it.phase == Phase::Preparing) else { return };
-        let applied = self.nodes[me].head.applied.number;
-        if head.applied.number > applied && !self.omits(LaggingLeader) {
-            self.nodes[me].leader = None;
-            return;
-        }
-        if !self.omits(NoResolution) {
-            self.merge_above_horizon(me, record);
-        }
-        if let Some((term, batch)) = head.open
-            && batch.id.number == applied + 1
-            && leader.adopted.is_none_or(|(best, _)| term > best && !self.omits(IgnoreTerm))
-            && !self.omits(NoAdoption)
-        {
-            leader.adopted = head.open;
+        if head.rank() > leader.highest.rank() {
+            leader.highest = head;
         }
         leader.votes.insert(from);
+        if !self.is_quorum(me, leader.votes) {
+            self.nodes[me].leader = Some(leader);
+            return;
+        }
+        let Head { accepted, is_open, mut batch, .. } = leader.highest;
+        let id = Ballot { term: head.promised, sequence: 0 };
+        let may_abandon = self.nodes[me].abandoned == Some(accepted) || self.omits(NoAdoption);
+        let is_abandoned = is_open && may_abandon && batch.id == accepted;
+        self.history.reach(Milestone::BatchAbandoned, is_abandoned);
+        leader.has_adopted = is_open && !is_abandoned;
+        if !leader.has_adopted {
+            let sequence = batch.id.sequence.saturating_sub(u16::from(is_abandoned));
+            let mut history = self.ballots[batch.history].clone();
+            history.extend((sequence > 0).then_some(Ballot { sequence, ..batch.id }));
+            self.nodes[me].observe(batch.version);
+            let (version, history) = (self.new_version(me), self.intern(history));
+            batch = Batch { id, version, history, ..Batch::default() };
+        }
+        self.propose(me, Leader { phase: Phase::Opening, ..leader }, id, batch);
+    }
+
+    /// C3 and C6. Returns the leader if it can run a command, and starts a fetch if it needs one.
+    pub(crate) fn ready_leader(&mut self, me: NodeId) -> Option<Leader> {
+        let leader = self.nodes[me].leader.filter(|it| it.phase == Phase::Idle)?;
+        if leader.is_current || self.omits(NoFetch) {
+            return Some(leader);
+        }
+        self.nodes[me].leader =
+            Some(Leader { phase: Phase::Fetching, votes: Set(1 << me), ..leader });
+        self.send_round(me);
+        None
+    }
+
+    pub(crate) fn on_fetch(&mut self, me: NodeId, leader: Head) {
+        if self.promise(me, leader.promised) {
+            self.apply_if_committed(me, self.nodes[me].head, leader);
+            self.send(
+                me,
+                leader.promised.leader,
+                Body::Fetched(leader.promised, self.nodes[me].store),
+            );
+        }
+    }
+
+    pub(crate) fn on_fetched(&mut self, me: NodeId, from: NodeId, term: Term, records: Records) {
+        let leader = self.leader_in(me, term);
+        let Some(mut leader) = leader.filter(|it| it.phase == Phase::Fetching) else { return };
+        self.merge_above_horizon(me, records);
+        leader.votes.insert(from);
         if self.is_quorum(me, leader.votes) {
-            leader.phase = Phase::Opening;
-            match leader.adopted {
-                Some((_, batch)) if self.omits(NoReaccept) => self.apply(me, batch),
-                Some((_, batch)) => return self.propose(me, Phase::Adopting, batch),
-                None => {}
-            }
+            (leader.phase, leader.is_current) = (Phase::Idle, true);
         }
         self.nodes[me].leader = Some(leader);
     }
 
-    /// C4 and C5. Runs a transaction that reads all keys, and writes or deletes `keys`.
+    /// C4, C5 and R2. Runs a transaction that reads all keys, and writes or deletes `keys`.
     pub(crate) fn execute(&mut self, me: NodeId, keys: Set, is_live: bool) {
-        let Some(Leader { phase, in_flight: None, .. }) = self.nodes[me].leader else { return };
-        if phase < Phase::Opening {
-            return;
+        let Some(leader) = self.ready_leader(me) else { return };
+        let Head { accepted, batch: previous, .. } = self.nodes[me].head;
+        let mut history = self.ballots[previous.history].clone();
+        history.extend((previous.id.term != accepted.term).then_some(previous.id));
+        if leader.is_history_obsolete || self.omits(EarlyPruning) {
+            self.history.reach(Milestone::HistoryPruned, history.len() > 1);
+            history = history.pop().filter(|_| leader.has_adopted).into_iter().collect();
         }
         let version = if self.omits(VersionFromWallClock) {
             self.wall_clock(me)
         } else {
             self.new_version(me)
         };
-        let node = &self.nodes[me];
-        let id = BatchId { number: node.head.applied.number + 1, version, epoch: node.view.epoch };
-        let batch = Batch { id, keys, is_live };
-        self.history.executed(batch, node.store);
-        self.propose(me, phase, batch);
+        let store = self.nodes[me].store;
+        let witness = if keys.has(UNTAGGED) { Record::default() } else { store[UNTAGGED] };
+        let id = Ballot { sequence: accepted.sequence + 1, ..accepted };
+        let batch = Batch { id, version, history: self.intern(history), keys, is_live, witness };
+        self.history.executed(batch, store);
+        self.propose(me, Leader { phase: Phase::Proposing, ..leader }, id, batch);
     }
 
-    /// C6.
-    fn propose(&mut self, me: NodeId, phase: Phase, batch: Batch) {
-        self.nodes[me].leader = Some(Leader { phase, in_flight: Some(batch), ..Leader::default() });
-        if !self.omits(SendBeforeAccepting) {
-            self.accept(me, batch);
-        }
-        self.send_accept(me);
+    fn propose(&mut self, me: NodeId, leader: Leader, ballot: Ballot, batch: Batch) {
+        self.nodes[me].leader =
+            self.accept(me, ballot, batch).then_some(Leader { votes: Set(0), ..leader });
+        self.send_round(me);
     }
 
-    pub(crate) fn send_accept(&mut self, me: NodeId) {
-        if let Some(Leader { in_flight: Some(batch), .. }) = self.nodes[me].leader {
-            let Head { promised: term, applied: previous, .. } = self.nodes[me].head;
-            self.broadcast(me, Body::Accept { term, batch, previous });
+    pub(crate) fn send_round(&mut self, me: NodeId) {
+        let head = self.nodes[me].head;
+        match self.nodes[me].leader.map(|it| it.phase) {
+            Some(Phase::Opening | Phase::Proposing) => {
+                self.broadcast(me, Body::Accept(head.accepted, head.batch));
+            }
+            Some(Phase::Fetching) => self.broadcast(me, Body::Fetch(head)),
+            _ => {}
         }
     }
 
-    /// C7.
-    pub(crate) fn on_accept(&mut self, me: NodeId, term: Term, batch: Batch, previous: BatchId) {
-        if !self.promise(me, term) {
-            return;
+    pub(crate) fn on_accept(&mut self, me: NodeId, ballot: Ballot, batch: Batch) {
+        if self.promise(me, ballot.term) && self.accept(me, ballot, batch) {
+            self.send(me, ballot.term.leader, Body::Accepted(ballot, self.nodes[me].store));
         }
-        if let Some((_, open)) = self.nodes[me].head.open
-            && open.id.number == previous.number
-            && (open.id == previous || self.omits(NoPreviousId))
+    }
+
+    /// G2. Returns true if the replica votes, which it does even if it has missed batches.
+    fn accept(&mut self, me: NodeId, ballot: Ballot, batch: Batch) -> bool {
+        let accepted = self.nodes[me].head.accepted;
+        if ballot <= accepted {
+            return ballot == accepted;
+        }
+        if let Some(sequence) = ballot.sequence.checked_sub(1) {
+            self.on_commit(me, Ballot { sequence, ..ballot });
+        }
+        if batch.id == ballot && batch.keys != Set(0) && batch.version <= self.nodes[me].view.fence
         {
-            self.apply(me, open);
+            return false;
         }
-        if self.omits(AcceptOverGap) && self.nodes[me].head.applied.number < previous.number {
-            self.nodes[me].advance(previous);
-        }
-        let applied = self.nodes[me].head.applied;
-        if applied.number == previous.number {
-            self.accept(me, batch);
-        } else if applied != batch.id {
-            return;
-        }
-        self.send(me, term.leader, Body::Accepted(term, batch));
+        self.replace_head(
+            me,
+            Head { promised: ballot.term, accepted: ballot, is_open: true, batch },
+        );
+        true
     }
 
-    fn accept(&mut self, me: NodeId, batch: Batch) {
-        let earlier = self.nodes[me].head.unsettled.filter(|_| !self.omits(ReplacementSettles));
-        let head = &mut self.nodes[me].head;
-        self.history.reach(Milestone::OpenBatchReplaced, head.open.is_some_and(|it| it.1 != batch));
-        head.open = Some((head.promised, batch));
-        head.unsettled = earlier.into_iter().chain([batch.id.version]).min();
-        if self.omits(ApplyOnAccept) {
-            batch.keys.iter().for_each(|key| self.nodes[me].merge(key, batch.record()));
+    /// C4 and G1.
+    pub(crate) fn replace_head(&mut self, me: NodeId, head: Head) {
+        self.apply_if_committed(me, self.nodes[me].head, head);
+        let node = &mut self.nodes[me];
+        let earlier = node.unsettled_since.filter(|_| head.accepted.sequence == 0);
+        node.unsettled_since = head.is_open.then_some(earlier.unwrap_or(self.now));
+        node.head = head;
+        if head.is_open {
+            node.observe(head.batch.version);
         }
     }
 
-    /// C8.
-    pub(crate) fn on_accepted(&mut self, me: NodeId, from: NodeId, term: Term, batch: Batch) {
-        let leader = self.leader_in(me, term);
-        let Some(mut leader) = leader.filter(|it| it.in_flight == Some(batch)) else { return };
-        leader.votes.insert(from);
-        if self.is_quorum(me, leader.votes) {
-            let is_adopted = leader.phase == Phase::Adopting;
-            leader.phase = if is_adopted { Phase::Opening } else { Phase::Serving };
-            leader.in_flight = None;
-            self.apply(me, batch);
-            self.broadcast(me, Body::Chosen(batch));
-            batch.keys.iter().for_each(|key| self.history.acknowledged(key, batch.record()));
-            self.history.reach(Milestone::AdoptedAcrossEpochs, batch.id.epoch < term.epoch);
-            self.history.reach(Milestone::ChosenWhileMigrating, self.nodes[me].view.is_migrating());
+    /// C4. Applies the open batch of `head` if `proof` shows that it was committed.
+    pub(crate) fn apply_if_committed(&mut self, me: NodeId, head: Head, proof: Head) {
+        let (id, later) = (head.batch.id, proof.batch.id);
+        let is_listed = self.ballots[proof.batch.history].iter().any(|it| it.covers(id));
+        let is_committed = later.covers(id) && (later != id || !proof.is_open)
+            || is_listed && !self.omits(NoHistory);
+        if head.is_open && (is_committed || self.omits(ApplyWithoutProof)) {
+            self.history.reach(Milestone::CommittedByHistory, is_listed);
+            self.apply(me, head.batch);
+        }
+    }
+
+    /// C3, C5 and C6. The store in a vote stands for its digest.
+    pub(crate) fn on_accepted(&mut self, me: NodeId, from: NodeId, ballot: Ballot, store: Records) {
+        let Some(mut leader) = self.leader_in(me, ballot.term) else { return };
+        let (head, view) = (self.nodes[me].head, self.nodes[me].view);
+        leader.voters.insert(from);
+        leader.is_history_obsolete |= leader.voters == view.replicas();
+        if leader.is_proposing() && ballot == head.accepted {
+            leader.votes.insert(from);
+            leader.digests[from] = store;
+            let equal = leader.votes.filter(|it| leader.digests[it] == leader.digests[me]);
+            if ballot.sequence == 0 && equal.has(me) && self.is_quorum(me, equal) {
+                (leader.is_current, leader.is_history_obsolete) = (true, true);
+            }
+            if self.is_quorum(me, leader.votes) {
+                leader.phase = Phase::Idle;
+                self.history.committed(head.batch);
+                self.on_commit(me, ballot);
+                self.broadcast(me, Body::Commit(ballot));
+                self.history
+                    .reach(Milestone::AdoptedAcrossEpochs, head.batch.id.term.epoch < view.epoch);
+                self.history.reach(Milestone::ChosenWhileMigrating, view.is_migrating());
+            }
         }
         self.nodes[me].leader = Some(leader);
     }
 
-    pub(crate) fn apply(&mut self, me: NodeId, batch: Batch) {
+    pub(crate) fn on_commit(&mut self, me: NodeId, ballot: Ballot) {
+        let head = self.nodes[me].head;
+        if head.is_open && ballot.covers(head.accepted) {
+            self.apply(me, head.batch);
+            (self.nodes[me].head.is_open, self.nodes[me].unsettled_since) = (false, None);
+        }
+    }
+
+    fn apply(&mut self, me: NodeId, batch: Batch) {
         self.history.applied(batch);
-        batch.keys.iter().for_each(|key| self.nodes[me].merge(key, batch.record()));
-        self.nodes[me].advance(batch.id);
+        self.merge_above_horizon(me, batch.records());
     }
 }

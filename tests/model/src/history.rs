@@ -13,8 +13,8 @@ pub(crate) enum Invariant {
     LaterWritesWin,
     /// 1 and 2: a read at `quorum` sees every acknowledged write.
     QuorumReadsAreCurrent,
-    /// 3: all replicas apply the same sequence of batches.
-    OneBatchPerNumber,
+    /// 3: a replica applies only committed batches.
+    StoresAreCommitted,
     /// 3: a leader's read sees everything acknowledged, or returned by a leader, before it started.
     LeaderReadsAreCurrent,
     /// 3: so does a chosen batch.
@@ -23,7 +23,7 @@ pub(crate) enum Invariant {
     BatchesAreSerial,
     /// 4: a leader's read returns the result of a prefix of the batches.
     ReadsAreAtomic,
-    /// 4: so does a restore, from one part or from several.
+    /// 4: so does a restore, from the parts of all members.
     SnapshotsAreAtomic,
     /// 4: all parts together hold every batch up to the cut, whenever it is chosen, and every plain
     /// write that was acknowledged before the request.
@@ -37,9 +37,10 @@ pub(crate) enum Invariant {
 /// Events that some schedule must reach. Otherwise the invariants might hold vacuously.
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 pub(crate) enum Milestone {
-    OpenBatchReplaced,
+    BatchAbandoned,
+    HistoryPruned,
     AdoptedAcrossEpochs,
-    GapClosedByPass,
+    CommittedByHistory,
     PlainWriteWithLeader,
     PlainWriteWithoutLeader,
     StaleLeaderReads,
@@ -124,11 +125,13 @@ impl History {
     }
 
     pub(crate) fn applied(&mut self, batch: Batch) {
-        if let Some(earlier) = self.chosen.get(usize::from(batch.id.number) - 1) {
-            return self.check(Invariant::OneBatchPerNumber, earlier.batch == batch);
-        }
-        let index = self.pending.iter().position(|it| it.batch == batch);
-        let execution = self.pending.remove(index.expect("the batch was executed"));
+        self.check(Invariant::StoresAreCommitted, self.pending.iter().all(|it| it.batch != batch));
+    }
+
+    /// Records that a leader has a quorum for `batch`. Opening batches and repetitions are ignored.
+    pub(crate) fn committed(&mut self, batch: Batch) {
+        let Some(index) = self.pending.iter().position(|it| it.batch == batch) else { return };
+        let execution = self.pending.remove(index);
         let wins = batch.keys.iter().all(|key| batch.record() > execution.input[key]);
         self.check(
             Invariant::BatchesAreSerial,
@@ -136,17 +139,16 @@ impl History {
         );
         self.check(Invariant::BatchesAreCurrent, execution.is_current);
         self.check(Invariant::LaterWritesWin, wins);
-        self.check(
-            Invariant::SnapshotsAreComplete,
-            batch.id.version > self.cut || batch.keys.0 == 0,
-        );
+        self.check(Invariant::SnapshotsAreComplete, batch.version > self.cut || batch.keys.0 == 0);
         self.chosen.push(execution);
+        batch.keys.iter().for_each(|key| self.acknowledged(key, batch.record()));
+        self.make_visible(UNTAGGED, batch.witness);
         self.check_lost_updates();
     }
 
     fn check_lost_updates(&mut self) {
         let is_lost = self.chosen.iter().filter(|it| it.batch.keys.has(UNTAGGED)).any(|it| {
-            let missed = it.input[UNTAGGED].version + 1..it.batch.id.version;
+            let missed = it.input[UNTAGGED].version + 1..it.batch.version;
             self.visible_versions.iter().any(|version| missed.contains(version))
         });
         self.check(Invariant::NoLostUpdate, !is_lost);
@@ -204,12 +206,9 @@ impl History {
         self.before_snapshot = self.acknowledged[UNTAGGED];
     }
 
-    pub(crate) fn restored(&mut self, records: Records) {
-        self.check(Invariant::SnapshotsAreAtomic, self.is_atomic(records));
-    }
-
     pub(crate) fn snapshot_completed(&mut self, cut: Version, records: Records) {
-        let count = self.chosen.partition_point(|it| it.batch.id.version <= cut);
+        self.check(Invariant::SnapshotsAreAtomic, self.is_atomic(records));
+        let count = self.chosen.partition_point(|it| it.batch.version <= cut);
         let has_plain = self.unpurged(UNTAGGED, records[UNTAGGED]) >= self.before_snapshot;
         self.check(Invariant::SnapshotsAreComplete, has_plain && self.is_result_of(count, records));
         self.reach(Milestone::SnapshotExcludesBatch, (1..self.chosen.len()).contains(&count));

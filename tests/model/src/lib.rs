@@ -1,17 +1,5 @@
-//! An executable model of the slot-leader protocol. **The engine does not implement this protocol
-//! yet**: it runs CASPaxos for each key. This package is the specification of its replacement.
-//!
-//! Each slot has a leader that executes commands once and replicates batches of their effects.
-//! Plain writes of untagged keys stay leaderless. Each module states its rules and implements them:
-//!
-//! | rules | module | subject |
-//! |---|---|---|
-//! | C | [`consensus`] | takeover and batches |
-//! | P, R | [`clients`] | plain writes and reads |
-//! | A | [`repair`] | catch-up and anti-entropy |
-//! | M | [`membership`] | quorums, slot migration and lost disks |
-//! | G | [`tombstones`] | tombstone garbage collection |
-//! | S | [`snapshots`] | snapshots |
+//! An executable model of the slot-leader protocol. Comments cite the rules in
+//! `cluster/src/leader/mod.rs`. [`snapshots`] adds one rule.
 //!
 //! To read the code as the protocol, take every `self.omits(..)` as false. The tests enable one
 //! [omission] at a time and require a violation.
@@ -35,13 +23,10 @@
 //! because counterexamples are too deep for an exhaustive search: a pass is evidence, not proof.
 //!
 //! Each step is durable at once, and clocks never go back. A read at `quorum`, the repair of one
-//! key and the pinning of all logs take one step each. Not modelled are execution ahead of the
-//! batch in flight, forwarding, leases, expiry, `FLUSHALL`, rolled-back directories, removal of
+//! key and the pinning of all logs take one step each. Not modelled are fetches of single keys,
+//! the end of fetching through anti-entropy, the loss of a majority of the disks,
+//! forwarding, leases, expiry, `FLUSHALL`, rolled-back directories, removal of
 //! dead members, changes of the replication factor, and atomicity over several untagged keys.
-//!
-//! **The rules are incomplete once a majority of the replicas is recovering.** Promise 1 no longer
-//! applies then, but the slot must still return to service, and M3 waits for a batch that no quorum
-//! can choose. An implementation needs a further rule for this case.
 //!
 //! # Running
 //!

@@ -108,7 +108,7 @@ impl World {
             Kind::TakeOver => _ = self.take_over(node, set),
             Kind::Campaign => self.campaign(node),
             Kind::Update | Kind::Delete => self.execute(node, set, kind == Kind::Update),
-            Kind::Resend => self.send_accept(node),
+            Kind::Resend => self.send_round(node),
             Kind::PlainWrite => self.plain_write(node, set),
             Kind::LeaderRead => self.leader_read(node),
             Kind::QuorumRead => self.quorum_read(node, set),
@@ -138,15 +138,17 @@ impl World {
     }
 
     pub(crate) fn deliver(&mut self, Message { from, to, epoch, body, .. }: Message) {
-        if epoch != self.nodes[to].view.epoch && !self.omits(Omission::IgnoreEpoch) {
+        if epoch != self.nodes[to].view.epoch {
             return;
         }
         match body {
             Body::Prepare(term) => self.on_prepare(to, term),
-            Body::Promise(head, record) => self.on_promise(to, from, head, record),
-            Body::Accept { term, batch, previous } => self.on_accept(to, term, batch, previous),
-            Body::Accepted(term, batch) => self.on_accepted(to, from, term, batch),
-            Body::Chosen(batch) => self.on_chosen(to, batch),
+            Body::Promise(head) => self.on_promise(to, from, head),
+            Body::Accept(ballot, batch) => self.on_accept(to, ballot, batch),
+            Body::Accepted(ballot, store) => self.on_accepted(to, from, ballot, store),
+            Body::Commit(ballot) => self.on_commit(to, ballot),
+            Body::Fetch(head) => self.on_fetch(to, head),
+            Body::Fetched(term, records) => self.on_fetched(to, from, term, records),
             Body::Confirm(index) => self.on_confirm(to, index),
             Body::Write(index) => self.on_write(to, index),
         }
@@ -200,10 +202,10 @@ impl Model for SlotLeaders {
         properties! {
             always:
             WritesSurvive, NoLostUpdate, LaterWritesWin, QuorumReadsAreCurrent,
-            OneBatchPerNumber, LeaderReadsAreCurrent, BatchesAreCurrent, BatchesAreSerial,
+            StoresAreCommitted, LeaderReadsAreCurrent, BatchesAreCurrent, BatchesAreSerial,
             ReadsAreAtomic, SnapshotsAreAtomic, SnapshotsAreComplete, ProgressIsPossible, NoResurrection;
             sometimes:
-            OpenBatchReplaced, AdoptedAcrossEpochs, GapClosedByPass, PlainWriteWithLeader,
+            BatchAbandoned, HistoryPruned, AdoptedAcrossEpochs, CommittedByHistory, PlainWriteWithLeader,
             PlainWriteWithoutLeader, StaleLeaderReads, ReadOfUnacknowledgedWrite,
             QuorumReadAfterPurge, ChosenWhileMigrating, MigrationCancelled, MigratedWithLeader,
             MigratedWithoutLeader, RecoveredWithLeader, RecoveredWhileMigrating, SnapshotWaits,

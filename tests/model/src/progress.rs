@@ -41,7 +41,7 @@ impl World {
         self.now += 1;
         self.campaign(me);
         self.deliver_all(connected);
-        self.execute(me, Set(0), true);
+        self.ready_leader(me);
         self.deliver_all(connected);
         self.is_serving(me)
     }

@@ -62,57 +62,89 @@ pub(crate) struct Term {
     pub leader: NodeId,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
-pub(crate) struct BatchId {
-    pub number: u16,
-    pub version: Version,
-    /// The epoch in which the batch was executed.
-    pub epoch: u16,
+#[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd, Hash)]
+pub(crate) struct Ballot {
+    pub term: Term,
+    pub sequence: u16,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+impl Ballot {
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.term == other.term && other.sequence <= self.sequence
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Batch {
-    pub id: BatchId,
+    pub id: Ballot,
+    pub version: Version,
+    /// An index into [`World::ballots`].
+    pub history: usize,
     pub keys: Set,
     /// False if the batch deletes its keys.
     pub is_live: bool,
+    pub witness: Record,
 }
 
 impl Batch {
     pub(crate) fn record(self) -> Record {
-        Record { version: self.id.version, is_live: self.is_live }
+        Record { version: self.version, is_live: self.is_live }
+    }
+
+    pub(crate) fn records(self) -> Records {
+        let mut records = untagged(self.witness);
+        self.keys.iter().for_each(|key| records[key] = self.record());
+        records
     }
 }
 
-/// A replica's durable consensus state. It is never repaired or restored.
+pub(crate) fn untagged(record: Record) -> Records {
+    std::array::from_fn(|key| if key == UNTAGGED { record } else { Record::default() })
+}
+
+/// A replica's durable consensus state. The records of the batch are used only while it is open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Head {
     pub promised: Term,
-    pub applied: BatchId,
-    /// The accepted successor of `applied`, and the term in which it was accepted.
-    pub open: Option<(Term, Batch)>,
-    /// The lowest version of all batches accepted since `applied` last advanced.
-    pub unsettled: Option<Version>,
+    pub accepted: Ballot,
+    pub is_open: bool,
+    pub batch: Batch,
+}
+
+impl Head {
+    pub(crate) fn rank(self) -> (Ballot, bool) {
+        (self.accepted, !self.is_open)
+    }
 }
 
 /// The volatile state of a candidate or leader. Its term is [`Head::promised`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Leader {
     pub phase: Phase,
-    /// The replicas that have promised or, after that phase, have accepted `in_flight`.
     pub votes: Set,
-    /// The open batch to adopt, among the promises so far.
-    pub adopted: Option<(Term, Batch)>,
-    pub in_flight: Option<Batch>,
+    /// The replicas that have accepted any batch in this term.
+    pub voters: Set,
+    pub digests: [Records; NODE_COUNT_MAX],
+    pub highest: Head,
+    pub has_adopted: bool,
+    pub is_history_obsolete: bool,
+    pub is_current: bool,
+}
+
+impl Leader {
+    pub(crate) fn is_proposing(&self) -> bool {
+        matches!(self.phase, Phase::Opening | Phase::Proposing)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd, Hash)]
 pub(crate) enum Phase {
     #[default]
     Preparing,
-    Adopting,
     Opening,
-    Serving,
+    Idle,
+    Fetching,
+    Proposing,
 }
 
 /// An anti-entropy pass in progress.
@@ -120,8 +152,6 @@ pub(crate) enum Phase {
 pub(crate) struct Pass {
     pub peer: NodeId,
     pub next_key: Key,
-    /// The batch up to which the store will be complete after the pass.
-    pub target: BatchId,
 }
 
 /// What the members agree on by a separate consensus, which the model takes as given.
@@ -159,8 +189,11 @@ pub(crate) struct Node {
     pub pass: Option<Pass>,
     /// The peers with which a pass has completed in this view.
     pub compared: Set,
-    /// True if one of those peers had promised a term.
-    pub has_seen_term: bool,
+    pub abandoned: Option<Ballot>,
+    pub unsettled_since: Option<u32>,
+    pub fence_learned_at: u32,
+    /// An upper bound of the versions on the disk that this node has lost.
+    pub lost: Version,
     /// The floor to report in this view's garbage collection round.
     pub floor: Version,
     /// This node's part of a snapshot, until it rolls its log.
@@ -171,12 +204,14 @@ pub(crate) struct Node {
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 pub(crate) struct Part {
     pub cut: Version,
+    pub cut_at: Option<u32>,
     pub records: Records,
 }
 
 /// A cluster-wide snapshot: the union of the parts that have been rolled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Snapshot {
+    pub settled: Set,
     pub rolled: Set,
     pub records: Records,
 }
@@ -184,7 +219,7 @@ pub(crate) struct Snapshot {
 impl Node {
     /// Stores and logs a record, unless it is superseded.
     pub(crate) fn merge(&mut self, key: Key, record: Record) {
-        self.clock = self.clock.max(record.version);
+        self.observe(record.version);
         if record > self.store[key] {
             self.store[key] = record;
             if let Some(part) = self.part.as_mut().filter(|it| record.version <= it.cut) {
@@ -193,14 +228,33 @@ impl Node {
         }
     }
 
-    pub(crate) fn advance(&mut self, applied: BatchId) {
-        self.clock = self.clock.max(applied.version);
-        self.head = Head { applied, open: None, unsettled: None, ..self.head };
+    pub(crate) fn observe(&mut self, version: Version) {
+        self.clock = self.clock.max(version);
+    }
+
+    /// C1. Returns false if a higher term has been promised.
+    pub(crate) fn raise_promise(&mut self, term: Term) -> bool {
+        if term > self.head.promised {
+            self.end_term();
+            self.head.promised = term;
+        }
+        term == self.head.promised
+    }
+
+    pub(crate) fn end_term(&mut self) {
+        if self.leader.take().is_some_and(|it| it.is_proposing()) {
+            self.abandoned = Some(self.head.accepted);
+        }
+    }
+
+    /// G1.
+    pub(crate) fn is_settled(&self, time: u32) -> bool {
+        self.unsettled_since.is_none_or(|since| since > time)
     }
 
     /// Returns the version of the open batch, if it writes `key`.
     pub(crate) fn open_version(&self, key: Key) -> Option<Version> {
-        self.head.open.filter(|(_, it)| it.keys.has(key)).map(|(_, it)| it.id.version)
+        Some(self.head.batch.records()[key].version).filter(|it| self.head.is_open && *it > 0)
     }
 }
 
@@ -216,14 +270,12 @@ pub(crate) struct Message {
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 pub(crate) enum Body {
     Prepare(Term),
-    Promise(Head, Record),
-    Accept {
-        term: Term,
-        batch: Batch,
-        previous: BatchId,
-    },
-    Accepted(Term, Batch),
-    Chosen(Batch),
+    Promise(Head),
+    Accept(Ballot, Batch),
+    Accepted(Ballot, Records),
+    Commit(Ballot),
+    Fetch(Head),
+    Fetched(Term, Records),
     /// An index into [`World::reads`].
     Confirm(usize),
     /// An index into [`World::writes`].
@@ -241,10 +293,13 @@ pub(crate) struct Read {
 }
 
 /// A plain write of [`UNTAGGED`].
-#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Write {
     pub record: Record,
     pub replies: [Option<Term>; NODE_COUNT_MAX],
+    pub recovering: Set,
+    /// The highest term whose serving leader has replied.
+    pub serving: Option<Term>,
     /// For the checker: true if the version is above everything acknowledged before the write.
     pub is_newest: bool,
 }
@@ -260,6 +315,8 @@ pub(crate) struct World {
     pub topology: Topology,
     /// The floors reported in the current garbage collection round.
     pub floors: [Option<Version>; NODE_COUNT_MAX],
+    /// The histories of batches (C4).
+    pub ballots: Vec<Vec<Ballot>>,
     pub snapshot: Snapshot,
     pub reads: Vec<Read>,
     pub writes: Vec<Write>,
@@ -272,7 +329,14 @@ impl World {
         let current = Set((1 << replica_count) - 1);
         let topology = Topology { epoch: 1, current, next: current, ..Topology::default() };
         let nodes = vec![Node { view: topology, ..Node::default() }; replica_count + 1];
-        Self { omission, nodes, topology, ..Self::default() }
+        Self { omission, nodes, topology, ballots: vec![Vec::new()], ..Self::default() }
+    }
+
+    pub(crate) fn intern(&mut self, history: Vec<Ballot>) -> usize {
+        if self.ballots.last() != Some(&history) {
+            self.ballots.push(history);
+        }
+        self.ballots.len() - 1
     }
 
     pub(crate) fn omits(&self, omission: Omission) -> bool {

@@ -1,19 +1,7 @@
-//! Tombstone garbage collection, after `cluster/src/topology/gc.rs`.
-//!
-//! - **G1.** A member that learns of a round notes its *floor*: its clock, but below its
-//!   [unsettled](crate::state::Head::unsettled) version. A batch is settled only when its number is
-//!   applied. Replacing it is not enough, because a later leader may still adopt it elsewhere.
-//! - **G2.** A member reports its floor after new passes with all peers. When all members have
-//!   reported, the lowest floor becomes the *fence*, and two rounds later the *horizon*. A new
-//!   epoch restarts the round. No round completes during a migration or a recovery.
-//! - **G3.** Replicas reject plain writes and read repairs up to the fence, but never batches. They
-//!   purge tombstones up to the horizon.
-//! - **G4.** The records of P4 and R2 are ignored up to the horizon, because they may have been
-//!   deleted and purged in transit. The fence does not apply: above the horizon, an acknowledged
-//!   write may still be missing locally.
+//! Tombstone garbage collection (G1, G2), after `cluster/src/topology/gc.rs`.
 
 use crate::omission::Omission::*;
-use crate::state::{Node, NodeId, Record, UNTAGGED, World};
+use crate::state::{Node, NodeId, Records, World};
 
 impl World {
     pub(crate) fn start_round(&mut self) {
@@ -22,15 +10,11 @@ impl World {
     }
 
     /// G1.
-    pub(crate) fn note_floor(&mut self, me: NodeId) {
-        let now = self.new_version(me);
-        let unsettled = self.nodes[me].head.unsettled.filter(|_| !self.omits(FloorIgnoresOpen));
-        self.nodes[me].floor = unsettled.map_or(now, |it| now.min(it - 1));
-    }
-
-    /// G2.
     pub(crate) fn report_floor(&mut self, me: NodeId) {
-        let Node { view, compared, floor, .. } = self.nodes[me];
+        let Node { view, compared, floor, fence_learned_at, .. } = self.nodes[me];
+        if !self.nodes[me].is_settled(fence_learned_at) && !self.omits(ReportWhileUnsettled) {
+            return;
+        }
         let has_compared = view.current.iter().all(|it| it == me || compared.has(it));
         if view != self.topology || !self.is_stable() || view.current.has(me) && !has_compared {
             return;
@@ -55,7 +39,6 @@ impl World {
         }
     }
 
-    /// G3.
     pub(crate) fn purge(&mut self, me: NodeId) {
         let node = &mut self.nodes[me];
         for (key, record) in node.store.iter_mut().enumerate() {
@@ -68,12 +51,12 @@ impl World {
         }
     }
 
-    /// G4.
-    pub(crate) fn merge_above_horizon(&mut self, me: NodeId, record: Record) {
-        let view = self.nodes[me].view;
-        let limit = if self.omits(ResolutionObeysFence) { view.fence } else { view.horizon };
-        if record.version > limit || self.omits(ResolutionIgnoresHorizon) {
-            self.nodes[me].merge(UNTAGGED, record);
+    /// G2.
+    pub(crate) fn merge_above_horizon(&mut self, me: NodeId, records: Records) {
+        for (key, record) in records.into_iter().enumerate() {
+            if record.version > self.nodes[me].view.horizon || self.omits(NoHorizon) {
+                self.nodes[me].merge(key, record);
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use gridkv_storage::file::{RestoreWindow, ShardCopy, read_copies};
 
 use super::event::Event;
 use super::store;
-use super::world::World;
+use super::world::{Node, World};
 use crate::history::logical_value;
 
 /// Time needed for the backup request to reach all nodes.
@@ -50,6 +50,8 @@ enum NodeProgress {
     /// roll its logs. `rolled` counts the logs rolled so far.
     Started {
         rolled: usize,
+        /// When the clocks were advanced past the cut.
+        cut_at: Option<Instant>,
     },
     /// The node waits for its logs to become durable up to these positions.
     Rolled(Vec<LogPosition>),
@@ -109,7 +111,11 @@ impl World {
             completed_at: self.now,
             cut,
             runs: self.nodes.iter().map(|it| it.run).collect(),
-            progress: self.nodes.iter().map(|_| NodeProgress::Started { rolled: 0 }).collect(),
+            progress: self
+                .nodes
+                .iter()
+                .map(|_| NodeProgress::Started { rolled: 0, cut_at: None })
+                .collect(),
             copies: Vec::new(),
         });
         self.schedule(STEP_INTERVAL, Event::Backup);
@@ -163,15 +169,26 @@ impl World {
     /// Advances one node's part of a backup as far as currently possible.
     fn back_up_node(&mut self, node: usize, backup: &mut Backup) {
         let now = self.node_now(node);
+        let is_settled = |(host, progress): (&Node, &NodeProgress)| match progress {
+            NodeProgress::Started { cut_at, .. } => {
+                host.process.as_ref().zip(*cut_at).is_some_and(|(it, at)| it.is_settled(at))
+            }
+            _ => true,
+        };
+        let are_all_settled = self.nodes.iter().zip(&backup.progress).all(is_settled);
         let host = &mut self.nodes[node];
         // Running another node may have triggered a cluster-wide power failure.
         let Some(process) = &mut host.process else { return };
         match &mut backup.progress[node] {
-            NodeProgress::Started { rolled } => {
+            NodeProgress::Started { rolled, cut_at } => {
                 if now.wall <= backup.cut.wall() + self.options.drift_max {
                     return;
                 }
                 process.advance_clock_past(backup.cut);
+                cut_at.get_or_insert(now.at);
+                if !are_all_settled {
+                    return;
+                }
                 let mut stores = process.stores_mut();
                 for (_, store) in stores.iter_mut().skip(*rolled) {
                     if store.roll().is_err() {

@@ -206,6 +206,7 @@ impl World {
     pub(super) fn start_clients(&mut self) {
         self.clients.is_enabled = true;
         self.schedule(Duration::ZERO, Event::Scan);
+        self.schedule(Duration::ZERO, Event::Bank);
         for client in 0..self.options.client_count {
             let pause = self.clients.think_time();
             self.schedule(pause, Event::Client(client));

@@ -7,12 +7,10 @@ use gridkv_cluster::topology::Change;
 use gridkv_storage::Eviction;
 
 use super::history::{OpKind, OpOutcome, Operation, wall_at};
-use super::network::USER_TIMEOUT;
 use super::options::{Backend, Options};
 use super::world::World;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 fn formed_cluster(node_count: usize, backend: Backend) -> World {
     let options = Options {
@@ -41,33 +39,6 @@ fn run_on_keys(world: &mut World, node: usize, kind: OpKind, keys: &[usize]) -> 
         matches!(outcome, OpOutcome::Acknowledged(_) | OpOutcome::Found(Some((_, Some(_)))))
     };
     started.into_iter().filter(|(_, index)| is_done(*index)).map(|(key, _)| key).collect()
-}
-
-/// After a forwarded command times out, later commands use another proposer.
-#[test]
-fn commands_avoid_an_unreachable_proposer() {
-    for (from, to) in [(2, 0), (0, 2)] {
-        let mut world = formed_cluster(3, Backend::Memory);
-        world.network.cut(world.now, from, to);
-        let cut_at = world.now;
-        for key in 0.. {
-            if world.now > cut_at + USER_TIMEOUT * 3 {
-                break;
-            }
-            let increment = world.probe_operation(0, key, OpKind::Increment, Level::Linearizable);
-            world.start_operation(increment);
-            world.run_for(REQUEST_INTERVAL);
-        }
-        world.run_for(REQUEST_TIMEOUT * 2);
-        let is_done = |it: &&Operation| matches!(it.outcome, OpOutcome::Acknowledged(_));
-        let operations = &world.history.operations;
-        let failed = operations.iter().filter(|it| !is_done(it));
-        let last =
-            failed.map(|it| it.invoked_at).max().expect("the third node proposes some of them");
-        let outage = last.saturating_since(cut_at);
-        let outage_max = REQUEST_TIMEOUT + Duration::from_millis(200);
-        assert!(outage < outage_max, "n{from} to n{to}: {outage:?}");
-    }
 }
 
 /// Two of five nodes are partitioned away and keep serving the keys for which they hold two

@@ -28,6 +28,7 @@ use crate::history::logical_value;
 use crate::options::{Backend, Options};
 use crate::process::OP_COUNT_MAX;
 use crate::shared_reads::SharedReads;
+use crate::transfers;
 
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Number of slots scanned per event loop iteration for values that have expired on every node's
@@ -40,6 +41,8 @@ pub(crate) enum Call {
     Get,
     Set { value: Vec<u8>, expires_at: Option<WallTime> },
     Delete,
+    Transfer([usize; 2]),
+    Audit,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,11 +148,6 @@ impl Core {
     /// Returns `true` if no requests or replies are pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.machine.is_idle()
-    }
-
-    /// Returns the number of per-key promises that this core's replicas hold.
-    pub(crate) fn promise_count(&self) -> usize {
-        self.machine.shards.iter().map(Shard::promise_count).sum()
     }
 
     /// Returns the number of messages waiting for a store and of replies waiting for a WAL.
@@ -276,12 +274,6 @@ impl Core {
         self.drain();
     }
 
-    /// Notifies the core that a command could not be sent.
-    pub(crate) fn on_unsent(&mut self, now: Now, id: u64) {
-        self.with_replication(|it, shards| it.on_send_failed(now, shards, id));
-        self.drain();
-    }
-
     /// Handles a frame of messages. `remote` is the sender's wall clock time.
     pub(crate) fn on_messages(
         &mut self,
@@ -294,19 +286,6 @@ impl Core {
         self.with_replication(|it, _| it.on_peer_clock(now, from, remote));
         self.with_replication(|it, shards| it.on_messages(now, shards, from, link, body))
             .expect("delivered messages are intact");
-        self.drain();
-    }
-
-    /// Handles commands forwarded by another node.
-    pub(crate) fn on_commands(&mut self, now: Now, link: LinkId, body: &[u8]) {
-        self.with_replication(|it, shards| it.on_commands(now, shards, link, body))
-            .expect("delivered commands are intact");
-        self.drain();
-    }
-
-    pub(crate) fn on_command_replies(&mut self, now: Now, from: NodeId, body: &[u8]) {
-        self.with_replication(|it, shards| it.on_command_replies(now, shards, from, body))
-            .expect("delivered replies are intact");
         self.drain();
     }
 
@@ -395,7 +374,7 @@ impl Job for SimulatedCall {
     fn access(&self) -> Access {
         match self.call {
             Call::Get => Access::Read,
-            Call::Set { .. } | Call::Delete => Access::Write,
+            _ => Access::Write,
         }
     }
 
@@ -427,6 +406,8 @@ impl Job for SimulatedCall {
                 let options = SetOptions::default().with_expiry(expiry);
                 shard.set_with(&self.key, value, &options).map(|_| None)
             }
+            Call::Transfer(accounts) => transfers::transfer(shard, *accounts).map(|()| None),
+            Call::Audit => transfers::audit(shard).map(Some),
             Call::Delete => shard.delete(&self.key).map(|existed| existed.then(Vec::new)),
         });
     }
@@ -449,8 +430,8 @@ impl Job for SimulatedCall {
         let Self { tag, call, result: found, version, completions, .. } = *self;
         let found = outcome.and_then(|()| found.expect("a successful job has run"));
         let result = found.map(|found| match call {
-            Call::Get => CallResult::Found(version, found),
-            Call::Set { .. } => CallResult::Written(version),
+            Call::Get | Call::Audit => CallResult::Found(version, found),
+            Call::Set { .. } | Call::Transfer(_) => CallResult::Written(version),
             Call::Delete => CallResult::Deleted(version, found.is_some()),
         });
         completions.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));

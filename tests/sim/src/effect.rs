@@ -26,8 +26,6 @@ pub(super) struct Route {
 pub(super) struct Frame {
     /// Requests and replies about keys.
     pub(super) messages: Vec<u8>,
-    /// Forwarded commands, or replies to them.
-    pub(super) commands: Vec<u8>,
 }
 
 #[derive(Debug)]

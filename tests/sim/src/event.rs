@@ -59,6 +59,8 @@ pub(super) enum Event {
     Backup,
     /// The scan of all keys takes its next step.
     Scan,
+    /// The next transfer or audit starts.
+    Bank,
     Start(usize),
     Resume(usize),
     /// A fault begins.
@@ -83,7 +85,12 @@ impl Event {
             }
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadAtExpiry(_) => None,
             Self::ReadAtLeaseHolders(_) => None,
-            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Scan => None,
+            Self::Fault(_)
+            | Self::Heal(_)
+            | Self::Operator
+            | Self::Backup
+            | Self::Scan
+            | Self::Bank => None,
         }
     }
 }

@@ -12,9 +12,8 @@ use crate::driver::CallResult;
 use crate::effect::Completion;
 use crate::world::WALL_START;
 
-/// Length of a hash field name. Once a hash has three such fields, its changes are replicated as
-/// deltas.
-const FIELD_BYTES: usize = 1_400;
+/// Length of a hash field name.
+const FIELD_BYTES: usize = 100;
 
 /// The kinds of operations that clients run on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -292,7 +291,6 @@ impl Operation {
 /// its own field and the result is the sum of all fields, so dropping another client's field shows
 /// up as a lost increment.
 pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
-    let (value_type, value, _) = gridkv_cluster::receipts::split(value_type, value);
     if value_type == ValueType::String {
         return value.to_vec();
     }

@@ -17,6 +17,7 @@
 //! | `driver` | delivers events to one core, as the engine's event loop does |
 //! | `scans` | a client that scans all keys in the cluster |
 //! | [`standalone`] | a separate simulation of one node with transactions, scans and snapshots |
+//! | [`schedules`] | a separate simulation of one slot under adversarial message schedules |
 //! | `mail` | messages between the cores of a node |
 //! | `store` | the stores of a node's shards |
 //! | `network` | the network between nodes |
@@ -26,7 +27,8 @@
 //! | `loss_tracker` | tracks data loss and limits simultaneous losses |
 //! | `majority` | checks that a majority makes progress without the other nodes |
 //! | `membership` | membership changes |
-//! | `cuts` | tests of specific network partitions |
+//! | `cuts`, `failover` | tests of specific faults |
+//! | `transfers` | transactions over one hash tag |
 //! | `clients`, `history` | client operations and their results |
 //! | `linear` | the linearizability checker |
 //! | `edn` | exports histories for external checkers |
@@ -46,6 +48,8 @@ mod edn;
 mod effect;
 mod epilogue;
 mod event;
+#[cfg(test)]
+mod failover;
 mod history;
 mod idle;
 mod injector;
@@ -65,6 +69,7 @@ mod requests;
 mod rollback;
 pub mod scale;
 mod scans;
+pub mod schedules;
 mod scheduling;
 #[cfg(test)]
 mod seeds;
@@ -76,6 +81,7 @@ mod stream;
 pub mod swim;
 mod timed_faults;
 mod trace;
+mod transfers;
 mod world;
 
 use std::io::Write;
@@ -195,26 +201,24 @@ fn token_of(key: &[u8]) -> Token {
 
 /// Probes that a large batch of runs must reach at least once.
 const REQUIRED_PROBES: &[&str] = &[
-    "adopt",
-    "two uncertain tries",
-    "overtaken read",
-    "overtaken accept",
-    "raised floor",
-    "unsure below the floor",
-    "accept without a promise",
-    "epoch change inside a round",
     "mark during an excerpt",
     "write made again",
     "write superseded",
     "pipeline retried",
-    "deletion of nothing is written",
-    "delta applied",
-    "delta without its base",
-    "newest value was left out",
     "read under a lease",
-    "a leased key has changed",
-    "a lease was waited out",
-    "the holder of a lease is repaired",
+    "an election waits for a lease",
+    "a batch is adopted",
+    "a batch is abandoned",
+    "the history commits an open batch",
+    "an open batch is transferred",
+    "a leader fetches keys",
+    "a leader times out",
+    "a group is in doubt",
+    "a receipt answers a group",
+    "a slot is reserved",
+    "a plain write needs a leader",
+    "a plain read meets an open batch",
+    "a deletion supersedes a write that it did not see",
 ];
 
 /// Panics if a batch of `seed_count` seeds exercised any kind of event too rarely.
@@ -243,7 +247,9 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     for counter in ["power cuts", "stores lost when a peer had missed", "backups"] {
         at_least(counter, seed_count / 50);
     }
-    for counter in ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes"] {
+    for counter in
+        ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes", "audits"]
+    {
         at_least(&format!("checked: {counter}"), seed_count / 50);
     }
     at_least("moves", seed_count / 2);

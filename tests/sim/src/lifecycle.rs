@@ -61,6 +61,7 @@ impl World {
         let core_count = self.options.layouts[node].cores;
         let host = &mut self.nodes[node];
         host.process = Some(Process::new(&self.options, host, core_count, member, stores, seed));
+        crate::properties::replicas_keep_their_votes(self, node);
         self.trace.record(self.now, [9, node as u64, run]);
         self.trace.log(self.now, || format!("n{node} starts its run {run}"));
         self.report.count("starts");

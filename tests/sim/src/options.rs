@@ -283,8 +283,7 @@ impl Options {
         self.draw_epilogue();
         self.draw_address_changes();
         self.draw_leases();
-        // The previous protocol version migrates slots without regard to zones.
-        self.has_zones = !self.has_upgrades && stream(self.seed, "zones").u8(..3) == 0;
+        self.has_zones = stream(self.seed, "zones").u8(..3) == 0;
     }
 
     /// Enables read leases in a third of the runs. If wall clocks are inaccurate, monotonic clocks

@@ -1,5 +1,6 @@
 //! The phases of a run, from cluster formation to the final checks.
 
+use crate::driver::Call;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,6 +61,7 @@ impl World {
         self.inject_bit_rot();
         self.run_anti_entropy();
         properties::replicas_match_before_reads(self);
+        self.call_bank(0, Call::Audit);
         self.read_all_keys();
         properties::check(self);
         properties::tombstones_are_collected(self);

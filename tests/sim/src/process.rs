@@ -54,7 +54,6 @@ pub(super) struct Endpoint {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     pub(super) ops: usize,
-    pub(super) promises: usize,
     pub(super) parked: usize,
     pub(super) held_replies: usize,
 }
@@ -63,17 +62,9 @@ impl Usage {
     /// Raises each count to at least that of `other`.
     pub(super) fn raise_to(&mut self, other: Self) {
         self.ops = self.ops.max(other.ops);
-        self.promises = self.promises.max(other.promises);
         self.parked = self.parked.max(other.parked);
         self.held_replies = self.held_replies.max(other.held_replies);
     }
-}
-
-/// A message or command that could not be sent.
-#[derive(Debug, PartialEq, Eq)]
-enum Unsent {
-    Message(NodeId),
-    Command(u64),
 }
 
 /// A survey of all cores. The same request may start another survey while this one is in progress.
@@ -91,7 +82,7 @@ pub(super) struct Process {
     inboxes: Inboxes,
     /// For each core, the peer shards whose connection is known to be broken.
     broken: Vec<BTreeSet<(MemberId, usize)>>,
-    unsent: VecDeque<(usize, Unsent)>,
+    unsent: VecDeque<(usize, NodeId)>,
     /// Outgoing request frames, keyed by core, peer address, shard and peer.
     requests: BTreeMap<(usize, SocketAddr, usize, MemberId), Frame>,
     replies: BTreeMap<Route, Frame>,
@@ -158,7 +149,7 @@ impl Process {
         }
     }
 
-    fn replications(&self) -> impl Iterator<Item = &Replication> {
+    pub(super) fn replications(&self) -> impl Iterator<Item = &Replication> {
         self.cores.iter().map(Core::replication)
     }
 
@@ -267,6 +258,11 @@ impl Process {
         self.cores.iter().map(Core::tombstone_count).sum()
     }
 
+    /// See [`Replication::is_settled`].
+    pub(super) fn is_settled(&self, time: Instant) -> bool {
+        self.replications().all(|it| it.is_settled(time))
+    }
+
     /// Returns the number of commands forwarded to other nodes.
     pub(super) fn forwarded_count(&self) -> u64 {
         self.replications().map(Replication::forwarded_count).sum()
@@ -276,8 +272,7 @@ impl Process {
         let mut usage = Usage::default();
         for core in &self.cores {
             let (parked, held_replies) = core.held_counts();
-            usage.ops += core.replication().coordinator().op_count();
-            usage.promises += core.promise_count();
+            usage.ops += core.replication().request_count();
             usage.parked += parked;
             usage.held_replies += held_replies;
         }
@@ -406,8 +401,6 @@ impl Process {
         }
         let core = self.layout.core_of_shard(shard);
         self.on_messages(now, core, link, remote, &frame.messages);
-        self.core_mut(core).on_commands(now, link, &frame.commands);
-        self.drain_core(core);
     }
 
     /// Handles a frame of replies for a core of this node.
@@ -419,9 +412,6 @@ impl Process {
         frame: &Frame,
     ) {
         self.on_messages(now, core, LinkId(0), remote, &frame.messages);
-        let Some(node) = self.node_id_of(core, remote.0) else { return };
-        self.core_mut(core).on_command_replies(now, node, &frame.commands);
-        self.drain_core(core);
     }
 
     fn on_messages(
@@ -504,10 +494,7 @@ impl Process {
             }
             while let Some((core, unsent)) = self.unsent.pop_front() {
                 has_worked = true;
-                match unsent {
-                    Unsent::Message(node) => self.core_mut(core).on_peer_lost(now, node),
-                    Unsent::Command(id) => self.core_mut(core).on_unsent(now, id),
-                }
+                self.core_mut(core).on_peer_lost(now, unsent);
                 self.drain_core(core);
             }
             while let Some(update) = self.updates.pop_front() {
@@ -612,25 +599,27 @@ impl Process {
     fn on_replication_output(&mut self, core: usize, output: ReplicationOutput) {
         match output {
             ReplicationOutput::PeerRequest { to, request: ask, mutation } => {
-                let unsent = (core, Unsent::Message(to.node));
+                let mut messages = Vec::new();
+                message::push_request(ask, &mutation, &mut messages);
+                self.on_replication_output(
+                    core,
+                    ReplicationOutput::PeerRequests { to, messages, count: 1 },
+                );
+            }
+            ReplicationOutput::PeerRequests { to, messages, .. } => {
+                let unsent = (core, to.node);
                 if let Some(frame) = self.request_frame(core, to) {
-                    message::push_request(ask, &mutation, &mut frame.messages);
+                    frame.messages.extend(messages);
                 } else if !self.unsent.contains(&unsent) {
                     self.unsent.push_back(unsent);
                 }
             }
-            ReplicationOutput::Command { to, id, encoded: entry } => {
-                match self.request_frame(core, to) {
-                    Some(frame) => frame.commands.extend_from_slice(&entry),
-                    None => self.unsent.push_back((core, Unsent::Command(id))),
-                }
+            ReplicationOutput::PeerReplies { link, messages, .. } => {
+                self.reply_frame(link).messages.extend(messages);
             }
             ReplicationOutput::PeerReply { link, reply, record } => {
                 let record = record.as_deref().unwrap_or_default();
                 message::push_reply(reply, record, &mut self.reply_frame(link).messages);
-            }
-            ReplicationOutput::CommandReply { link, encoded: entry } => {
-                self.reply_frame(link).commands.extend_from_slice(&entry);
             }
             ReplicationOutput::Recovered { .. } => {
                 self.updates.push_back(MemberUpdate::CaughtUp { core });

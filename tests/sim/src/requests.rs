@@ -4,7 +4,7 @@
 //! effect twice, or that returns anything other than the result of its single execution.
 
 use gridkv_core::acl::User;
-use gridkv_core::commands::key_transaction::encode;
+use gridkv_core::commands::slot_transaction::encode;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::transaction::Transaction;
 
@@ -22,7 +22,6 @@ impl World {
     fn is_idempotent(&self, index: usize, operation: &Operation) -> bool {
         let options = &self.options;
         let keeps_replies = options.is_within_tolerance
-            && !options.has_upgrades
             && options.faults.flush.is_none()
             && options.faults.wild_jump.is_none();
         keeps_replies && operation.kind == OpKind::Increment && !index.is_multiple_of(3)
@@ -50,7 +49,8 @@ impl World {
             _ if request_id.is_some() => Transaction::single(command(args[0]), &args),
             _ => return plain,
         };
-        encode(&transaction, &key, &User::default_user(None), request_id)
+        let user = User::default_user(None);
+        encode(&transaction, &key, &user, request_id).into_iter().map(Vec::from).collect()
     }
 
     /// Retries a completed operation through the next node if its outcome is unknown or its reply

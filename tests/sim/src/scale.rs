@@ -82,14 +82,21 @@ fn balanced_topology(world: &World, count: usize) -> Topology {
         let member = new_member(node, (host.id(node), host.address), host.store_id, 1);
         Member { weight: host.weight, ..member }
     };
-    let mut topology = Topology::bootstrap(7, super::TOKEN_SECRET, 3, member(0));
+    with_members(Topology::bootstrap(7, super::TOKEN_SECRET, 3, member(0)), (1..count).map(member))
+}
+
+/// Adds members to a topology and completes all migrations.
+pub(super) fn with_members(
+    mut topology: Topology,
+    members: impl Iterator<Item = Member>,
+) -> Topology {
     let mut apply = |change: Change| {
         if let Ok(Some(next)) = topology.apply(&change) {
             topology = next;
         }
         topology.clone()
     };
-    let mut latest = (1..count).map(|node| apply(Change::Join(member(node)))).last();
+    let mut latest = members.map(|member| apply(Change::Join(member))).last();
     while let Some(moving) = latest.take().filter(|it| it.migrating_count() > 0) {
         let mut first = 0;
         let mut filled = Vec::new();

@@ -11,7 +11,7 @@ use gridkv_cluster::quorum::{QuorumConfig, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Instant, NodeId, Token};
-use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
+use gridkv_core::scan::replicated::{Candidate, ReplicatedStep, pending_keys};
 use gridkv_storage::backend::Step;
 
 use super::event::Event;
@@ -100,6 +100,10 @@ impl World {
         if process.replica_state() != ReplicaState::Serving {
             return Some(CallReply::NotServing);
         }
+        let pending = process
+            .replications()
+            .flat_map(|it| pending_keys(call, it.pending_records()))
+            .collect();
         let (from, mut keys) = (Token(from), Vec::new());
         let after_shard = process.shard_range(from).last().next();
         let store = process.store_mut(from);
@@ -107,7 +111,7 @@ impl World {
             Step::Done(next) => {
                 keys.retain(|key| crate::token_of(key).0 <= to);
                 let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);
-                Some(CallReply::Keys(keys, next))
+                Some(CallReply::Keys(keys, next, pending))
             }
             Step::Loading(ticket) => {
                 store.release(ticket);

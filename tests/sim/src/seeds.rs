@@ -25,6 +25,7 @@ const REGRESSION_SEEDS: [(u64, &str); 5] = [
 
 /// Number of seeds that run every time.
 const FIXED_COUNT: u64 = 40;
+const SCHEDULE_COUNT: u64 = 500;
 
 fn replay_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
@@ -92,6 +93,12 @@ fn guarantees_hold_under_all_faults() {
     count += fresh_count;
     eprint_line(&format!("{count} seeds, {fresh_count} of them from {first:#x} on\n{report}"));
     assert_coverage(&report, count);
+}
+
+#[test]
+fn slot_survives_adversarial_schedules() {
+    let (report, count) = run_all(crate::schedules::run, 0..SCHEDULE_COUNT);
+    crate::schedules::assert_coverage(&report, count);
 }
 
 #[test]

@@ -5,6 +5,9 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use gridkv_cluster::Instant;
+use gridkv_cluster::wire::codec::Packed;
+use gridkv_cluster::wire::message::{self, Message, PeerRequestKind, ReplyKind};
+use gridkv_cluster::{Slot, leader};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum size of an event log, in bytes.
@@ -47,12 +50,39 @@ impl Trace {
         let _ = file.write_all(line.as_bytes());
     }
 
-    pub(super) const fn is_logging(&self) -> bool {
-        self.file.is_some()
-    }
-
     /// Returns a hash of all events so far.
     pub(super) const fn hash(&self) -> u64 {
         self.hash
     }
+}
+
+/// Describes the replication messages of a frame, one per line.
+pub(super) fn describe_messages(body: &[u8]) -> String {
+    let mut lines = Vec::new();
+    for message in message::read(body).flatten() {
+        let (header, is_envelope, record) = match message {
+            Message::PeerRequest(it, record) => {
+                (format!("{it:?}"), it.kind == PeerRequestKind::Slots, Some(record))
+            }
+            Message::Reply(it, record) => (format!("{it:?}"), it.kind == ReplyKind::Slots, record),
+        };
+        if is_envelope {
+            let entries = envelope_entries(record.and_then(|it| it.value).unwrap_or_default());
+            lines.extend(
+                entries.map(|(slot, id, message)| format!("slot {slot} #{id} {message:?}")),
+            );
+        } else {
+            lines.push(format!("{header} {record:?}"));
+        }
+    }
+    lines.join("\n    ")
+}
+
+/// Iterates over the messages for slot leaders in an envelope.
+pub(super) fn envelope_entries(
+    mut bytes: &[u8],
+) -> impl Iterator<Item = (Slot, u64, leader::Message<'_>)> {
+    std::iter::from_fn(move || {
+        Some((Slot::unpack(&mut bytes)?, u64::unpack(&mut bytes)?, Packed::unpack(&mut bytes)?))
+    })
 }

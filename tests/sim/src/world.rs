@@ -18,9 +18,8 @@ use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member;
 use gridkv_cluster::topology::Topology;
 use gridkv_cluster::topology::consensus::{Request, Response};
-use gridkv_cluster::wire::message::{self, Message};
-use gridkv_cluster::wire::{VERSION, VERSION_MIN};
-use gridkv_cluster::{Instant, MemberId, Mutation, NodeId, Now};
+use gridkv_cluster::wire::VERSION;
+use gridkv_cluster::{Instant, MemberId, NodeId, Now};
 use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -42,8 +41,9 @@ use super::properties::monitor::Monitor;
 use super::properties::quorums_count_only_valid_replies;
 use super::report::Report;
 use super::stream::stream;
-use super::trace::Trace;
+use super::trace::{Trace, describe_messages};
 use crate::scans::Scans;
+use crate::transfers::{self, Bank};
 
 /// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
@@ -146,6 +146,7 @@ pub(super) struct World {
     pub(super) injector: FaultInjector,
     pub(super) backups: Backups,
     pub(super) scans: Scans,
+    pub(super) bank: Bank,
     /// The departure in progress.
     pub(super) departure: Option<Departure>,
     /// The nodes of the majority that is currently being tested on its own.
@@ -174,6 +175,7 @@ impl World {
             injector: FaultInjector::new(&options),
             backups: Backups::default(),
             scans: Scans::new(options.seed),
+            bank: Bank::new(options.seed),
             departure: None,
             majority: Vec::new(),
             loss_tracker: LossTracker::default(),
@@ -264,6 +266,7 @@ impl World {
             Event::ReadAtLeaseHolders(key) => self.read_at_lease_holders(key),
             Event::Backup => self.advance_backup(),
             Event::Scan => self.advance_scan(),
+            Event::Bank => self.use_bank(),
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),
@@ -367,19 +370,11 @@ impl World {
     ) {
         let (from, to) = conn.direction(lane);
         let InFlightFrame { frame, wall, .. } = sent;
-        let hash = xxh3_64(&frame.messages) ^ xxh3_64(&frame.commands);
+        let hash = xxh3_64(&frame.messages);
         self.trace.record(self.now, [5 + lane as u64, to as u64, hash]);
         self.report.count("frames");
-        if self.trace.is_logging() {
-            for message in message::read(&frame.messages).flatten() {
-                let (header, record) = match message {
-                    Message::PeerRequest(it, mutation) => (format!("{it:?}"), Some(mutation)),
-                    Message::Reply(it, record) => (format!("{it:?}"), record),
-                };
-                let record = abbreviate(record.as_ref());
-                self.trace.log(self.now, || format!("n{to} <- n{from} {header} {record}"));
-            }
-        }
+        self.trace
+            .log(self.now, || format!("n{to} <- n{from} {}", describe_messages(&frame.messages)));
         self.tap(conn, &frame.messages);
         let now = self.node_now(to);
         let remote = (self.member_id(from), *wall);
@@ -532,7 +527,9 @@ impl World {
             }
             Effect::Completed { tag, end, epoch } => {
                 self.trace.log(self.now, || format!("n{node} completes {tag} {end:?}"));
-                if let Some(index) = self.history.complete(tag, self.now, end) {
+                if tag >= transfers::FIRST_TAG {
+                    self.bank.complete(self.now, tag, end);
+                } else if let Some(index) = self.history.complete(tag, self.now, end) {
                     quorums_count_only_valid_replies(self, index, epoch);
                     self.on_completed(index);
                 }
@@ -551,8 +548,8 @@ impl World {
         }
     }
 
-    fn send_frame(&mut self, conn: ConnectionId, lane: usize, now: Now, frame: Frame) {
-        self.report.add("bytes sent", (frame.messages.len() + frame.commands.len()) as u64);
+    pub(super) fn send_frame(&mut self, conn: ConnectionId, lane: usize, now: Now, frame: Frame) {
+        self.report.add("bytes sent", frame.messages.len() as u64);
         if let Some(at) = self.network.send(self.now, conn, lane, now.wall, frame) {
             let generation = self.network.links[&conn].generation;
             self.schedule_at(at, Event::Deliver { conn, lane, generation });
@@ -607,15 +604,6 @@ impl World {
     }
 }
 
-/// Abbreviates a mutation for the event log.
-fn abbreviate(mutation: Option<&Mutation<'_>>) -> String {
-    let Some(mutation) = mutation else { return "-".to_owned() };
-    let Mutation { key, value, version, .. } = mutation;
-    let value = value.map(super::history::abbreviate_value);
-    let key = String::from_utf8_lossy(key);
-    format!("{key} {}.{} {value:?}", version.timestamp.0, version.node.0)
-}
-
 fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
     let spread = options.clock_spread.as_millis() as i64;
     let ppm = i64::from(options.drift_ppm);
@@ -627,7 +615,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         identity: 0,
         node_id: None,
         weight: options.weight,
-        version: if options.has_upgrades { VERSION_MIN } else { VERSION },
+        version: if options.has_upgrades { VERSION - 1 } else { VERSION },
         replaces: String::new(),
         durable_state: None,
         disks: new_disks(options, node, store),

@@ -17,10 +17,8 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Error codes which guarantee that nothing was written.
 const REFUSALS: [&str; 4] = ["NOQUORUM", "LOADING", "DISKFULL", "TRYAGAIN"];
 /// Fragments of the errors for transactions and scripts that timed out on a slow machine.
-const TIMEOUT_ERRORS: [&str; 2] = [
-    "for a single-key transaction in a cluster and changed nothing",
-    "exceeded its time limit and was rolled back",
-];
+const TIMEOUT_ERRORS: [&str; 2] =
+    ["of CPU time and changed nothing", "exceeded its time limit and was rolled back"];
 
 /// The failure reason if no connection could be established.
 pub const NO_CONNECTION: &str = "no connection";

@@ -28,7 +28,7 @@ const fn counter_allowance(noise: f64) -> Option<Allowance> {
 }
 
 /// The columns of a sample. Those without a rule are not checked for leaks.
-const METRICS: [(&str, Option<Allowance>); 13] = [
+const METRICS: [(&str, Option<Allowance>); 12] = [
     ("data, MiB", None),
     ("resident memory, MiB", Some(MEMORY)),
     ("accounted memory, MiB", Some(MEMORY)),
@@ -36,7 +36,6 @@ const METRICS: [(&str, Option<Allowance>); 13] = [
     ("threads", counter_allowance(3.0)),
     ("disk, MiB", Some(DISK)),
     ("tombstones", TOMBSTONES),
-    ("promises", counter_allowance(500.0)),
     ("disk of the others, MiB", Some(DISK)),
     ("tombstones of the others", TOMBSTONES),
     ("latency p50, ms", None),
@@ -86,7 +85,6 @@ impl Samples {
             proc_entry_count(anchor, "task")?,
             disk_bytes(&anchor.data) as f64 / MIB,
             max_metric(&page, "gridkv_tombstones ")?,
-            max_metric(&page, "gridkv_cluster_promises ")?,
             others_disk / MIB,
             others_tombstones,
             median,

@@ -1,8 +1,5 @@
 //! Core ports in a cluster: clients reach the owning core, and follow restarts, joins and upgrades.
 
-use std::collections::BTreeSet;
-
-use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, error_text, numbered_keys};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::slot_map::{SlotMap, assert_each_once, forwarded_count};
@@ -75,21 +72,4 @@ fn clients_follow_a_join() {
     assert_redirected(&before, &after);
     let main = cluster.members[joiner].program().address;
     assert!(after.masters().contains(&main) && !after.replicas().contains(&main));
-}
-
-#[test]
-fn core_ports_appear_after_the_last_upgrade() {
-    let mut cluster = start(&Spec::file().with("--protocol 18"));
-    for upgraded in 0..3 {
-        let map = cluster.wait_for_masters(3);
-        let mains: BTreeSet<_> =
-            cluster.members.iter_mut().map(|it| it.program().address).collect();
-        assert_eq!((map.masters(), map.replicas().len()), (mains, 0));
-        assert_eq!(map.connect_masters()[0].cmd("EXISTS key:1 key:2"), Value::Integer(2));
-        cluster.members[upgraded].terminate();
-        cluster.members[upgraded].unset("--protocol");
-        cluster.start_all();
-        cluster.wait_until_ready();
-    }
-    cluster.wait_for_masters(5);
 }

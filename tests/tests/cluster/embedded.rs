@@ -228,3 +228,33 @@ fn level_one_reads_in_the_callers_thread() {
     writer.clear().unwrap();
     assert_eq!(reader.get("key"), Ok(None));
 }
+
+#[test]
+fn transactions_are_atomic_from_any_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let seed = free_address();
+    let one = open(&directory.path().join("one"), seed, None);
+    let other = open(&directory.path().join("other"), free_address(), Some(seed));
+    let stores = serving_stores([&one, &other]);
+    let run = |engine: &Engine| {
+        let store = engine.handle().blocking();
+        for _ in 0..50 {
+            let difference = store.transaction("{t}", |shard| {
+                Ok::<_, Error>(shard.increment(b"{t}a", 1)? - shard.increment(b"{t}b", 1)?)
+            });
+            assert_eq!(difference, Ok(0));
+            let failed = store.transaction("{t}", |shard| {
+                shard.set(b"{t}a", b"x")?;
+                shard.set(b"other", b"x")
+            });
+            assert_eq!(failed, Err(Error::WrongTag));
+            let values = store.get_many(["{t}a", "{t}b"]).unwrap();
+            assert_eq!(values[0], values[1]);
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(&other));
+        run(&one);
+    });
+    assert_eq!(stores[0].get("{t}b"), Ok(Some("100".into())));
+}

@@ -33,22 +33,6 @@ fn fields_set_through_all_nodes_are_kept() {
 }
 
 #[test]
-fn large_hash_change_is_replicated_as_delta() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory());
-        let mut client = cluster.members[0].connect();
-        assert_eq!(client.call(&["HSET", "h", "long", &"v".repeat(500_000)]), client.cmd("HLEN h"));
-        let metric = "gridkv_cluster_link_bytes_out_total";
-        let mut sent = || cluster.members.iter_mut().map(|it| it.metric(metric)).sum::<u64>();
-        let before = sent();
-        (1..=100)
-            .for_each(|number| assert_eq!(client.cmd_text("HINCRBY h n 1"), number.to_string()));
-        let bytes = sent() - before;
-        assert!(bytes < 10_000_000, "{bytes} bytes, where whole values would be 100 MB");
-    });
-}
-
-#[test]
 fn watch_notices_an_expired_field() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     check_watch_of_expiring_field(&mut cluster.members[0].connect());

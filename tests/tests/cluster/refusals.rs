@@ -78,12 +78,18 @@ fn incompatible_protocol_version_is_reported() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let theirs = Preamble { version: 77, version_min: 76, ..Preamble::new(0, false) }.encode();
     let mut stream = TcpStream::connect(cluster.members[0].address).unwrap();
-    stream.write_all(&theirs).unwrap();
+    // The preamble of release 0.2.0.
+    let older = Preamble { version: 17, version_min: 12, ..Preamble::new(0, false) }.encode();
+    stream.write_all(&older).unwrap();
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply).unwrap();
     let reply = Preamble::decode(reply[..].try_into().unwrap());
     assert_eq!(reply.map(|it| it.version), Ok(gridkv_cluster::wire::VERSION));
-    cluster.members[0].wait_for_log(&["rejected a peer connection", "version 77"]);
+    cluster.members[0].wait_for_log(&[
+        "rejected a peer connection",
+        "version 17",
+        "stop all nodes",
+    ]);
 
     // Now the reverse: the seed has the newer version.
     let seed = free_address();

@@ -14,7 +14,7 @@ use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::utf8;
 use gridkv_tests::program::{Program, run_cli};
-use gridkv_tests::retry_on_stall;
+use gridkv_tests::{retry_on_stall, wait_for};
 
 const WRITES: [&str; 12] = [
     "SET flushed gone",
@@ -74,7 +74,7 @@ fn read(client: &mut Client, what: &str) {
     for (line, reply) in READS {
         assert_eq!(client.cmd_text(line), reply, "{line} in {what}");
     }
-    assert_eq!(client.cmd_text("GRIDKV ONCE id INCRBY counter 5"), "5", "{what}");
+    assert_eq!(client.cmd_text("GRIDKV ONCE new INCR counter"), "6", "{what}");
     assert_eq!(client.cmd_text("APPEND string !"), "7", "{what}");
 }
 
@@ -128,6 +128,9 @@ fn read_cluster(dir: &Path, release: &str) {
     cluster.start_all();
     cluster.wait_until_ready();
     read(&mut cluster.members[1].connect(), &format!("{release}, cluster"));
+    wait_for("the upgrade", || {
+        cluster.members[0].metric("gridkv_cluster_protocol_version") == u64::from(VERSION)
+    });
 }
 
 #[test]
@@ -146,7 +149,10 @@ fn data_of_all_releases_is_readable() {
         read_directories(dir.path(), release);
         retry_on_stall(|| read_cluster(dir.path(), release));
         let file = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
-        assert!(file("protocol").parse::<u16>().unwrap() >= VERSION_MIN, "{release}");
+        if file("protocol").parse::<u16>().unwrap() < VERSION_MIN {
+            // Nodes of this release are refused: see `refusals`.
+            continue;
+        }
         for sample in file("samples.txt").lines() {
             assert!(current.contains(bytes_of(sample)), "nodes of {release} send {sample}");
         }

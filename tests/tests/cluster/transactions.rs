@@ -1,122 +1,181 @@
-//! Transactions and scripts on replicated keys. A transaction modifies a single key atomically, but
-//! multiple keys in separate steps, and its replies never claim otherwise.
+//! Transactions and scripts on replicated keys. They are atomic within a slot. Keys of several slots
+//! change in separate steps, and the replies never claim otherwise.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, error_text, items, ok, simple, text};
+use gridkv_tests::client::{
+    Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
+};
 use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::wait_for;
 
-const COUNT: i64 = 60;
+const ROUND_COUNT: i64 = 40;
+const CLIENT_COUNT: i64 = 6;
 
-/// The numbers of successful operations and of operations with an unknown outcome.
-#[derive(Clone, Copy, Default)]
-struct Tally {
-    applied: i64,
-    unknown: i64,
-}
-
-impl Tally {
-    /// Repeats an operation and tallies the outcomes. `send` returns `None` if the operation had no
-    /// effect. Every reply other than an error must satisfy `is_done`.
-    fn collect(mut send: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
-        let mut tally = Self::default();
-        for attempt in 0..100 * COUNT {
-            // Races are not fair, so a client that has lost all of them keeps trying.
-            if attempt >= COUNT && tally.applied > 0 {
-                break;
-            }
-            let Some(reply) = send() else { continue };
-            match reply {
-                Value::Error(error) => tally.unknown += i64::from(is_unknown(&error)),
-                reply => {
-                    assert!(is_done(&reply), "{reply:?}");
-                    tally.applied += 1;
-                }
-            }
-        }
-        tally
-    }
-}
-
-/// Runs the same work concurrently on two clients per node.
-fn run_concurrently(cluster: &mut Cluster, work: impl Fn(&mut Client) -> Tally + Sync) -> Tally {
-    let clients: Vec<Client> = (0..6).map(|number| cluster.members[number % 3].connect()).collect();
+/// Runs `work` repeatedly and concurrently on two clients per node, with a unique number.
+fn run_concurrently(cluster: &mut Cluster, work: impl Fn(&mut Client, i64) + Sync) {
+    let clients = cluster.connect_all().into_iter().chain(cluster.connect_all());
     std::thread::scope(|scope| {
-        let work = &work;
-        let threads: Vec<_> =
-            clients.into_iter().map(|mut client| scope.spawn(move || work(&mut client))).collect();
-        threads.into_iter().fold(Tally::default(), |sum, thread| {
-            let tally = thread.join().expect("the thread succeeds");
-            assert!(tally.applied > 0, "every client makes progress");
-            Tally { applied: sum.applied + tally.applied, unknown: sum.unknown + tally.unknown }
-        })
+        for (mut client, index) in clients.zip(0..CLIENT_COUNT) {
+            let work = &work;
+            scope.spawn(move || {
+                (0..ROUND_COUNT).for_each(|round| work(&mut client, round * CLIENT_COUNT + index));
+            });
+        }
+    });
+}
+
+/// Reads two integers at once. An absent key counts as 0.
+fn read_pair(client: &mut Client) -> [i64; 2] {
+    let reply = client.cmd("MGET {t}a {t}b");
+    [0, 1].map(|index| match &items(&reply)[index] {
+        Value::Null => 0,
+        value => text(value).parse().expect("a number"),
     })
 }
 
-/// Checks on every node that `key` reflects all successful changes, plus at most those with an
-/// unknown outcome.
-fn check(cluster: &mut Cluster, key: &str, step: i64, tally: Tally) {
-    assert!(tally.applied > 0);
-    for member in &mut cluster.members {
-        let found = text(&member.connect_at("linearizable").cmd(&format!("GET {key}")));
-        let found: i64 = found.parse().expect("a number");
-        assert_eq!(found % step, 0, "{key}: a partial transaction");
-        let expected = tally.applied..=tally.applied + tally.unknown;
-        assert!(expected.contains(&(found / step)), "{key}: {found}, {expected:?}");
-    }
-}
-
-/// Returns `true` if an error means that the operation may have been applied. All other errors mean
-/// that it was not.
-fn is_unknown(error: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(error);
-    assert!(text.contains("UNKNOWN") || text.contains("NOQUORUM"), "{text}");
-    text.contains("UNKNOWN")
-}
-
-/// Transactions and scripts on a single key are atomic, whichever node runs them.
 #[test]
-fn single_key_transactions_are_atomic_across_nodes() {
-    let mut cluster = Cluster::start(3, &Spec::memory());
-    let tally = run_concurrently(&mut cluster, |client| {
-        let transaction: [&[&str]; 3] = [&["INCR", "n"], &["INCRBY", "n", "2"], &["GET", "n"]];
-        let is_atomic = |reply: &Value| {
-            let Value::Array(replies) = reply else { return false };
-            let [Value::Integer(first), Value::Integer(second), last] = &replies[..] else {
-                return false;
-            };
-            first + 2 == *second && *last == bulk(second.to_string())
-        };
-        Tally::collect(|| Some(client.try_exec(&transaction)), is_atomic)
+fn transfers_within_a_slot_keep_their_sum() {
+    let mut cluster = Cluster::start(3, &Spec::file().with("--multi strict"));
+    let script = "return redis.call('DECR', KEYS[1]) + redis.call('INCR', '{t}b')";
+    run_concurrently(&mut cluster, |client, number| {
+        let replies = client.exec(&[&["DECR", "{t}a"], &["INCR", "{t}b"]]).unwrap();
+        assert_eq!(replies.iter().map(integer::<i64>).sum::<i64>(), 0);
+        assert_eq!(client.call(&["EVAL", script, "1", "{t}a"]), Value::Integer(0));
+        let once = ["GRIDKV", "ONCE", &number.to_string(), "EVAL", script, "2", "{t}a", "{t}b"];
+        assert_eq!([client.call(&once), client.call(&once)], [0, 0].map(Value::Integer));
+        let [a, b] = read_pair(client);
+        assert_eq!(a + b, 0);
     });
-    check(&mut cluster, "n", 3, tally);
+    let total = 3 * CLIENT_COUNT * ROUND_COUNT;
+    assert_eq!(read_pair(&mut cluster.members[0].connect()), [-total, total]);
+}
 
-    let script = "redis.call('INCR', KEYS[1]) return redis.call('INCRBY', KEYS[1], ARGV[1])";
-    let tally = run_concurrently(&mut cluster, |client| {
-        let send = || Some(client.call(&["EVAL", script, "1", "scripted", "4"]));
-        Tally::collect(send, |reply| matches!(reply, Value::Integer(_)))
+#[test]
+fn multi_key_commands_are_atomic_within_slots() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    cluster.members[0].connect().cmd_ok("SET {t}0 token");
+    run_concurrently(&mut cluster, |client, number| {
+        client.cmd_ok(&format!("MSET {{t}}a {number} {{t}}b {number}"));
+        let [a, b] = read_pair(client);
+        assert_eq!(a, b);
+        assert!(matches!(client.cmd("DEL {t}a {t}b"), Value::Integer(0 | 2)));
+        assert!(matches!(client.cmd("MSETNX {t}a 1 {t}b 1"), Value::Integer(0 | 1)));
+        assert!(matches!(client.cmd("EXISTS {t}a {t}b"), Value::Integer(0 | 2)));
+        client.cmd("BITOP XOR {t}x {t}a {t}b");
+        assert_eq!(client.cmd("BITCOUNT {t}x"), Value::Integer(0));
+        client.cmd(&format!("RENAME {{t}}{} {{t}}{}", number % 2, 1 - number % 2));
+        assert_eq!(client.cmd("EXISTS {t}0 {t}1"), Value::Integer(1));
     });
-    check(&mut cluster, "scripted", 5, tally);
 }
 
 #[test]
 fn watch_holds_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let tally = run_concurrently(&mut cluster, |client| {
-        let send = || {
-            if client.cmd("WATCH n") != ok() {
-                return None;
+    run_concurrently(&mut cluster, |client, number| {
+        loop {
+            client.cmd_ok("WATCH {t}a {t}b");
+            let [a, b] = read_pair(client);
+            let key = if number % 2 == 0 { "{t}a" } else { "{t}b" };
+            if client.exec(&[&["SET", key, &(a.max(b) + 1).to_string()]]).is_some() {
+                break;
             }
-            let found: i64 = match client.cmd("GET n") {
-                Value::Error(_) => return None,
-                found => text(&found).parse().unwrap_or(0),
-            };
-            let reply = client.try_exec(&[&["SET", "n", &(found + 1).to_string()]]);
-            // Another client was faster.
-            Some(reply).filter(|reply| *reply != Value::Null)
-        };
-        Tally::collect(send, |reply| *reply == Value::Array(vec![ok()]))
+        }
     });
-    check(&mut cluster, "n", 1, tally);
+    let [a, b] = read_pair(&mut cluster.members[0].connect());
+    assert_eq!(a.max(b), CLIENT_COUNT * ROUND_COUNT);
+}
+
+#[test]
+fn only_writes_abort_a_watch() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut clients = cluster.connect_all();
+    for key in numbered_keys(12) {
+        clients[0].call_ok(&["SET", &key, "1"]);
+        clients[1].call_ok(&["WATCH", &key]);
+        assert_eq!(clients[2].cmd(&format!("GRIDKV WITH linearizable GET {key}")), bulk("1"));
+        assert_eq!(clients[2].call(&["SETNX", &key, "2"]), Value::Integer(0));
+        assert_eq!(clients[1].exec(&[&["INCR", &key]]), Some(vec![Value::Integer(2)]));
+        clients[1].call_ok(&["WATCH", &key]);
+        clients[0].call_ok(&["SET", &key, "2"]);
+        assert_eq!(clients[1].exec(&[]), None);
+    }
+}
+
+#[test]
+fn pipelined_transactions_keep_their_order() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let lines = [
+        "SET t 1",
+        "MULTI",
+        "INCR t",
+        "COPY t {t}a",
+        "EXEC",
+        "GET {t}a",
+        "RENAME {t}a {t}b",
+        "MGET t {t}b",
+        "DEL t {t}a {t}b",
+    ];
+    for mut client in cluster.connect_all() {
+        let expected = lines.map(|line| client.cmd(line));
+        assert_eq!(items(&expected[7]), ["2", "2"].map(bulk));
+        let replies = client.pipeline(lines.repeat(30).into_iter().map(String::from));
+        replies.chunks(lines.len()).for_each(|replies| assert_eq!(replies, expected));
+    }
+}
+
+#[test]
+fn rejected_slot_transaction_changes_nothing() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--max-value 1KiB"));
+    let script = "redis.call('SET', KEYS[1], 1) return redis.call('GET', ARGV[1])";
+    for mut client in cluster.connect_all() {
+        let error = error_text(&client.call(&["MSET", "{t}a", "1", "{t}b", &"x".repeat(2_000)]));
+        assert!(error.contains("max_value"), "{error}");
+        let error = error_text(&client.call(&["EVAL", script, "1", "{t}a", "other"]));
+        assert!(error.contains("does not hash to their slot"), "{error}");
+        client.cmd_ok("ACL SETUSER t on nopass ~{t}a +@all");
+        client.cmd_ok("AUTH t x");
+        let error = error_text(&client.call(&["EVAL", script, "1", "{t}a", "{t}b"]));
+        assert!(error.contains("ACL failure"), "{error}");
+        assert_eq!(client.cmd("GET {t}a"), Value::Null);
+    }
+}
+
+#[test]
+fn leader_counts_hits_and_misses() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut clients = cluster.connect_all();
+    clients[0].cmd_ok("MSET {t}a 1 {t}b 2");
+    clients[0].cmd("MGET {t}a {t}b {t}c");
+    let reports: Vec<String> = clients.iter_mut().map(|it| text(&it.cmd("INFO stats"))).collect();
+    let total = |name| reports.iter().map(|it| report_field::<u64>(it, name)).sum::<u64>();
+    assert_eq!(["keyspace_hits", "keyspace_misses"].map(total), [2, 1]);
+}
+
+#[test]
+fn snapshot_waits_for_open_batches() {
+    let mut cluster = Cluster::start(3, &Spec::file());
+    let mut client = cluster.members[0].connect();
+    // The first node leads some of these slots.
+    let increments = || numbered_keys(16).into_iter().map(|key| format!("INCR {key}"));
+    client.pipeline(increments());
+    cluster.members[1].pause();
+    cluster.members[2].pause();
+    client.pipeline(increments());
+    let error = client.cmd_error("SAVE");
+    assert!(error.contains("outcome of recent writes"), "{error}");
+    cluster.members[1].resume();
+    wait_for("a snapshot", || client.cmd("SAVE") == ok());
+}
+
+#[test]
+fn reads_at_one_need_no_leader() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut client = cluster.members[0].connect_at("one");
+    client.cmd_ok("MSET {t}a 1 {t}b 2");
+    wait_for("the local replica", || read_pair(&mut client) == [1, 2]);
+    cluster.kill_and_detect(&[1, 2]);
+    assert_eq!(read_pair(&mut client), [1, 2]);
+    client.assert_error("GRIDKV WITH quorum MGET {t}a {t}b", "NOQUORUM");
 }
 
 #[test]
@@ -138,7 +197,7 @@ fn multi_key_changes_are_stepwise_or_refused() {
     assert_eq!(client.exec(&[&["PING"]]), Some(vec![simple("PONG")]));
     let script = "return redis.call('GET', KEYS[1])";
     let error = error_text(&client.call(&["EVAL", script, "2", "a", "b"]));
-    assert_eq!(error, "ERR in a cluster a script may use only one key");
+    assert_eq!(error, "CROSSSLOT Keys in request don't hash to the same slot");
     client.cmd_ok("WATCH a");
     assert!(error_text(&client.try_exec(&transaction)).starts_with("EXECABORT "));
 
@@ -176,7 +235,7 @@ fn script_permissions_hold_on_other_nodes() {
         let Value::Error(error) = run("EVAL_RO", "APPEND") else { panic!("{key} was changed") };
         assert!(error.starts_with(b"ERR Write commands are not allowed"));
         // The internal command that nodes send each other must not bypass permissions.
-        let transaction = ["GRIDKV", "BLOCK", &key, "any", "one", "3", "SET", &key, "x"];
+        let transaction = ["GRIDKV", "BLOCK", &key, "one", "3", "SET", &key, "x"];
         for prefix in [&[][..], &["GRIDKV", "WITH", "one"]] {
             let error = error_text(&client.call(&[prefix, &transaction].concat()));
             assert!(error.starts_with("ERR unknown command"), "{key}: {error}");

@@ -107,6 +107,10 @@ fn rolling_upgrade_fails_no_request() {
 
     let mut version_of = |at: usize| cluster.members[at].metric("gridkv_cluster_protocol_version");
     wait_for("the upgrade", || (0..MEMBER_COUNT).all(|at| version_of(at) == u64::from(VERSION)));
+    if VERSION_MIN == VERSION {
+        // There is no version to downgrade to.
+        return;
+    }
     let member = &mut cluster.members[0];
     assert!(member.terminate().success());
     member.arguments.extend(old);

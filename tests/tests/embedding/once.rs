@@ -1,7 +1,7 @@
 //! Idempotent calls with a request ID, and the visibility of their stored replies.
 
 use gridkv::{Change, Condition, Error, Expiry, OnceRefusal, SetOptions, Update};
-use gridkv_tests::data::{on_disk, reopened};
+use gridkv_tests::data::{on_disk, reopened, restore};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
 #[test]
@@ -11,7 +11,6 @@ fn calls_are_done_once_across_a_restart() {
         for builder in [on_disk(SHAPES[1], directory.path()), reopened(2, directory.path())] {
             let engine = builder.storage(storage).open().unwrap();
             let (store, once) = (engine.handle().blocking(), engine.handle().once("id"));
-            // After the restart, this is the shard's first access to a key with a stored reply.
             let sum = store.increment("n", 0).unwrap();
             assert!(sum == 0 || sum == 5);
             assert_eq!(store.wait(once.increment("n", 5)), Ok(5));
@@ -26,24 +25,77 @@ fn calls_are_done_once_across_a_restart() {
             });
             assert_eq!(store.wait(update), Ok(vec![0]));
             assert_eq!(store.get("text").unwrap().as_deref(), Some(&b"ab"[..]));
+            let stats = store.stats().unwrap();
+            assert_eq!((stats.key_count, stats.expiring_key_count, stats.hidden_count), (5, 0, 5));
             engine.shutdown().unwrap();
         }
     }
 }
 
-/// Evicting a stored reply to make space for a new one would let its request take effect twice.
 #[test]
-fn full_key_refuses_ids_but_takes_sequences() {
-    let engine = builder(SHAPES[0]).open().unwrap();
-    let (handle, store) = (engine.handle(), engine.handle().blocking());
-    let add = |id: i64, number| {
-        store.wait(handle.once(id.to_string()).sequence(number).increment("n", 1))
-    };
-    let full = (1..2_000).find(|id| add(*id, 0) != Ok(*id)).expect("the IDs per key are limited");
-    assert!(full > 1_000);
-    assert_eq!((add(full, 0), add(1, 0)), (Err(Error::Once(OnceRefusal::Full)), Ok(1)));
-    assert_eq!((add(1, 1), add(1, 2)), (Ok(full), Ok(full + 1)));
-    engine.shutdown().unwrap();
+fn key_takes_any_number_of_ids() {
+    let node = Node::start(SHAPES[0]);
+    let mut client = node.connect();
+    for id in (1..=10_000).chain([1, 5_000]) {
+        assert_eq!(client.cmd_text(&format!("GRIDKV ONCE {id} INCR n")), id.to_string());
+    }
+    (0..20).for_each(|_| assert_eq!(client.cmd_text("RANDOMKEY"), "n"));
+}
+
+#[test]
+fn stored_reply_is_restored_from_a_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let (from, to) = (root.path().join("from"), root.path().join("to"));
+    let engine = on_disk(SHAPES[0], &from).open().unwrap();
+    let store = engine.handle().blocking();
+    store.wait(engine.handle().once("id").increment("n", 5)).unwrap();
+    let snapshot = store.snapshot(None).unwrap();
+    assert_eq!(restore(&snapshot.path, &to, 4), 1);
+    let restored = reopened(2, &to).open().unwrap();
+    let retry = restored.handle().once("id");
+    assert_eq!(restored.handle().blocking().wait(retry.increment("n", 5)), Ok(5));
+}
+
+#[test]
+fn stored_replies_are_neither_tracked_nor_indexed() {
+    let node = Node::start_with(SHAPES[0], &[("ordered_index", "true")]);
+    let (mut client, mut tracker) = (node.connect(), node.connect());
+    tracker.cmd("HELLO 3");
+    tracker.cmd_ok("CLIENT TRACKING ON BCAST");
+    for key in ["a", "b"] {
+        client.cmd(&format!("GRIDKV ONCE id INCR {key}"));
+        assert_eq!(tracker.reply_text(), format!("invalidate {key}"));
+    }
+    assert_eq!(node.blocking().keys().unwrap().range("a"..).count(), 2);
+}
+
+#[test]
+fn reserved_keys_cannot_be_written() {
+    let node = Node::on_two_cores();
+    let (mut client, key) = (node.connect(), &b"\xffgridkv{ab}c"[..]);
+    client.cmd_ok("SET k v");
+    for line in [
+        "SET ? v",
+        "SET ? v PXAT 1",
+        "MSET ? v",
+        "INCR ?",
+        "HSET ? f v",
+        "DEL ?",
+        "RENAME k ?",
+        "RENAME ? k",
+        "EVAL return(redis.call('set',KEYS[1],1)) 1 ?",
+    ] {
+        let args: Vec<_> =
+            line.split(' ').map(|it| if it == "?" { key } else { it.as_bytes() }).collect();
+        client.send(&args);
+        assert!(client.reply_text().contains("are reserved"), "{line}");
+    }
+    assert_eq!(client.cmd_text("GET k"), "v");
+    let store = node.blocking();
+    assert_eq!(
+        (store.set(key, "v"), store.delete(key)),
+        (Err(Error::ReservedKey), Err(Error::ReservedKey))
+    );
 }
 
 #[test]

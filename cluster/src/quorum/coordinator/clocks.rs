@@ -25,11 +25,12 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::ops::{OpState, QueuedOp};
+use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, View, request_id};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::quorum::op::{OpError, OpId, OpMeta, Outcome};
+use crate::quorum::op::{OpError, OpId, OpKind, OpMeta, Outcome};
 use crate::time::{Instant, Now, WallTime};
+use crate::token::Token;
 use crate::topology::Member;
 use crate::topology::replica_set::majority;
 use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};
@@ -53,11 +54,8 @@ pub(super) struct ClockCheck {
 }
 
 impl ClockCheck {
-    /// Removes an operation from the queue. Returns true if it was queued.
-    pub(super) fn dequeue(&mut self, id: OpId) -> bool {
-        let len_before = self.waiting.len();
+    pub(super) fn dequeue(&mut self, id: OpId) {
         self.waiting.retain(|it| *it != id);
-        self.waiting.len() < len_before
     }
 
     pub(super) fn has_waiters(&self) -> bool {
@@ -78,12 +76,15 @@ impl Coordinator {
             return Some(OpError::ClocksUnheard);
         }
         let drift_max = self.config.drift_max;
-        if self.skew.is_ahead(now, drift_max) {
-            return Some(OpError::ClockAhead);
-        }
-        // Every clock has reached the epoch, so only the drift is checked.
-        if self.skew.is_behind(now, drift_max, WallTime::EPOCH) {
-            return Some(OpError::ClockBehind);
+        if self.skew.verified_at.get() != Some(now) {
+            if self.skew.is_ahead(now, drift_max) {
+                return Some(OpError::ClockAhead);
+            }
+            // Every clock has reached the epoch, so only the drift is checked.
+            if self.skew.is_behind(now, drift_max, WallTime::EPOCH) {
+                return Some(OpError::ClockBehind);
+            }
+            self.skew.verified_at.set(Some(now));
         }
         let next = self.clock.peek(now.wall).timestamp.wall();
         (next > now.wall + drift_max).then_some(OpError::VersionsAhead)
@@ -91,8 +92,11 @@ impl Coordinator {
 
     /// Returns true if versions may be issued: a majority of the clocks is known and the quiet
     /// period has ended.
+    #[inline]
     pub(super) fn may_issue_versions(&mut self, now: Now) -> bool {
-        self.clock_check.has_majority = self.knows_majority_of_clocks();
+        if !self.clock_check.has_majority {
+            self.clock_check.has_majority = self.knows_majority_of_clocks();
+        }
         self.clock_check.has_majority && self.is_past_quiet_period(now)
     }
 
@@ -121,24 +125,33 @@ impl Coordinator {
 
     /// Queues an operation until versions may be issued. If its deadline would expire first, it
     /// fails immediately as not applied. Later operations queue behind it to preserve order.
-    pub(super) fn wait_for_clocks(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
+    pub(super) fn wait_for_clocks(
+        &mut self,
+        now: Now,
+        id: OpId,
+        meta: OpMeta,
+        key: &[u8],
+        op: OpKind,
+    ) {
+        // The local replica may change in the meantime.
+        let op = if matches!(op, OpKind::Verify { .. }) { OpKind::Read } else { op };
         if self.clock_check.quiet_until.is_some_and(|deadline| deadline >= meta.deadline) {
             return self.complete(id, Outcome::NotApplied(OpError::ClocksUnheard));
         }
-        self.ops.insert(id, OpState::Queued(meta, op));
+        self.ops.insert(id, OpState::Queued(meta, key.to_vec(), op));
         self.clock_check.waiting.push_back(id);
         self.query_clocks(now);
     }
 
     /// Starts the queued operations once versions may be issued.
     pub(super) fn resume_clock_waiters(&mut self, now: Now) {
-        if !self.may_issue_versions(now) {
+        if !self.may_issue_versions(now) || !self.clock_check.has_waiters() {
             return;
         }
         assert!(self.view.is_some(), "a majority implies a cluster");
         for id in std::mem::take(&mut self.clock_check.waiting) {
             match self.ops.remove(id) {
-                Some(OpState::Queued(meta, op)) => self.start_or_queue(now, id, meta, op),
+                Some(OpState::Queued(meta, key, op)) => self.start(now, id, meta, &key, op),
                 _ => unreachable!("a queued operation is waiting"),
             }
         }
@@ -184,6 +197,11 @@ impl Coordinator {
         let kind = PeerRequestKind::Clock;
         let request = PeerRequest { id: request_id(id, 0), epoch: view.epoch(), kind };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
-        self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
+        self.outputs.push_back(CoordinatorOutput::Send {
+            to,
+            token: Token::MIN,
+            request,
+            mutation,
+        });
     }
 }

@@ -56,7 +56,7 @@ impl Coordinator {
             let slot = Slot::for_key(mutation::access_local(entry).key);
             let set = view.placement.replica_set(slot.first());
             if set.nodes().contains(&peer) {
-                entries.push((entry, set.epoch()));
+                entries.push((entry, slot.first(), set.epoch()));
             }
         }
         let can_send = self.is_reachable(peer);
@@ -64,20 +64,21 @@ impl Coordinator {
             SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
         self.catch_up.start_batch(now.at, peer, slice_end, entries.len());
         let deadline = now.at + self.config.request_timeout;
-        for (entry, epoch) in entries {
+        for (entry, token, epoch) in entries {
             if !can_send {
                 // Failing the batch makes catch-up repeat it when the peer returns.
                 self.catch_up.on_reply(now.at, peer, false);
                 continue;
             }
             let id = self.ops.allocate();
+            self.skew.record_send(id, now.at);
             self.ops.insert(id, OpState::Hint(peer, deadline));
             self.stats.hints_sent += 1;
             let request =
                 PeerRequest { id: request_id(id, 0), epoch, kind: PeerRequestKind::Repair };
             let to = smallvec::smallvec![peer];
             let mutation = Rc::new(entry.clone());
-            self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
+            self.outputs.push_back(CoordinatorOutput::Send { to, token, request, mutation });
         }
         self.finish_event();
     }

@@ -6,16 +6,15 @@
 //! its own is older. Under load, or when a replica is stalled, the oldest of these reads are
 //! dropped without a repair. Catch-up or a later read then repairs the stale replicas.
 
-use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::{Coordinator, CoordinatorOutput, refusal_status};
+use super::{Coordinator, CoordinatorOutput};
+use super::{OpState, Stats};
 use crate::model::NodeId;
-use crate::mutation::{self, Archive, Mutation};
-use crate::quorum::account::{Account, Charge};
+use crate::mutation::{self, Mutation};
 use crate::quorum::expiry;
-use crate::quorum::op::{OpId, ReplicaRecord, Status, Targets};
-use crate::quorum::read::{QuorumRead, ReadProgress};
+use crate::quorum::op::{OpId, Status, Targets};
+use crate::quorum::read::QuorumRead;
 use crate::time::{Instant, Now};
 use crate::wire::message::{NO_REPLY, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
@@ -62,11 +61,6 @@ impl LateReads {
     }
 }
 
-/// Charges the bytes of a retained record.
-pub(super) fn charge_for(account: &Account, record: Option<&Archive>) -> Option<Rc<Charge>> {
-    record.map(|record| account.charge(record.len()))
-}
-
 impl Coordinator {
     /// Tracks the replicas of a decided write. A replica that does not have it counts as having
     /// missed it, unless a request is outstanding and is confirmed in time.
@@ -101,7 +95,7 @@ impl Coordinator {
         sequence: u64,
     ) {
         match reply.kind {
-            ReplyKind::Written { .. } | ReplyKind::Accepted => return,
+            ReplyKind::Written { .. } => return,
             // Only advances the clock, because a decided write is not retried.
             ReplyKind::Preempted { by } => drop(self.on_preempted(now, by.into())),
             _ => {}
@@ -109,11 +103,15 @@ impl Coordinator {
         self.catch_up.record_miss(from, sequence);
     }
 
-    /// Repairs stale replicas, and retains the read while more replies may arrive.
-    pub(super) fn finish_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
-        self.read_repair(&mut read);
-        let has_record = read.record_bytes() > 0;
-        if has_record && !read.targets.is_complete() && read.meta.deadline > now.at {
+    /// Removes a decided read. Repairs stale replicas, and retains the read while more replies may arrive.
+    pub(super) fn finish_read(&mut self, now: Now, id: OpId) {
+        let Some(OpState::Read(read)) = self.ops.get_mut(id) else {
+            unreachable!("the operation is a read")
+        };
+        read_repair(read, &mut self.stats, &mut self.outputs);
+        if read.targets.is_complete() || read.record_bytes() == 0 || read.meta.deadline <= now.at {
+            self.ops.discard(id);
+        } else if let Some(OpState::Read(mut read)) = self.ops.remove(id) {
             read.release_charges();
             self.late_reads.insert(id, read);
         }
@@ -128,29 +126,34 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let Some(mut read) = self.late_reads.remove(id) else { return };
-        let progress = match reply.kind {
-            ReplyKind::Found { is_accepted } => {
-                let rank = expiry::rank_of(mutation);
-                let record = mutation.filter(|_| read.needs_record(rank));
-                let record = record.map(|record| Rc::new(mutation::encode(record)));
-                read.on_record(ReplicaRecord { from, rank, is_accepted, record, charge: None })
+        match reply.kind {
+            ReplyKind::Found { .. } => {
+                read.add_record(from, expiry::rank_of(mutation), || {
+                    mutation.map(mutation::archive)
+                });
             }
-            ReplyKind::Refused { reason, .. } => read.on_failure(from, refusal_status(reason)),
-            _ => ReadProgress::Pending,
-        };
-        assert!(matches!(progress, ReadProgress::Pending), "a read is decided once");
-        self.read_repair(&mut read);
+            ReplyKind::Omitted { version } => read.add_omitted(from, version.into()),
+            ReplyKind::Refused { reason, .. } => {
+                read.targets.set_status(from, Status::for_refusal(reason));
+            }
+            _ => {}
+        }
+        read_repair(&mut read, &mut self.stats, &mut self.outputs);
         if !read.targets.is_complete() {
             self.late_reads.insert(id, read);
         }
     }
+}
 
-    /// Read repair: sends the newest record found to the replicas that returned an older one.
-    fn read_repair(&mut self, read: &mut QuorumRead) {
-        let Some((mutation, to)) = read.take_stale() else { return };
-        self.stats.read_repairs += to.len() as u64;
-        let epoch = read.targets.epoch();
-        let request = PeerRequest { id: NO_REPLY, epoch, kind: PeerRequestKind::Repair };
-        self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief: None });
-    }
+/// Read repair: sends the newest record found to the replicas that returned an older one.
+fn read_repair(
+    read: &mut QuorumRead,
+    stats: &mut Stats,
+    outputs: &mut VecDeque<CoordinatorOutput>,
+) {
+    let Some((mutation, to)) = read.take_stale() else { return };
+    stats.read_repairs += to.len() as u64;
+    let epoch = read.targets.epoch();
+    let request = PeerRequest { id: NO_REPLY, epoch, kind: PeerRequestKind::Repair };
+    outputs.push_back(CoordinatorOutput::Send { to, token: read.meta.token, request, mutation });
 }

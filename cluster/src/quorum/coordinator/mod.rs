@@ -2,71 +2,66 @@
 //!
 //! ```text
 //!   inputs, each only after poll_output is drained (asserted):
-//!     begin, on_reply, on_view, on_lost, handle_timeout, on_computed, on_log_read
+//!     begin, on_reply, on_view, on_lost, handle_timeout, on_leader_found, on_log_read
 //!
 //!   outputs:
 //!     Send                      a request to replicas, possibly including the local one
-//!     Compute -> on_computed    the driver computes the new record of a read-modify-write
+//!     NeedLeader                the driver finds a slot's leader, then calls on_leader_found
 //!     AppendLog                 an entry for the core's sync log
 //!     ReadLog -> on_log_read    the driver reads a slice of the sync log for a lagging peer
-//!     Record, Done              the result of an operation; each has exactly one
+//!     Record, Done, InDoubt     the result of an operation; each has exactly one
 //! ```
 //!
 //! # Invariants
 //!
 //! - Every operation completes exactly once, no later than its deadline.
-//! - While a read-modify-write of a key is in flight, this coordinator queues other operations on
-//!   the key behind it, in order. Plain reads and writes of a key do not wait for each other: they
-//!   are sent in order, and `pipelines` preserves that order when a write is retried.
+//! - Reads and writes of a key do not wait for each other: they are sent in order, and `pipelines`
+//!   preserves that order when a write is retried.
 //! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
 //! - An operation is removed once it is decided. Late replies from its replicas are handled
 //!   separately: see [`UnconfirmedWrites`] for writes and [`LateReads`] for reads.
 
 mod clocks;
+mod hedging;
 mod hinted_handoff;
 mod late_replies;
-mod leases;
+mod leaders;
 mod ops;
 mod pipelines;
 mod plain;
 mod retries;
-mod rounds;
 mod skew;
 mod stats;
 mod views;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use fastrand::Rng;
 use smallvec::SmallVec;
 
 use self::clocks::ClockCheck;
 pub use self::hinted_handoff::LogSlice;
 use self::late_replies::LateReads;
-use self::leases::Leases;
-use self::ops::{OpState, OpTable, QueuedOp};
+use self::ops::OpState;
+pub use self::ops::OpTable;
 use self::retries::RetryTimers;
-use self::rounds::{Computation, KeyQueue, RmwKind};
 use self::skew::ClockSkew;
 pub use self::stats::Stats;
 use super::account::Account;
 use super::catch_up::{CatchUp, PeerLag};
-use super::op::{ClientId, Level, OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
+use super::op::{ClientId, Level, OpError, OpId, OpKind, OpMeta, Outcome, Status};
 use super::pipelines::Pipelines;
-use super::read::LeaseUse;
-use super::round::Round;
 use super::unconfirmed::UnconfirmedWrites;
 use super::{Archive, View};
 use crate::hlc::HybridClock;
-use crate::model::{NodeId, Version};
+use crate::model::NodeId;
 use crate::mutation::Mutation;
 use crate::quorum::thresholds::{JointQuorum, QuorumConfig, QuorumPolicy};
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Token;
 use crate::topology::replica_set::{ReplicaSet, majority};
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 
 /// Delay before retrying a replica that has a different topology.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -80,8 +75,7 @@ pub struct Config {
     pub quorums: QuorumConfig,
     /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
-    /// Enables requesting and granting [read leases](super::LeaseGrants). The leases of other nodes
-    /// are always honored.
+    /// Enables requesting and granting [read leases](crate::leader::Lease).
     pub has_read_leases: bool,
     /// Maximum number of in-flight operations.
     pub op_count_max: usize,
@@ -97,12 +91,12 @@ pub enum CoordinatorOutput {
     Send {
         /// The receivers, possibly including this node.
         to: SmallVec<[NodeId; 5]>,
+        /// The token of the key. For a repair, only its slot is significant.
+        token: Token,
         /// The request header, with the ID that replies will carry.
         request: PeerRequest,
         /// The serialized mutation of the request.
         mutation: Archive,
-        /// A variant of the request to send to remote nodes instead.
-        brief: Option<(PeerRequestKind, Archive)>,
     },
     /// A read completed with this record.
     Record {
@@ -112,17 +106,17 @@ pub enum CoordinatorOutput {
         /// live regardless of its expiry, because the coordinator has already checked it.
         record: Option<Archive>,
     },
-    /// Compute the replacement for this record, then call [`Coordinator::on_computed`]. May be
-    /// repeated for the same operation.
-    Compute {
-        /// The read-modify-write that needs the new record.
+    /// Make sure that a slot has a serving leader, then call [`Coordinator::on_leader_found`].
+    NeedLeader {
+        /// The write that the leader must acknowledge.
         op: OpId,
-        /// As for [`CoordinatorOutput::Record`].
-        record: Option<Archive>,
-        /// The provisional version of the result. [`CoordinatorOutput::Done`] carries the final
-        /// one.
-        version: Version,
+        /// The token of its key.
+        token: Token,
+        /// The previous leader, if it has rejected the write or has not replied in time.
+        faulty: Option<NodeId>,
     },
+    /// A read ended without a result, and must be repeated at the slot's leader.
+    InDoubt(OpId),
     /// Append this entry to the sync log under this sequence number.
     AppendLog {
         /// The sequence number.
@@ -138,7 +132,7 @@ pub enum CoordinatorOutput {
         /// Sequence number of the first entry to read.
         from: u64,
     },
-    /// A write or read-modify-write completed, or a read failed.
+    /// A write completed, or a read failed.
     Done {
         /// The completed operation.
         op: OpId,
@@ -152,26 +146,21 @@ pub struct Coordinator {
     config: Config,
     view: Option<Rc<View>>,
     clock: HybridClock,
-    rng: Rng,
-    ops: OpTable,
+    ops: OpTable<OpState>,
     /// Bytes held by in-flight operations.
     account: Account,
     /// Decided reads whose remaining replicas may still reply with a stale record.
     late_reads: LateReads,
     unconfirmed: UnconfirmedWrites,
-    rounds: BTreeMap<OpId, Round>,
-    /// The keys with a round in flight.
-    key_queues: BTreeMap<Rc<[u8]>, KeyQueue>,
     pipelines: Pipelines,
     retries: RetryTimers,
-    /// Computations waiting for the driver, keyed by the operation being computed.
-    computing: BTreeMap<OpId, Computation>,
-    /// Results of linearizable reads whose rounds have not completed.
-    round_reads: BTreeMap<OpId, Option<Archive>>,
     catch_up: CatchUp,
     skew: ClockSkew,
     clock_check: ClockCheck,
-    leases: Leases,
+    /// The writes that wait for the reply of a leader, each with its timeout, oldest first.
+    leader_timers: VecDeque<(Instant, OpId)>,
+    /// The same for reads that have not been sent to all replicas.
+    hedge_timers: VecDeque<(Instant, OpId)>,
     next_sequence: u64,
     stats: Stats,
     outputs: VecDeque<CoordinatorOutput>,
@@ -185,21 +174,17 @@ impl Coordinator {
             config,
             view: None,
             clock,
-            rng: Rng::with_seed(seed),
             ops: OpTable::new(first_op_id(seed)),
             account: Account::default(),
             late_reads: LateReads::default(),
             unconfirmed: UnconfirmedWrites::default(),
-            rounds: BTreeMap::new(),
-            key_queues: BTreeMap::new(),
             pipelines: Pipelines::default(),
             retries: RetryTimers::default(),
-            computing: BTreeMap::new(),
-            round_reads: BTreeMap::new(),
             catch_up: CatchUp::default(),
             skew: ClockSkew::default(),
             clock_check: ClockCheck::default(),
-            leases: Leases::default(),
+            leader_timers: VecDeque::new(),
+            hedge_timers: VecDeque::new(),
             next_sequence: 1,
             stats: Stats::default(),
             outputs: VecDeque::new(),
@@ -207,11 +192,13 @@ impl Coordinator {
     }
 
     /// Returns the clock, which the coordinator shares with the replicas on its core.
+    #[inline]
     pub fn clock_mut(&mut self) -> &mut HybridClock {
         &mut self.clock
     }
 
     /// Returns the view most recently passed to [`Coordinator::on_view`].
+    #[inline]
     pub fn view(&self) -> Option<&Rc<View>> {
         self.view.as_ref()
     }
@@ -263,16 +250,14 @@ impl Coordinator {
         self.next_sequence
     }
 
-    /// Moves all outputs to the end of `into`, in order.
-    pub fn take_outputs(&mut self, into: &mut VecDeque<CoordinatorOutput>) {
-        if into.is_empty() {
-            std::mem::swap(into, &mut self.outputs);
-        } else {
-            into.append(&mut self.outputs);
-        }
+    /// Returns true if [`Coordinator::poll_output`] has an output.
+    #[inline]
+    pub fn has_outputs(&self) -> bool {
+        !self.outputs.is_empty()
     }
 
     /// Returns the next output, oldest first.
+    #[inline]
     #[must_use]
     pub fn poll_output(&mut self) -> Option<CoordinatorOutput> {
         self.outputs.pop_front()
@@ -286,7 +271,8 @@ impl Coordinator {
             self.unconfirmed.next_deadline(),
             self.retries.next_deadline(),
             self.catch_up.resume_at(|peer| self.is_reachable(peer)),
-            self.leases.next_deadline(),
+            self.leader_timers.front().map(|(at, _)| *at),
+            self.hedge_timers.front().map(|(at, _)| *at),
             self.next_clock_query(),
             self.quiet_deadline(),
         ];
@@ -295,9 +281,7 @@ impl Coordinator {
 
     /// Starts a client's operation on one key.
     ///
-    /// To preserve the client's order, the driver must not start a read-modify-write or a
-    /// linearizable write while a plain write by the same client to the same key is in flight,
-    /// because that write may still be retried with a higher version.
+    /// [`Level::Linearizable`] is treated as a majority; only slot leaders make it linearizable.
     pub fn begin(
         &mut self,
         now: Now,
@@ -314,10 +298,11 @@ impl Coordinator {
         let deadline = now.at + self.config.request_timeout;
         let value_bytes = match &kind {
             OpKind::Write(draft) => {
-                assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
-                draft.mutation().value.map_or(0, <[u8]>::len)
+                let mutation = draft.mutation();
+                debug_assert_eq!(mutation.key, key, "a write is for its operation's key");
+                mutation.value.map_or(0, <[u8]>::len)
             }
-            OpKind::Read | OpKind::Rmw => 0,
+            OpKind::Verify { .. } | OpKind::Read | OpKind::Await(_) => 0,
         };
         let (bytes, held_bytes) = (key.len() + value_bytes, self.account.bytes());
         // An operation larger than the limit is admitted if it is the only one.
@@ -328,37 +313,24 @@ impl Coordinator {
             return id;
         }
         let charge = Some(self.account.charge(bytes));
-        let meta = OpMeta { token, key: Rc::from(key), client, level, deadline, charge };
-        let op = match kind {
-            OpKind::Read => QueuedOp::Read,
-            OpKind::Write(draft) if level != Level::Linearizable => QueuedOp::Write(draft),
-            OpKind::Write(draft) => QueuedOp::Rmw(RmwKind::Put(draft)),
-            OpKind::Rmw => QueuedOp::Rmw(RmwKind::Compute),
-        };
+        let meta = OpMeta { token, client, level, deadline, charge };
         if self.clock_check.has_waiters() {
-            self.wait_for_clocks(now, id, meta, op);
+            self.wait_for_clocks(now, id, meta, key, kind);
         } else {
-            self.start_or_queue(now, id, meta, op);
+            self.start(now, id, meta, key, kind);
         }
         self.finish_event();
         id
     }
 
-    /// Starts an operation, or queues it behind the round in flight for its key.
-    fn start_or_queue(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
-        if let Some(queue) = self.key_queues.get_mut(&meta.key) {
-            queue.waiting.push_back(id);
-            self.ops.insert(id, OpState::Queued(meta, op));
-        } else {
-            self.start(now, id, meta, op);
-        }
-    }
-
-    fn start(&mut self, now: Now, id: OpId, meta: OpMeta, op: QueuedOp) {
-        match op {
-            QueuedOp::Read => self.start_read(now, id, meta),
-            QueuedOp::Write(draft) => self.start_write(now, id, meta, draft),
-            QueuedOp::Rmw(kind) => self.start_rmw(now, id, meta, kind),
+    #[inline(always)]
+    fn start(&mut self, now: Now, id: OpId, meta: OpMeta, key: &[u8], kind: OpKind) {
+        let started = match kind {
+            OpKind::Write(draft) => self.start_write(now, id, meta, key, draft),
+            _ => self.start_read(now, id, meta, key, kind),
+        };
+        if let Err(error) = started {
+            self.complete(id, Outcome::NotApplied(error));
         }
     }
 
@@ -367,79 +339,43 @@ impl Coordinator {
         self.view.as_deref().filter(|view| view.local.is_some())
     }
 
+    #[inline]
     fn policy(&self) -> QuorumPolicy {
         let acks_min = self.view.as_ref().map_or(1, |view| view.topology.acks_min());
         QuorumPolicy { quorums: self.config.quorums, acks_min }
-    }
-
-    /// Returns the replicas of a token and the required quorum. Fails the operation if too few
-    /// replicas are reachable.
-    fn targets_or_fail(
-        &mut self,
-        id: OpId,
-        token: Token,
-        quorum_for: impl Fn(&ReplicaSet) -> JointQuorum,
-    ) -> Option<(Targets, JointQuorum)> {
-        let targets = self.member_view().ok_or(OpError::NoCluster).and_then(|view| {
-            let set = view.placement.replica_set(token);
-            let quorum = quorum_for(set);
-            Ok((reachable_targets(view, set, quorum)?, quorum))
-        });
-        targets.inspect_err(|error| self.complete(id, Outcome::NotApplied(*error))).ok()
     }
 
     fn is_reachable(&self, node: NodeId) -> bool {
         self.view.as_ref().is_some_and(|view| view.reachable.contains(&node))
     }
 
-    /// Sends an operation or a round to the replicas that have not received it yet.
-    fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
-        let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get_mut(id) };
-        let mut wants_lease = false;
-        let (targets, attempt, kind) = match entry {
-            Some(OpState::Write(write)) => {
-                (&mut write.targets, write.attempt, PeerRequestKind::Write)
+    /// Sends an operation to the reachable replicas that have not received it yet or need a retry.
+    fn send(&mut self, now: Now, id: OpId) {
+        let Some(view) = &self.view else { return };
+        let (mutation, targets, token, attempt, kind) = match self.ops.get_mut(id) {
+            Some(OpState::Write(it)) => {
+                (it.stamped(), &mut it.targets, it.meta.token, it.attempt, PeerRequestKind::Write)
             }
-            Some(OpState::Read(read)) => {
-                wants_lease = matches!(read.lease_use, LeaseUse::Requesting { .. });
-                (&mut read.targets, read.attempt, PeerRequestKind::Read)
+            Some(OpState::Read(it)) => {
+                it.may_hedge = false;
+                (it.request(), &mut it.targets, it.meta.token, it.attempt, PeerRequestKind::Read)
             }
-            Some(_) => return,
-            None => return self.send_round(now, id, mutation),
+            _ => return,
         };
-        let mut targets = std::mem::take(targets);
-        let request = PeerRequest { id: request_id(id, attempt), epoch: targets.epoch(), kind };
-        let brief = wants_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
-        self.send_to(&mut targets, request, mutation, brief);
-        let must_retry = targets.needs_retry();
-        match self.ops.get_mut(id) {
-            Some(OpState::Write(write)) => write.targets = targets,
-            Some(OpState::Read(read)) => read.targets = targets,
-            _ => unreachable!("the operation is in flight"),
-        }
-        if must_retry {
-            self.retries.schedule(now.at + RETRY_DELAY, id);
-        }
-    }
-
-    /// Sends a request to the reachable targets that have not received it yet or need a retry.
-    fn send_to(
-        &mut self,
-        targets: &mut Targets,
-        request: PeerRequest,
-        mutation: Archive,
-        brief: Option<(PeerRequestKind, Archive)>,
-    ) {
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
             let is_due = matches!(status, Status::Unsent | Status::RetryPending(_));
-            if is_due && self.is_reachable(*node) {
+            if is_due && view.reachable.contains(node) {
                 *status = Status::Sent;
                 to.push(*node);
             }
         }
+        if targets.needs_retry() {
+            self.retries.schedule(now.at + RETRY_DELAY, id);
+        }
         if !to.is_empty() {
-            self.outputs.push_back(CoordinatorOutput::Send { to, request, mutation, brief });
+            let request = PeerRequest { id: request_id(id, attempt), epoch: targets.epoch(), kind };
+            self.outputs.push_back(CoordinatorOutput::Send { to, token, request, mutation });
         }
     }
 
@@ -454,14 +390,11 @@ impl Coordinator {
         self.assert_drained();
         self.skew.record_reply(now.at, from, split_request_id(reply.id).0);
         self.resume_clock_waiters(now);
-        if reply.lease.is_some() || self.leases.has_parked() {
-            self.on_reply_with_leases(now, from, reply, mutation);
-        } else {
-            self.route_reply(now, from, reply, mutation);
-        }
+        self.route_reply(now, from, reply, mutation);
         self.finish_event();
     }
 
+    #[inline(always)]
     fn route_reply(
         &mut self,
         now: Now,
@@ -472,8 +405,6 @@ impl Coordinator {
         let (id, attempt) = split_request_id(reply.id);
         if let Some(sequence) = self.unconfirmed.remove(from, reply.id) {
             self.on_late_write_reply(now, from, reply, sequence);
-        } else if self.rounds.contains_key(&id) {
-            self.on_round_reply(now, id, attempt, from, reply, mutation);
         } else {
             match self.ops.get_mut(id) {
                 Some(OpState::Write(_)) => self.on_write_reply(now, from, reply, mutation),
@@ -482,8 +413,7 @@ impl Coordinator {
                 }
                 Some(OpState::Hint(peer, _)) if *peer == from => {
                     use ReplyKind::{Preempted, Written};
-                    // A preempted write is obsolete: a newer version was promised or accepted and
-                    // will reach the peer.
+                    // A preempted write is obsolete: anti-entropy delivers it if it is still needed.
                     let is_confirmed = matches!(reply.kind, Written { .. } | Preempted { .. });
                     self.complete_hint(now, id, is_confirmed);
                 }
@@ -506,15 +436,15 @@ impl Coordinator {
             self.retry(now, id);
         }
         for id in self.ops.ids() {
-            match self.ops.get_mut(id).and_then(|entry| entry.deadline()) {
+            match self.ops.get_mut(id).map(|entry| entry.deadline()) {
                 None => {}
                 // Later operations have later deadlines.
                 Some(deadline) if deadline > now.at => break,
                 Some(_) => self.time_out(now, id),
             }
         }
-        // Runs after the timeouts, because a reply is never parked beyond its operation's deadline.
-        self.expire_leases(now);
+        self.expire_leader_timers(now);
+        self.expire_hedge_timers(now);
         while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
             self.catch_up.record_miss(peer, sequence);
         }
@@ -535,20 +465,12 @@ impl Coordinator {
                 let progress = read.on_timeout();
                 self.on_read_progress(now, id, progress);
             }
-            Some(OpState::Queued(meta, _)) => {
-                if let Some(queue) = self.key_queues.get_mut(&meta.key) {
-                    queue.waiting.retain(|it| *it != id);
-                }
-                let error = if self.clock_check.dequeue(id) {
-                    OpError::ClocksUnheard
-                } else {
-                    OpError::TimedOut { answered: 0, needed: 1 }
-                };
-                self.complete(id, Outcome::NotApplied(error));
+            Some(OpState::Queued(..)) => {
+                self.clock_check.dequeue(id);
+                self.complete(id, Outcome::NotApplied(OpError::ClocksUnheard));
             }
-            Some(OpState::Rmw(..)) => self.time_out_rmw(now, id),
             Some(OpState::Hint(..)) => self.complete_hint(now, id, false),
-            Some(OpState::Round) | None => {}
+            None => {}
         }
     }
 
@@ -559,40 +481,24 @@ impl Coordinator {
     /// Drops completed operations and checks the invariants after an event.
     fn finish_event(&mut self) {
         self.ops.trim();
-        if self.leases.has_parked() && self.ops.count() == 0 {
-            self.leases.clear();
+        for timers in [&mut self.leader_timers, &mut self.hedge_timers] {
+            while timers.front().is_some_and(|(_, id)| self.ops.get(*id).is_none()) {
+                timers.pop_front();
+            }
         }
         self.assert_invariants();
     }
 
     fn assert_invariants(&self) {
-        assert_eq!(self.rounds.len(), self.key_queues.len(), "a key has one round");
         let op_count = self.ops.count();
-        assert!(self.rounds.len() * 2 <= op_count, "a round has at least one operation");
         assert!(self.clock_check.waiting_count() <= op_count, "queued operations are in flight");
-        assert!(self.round_reads.len() <= op_count, "each saved record has a read in flight");
         assert!(op_count > 0 || self.account.bytes() == 0, "an idle coordinator holds no bytes");
         assert!(self.pipelines.count() <= op_count, "a pipeline has a write in flight");
         assert!(self.next_sequence > 0);
-        #[cfg(debug_assertions)]
-        self.assert_rounds();
-    }
-
-    /// Checks the invariants that are too expensive for release builds.
-    #[cfg(debug_assertions)]
-    fn assert_rounds(&self) {
-        for (key, KeyQueue { round: id, waiting }) in &self.key_queues {
-            let round = self.rounds.get(id).expect("the round of a key is in flight");
-            assert_eq!(*key, round.meta.key);
-            assert!(matches!(self.ops.get(*id), Some(OpState::Round)));
-            assert!(!round.ops.is_empty(), "a round without operations is removed");
-            let state = |op: &OpId| self.ops.get(*op);
-            assert!(round.ops.iter().all(|op| matches!(state(op), Some(OpState::Rmw(..)))));
-            assert!(waiting.iter().all(|op| matches!(state(op), Some(OpState::Queued(..)))));
-        }
     }
 
     /// Appends a write to the sync log and returns its sequence number.
+    #[inline(always)]
     fn append_log(&mut self, mutation: Archive) -> u64 {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -606,6 +512,7 @@ impl Coordinator {
         self.report(id, outcome);
     }
 
+    #[inline(always)]
     fn report(&mut self, id: OpId, outcome: Outcome) {
         match outcome {
             Outcome::Acknowledged { .. } => {}
@@ -633,26 +540,15 @@ const fn first_op_id(seed: u64) -> u64 {
     (seed >> 32 << 16) + 1
 }
 
-/// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
-fn reachable_targets(
-    view: &View,
-    set: &ReplicaSet,
-    quorum: JointQuorum,
-) -> Result<Targets, OpError> {
-    let mut sent = Targets::new(set);
-    for (node, status) in &mut sent.nodes {
-        *status = if view.reachable.contains(node) { Status::Sent } else { Status::Unsent };
+/// Fails if fewer replicas are reachable than the quorum requires.
+#[inline]
+fn check_quorum(view: &View, set: &ReplicaSet, quorum: JointQuorum) -> Result<(), OpError> {
+    let check = |reachable, needed| {
+        if reachable < needed { Err(OpError::TooFew { reachable, needed }) } else { Ok(()) }
+    };
+    check(set.current().iter().filter(|it| view.reachable.contains(it)).count(), quorum.current)?;
+    if quorum.next == 0 {
+        return Ok(());
     }
-    match sent.quorum_error(quorum) {
-        None => Ok(Targets::new(set)),
-        Some(error) => Err(error),
-    }
-}
-
-/// Rejections that a topology change causes are retried. All others are final.
-const fn refusal_status(reason: Reason) -> Status {
-    match reason {
-        Reason::Epoch | Reason::Frozen | Reason::NotReplica => Status::RetryPending(reason),
-        _ => Status::Refused(reason),
-    }
+    check(set.next().filter(|it| view.reachable.contains(it)).count(), quorum.next)
 }

@@ -1,38 +1,24 @@
 //! The table of in-flight operations, indexed by ID.
 //!
 //! IDs are assigned sequentially, and operations mostly complete in that order. A slow operation
-//! keeps the entries after it allocated, but an empty entry is only the size of a pointer.
+//! keeps the entries after it allocated, but an empty entry takes only four bytes.
 
 use std::collections::VecDeque;
 
-use super::rounds::RmwKind;
 use crate::model::NodeId;
-use crate::mutation::Draft;
-use crate::quorum::op::{OpId, OpMeta, Targets};
+use crate::quorum::op::{OpId, OpKind, OpMeta, Targets};
 use crate::quorum::read::QuorumRead;
 use crate::quorum::write::QuorumWrite;
 use crate::time::Instant;
 
 /// The state of one entry in the table.
-#[expect(clippy::large_enum_variant, reason = "each entry is boxed")]
 pub(super) enum OpState {
-    /// Queued behind a round on the same key, or waiting for the clock check.
-    Queued(OpMeta, QueuedOp),
+    /// Waiting for the clock check, with its key.
+    Queued(OpMeta, Vec<u8>, OpKind),
     Write(QuorumWrite),
     Read(QuorumRead),
-    /// An operation that is part of a consensus round.
-    Rmw(OpMeta, RmwKind),
     /// A missed write that is being sent to a peer, with its deadline.
     Hint(NodeId, Instant),
-    /// Reserves the ID of a round in flight.
-    Round,
-}
-
-/// An operation that has been admitted but not started.
-pub(super) enum QueuedOp {
-    Read,
-    Write(Draft),
-    Rmw(RmwKind),
 }
 
 impl OpState {
@@ -45,87 +31,147 @@ impl OpState {
         }
     }
 
-    /// Returns the deadline, or `None` for a round, which completes with its operations.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) const fn deadline(&self) -> Instant {
         match self {
-            Self::Queued(meta, _) | Self::Rmw(meta, _) => Some(meta.deadline),
-            Self::Write(write) => Some(write.meta.deadline),
-            Self::Read(read) => Some(read.meta.deadline),
-            Self::Hint(_, deadline) => Some(*deadline),
-            Self::Round => None,
+            Self::Queued(meta, ..) => meta.deadline,
+            Self::Write(write) => write.meta.deadline,
+            Self::Read(read) => read.meta.deadline,
+            Self::Hint(_, deadline) => *deadline,
         }
     }
 }
 
-/// A sliding window of operations, from the oldest in flight to the newest.
-pub(super) struct OpTable {
-    entries: VecDeque<Option<Box<OpState>>>,
+/// Marks an ID without a value.
+const VACANT: u32 = u32::MAX;
+/// An empty table keeps the memory for this many values.
+const IDLE_COUNT_MAX: usize = 4_096;
+
+/// A map from the IDs of in-flight operations to values. Access takes `O(1)`, and values never move.
+#[derive(Debug)]
+pub struct OpTable<T> {
+    /// The index in `values` for each ID, from the oldest in flight to the newest.
+    window: VecDeque<u32>,
     first_id: u64,
-    /// Number of occupied entries.
-    count: usize,
+    values: Vec<Option<T>>,
+    /// The unused indexes in `values`.
+    free: Vec<u32>,
 }
 
-impl OpTable {
-    pub(super) const fn new(first_id: u64) -> Self {
-        Self { entries: VecDeque::new(), first_id, count: 0 }
+impl<T> OpTable<T> {
+    /// Creates a table for the IDs from `first_id` on.
+    #[must_use]
+    pub const fn new(first_id: u64) -> Self {
+        Self { window: VecDeque::new(), first_id, values: Vec::new(), free: Vec::new() }
     }
 
-    /// Allocates a new ID with an empty entry.
+    /// Allocates a new ID without a value. It can be given one until the next `trim`.
+    #[inline]
     pub(super) fn allocate(&mut self) -> OpId {
-        self.entries.push_back(None);
-        OpId(self.first_id + self.entries.len() as u64 - 1)
+        self.window.push_back(VACANT);
+        OpId(self.first_id + self.window.len() as u64 - 1)
     }
 
-    /// Sets or replaces the entry for `id`. An empty entry lasts only until the next `trim`.
-    pub(super) fn insert(&mut self, id: OpId, entry: OpState) {
-        let index = self.index(id).expect("an in-flight operation has an entry");
-        if self.entries[index].replace(Box::new(entry)).is_none() {
-            self.count += 1;
+    /// Allocates an ID that will never have a value.
+    pub(super) fn skip(&mut self) -> OpId {
+        let id = self.allocate();
+        self.trim();
+        id
+    }
+
+    /// Adds a value for an ID from another table. Panics unless it exceeds the IDs in this one.
+    #[inline(always)]
+    pub fn push(&mut self, id: OpId, value: T) {
+        self.trim();
+        if self.window.is_empty() {
+            self.first_id = id.0;
+        }
+        while self.allocate() < id {}
+        self.insert(id, value);
+    }
+
+    #[inline(always)]
+    pub(super) fn insert(&mut self, id: OpId, value: T) -> &mut T {
+        self.occupy(id).insert(value)
+    }
+
+    /// Returns the place for the value of `id`, which the caller must fill.
+    pub(super) fn occupy(&mut self, id: OpId) -> &mut Option<T> {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.values.push(None);
+            u32::try_from(self.values.len() - 1).expect("operations are bounded")
+        });
+        let offset = self.offset(id).expect("the ID is in the window");
+        assert_eq!(
+            std::mem::replace(&mut self.window[offset], index),
+            VACANT,
+            "an operation starts only once"
+        );
+        &mut self.values[index as usize]
+    }
+
+    /// Removes and returns the value of `id`.
+    #[inline]
+    pub fn remove(&mut self, id: OpId) -> Option<T> {
+        self.vacate(id)?.take()
+    }
+
+    /// Drops the value of `id` in place.
+    pub(super) fn discard(&mut self, id: OpId) {
+        if let Some(value) = self.vacate(id) {
+            *value = None;
         }
     }
 
-    pub(super) fn remove(&mut self, id: OpId) -> Option<OpState> {
-        let index = self.index(id)?;
-        let entry = self.entries[index].take()?;
-        self.count -= 1;
-        Some(*entry)
+    #[inline]
+    fn vacate(&mut self, id: OpId) -> Option<&mut Option<T>> {
+        let index = std::mem::replace(self.window.get_mut(self.offset(id)?)?, VACANT);
+        let value = self.values.get_mut(index as usize)?;
+        self.free.push(index);
+        Some(value)
     }
 
-    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut OpState> {
-        let index = self.index(id)?;
-        self.entries[index].as_deref_mut()
+    #[inline]
+    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut T> {
+        let index = *self.window.get(self.offset(id)?)?;
+        self.values.get_mut(index as usize)?.as_mut()
     }
 
-    pub(super) fn get(&self, id: OpId) -> Option<&OpState> {
-        self.entries[self.index(id)?].as_deref()
+    #[inline]
+    pub(super) fn get(&self, id: OpId) -> Option<&T> {
+        self.values.get(*self.window.get(self.offset(id)?)? as usize)?.as_ref()
     }
 
-    fn index(&self, id: OpId) -> Option<usize> {
-        let index = usize::try_from(id.0.checked_sub(self.first_id)?).ok()?;
-        (index < self.entries.len()).then_some(index)
+    fn offset(&self, id: OpId) -> Option<usize> {
+        usize::try_from(id.0.checked_sub(self.first_id)?).ok()
     }
 
     /// Returns all IDs in the window, including those of completed operations.
-    pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<> {
-        (self.first_id..self.first_id + self.entries.len() as u64).map(OpId)
+    pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<T> {
+        (self.first_id..self.first_id + self.window.len() as u64).map(OpId)
     }
 
-    pub(super) const fn count(&self) -> usize {
-        self.count
+    /// Returns the number of values.
+    #[must_use]
+    pub const fn count(&self) -> usize {
+        self.values.len() - self.free.len()
     }
 
-    /// Returns the deadline of the first operation that has one. Later operations have later
-    /// deadlines.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.entries.iter().flatten().find_map(|entry| entry.deadline())
-    }
-
-    /// Drops the empty entries before the oldest in-flight operation.
+    /// Drops the IDs before the oldest in-flight operation.
+    #[inline]
     pub(super) fn trim(&mut self) {
-        while let Some(None) = self.entries.front() {
-            self.entries.pop_front();
+        while self.window.front() == Some(&VACANT) {
+            self.window.pop_front();
             self.first_id += 1;
         }
-        assert!(self.count <= self.entries.len());
+        if self.values.len() > IDLE_COUNT_MAX && self.window.is_empty() {
+            *self = Self::new(self.first_id);
+        }
+    }
+}
+
+impl OpTable<OpState> {
+    /// Returns the deadline of the first operation. Later operations have later deadlines.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.ids().find_map(|id| self.get(id)).map(OpState::deadline)
     }
 }

@@ -46,9 +46,9 @@ impl Coordinator {
         };
         let ops = self.pipelines.ops(&write.meta);
         assert_eq!(ops[0], first, "a blocked write is not retried by itself");
-        // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
+        // Under a steady stream of leader batches, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
-        // time, so that the next round is ordered after it. The lead stays well within the drift
+        // time, so that the next batch is ordered after it. The lead stays well within the drift
         // that replicas accept.
         let remaining = write.meta.deadline.saturating_since(now.at);
         let elapsed = self.config.request_timeout.saturating_sub(remaining);

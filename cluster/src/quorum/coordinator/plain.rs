@@ -1,77 +1,102 @@
 //! The coordinator's handling of plain reads and writes, which need no consensus round.
 
-use std::rc::Rc;
-
-use super::late_replies::charge_for;
-use super::ops::{OpState, QueuedOp};
-use super::rounds::RmwKind;
-use super::{
-    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, refusal_status, request_id,
-    split_request_id,
-};
+use super::check_quorum;
+use super::ops::OpState;
+use super::{Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, request_id, split_request_id};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::expiry;
-use crate::quorum::op::{Level, OpError, OpId, OpMeta, Outcome, ReplicaRecord, Status, Targets};
-use crate::quorum::read::{LeaseUse, QuorumRead, ReadProgress};
+use crate::quorum::op::{OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
+use crate::quorum::read::{QuorumRead, ReadProgress};
 use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::write::{QuorumWrite, WriteProgress};
 use crate::time::Now;
-use crate::topology::replica_set::ReplicaSet;
-use crate::wire::message::{Reason, Reply, ReplyKind, encode_key};
+use crate::wire::message::{Reason, Reply, ReplyKind};
 
 impl Coordinator {
-    pub(super) fn start_read(&mut self, now: Now, id: OpId, meta: OpMeta) {
-        let Some(mut read) = self.new_read(id, meta) else { return };
-        read.is_blocked = self.pipelines.push_read(&read.meta, id);
-        let is_linearizable = read.meta.level == Level::Linearizable;
-        if self.config.has_read_leases && is_linearizable && !read.is_blocked {
-            self.use_lease(now, &mut read);
-        }
-        self.send_read(now, id, read);
-    }
-
-    /// Creates a read that has not been sent yet. Fails the operation and returns `None` if too few
-    /// replicas are reachable.
-    #[inline]
-    pub(super) fn new_read(&mut self, id: OpId, meta: OpMeta) -> Option<QuorumRead> {
-        let (level, policy) = (meta.level, self.policy());
-        let quorum_for = |set: &ReplicaSet| JointQuorum::for_read(level, set, policy);
-        let (mut targets, quorum) = self.targets_or_fail(id, meta.token, quorum_for)?;
-        let view = self.view.as_ref().expect("the view is set");
-        if quorum == JointQuorum::stable(1)
-            && let Some(local) = view.local_replica(meta.token)
-        {
-            targets = Targets::single(local, view.placement.replica_set(meta.token));
-        }
-        Some(QuorumRead::new(meta, targets, quorum))
-    }
-
-    #[inline]
-    pub(super) fn send_read(&mut self, now: Now, id: OpId, read: QuorumRead) {
-        let key = Rc::new(encode_key(&read.meta.key, Version::ZERO));
-        self.ops.insert(id, OpState::Read(read));
-        self.send(now, id, key);
-    }
-
-    pub(super) fn start_write(&mut self, now: Now, id: OpId, meta: OpMeta, draft: Draft) {
-        let (level, policy) = (meta.level, self.policy());
-        let quorum_for = |set: &ReplicaSet| JointQuorum::for_write(level, set, policy);
-        let Some((targets, quorum)) = self.targets_or_fail(id, meta.token, quorum_for) else {
-            return;
+    #[inline(always)]
+    pub(super) fn start_read(
+        &mut self,
+        now: Now,
+        id: OpId,
+        meta: OpMeta,
+        key: &[u8],
+        kind: OpKind,
+    ) -> Result<(), OpError> {
+        let view = self.member_view().ok_or(OpError::NoCluster)?;
+        let (set, local) = (view.placement.replica_set(meta.token), view.local_replica(meta.token));
+        let quorum = JointQuorum::for_read(meta.level, set, self.policy());
+        let targets = match local {
+            Some(local) if quorum == JointQuorum::stable(1) => Targets::single(local, set),
+            _ => Targets::new(set),
         };
+        check_quorum(view, set, quorum)?;
+        let OpState::Read(read) =
+            self.ops.occupy(id).insert(OpState::Read(QuorumRead::new(meta, targets, quorum)))
+        else {
+            unreachable!("the operation is a read")
+        };
+        read.key.extend_from_slice(key);
+        read.is_blocked = self.pipelines.push_read(&read.meta, id);
+        match (kind, local) {
+            (OpKind::Await(version), _) => read.awaited = Some(version),
+            (OpKind::Verify { pending, record }, Some(local)) if !read.is_blocked => {
+                let rank =
+                    expiry::rank_of(record.as_ref().map(|it| mutation::access_local(it)).as_ref());
+                let _ = self.clock.observe(rank.version.timestamp, now.wall);
+                read.pending = pending;
+                read.targets.set_status(local, Status::Sent);
+                read.add_record(local, rank, || record);
+                if quorum == JointQuorum::stable(1) {
+                    let progress = read.evaluate();
+                    self.on_read_progress(now, id, progress);
+                    return Ok(());
+                }
+            }
+            _ => {}
+        }
+        if read.is_blocked
+            || read.awaited.is_some()
+            || quorum.next > 0
+            || !self.send_to_nearest(now, id)
+        {
+            self.send(now, id);
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    pub(super) fn start_write(
+        &mut self,
+        now: Now,
+        id: OpId,
+        meta: OpMeta,
+        key: &[u8],
+        draft: Draft,
+    ) -> Result<(), OpError> {
+        let view = self.member_view().ok_or(OpError::NoCluster)?;
+        let set = view.placement.replica_set(meta.token);
+        let (targets, quorum) =
+            (Targets::new(set), JointQuorum::for_write(meta.level, set, self.policy()));
+        check_quorum(view, set, quorum)?;
         if !self.may_issue_versions(now) {
-            return self.wait_for_clocks(now, id, meta, QueuedOp::Write(draft));
+            self.wait_for_clocks(now, id, meta, key, OpKind::Write(draft));
+            return Ok(());
         }
         if let Some(error) = self.clock_error(now) {
-            return self.complete(id, Outcome::NotApplied(error));
+            return Err(error);
         }
         let version = self.clock.tick_plain(now.timestamp());
-        let mut write = QuorumWrite::new(meta, targets, quorum, draft, version);
-        write.is_blocked = self.pipelines.push_write(&write.meta, id);
-        let proposed = write.stamped();
-        self.ops.insert(id, OpState::Write(write));
-        self.send(now, id, proposed);
+        let is_blocked = self.pipelines.push_write(&meta, id);
+        if let OpState::Write(write) = self
+            .ops
+            .occupy(id)
+            .insert(OpState::Write(QuorumWrite::new(meta, targets, quorum, draft, version)))
+        {
+            write.is_blocked = is_blocked;
+        }
+        self.send(now, id);
+        Ok(())
     }
 
     /// Handles a reply to any attempt of a write. `newer` is the record that superseded the write
@@ -86,13 +111,13 @@ impl Coordinator {
         let (id, attempt) = split_request_id(reply.id);
         let newer = newer.map(|record| record.version);
         let (status, replaced) = match (reply.kind, newer) {
-            (ReplyKind::Written { replaced }, None) => (Status::Acked, replaced),
+            (ReplyKind::Written { replaced, .. }, None) => (Status::Acked, replaced),
             (ReplyKind::Written { .. }, Some(newer)) => match self.on_preempted(now, newer) {
                 Status::Preempted => (Status::Superseded, false),
                 too_far_ahead => (too_far_ahead, false),
             },
             (ReplyKind::Preempted { by }, _) => (self.on_preempted(now, by.into()), false),
-            (ReplyKind::Refused { reason, .. }, _) => (refusal_status(reason), false),
+            (ReplyKind::Refused { reason, .. }, _) => (Status::for_refusal(reason), false),
             _ => return,
         };
         let Some(OpState::Write(write)) = self.ops.get_mut(id) else { return };
@@ -103,6 +128,9 @@ impl Coordinator {
             }
             return;
         }
+        if let ReplyKind::Written { leadership, .. } = reply.kind {
+            write.on_leadership(from, leadership);
+        }
         let progress = match status {
             Status::Superseded => write.on_superseded(from, newer),
             _ => write.on_reply(from, status, replaced),
@@ -110,7 +138,9 @@ impl Coordinator {
         if matches!(status, Status::RetryPending(_)) {
             self.retries.schedule(now.at + RETRY_DELAY, id);
         }
-        self.on_write_progress(now, id, progress);
+        if !matches!(progress, WriteProgress::Pending) {
+            self.on_write_progress(now, id, progress);
+        }
     }
 
     pub(super) fn on_write_progress(
@@ -128,6 +158,7 @@ impl Coordinator {
         match progress {
             WriteProgress::Pending | WriteProgress::Decided(_) => {}
             WriteProgress::Contended => self.retries.schedule(now.at + RETRY_DELAY, id),
+            WriteProgress::LeaderMissing => self.await_leader(now, id),
             WriteProgress::Preempted => self.retry_pipeline(now, id),
         }
     }
@@ -135,16 +166,22 @@ impl Coordinator {
     /// Completes a write. It is logged for catch-up only if a replica confirmed it. Replaying any
     /// other write could make it appear after a deletion that found it on no replica.
     fn complete_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> OpMeta {
-        let Some(OpState::Write(mut write)) = self.ops.remove(id) else {
+        let Some(OpState::Write(write)) = self.ops.get_mut(id) else {
             unreachable!("the operation is a write")
         };
+        let meta = OpMeta { charge: None, ..write.meta };
         if write.targets.ack_count() > 0 {
-            let sequence = self.append_log(write.stamped());
-            let request = request_id(id, write.attempt);
-            self.track_unconfirmed(now, &write.targets, request, sequence, write.meta.deadline);
+            let (targets, request, stamped) = (
+                std::mem::take(&mut write.targets),
+                request_id(id, write.attempt),
+                write.stamped(),
+            );
+            let sequence = self.append_log(stamped);
+            self.track_unconfirmed(now, &targets, request, sequence, meta.deadline);
         }
+        self.ops.discard(id);
         self.report(id, outcome);
-        write.meta
+        meta
     }
 
     pub(super) fn on_read_reply(
@@ -156,103 +193,81 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
-        if let LeaseUse::Held(version) = read.lease_use {
-            return self.on_lease_read_reply(now, id, version, reply, mutation);
-        }
-        let progress = match reply.kind {
-            ReplyKind::Found { is_accepted } => {
-                // A lease needs a grant in every remote reply, and lasts as long as the shortest.
-                let local = || self.view.as_ref().and_then(|view| view.local);
-                if let LeaseUse::Requesting { term, .. } = &mut read.lease_use
-                    && local() != Some(from)
-                {
-                    match reply.lease.filter(|lease| local() == Some(lease.holder)) {
-                        Some(lease) => *term = leases::time_left(lease).min(*term),
-                        None => read.lease_use = LeaseUse::Unused,
-                    }
-                }
+        match reply.kind {
+            ReplyKind::Found { .. } if Some(expiry::rank_of(mutation).version) < read.awaited => {
+                return self.on_read_failure(
+                    now,
+                    id,
+                    from,
+                    Status::RetryPending(Reason::Overloaded),
+                );
+            }
+            ReplyKind::Found { pending } => {
+                read.pending = read.pending.max(pending.into());
                 // A later write by this client must get a higher version. A timestamp too far ahead
                 // is ignored, because no replica would accept it.
                 let observed = mutation.map_or(Timestamp::ZERO, |it| it.version.timestamp);
                 let _ = self.clock.observe(observed, now.wall);
-                let rank = expiry::rank_of(mutation);
-                let record = mutation.filter(|_| read.needs_record(rank));
-                let record = record.map(|record| Rc::new(mutation::encode(record)));
-                let charge = charge_for(&self.account, record.as_ref());
-                read.on_record(ReplicaRecord { from, rank, is_accepted, record, charge })
+                read.add_record(from, expiry::rank_of(mutation), || {
+                    mutation.map(mutation::archive)
+                });
             }
+            ReplyKind::Omitted { version } => read.add_omitted(from, version.into()),
             ReplyKind::Refused { reason, .. } => {
-                let status = refusal_status(reason);
-                if matches!(status, Status::RetryPending(_)) {
-                    self.retries.schedule(now.at + RETRY_DELAY, id);
-                }
-                read.on_failure(from, status)
+                return self.on_read_failure(now, id, from, Status::for_refusal(reason));
             }
             _ => return,
-        };
+        }
+        let progress = read.evaluate();
+        self.on_read_progress(now, id, progress);
+    }
+
+    /// Handles a replica that has rejected a read or will not reply.
+    pub(super) fn on_read_failure(&mut self, now: Now, id: OpId, from: NodeId, status: Status) {
+        if matches!(self.ops.get(id), Some(OpState::Read(read)) if read.may_hedge) {
+            self.skew.mark_overdue(from);
+            self.send(now, id);
+        }
+        let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
+        if matches!(status, Status::RetryPending(_)) {
+            self.retries.schedule(now.at + RETRY_DELAY, id);
+        }
+        let progress = read.on_failure(from, status);
         self.on_read_progress(now, id, progress);
     }
 
     pub(super) fn on_read_progress(&mut self, now: Now, id: OpId, progress: ReadProgress) {
         match progress {
             ReadProgress::Pending => return,
-            ReadProgress::Decided(record) => {
-                if self.config.has_read_leases {
-                    self.store_lease(id, record.as_ref());
-                }
-                if !self.report_record(now, id, record) {
-                    return;
-                }
-            }
+            ReadProgress::Decided(record) => self.report_record(now, id, record),
             ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
-            ReadProgress::Diverged => return self.escalate_read(now, id),
-        }
-        let read = self.remove_read(id);
-        self.finish_read(now, id, read);
-    }
-
-    /// Continues a linearizable read as a consensus round.
-    fn escalate_read(&mut self, now: Now, id: OpId) {
-        self.stats.slow_reads += 1;
-        let read = self.remove_read(id);
-        self.queue_rmw(now, id, read.meta, RmwKind::Read);
-    }
-
-    #[inline]
-    fn remove_read(&mut self, id: OpId) -> QuorumRead {
-        match self.ops.remove(id) {
-            Some(OpState::Read(read)) => read,
-            _ => unreachable!("the operation is a read"),
-        }
-    }
-
-    /// Applies expiry to the record that a read found and reports it. Returns false if the read
-    /// continues, because the first linearizable read of an expired record needs a consensus round.
-    pub(super) fn report_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
-        let Some(OpState::Read(read)) = self.ops.get_mut(id) else {
-            unreachable!("the operation is a read")
-        };
-        let level = read.meta.level;
-        match self.is_expired(now, record.as_ref()) {
-            Err(error) => self.report(id, Outcome::NotApplied(error)),
-            Ok(true) if level == Level::Linearizable => {
-                self.escalate_read(now, id);
-                return false;
-            }
-            Ok(_) => {
-                let record = expiry::apply_expiry(record, now.wall);
-                self.outputs.push_back(CoordinatorOutput::Record { op: id, record });
+            ReadProgress::InDoubt => {
+                self.stats.slow_reads += 1;
+                self.outputs.push_back(CoordinatorOutput::InDoubt(id));
             }
         }
-        true
+        self.finish_read(now, id);
+    }
+
+    /// Applies expiry to the record that a read found and reports it.
+    fn report_record(&mut self, now: Now, id: OpId, mut record: Option<Archive>) {
+        if let Some(archive) = &record {
+            let found = mutation::access_local(archive);
+            match self.is_expired(now, &found) {
+                Ok(false) => {}
+                Ok(true) => record = Some(mutation::archive(&Mutation { value: None, ..found })),
+                Err(error) => return self.report(id, Outcome::NotApplied(error)),
+            }
+        }
+        self.outputs.push_back(CoordinatorOutput::Record { op: id, record });
     }
 
     /// Returns true if a record has expired. Fails if this node's clock is too far off to decide,
     /// because the expiry lies between its time and that of most other clocks.
-    pub(super) fn is_expired(&self, now: Now, record: Option<&Archive>) -> Result<bool, OpError> {
-        let Some(expires_at) = expiry::expires_at(record) else { return Ok(false) };
+    fn is_expired(&self, now: Now, record: &Mutation<'_>) -> Result<bool, OpError> {
+        let Some(expires_at) = record.expires_at else { return Ok(false) };
         let drift_max = self.config.drift_max;
-        if expiry::is_archive_expired(record, now.wall) {
+        if expiry::is_expired(record, now.wall) {
             let is_ahead = self.skew.is_ahead(now, drift_max);
             return if is_ahead { Err(OpError::ClockAhead) } else { Ok(true) };
         }

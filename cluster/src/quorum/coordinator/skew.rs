@@ -26,7 +26,9 @@
 //! Bounds are stored relative to the monotonic clock, so earlier readings reveal a step of the wall
 //! clock immediately.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::NodeId;
@@ -40,6 +42,8 @@ const SEND_TIME_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of recorded send times. A reply to a request older than all of them gives no
 /// upper bound.
 const SEND_TIMES_MAX: usize = 2_048;
+/// A peer whose round trips take longer than this, and longer than most others, counts as faulty.
+const OUTLIER_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// Difference between a wall clock and this node's monotonic clock, in milliseconds.
 type Offset = i64;
@@ -57,6 +61,10 @@ struct PeerClock {
     window_start: Instant,
     /// The latest upper bound, and when it was obtained.
     upper: Option<(Offset, Instant)>,
+    /// The time that the last reply took.
+    round_trip: Duration,
+    /// True if a read has stopped waiting for the peer since that reply.
+    is_overdue: bool,
 }
 
 impl PeerClock {
@@ -75,16 +83,22 @@ pub(super) struct ClockSkew {
     peers: BTreeMap<NodeId, PeerClock>,
     /// Request IDs with their send times. Higher IDs were sent later.
     send_times: VecDeque<(OpId, Instant)>,
+    /// The last sample: its peer, its time, and the requests whose replies would repeat it.
+    last_sample: Option<(NodeId, Instant, Range<OpId>)>,
+    /// A time at which the readings so far showed this node's clock to be neither ahead nor behind.
+    pub(super) verified_at: Cell<Option<Now>>,
 }
 
 impl ClockSkew {
     /// Records that requests with IDs from `id` on are sent at `at` or later.
+    #[inline]
     pub(super) fn record_send(&mut self, id: OpId, at: Instant) {
         let is_newest = self.send_times.back().is_none_or(|(last, _)| *last < id);
         assert!(is_newest, "operation IDs increase");
-        let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= SEND_TIME_INTERVAL;
+        let is_due = |(_, last): &(OpId, Instant)| at >= *last + SEND_TIME_INTERVAL;
         if self.send_times.back().is_none_or(is_due) {
             self.send_times.push_back((id, at));
+            self.last_sample = None;
         }
         if self.send_times.len() > SEND_TIMES_MAX {
             self.send_times.pop_front();
@@ -93,6 +107,8 @@ impl ClockSkew {
 
     /// Records a peer's clock reading `remote` from a frame that was just received.
     pub(super) fn record_reading(&mut self, now: Now, from: NodeId, remote: WallTime) {
+        self.last_sample = None;
+        self.verified_at.set(None);
         let new_peer = || PeerClock { window_start: now.at, ..PeerClock::default() };
         let peer = self.peers.entry(from).or_insert_with(new_peer);
         let elapsed = now.at.saturating_since(peer.window_start);
@@ -108,12 +124,54 @@ impl ClockSkew {
     }
 
     /// Records that the same frame contains a reply to `request`.
+    #[inline]
     pub(super) fn record_reply(&mut self, now: Instant, from: NodeId, request: OpId) {
+        if self
+            .last_sample
+            .as_ref()
+            .is_some_and(|(node, at, ids)| (*node, *at) == (from, now) && ids.contains(&request))
+        {
+            return;
+        }
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let next = self.send_times.partition_point(|(id, _)| *id <= request);
         let Some(index) = next.checked_sub(1) else { return };
-        let (_, sent_at) = self.send_times[index];
+        let (first, sent_at) = self.send_times[index];
+        let end = self.send_times.get(next).map_or(OpId(u64::MAX), |(id, _)| *id);
+        self.last_sample = Some((from, now, first..end));
+        self.verified_at.set(None);
+        peer.is_overdue = false;
         peer.upper = Some((offset(peer.last_reading, sent_at), now));
+        peer.round_trip = now.saturating_since(sent_at);
+    }
+
+    /// Returns the time that the last reply from `node` took.
+    pub(super) fn last_round_trip(&self, node: NodeId) -> Duration {
+        self.peers.get(&node).map_or(Duration::ZERO, |it| it.round_trip)
+    }
+
+    /// Returns the time to allow for a round trip to `node`, which is at least the median of all peers.
+    pub(super) fn round_trip(&self, node: NodeId) -> Duration {
+        let mut all: smallvec::SmallVec<[_; 8]> =
+            self.peers.values().map(|it| it.round_trip).collect();
+        all.sort_unstable();
+        let median = all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or_default();
+        self.peers.get(&node).map_or(median, |it| it.round_trip.min(OUTLIER_ROUND_TRIP).max(median))
+    }
+
+    /// Returns the time that the last reply of `node` took, or `None` if one is overdue.
+    #[inline]
+    pub(super) fn latency(&self, node: NodeId) -> Option<Duration> {
+        self.peers
+            .get(&node)
+            .filter(|it| !it.is_overdue && it.upper.is_some())
+            .map(|it| it.round_trip)
+    }
+
+    pub(super) fn mark_overdue(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_overdue = true;
+        }
     }
 
     pub(super) fn has_replied(&self, node: NodeId) -> bool {

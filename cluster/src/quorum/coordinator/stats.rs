@@ -11,9 +11,9 @@ pub struct Stats {
     pub unknown: u64,
     /// Read repairs sent to stale replicas.
     pub read_repairs: u64,
-    /// Retries of writes and consensus rounds.
+    /// Retries of plain writes and of commands for slot leaders.
     pub retries: u64,
-    /// Linearizable reads that took more than one round trip.
+    /// Plain reads that were repeated at a slot leader.
     pub slow_reads: u64,
     /// Linearizable reads served from the local replica under a lease.
     pub lease_reads: u64,
@@ -21,6 +21,8 @@ pub struct Stats {
     pub rounds: u64,
     /// Operations completed in those rounds.
     pub round_ops: u64,
+    /// Elections that made this node the leader of a slot.
+    pub takeovers: u64,
     /// Sync log entries sent to peers that had missed them.
     pub hints_sent: u64,
 }
@@ -37,6 +39,7 @@ impl Stats {
         self.lease_reads += other.lease_reads;
         self.rounds += other.rounds;
         self.round_ops += other.round_ops;
+        self.takeovers += other.takeovers;
         self.hints_sent += other.hints_sent;
     }
 }

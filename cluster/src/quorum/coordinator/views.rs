@@ -1,21 +1,18 @@
 //! The coordinator's handling of cluster changes: member reachability and replica placement.
 //!
 //! An operation continues across a topology change. If the replica set of its key has changed, the
-//! request is resent to all replicas: see also [`Round`](crate::quorum::round).
+//! request is resent to all replicas.
 
 use std::rc::Rc;
 
 use super::Coordinator;
 use super::ops::OpState;
-use crate::model::{NodeId, Version};
+use crate::model::NodeId;
 use crate::quorum::op::{OpId, OpMeta, Status, Targets};
-use crate::quorum::read::LeaseUse;
-use crate::quorum::round::{Phase, Round};
 use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::view::View;
 use crate::time::Now;
 use crate::topology::Member;
-use crate::wire::message::encode_key;
 
 impl Coordinator {
     /// Handles a change of the topology or of the set of reachable members.
@@ -68,8 +65,7 @@ impl Coordinator {
         }
     }
 
-    /// Retargets all operations to the replicas of a newer topology. A round restarts if its
-    /// replicas or their stores have changed, or after a flush.
+    /// Retargets all operations to the replicas of a newer topology.
     fn retarget_all(&mut self, now: Now) {
         let Some(view) = self.view.clone() else { return };
         let is_stale =
@@ -80,13 +76,6 @@ impl Coordinator {
                 self.retarget_op(now, id);
             }
         }
-        for id in self.round_ids(|round| is_stale(&round.meta, &round.targets)) {
-            self.retarget_round(now, id);
-        }
-    }
-
-    pub(super) fn round_ids(&self, predicate: impl Fn(&Round) -> bool) -> Vec<OpId> {
-        self.rounds.iter().filter(|(_, round)| predicate(round)).map(|(id, _)| *id).collect()
     }
 
     /// Retargets a read or write to the current replicas of its key.
@@ -101,9 +90,7 @@ impl Coordinator {
                 let progress = read.evaluate();
                 self.on_read_progress(now, id, progress);
             }
-            // A lease read was restarted and found too few replicas.
-            None => {}
-            Some(_) => unreachable!("the operation is a read or a write"),
+            _ => unreachable!("the operation is a read or a write"),
         }
     }
 
@@ -111,19 +98,13 @@ impl Coordinator {
     pub(super) fn resend(&mut self, now: Now, id: OpId) {
         let Some(view) = self.view.clone() else { return };
         let policy = self.policy();
-        let mutation = match self.ops.get_mut(id) {
+        match self.ops.get_mut(id) {
             Some(OpState::Write(write)) => {
                 let set = view.placement.replica_set(write.meta.token);
                 write.quorum = JointQuorum::for_write(write.meta.level, set, policy);
                 write.retarget(set);
-                write.stamped()
             }
             Some(OpState::Read(read)) => {
-                // On a retry, replicas grant no lease, or one for a different replica set.
-                let lease_use = std::mem::replace(&mut read.lease_use, LeaseUse::Unused);
-                if matches!(lease_use, LeaseUse::Held(_)) {
-                    return self.fall_back_to_majority(now, id);
-                }
                 let set = view.placement.replica_set(read.meta.token);
                 read.quorum = JointQuorum::for_read(read.meta.level, set, policy);
                 match view.local_replica(read.meta.token) {
@@ -133,17 +114,15 @@ impl Coordinator {
                     }
                     _ => read.retarget(set),
                 }
-                Rc::new(encode_key(&read.meta.key, Version::ZERO))
             }
             _ => return,
-        };
-        self.send(now, id, mutation);
+        }
+        self.send(now, id);
     }
 
-    /// Retries an operation or a round.
+    /// Retries an operation.
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
         match self.ops.get(id) {
-            _ if self.rounds.contains_key(&id) => self.retry_round(now, id),
             Some(OpState::Write(write)) if write.is_contended() => self.retry_pipeline(now, id),
             _ => self.resend(now, id),
         }
@@ -159,10 +138,6 @@ impl Coordinator {
                 self.resend(now, id);
             }
         }
-        let is_in_flight = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
-        for id in self.round_ids(|round| is_in_flight(round) && is_unsent(&round.targets)) {
-            self.retry_round(now, id);
-        }
     }
 
     /// Handles the loss of a node, whose outstanding requests will get no reply.
@@ -173,7 +148,6 @@ impl Coordinator {
     }
 
     fn fail_requests_to(&mut self, now: Now, node: NodeId) {
-        self.leases.discard_node(node);
         for id in self.ops.ids() {
             match self.ops.get_mut(id) {
                 Some(OpState::Write(write)) if write.targets.awaits(node) => {
@@ -181,8 +155,7 @@ impl Coordinator {
                     self.on_write_progress(now, id, progress);
                 }
                 Some(OpState::Read(read)) if read.targets.awaits(node) => {
-                    let progress = read.on_failure(node, Status::Lost);
-                    self.on_read_progress(now, id, progress);
+                    self.on_read_failure(now, id, node, Status::Lost);
                 }
                 Some(OpState::Hint(peer, _)) if *peer == node => {
                     self.complete_hint(now, id, false);
@@ -190,7 +163,6 @@ impl Coordinator {
                 _ => {}
             }
         }
-        self.fail_round_requests(now, node);
         if let Some(sequence) = self.unconfirmed.remove_peer(node) {
             self.catch_up.record_miss(node, sequence);
         }

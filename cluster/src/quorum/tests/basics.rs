@@ -2,13 +2,9 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, Node, value};
+use super::kit::{Cluster, value};
 use super::*;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Mutation};
-use crate::time::Instant;
-use crate::topology::tests::topology;
-use crate::wire::message::PeerRequest;
 
 /// A write on one node is readable from every other node.
 #[test]
@@ -21,25 +17,6 @@ fn write_is_read_at_every_node() {
             assert_eq!(cluster.read(at, b"none", level), OpResult::Value(None));
         }
     }
-}
-
-#[test]
-fn concurrent_changes_of_one_key_add_up() {
-    let mut cluster = Cluster::new(3);
-    let mut ops = Vec::new();
-    for _ in 0..20 {
-        for at in 1..=3 {
-            ops.push(cluster.begin(at, b"n", Level::Linearizable, OpKind::Rmw));
-        }
-    }
-    cluster.run();
-    let results = || ops.iter().map(|op| &cluster.results[op]);
-    let done = results().filter(|it| is_acknowledged(it)).count();
-    let unknown = results().filter(|it| matches!(it, OpResult::Done(Outcome::Unknown(_)))).count();
-    let OpResult::Value(Some(sum)) = cluster.read(2, b"n", Level::Linearizable) else { panic!() };
-    let sum: usize = String::from_utf8(sum).unwrap().parse().unwrap();
-    assert!((done..=done + unknown).contains(&sum), "{done} {unknown} {sum}");
-    assert!(done > 0);
 }
 
 /// Without enough reachable replicas, an operation fails immediately and sends nothing.
@@ -99,43 +76,6 @@ fn read_repairs_stale_replica() {
     assert_eq!(value(&cluster.nodes[&NodeId(3)].store.records[&b"k"[..]]), Some(b"new".to_vec()));
 }
 
-/// An abandoned promise does not prevent a replica from being repaired.
-#[test]
-fn abandoned_promise_does_not_block_repair() {
-    let mut cluster = Cluster::new(3);
-    cluster.write(1, b"n", b"1", Level::All);
-    // Three replicas promise, and then the proposer stops.
-    cluster.begin(2, b"n", Level::Linearizable, OpKind::Rmw);
-    cluster.deliver_one();
-    cluster.down.insert(NodeId(1));
-    cluster.deliver_one();
-    cluster.deliver_one();
-    cluster.wire.clear();
-    // Node 3 receives a newer record that is below the outstanding promises.
-    let node = cluster.nodes.get_mut(&NodeId(3)).unwrap();
-    let promised = node.store.promise_bound();
-    let found = mutation::access(&node.store.records[&b"n"[..]]).unwrap();
-    let version = Version { timestamp: Timestamp(found.version.timestamp.0 + 1), ..found.version };
-    assert!(version < promised);
-    let newer = Mutation { value: Some(b"7"), version, ..found };
-    let newer = mutation::encode(&newer);
-    let view = cluster.nodes[&NodeId(3)].coordinator.view().unwrap().clone();
-    let context = replica_context(&view, ReplicaState::Serving, cluster.wall());
-    let Node { coordinator, replica, store, .. } = cluster.nodes.get_mut(&NodeId(3)).unwrap();
-    let mut send = |kind| {
-        let mutation = mutation::access(&newer).unwrap();
-        let request = PeerRequest { id: 5, epoch: view.epoch(), kind };
-        let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
-        let response = replica.handle(store, clock, &context, request, token, &mutation).unwrap();
-        response.reply.unwrap().kind
-    };
-    assert_eq!(send(Repair), WRITTEN);
-    assert_eq!(send(Read), ReplyKind::Found { is_accepted: false });
-    cluster.down.clear();
-    assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
-    assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
-}
-
 #[test]
 fn unapplied_write_never_spreads() {
     let mut cluster = Cluster::new(3);
@@ -154,52 +94,6 @@ fn unapplied_write_never_spreads() {
         assert!(!cluster.nodes[&NodeId(at)].store.records.contains_key(&b"k"[..]), "{at}");
         assert!(cluster.nodes[&NodeId(at)].store.records.contains_key(&b"other"[..]), "{at}");
     }
-}
-
-#[test]
-fn first_reachable_replica_is_the_preferred_proposer() {
-    let mut view = view_of(topology(3, 3));
-    let token = Token::MIN;
-    let order = view.placement.replicas(token).to_vec();
-    assert_eq!(view.proposer(token), Some(order[0]));
-    view.suspected = BTreeSet::from([order[0]]);
-    assert_eq!(view.proposer(token), Some(order[1]));
-    view.reachable.remove(&order[1]);
-    assert_eq!(view.proposer(token), Some(order[2]));
-    view.suspected.extend(&order);
-    assert_eq!(view.proposer(token), Some(order[0]), "all are suspected");
-    view.reachable.clear();
-    assert_eq!(view.proposer(token), None);
-}
-
-#[test]
-fn write_below_promise_is_retried_above_it() {
-    let mut cluster = Cluster::new(3);
-    let change = cluster.begin(1, b"k", Level::Linearizable, OpKind::Rmw);
-    // The replicas have promised but not yet accepted.
-    for _ in 0..3 {
-        cluster.deliver_one();
-    }
-    let write = cluster.begin(2, b"k", Level::All, write_op(b"k", b"7"));
-    cluster.run();
-    assert!(is_acknowledged(&cluster.results[&change]));
-    assert!(is_acknowledged(&cluster.results[&write]));
-    let last = cluster.read(3, b"k", Level::All);
-    assert!([text("7"), text("8")].contains(&last), "{last:?}");
-}
-
-/// A read-modify-write starts immediately, and later operations on the key queue behind it.
-#[test]
-fn change_starts_at_once_and_successors_wait() {
-    let mut cluster = Cluster::new(3);
-    let ops: Vec<_> =
-        (0..3).map(|_| cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw)).collect();
-    let read = cluster.begin(1, b"n", Level::Quorum, OpKind::Read);
-    cluster.run();
-    assert!(ops.iter().all(|op| is_acknowledged(&cluster.results[op])));
-    assert_eq!(cluster.results[&read], text("3"));
-    let stats = cluster.nodes[&NodeId(1)].coordinator.stats();
-    assert_eq!(stats.rounds, 2, "the queued operations share a round");
 }
 
 #[test]
@@ -252,29 +146,4 @@ fn write_below_a_flush_is_retried_above() {
         assert!(version > floor);
         assert_eq!(cluster.read(2, b"k", level), text("v"));
     }
-}
-
-/// A read-modify-write that times out has an unknown outcome, because its round continues with its
-/// result.
-#[test]
-fn timed_out_change_stays_in_its_round() {
-    let mut cluster = Cluster::new(3);
-    let first = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
-    // The deadline must not coincide with a retry. It passes while all replicas have rejected the
-    // request.
-    cluster.now = cluster.now + Duration::from_millis(5);
-    let early = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
-    cluster.now = Instant::ZERO + CONFIG.request_timeout / 2;
-    let late = cluster.begin(1, b"n", Level::Linearizable, OpKind::Rmw);
-    while !cluster.results.contains_key(&first) {
-        assert!(cluster.deliver_one());
-    }
-    // The other two operations share a round, whose proposal no replica accepts for a while.
-    cluster.is_frozen = true;
-    cluster.run_until(Instant::ZERO + CONFIG.request_timeout * 5 / 4);
-    assert_unknown(&cluster.results[&early]);
-    assert!(!cluster.results.contains_key(&late));
-    cluster.is_frozen = false;
-    assert!(is_acknowledged(&cluster.finish(late)));
-    assert_eq!(cluster.read(2, b"n", Level::Linearizable), text("3"), "all three were applied");
 }

@@ -26,7 +26,6 @@ fn versions_wait_for_a_majority_of_clocks() {
     let queries = take_clock_queries(&mut script);
     assert_eq!(queries.len(), 4, "the first view triggers the queries");
     let write = script.begin(b"k", Level::Quorum, put());
-    let change = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
     let read = script.begin(b"k", Level::Quorum, OpKind::Read);
     assert!(script.sent.is_empty(), "later operations queue behind the write");
     let wall = script.now().wall;
@@ -34,17 +33,14 @@ fn versions_wait_for_a_majority_of_clocks() {
     assert!(script.sent.is_empty(), "two of five");
     script.reply_clock(queries[1].0, queries[1].1, wall);
     let kinds: Vec<_> = script.sent.iter().map(|sent| sent.kind).collect();
-    assert_eq!(kinds, [Write, Prepare], "the read waits behind the change");
-    assert!([write, change, read].iter().all(|op| !script.results.contains_key(op)));
+    assert_eq!(kinds, [Write, Read]);
+    assert!([write, read].iter().all(|op| !script.results.contains_key(op)));
 }
 
 #[test]
 fn timeout_waiting_for_clocks_is_not_applied() {
     let mut script = Script::without_clock_replies(3);
-    let ops = [
-        script.begin(b"k", Level::One, put()),
-        script.begin(b"k", Level::Linearizable, OpKind::Rmw),
-    ];
+    let ops = [script.begin(b"k", Level::One, put()), script.begin(b"k", Level::Quorum, put())];
     script.run_for(CONFIG.request_timeout * 2);
     for op in ops {
         assert_eq!(script.results[&op], not_applied(OpError::ClocksUnheard));
@@ -67,7 +63,7 @@ fn clock_ahead_from_start_gives_no_version() {
     }
     assert_eq!(script.results[&write], not_applied(OpError::ClockAhead));
     let read = script.begin(b"k", Level::One, OpKind::Read);
-    script.reply(1, ReplyKind::Found { is_accepted: true }, None);
+    script.reply(1, script::found(), None);
     assert_eq!(script.results[&read], OpResult::Value(None));
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
@@ -98,7 +94,7 @@ fn versions_far_ahead_are_withheld() {
     let mut script = Script::new(3);
     let far = script.now().wall + Duration::from_secs(3_600);
     script.coordinator.clock_mut().advance_past(Timestamp::from_wall(far));
-    for (level, kind) in [(Level::One, put()), (Level::Linearizable, OpKind::Rmw)] {
+    for (level, kind) in [(Level::One, put()), (Level::Quorum, put())] {
         let op = script.begin(b"k", level, kind);
         assert_eq!(script.results[&op], not_applied(OpError::VersionsAhead));
     }

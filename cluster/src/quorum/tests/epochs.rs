@@ -1,6 +1,6 @@
 //! Tests of in-flight operations whose key migrates to other replicas.
 
-use super::script::{Script, found, promised, record};
+use super::script::{Script, found, record};
 use super::*;
 use crate::token::Slot;
 use crate::topology::Change;
@@ -26,80 +26,34 @@ fn readdressed() -> Topology {
     before.with(&Change::Join(moved))
 }
 
+/// A topology change that keeps the key's replicas does not affect a write.
 #[test]
-fn promises_of_former_replicas_are_ignored() {
-    let (after, key) = joined();
+fn unrelated_topology_change_leaves_the_write_alone() {
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, OpKind::Rmw);
-    script.reply(1, promised(), None);
-    assert_eq!(script.last().kind, Prepare);
-    let before = script.last().record().version;
-    script.install(after);
-    let sent = script.last();
-    assert_eq!(sent.kind, Prepare, "the round restarts");
-    assert!(sent.to.contains(&NodeId(4)) && !sent.to.contains(&NodeId(2)));
-    assert!(sent.record().version > before);
-    // A promise from a former replica does not count, whether it arrives early or late.
-    script.reply(2, promised(), None);
-    script.reply(1, promised(), None);
-    assert_eq!(script.last().kind, Prepare);
-    script.reply(4, promised(), Some(&record(&key, b"x", 5)));
-    assert_eq!(script.last().kind, Accept);
-    assert_eq!(script.last().record().value, Some(&b"xa"[..]), "based on the new replica");
-    script.reply(4, ReplyKind::Accepted, None);
-    script.reply(1, ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.results[&op]));
-}
-
-#[test]
-fn accept_before_migration_is_uncertain() {
-    let (after, key) = joined();
-    let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, OpKind::Rmw);
-    let base = record(&key, b"x", 5);
-    script.reply_majority(promised(), Some(&base));
-    assert_eq!(script.last().kind, Accept);
-    // One replica accepts the proposal and then leaves the replica set.
-    script.reply(2, ReplyKind::Accepted, None);
-    script.install(after);
-    assert_eq!(script.last().kind, Prepare);
-    // Another write has intervened, possibly based on this one.
-    let other = record(&key, b"y", 70_000_000_000);
-    script.reply(4, promised(), Some(&other));
-    script.reply(3, promised(), Some(&other));
-    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(OpError::Contended)));
-}
-
-/// A topology change that keeps the key's replicas does not affect a round.
-#[test]
-fn unrelated_topology_change_leaves_the_round_alone() {
-    let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    script.reply(1, promised(), None);
+    let op = script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
+    script.reply(1, WRITTEN, None);
     let request = script.last().id;
     script.refuse(3, Reason::Epoch);
     script.install(readdressed());
     assert_eq!(script.last().id, request);
-    script.run_until_sent(Prepare);
+    script.run_until_sent(Write);
     assert_eq!(script.last().id, request, "the request continues");
-    script.reply(3, promised(), None);
-    script.reply(1, ReplyKind::Accepted, None);
-    script.reply(3, ReplyKind::Accepted, None);
+    script.reply(3, WRITTEN, None);
     assert!(is_acknowledged(&script.results[&op]));
 }
 
-/// A round restarts if the key had different replicas in between.
+/// A write restarts if the key had different replicas in between.
 #[test]
-fn replica_change_restarts_the_round() {
+fn replica_change_restarts_the_write() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
+    script.begin(b"k", Level::Quorum, write_op(b"k", b"v"));
     let request = script.last().id;
     let mut later = readdressed();
     later.epoch += 1;
     later.slots.iter_mut().for_each(|run| run.epoch = later.epoch);
     script.install(later);
     assert_ne!(script.last().id, request);
-    assert_eq!(script.last().kind, Prepare);
+    assert_eq!(script.last().kind, Write);
 }
 
 /// Acknowledgements from former replicas no longer count, but still make a failure's outcome

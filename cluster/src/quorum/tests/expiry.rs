@@ -1,4 +1,4 @@
-//! Tests that a key expires exactly once, for all clients, and never early.
+//! Tests that a key never expires early, and is not returned once it has expired.
 
 use std::time::Duration;
 
@@ -35,25 +35,6 @@ fn free_value(store: &mut kit::Store) {
     store.records.insert(b"k".to_vec(), freed);
 }
 
-/// Once a linearizable read has seen a key as expired, it stays expired for nodes with slower
-/// clocks.
-#[test]
-fn linearizable_expiry_holds_for_lagging_clocks() {
-    let mut cluster = Cluster::new(3);
-    cluster.ahead_ms.insert(NodeId(1), 300);
-    write(&mut cluster, 2, Duration::from_secs(1), Level::Linearizable);
-    cluster.advance(Duration::from_millis(600));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not by its clock either");
-    cluster.advance(Duration::from_millis(200));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), OpResult::Value(None));
-    for at in [2, 3, 1] {
-        assert_eq!(read(&mut cluster, at, Level::Linearizable), OpResult::Value(None), "at {at}");
-        assert_eq!(read(&mut cluster, at, Level::One), OpResult::Value(None), "at {at}");
-    }
-}
-
 #[test]
 fn weak_read_of_expired_key_writes_nothing() {
     let mut cluster = Cluster::new(3);
@@ -66,9 +47,9 @@ fn weak_read_of_expired_key_writes_nothing() {
     assert_eq!(replica_versions(&cluster, b"k"), before);
 }
 
-/// A linearizable read does not delete a key that has expired only on a wrong clock.
+/// A read does not hide a key that has expired only on a wrong clock.
 #[test]
-fn wrong_clock_expires_no_key_linearizably() {
+fn wrong_clock_expires_no_key() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.down.insert(NodeId(2));
@@ -81,29 +62,14 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     // Node 2 has an older record than node 1, whose clock is an hour ahead.
     cluster.down.insert(NodeId(3));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
+    assert_eq!(read(&mut cluster, 2, Level::Quorum), text("1"));
     cluster.down.clear();
     for level in [Level::Linearizable, Level::Quorum] {
         assert_eq!(read(&mut cluster, 1, level), not_applied(OpError::ClockAhead), "{level:?}");
     }
-    assert_eq!(read(&mut cluster, 3, Level::Linearizable), text("1"));
+    assert_eq!(read(&mut cluster, 3, Level::Quorum), text("1"));
     for stored in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
         assert_eq!(mutation::access(stored).unwrap().expires_at, Some(expires_at));
-    }
-}
-
-/// A read-modify-write uses the key's value until it has expired on the proposer's clock.
-#[test]
-fn change_judges_expiry_by_the_proposer() {
-    for ahead_ms in [-300, 0, 300] {
-        let mut cluster = Cluster::new(3);
-        // The replicas that reply first have clocks that differ from the proposer's.
-        cluster.ahead_ms.insert(NodeId(3), ahead_ms);
-        cluster.ahead_ms.insert(NodeId(1), -ahead_ms);
-        write(&mut cluster, 2, Duration::from_secs(1), Level::All);
-        cluster.advance(Duration::from_millis(800));
-        assert!(is_acknowledged(&cluster.execute(2, Level::Linearizable, OpKind::Rmw)));
-        assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("2"), "{ahead_ms} ms");
     }
 }
 
@@ -122,7 +88,7 @@ fn short_lived_value_survives_a_fast_replica() {
 /// For equal versions, the record with a value wins regardless of reply order.
 #[test]
 fn value_beats_absence_at_equal_versions() {
-    for (freed, level) in (1..=3).flat_map(|it| [(it, Level::All), (it, Level::Linearizable)]) {
+    for (freed, level) in (1..=3).flat_map(|it| [(it, Level::All), (it, Level::Quorum)]) {
         let mut cluster = Cluster::new(3);
         let expires_at = write(&mut cluster, 1, Duration::from_secs(60), Level::All);
         // Simulate a replica with a very fast clock that has freed the value.
@@ -139,22 +105,6 @@ fn freed_value_counts_as_expired() {
     write(&mut cluster, 1, Duration::from_secs(60), Level::All);
     cluster.stores().for_each(free_value);
     assert_eq!(read(&mut cluster, 1, Level::Quorum), OpResult::Value(None));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
-    let chosen = replica_versions(&cluster, b"k");
-    assert_eq!(read(&mut cluster, 3, Level::Linearizable), OpResult::Value(None));
-    assert_eq!(replica_versions(&cluster, b"k"), chosen, "already decided");
-}
-
-/// A read-modify-write that leaves an expired key unchanged still deletes it for all clients.
-#[test]
-fn change_of_expired_key_deletes_it_everywhere() {
-    let mut cluster = Cluster::new(3);
-    cluster.ahead_ms.insert(NodeId(1), 300);
-    write(&mut cluster, 2, Duration::from_secs(1), Level::All);
-    cluster.advance(Duration::from_millis(800));
-    cluster.computed = Some(Computed::Keep);
-    assert!(is_acknowledged(&cluster.execute(1, Level::Linearizable, OpKind::Rmw)));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
 }
 
 /// Values are freed only after a majority has confirmed that the clock is correct.
@@ -180,15 +130,13 @@ fn lagging_clock_shows_no_expired_value() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.ahead_ms.insert(NodeId(1), -120_000);
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not expired on any clock");
+    assert_eq!(read(&mut cluster, 1, Level::Quorum), text("1"), "not expired on any clock");
     cluster.advance(Duration::from_millis(59_600));
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {
         assert_eq!(read(&mut cluster, 1, level), not_applied(OpError::ClockBehind), "{level:?}");
     }
-    let change = cluster.execute(1, Level::Linearizable, OpKind::Rmw);
-    assert!(!is_acknowledged(&change), "it would resurrect the key");
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
+    assert_eq!(read(&mut cluster, 2, Level::Quorum), text("1"));
     cluster.ahead_ms.clear();
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "the clock was corrected");
+    assert_eq!(read(&mut cluster, 1, Level::Quorum), text("1"), "the clock was corrected");
 }

@@ -27,13 +27,10 @@ pub(super) const CONFIG: Config = Config {
 #[derive(Default)]
 pub(super) struct Store {
     pub(super) records: BTreeMap<Vec<u8>, AlignedVec>,
-    pub(super) promised: Version,
     pub(super) floor: Version,
     pub(super) is_full: bool,
     /// True while the store is waiting for disk I/O.
     pub(super) is_busy: bool,
-    /// Number of times the promise bound was raised.
-    pub(super) promise_count: usize,
 }
 
 impl RecordStore for Store {
@@ -66,16 +63,6 @@ impl RecordStore for Store {
         Ok(Applied::Won { replaced })
     }
 
-    fn raise_promise_bound(&mut self, through: Version) -> Result<(), RecordError> {
-        self.promise_count += 1;
-        self.promised = self.promised.max(through);
-        Ok(())
-    }
-
-    fn promise_bound(&self) -> Version {
-        self.promised
-    }
-
     fn flush_cutoff(&self) -> Version {
         self.floor
     }
@@ -83,7 +70,6 @@ impl RecordStore for Store {
 
 pub(super) struct Node {
     pub(super) coordinator: Coordinator,
-    pub(super) replica: Replica,
     pub(super) store: Store,
     pub(super) log: Vec<Archive>,
 }
@@ -93,12 +79,13 @@ pub(super) struct Node {
 pub(super) enum OpResult {
     Value(Option<Vec<u8>>),
     Done(Outcome),
+    InDoubt,
 }
 
 /// A message in flight.
 pub(super) enum Packet {
     PeerRequest(PeerRequest, Archive),
-    Reply(Reply, Option<AlignedVec>),
+    Reply(Reply, Option<Archive>),
 }
 
 /// An operation and the node that coordinates it.
@@ -108,10 +95,6 @@ pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) wire: VecDeque<(NodeId, NodeId, Packet)>,
     pub(super) down: BTreeSet<NodeId>,
-    /// True while no replica accepts proposals.
-    pub(super) is_frozen: bool,
-    /// If set, the result of read-modify-writes. By default they increment a number.
-    pub(super) computed: Option<Computed>,
     /// Age of arriving messages, in milliseconds.
     pub(super) backlog_ms: u64,
     /// The client that subsequent operations belong to.
@@ -120,7 +103,6 @@ pub(super) struct Cluster {
     /// How far each node's clock is ahead of true time, in milliseconds.
     pub(super) ahead_ms: BTreeMap<NodeId, i64>,
     pub(super) results: BTreeMap<NodeOp, OpResult>,
-    keys: BTreeMap<NodeOp, Vec<u8>>,
 }
 
 impl Cluster {
@@ -131,21 +113,18 @@ impl Cluster {
             let mut coordinator = Coordinator::new(CONFIG, clock, u64::from(number));
             let view = View { local: Some(NodeId(number)), ..view.clone() };
             coordinator.on_view(Now::new(Instant::ZERO, WallTime::EPOCH), view);
-            let replica = Replica::new(Version::ZERO);
-            (NodeId(number), Node { coordinator, replica, store: Store::default(), log: vec![] })
+
+            (NodeId(number), Node { coordinator, store: Store::default(), log: vec![] })
         };
         let mut cluster = Self {
             nodes: (1..=count).map(node).collect(),
             wire: VecDeque::new(),
             down: BTreeSet::new(),
-            is_frozen: false,
-            computed: None,
             backlog_ms: 0,
             client: ClientId(0),
             now: Instant::ZERO,
             ahead_ms: BTreeMap::new(),
             results: BTreeMap::new(),
-            keys: BTreeMap::new(),
         };
         // The nodes exchange clock requests.
         for number in 1..=count {
@@ -175,12 +154,11 @@ impl Cluster {
         let now = self.now(at);
         let coordinator = &mut self.nodes.get_mut(&at).unwrap().coordinator;
         let op = coordinator.begin(now, self.client, Slot::for_key(key).first(), key, level, kind);
-        self.keys.insert((at, op), key.to_vec());
         self.drain(at);
         (at, op)
     }
 
-    /// Executes a coordinator's outputs. A read-modify-write increments a number.
+    /// Executes a coordinator's outputs.
     pub(super) fn drain(&mut self, at: NodeId) {
         let now = self.now(at);
         let node = self.nodes.get_mut(&at).unwrap();
@@ -201,14 +179,8 @@ impl Cluster {
                     let previous = self.results.insert((at, op), OpResult::Value(value));
                     assert_eq!(previous, None, "an operation completes once");
                 }
-                CoordinatorOutput::Compute { op, record, .. } => {
-                    let previous = record.and_then(|it| value(&it)).unwrap_or_default();
-                    let number: u64 = String::from_utf8(previous).unwrap().parse().unwrap_or(0);
-                    let value = Some((number + 1).to_string().into_bytes());
-                    let put = Draft::new(&self.keys[&(at, op)], value.as_deref(), None);
-                    let put = Computed::Put(put);
-                    let computed = self.computed.clone().unwrap_or(put);
-                    node.coordinator.on_computed(now, op, computed);
+                CoordinatorOutput::NeedLeader { .. } | CoordinatorOutput::InDoubt(_) => {
+                    unreachable!("no slot has a leader")
                 }
                 CoordinatorOutput::AppendLog { sequence, mutation } => {
                     node.log.push(mutation);
@@ -246,13 +218,11 @@ impl Cluster {
             }
         };
         let view = node.coordinator.view().unwrap().clone();
-        let is_frozen = self.is_frozen && request.kind == Accept;
-        let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
-        let context = replica_context(&view, replica_state, now.wall);
-        let Node { coordinator, replica, store, .. } = node;
+        let context = replica_context(&view, ReplicaState::Serving, now.wall);
+        let Node { coordinator, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
-        let response = replica.handle(store, clock, &context, request, token, &mutation).unwrap();
+        let response = serve(store, clock, &context, request, token, &mutation).unwrap();
         if let Some(reply) = response.reply {
             self.wire.push_back((to, from, Packet::Reply(reply, response.record)));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::script::{Script, found, promised, record};
+use super::script::{Script, found, record};
 use super::*;
 use crate::model::{Timestamp, Version};
 
@@ -92,30 +92,11 @@ fn unconfirmed_write_counts_as_missed() {
     }
 }
 
-/// A replica that does not confirm a chosen value has missed it.
-#[test]
-fn unconfirmed_round_result_counts_as_missed() {
-    for is_confirmed in [false, true] {
-        let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-        script.reply_majority(promised(), None);
-        assert_eq!(script.last().kind, Accept);
-        script.reply_majority(ReplyKind::Accepted, None);
-        assert!(is_acknowledged(&script.results[&op]));
-        assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
-        if is_confirmed {
-            script.reply(3, ReplyKind::Accepted, None);
-        }
-        script.run_for(CONFIG.request_timeout * 2);
-        assert_eq!(script.lag(3), (!is_confirmed).then_some(1));
-    }
-}
-
 /// A replica that returns an older record after the read is decided is repaired.
 #[test]
 fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+    let op = script.begin_hedged(b"k");
     let id = script.last().id;
     let (new, old) = (record(b"k", b"new", 9), record(b"k", b"old", 5));
     script.reply_majority(found(), Some(&new));
@@ -129,7 +110,7 @@ fn late_stale_answer_triggers_read_repair() {
 #[test]
 fn late_newer_reply_repairs_other_replicas() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Quorum, OpKind::Read);
+    script.begin_hedged(b"k");
     let id = script.last().id;
     let old = record(b"k", b"old", 5);
     script.reply_majority(found(), Some(&old));
@@ -165,6 +146,9 @@ fn in_flight_operations_are_bounded_in_bytes() {
 /// Runs a read that two matching replies decide. Returns its request ID.
 fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
     let op = script.begin(key, Level::Quorum, OpKind::Read);
+    // A replica that becomes reachable is sent the read at once.
+    script.set_reachable(&[1, 2]);
+    script.set_reachable(&[1, 2, 3]);
     let (id, new) = (script.last().id, record(key, value, 9));
     script.reply_to(1, id, found(), Some(&new));
     script.reply_to(2, id, found(), Some(&new));
@@ -225,7 +209,8 @@ fn read_at_one_repairs_each_late_replica() {
     view.serves_reads = false;
     script.coordinator.on_view(script.now(), view);
     let op = script.begin(b"k", Level::One, OpKind::Read);
-    assert_eq!(script.last().to.len(), 3, "others are asked");
+    script.assert_sent(Read, &[2]);
+    script.run_until_sent(Read);
     let id = script.last().id;
     script.reply_to(2, id, found(), Some(&record(b"k", b"new", 9)));
     assert_eq!(script.results[&op], text("new"));
@@ -238,7 +223,7 @@ fn read_at_one_repairs_each_late_replica() {
 #[test]
 fn empty_read_is_not_retained() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+    let op = script.begin_hedged(b"k");
     let id = script.last().id;
     script.reply_majority(found(), None);
     assert_eq!(script.results[&op], OpResult::Value(None));

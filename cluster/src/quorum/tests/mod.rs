@@ -1,18 +1,17 @@
 //! Tests of coordinators and replicas on a few nodes, over a network that drops messages only on
 //! request.
 
-mod acceptor;
 mod basics;
 mod clocks;
 mod epochs;
 mod expiry;
+mod hedging;
 mod kit;
 mod late_replies;
-mod leases;
+mod leaders;
 mod ordering;
 mod reach;
 mod replica;
-mod rounds;
 mod script;
 
 use std::collections::BTreeSet;
@@ -26,10 +25,14 @@ use crate::time::WallTime;
 use crate::token::Token;
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
-use crate::wire::message::PeerRequestKind::{Accept, Prepare, Read, Repair, Write};
-use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
+use crate::wire::message::PeerRequestKind::{Read, Repair, Write};
+use crate::wire::message::{Leadership, PeerRequestKind, Reason, ReplyKind};
 
-const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
+const WRITTEN: ReplyKind = written(Leadership::None);
+
+const fn written(leadership: Leadership) -> ReplyKind {
+    ReplyKind::Written { replaced: false, leadership }
+}
 
 /// Returns the view of node 1, with all members reachable.
 fn view_of(topology: Topology) -> View {
@@ -38,7 +41,14 @@ fn view_of(topology: Topology) -> View {
 }
 
 fn replica_context(view: &View, replica_state: ReplicaState, wall: WallTime) -> Context<'_> {
-    Context { view, replica_state, is_recovered: &|_| false, wall, started_at: WallTime::EPOCH }
+    Context {
+        view,
+        replica_state,
+        is_recovered: &|_| false,
+        slot_status: &|_| SlotStatus::default(),
+        wall,
+        started_at: WallTime::EPOCH,
+    }
 }
 
 fn write_op(key: &[u8], value: &[u8]) -> OpKind {

@@ -1,9 +1,11 @@
-//! Real-time order of plain writes, the order within a pipeline, and deletions that find nothing.
+//! Real-time order of plain writes, and the order within a pipeline.
 
 use std::time::Duration;
 
 use super::kit::{Cluster, Packet};
 use super::*;
+use crate::model::{Timestamp, Version};
+use crate::mutation::Mutation;
 
 const KEY: &[u8] = b"k";
 
@@ -72,9 +74,9 @@ fn concurrent_writes_cause_one_retry_at_most() {
     assert_eq!(retry_count(&cluster), 1);
 }
 
-/// Each attempt arrives after a round that has changed the old value.
+/// Each attempt arrives after a batch that has changed the old value.
 #[test]
-fn write_neither_loses_to_rounds_nor_starves() {
+fn write_neither_loses_to_leaders_nor_starves() {
     let mut cluster = Cluster::new(5);
     let replicas = replicas(&cluster);
     let far = (1..=5).find(|node| !replicas.contains(node)).unwrap();
@@ -82,8 +84,10 @@ fn write_neither_loses_to_rounds_nor_starves() {
     for _ in 0..4 {
         let delayed = std::mem::take(&mut cluster.wire);
         cluster.now = cluster.now + Duration::from_millis(5);
-        cluster.begin(replicas[0], KEY, Level::Linearizable, OpKind::Rmw);
-        while cluster.deliver_one() {}
+        let timestamp = Timestamp(Timestamp::from_wall(cluster.wall()).0 | 1);
+        let committed =
+            Mutation::new(KEY, Some(b"1"), Version { timestamp, node: NodeId(replicas[0]) });
+        cluster.stores().for_each(|store| _ = store.apply(Token::MIN, &committed));
         cluster.wire = delayed;
         (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
         if cluster.results.contains_key(&write) {
@@ -138,43 +142,7 @@ fn write_refused_by_all_is_never_applied() {
     assert_eq!(cluster.read(1, KEY, Level::All), OpResult::Value(None));
 }
 
-/// Deletes the key, which the first two replicas to reply do not have. Returns the total number of
-/// records afterwards.
-fn delete_nothing(cluster: &mut Cluster) -> usize {
-    cluster.now = cluster.now + Duration::from_millis(1);
-    cluster.computed = Some(Computed::KeepDeleted);
-    let at = replicas(cluster)[0];
-    assert!(is_acknowledged(&cluster.execute(at, Level::Linearizable, OpKind::Rmw)));
-    cluster.nodes.values().map(|node| node.store.records.len()).sum()
-}
-
-#[test]
-fn confirmed_deletion_of_nothing_writes_nothing() {
-    assert_eq!(delete_nothing(&mut Cluster::new(3)), 0);
-}
-
-#[test]
-fn deletion_covers_a_write_on_a_minority() {
-    for third in ["replies", "is frozen", "is unreachable"] {
-        let mut cluster = Cluster::new(3);
-        let last = replicas(&cluster)[2];
-        let write = cluster.begin(last, KEY, Level::One, set("token"));
-        cluster.wire.retain(|(_, to, _)| to.0 == last);
-        while cluster.deliver_one() {}
-        assert!(is_acknowledged(&cluster.results[&write]));
-        match third {
-            "is frozen" => _ = cluster.down.insert(NodeId(last)),
-            "is unreachable" => cluster.set_down(last, true),
-            _ => {}
-        }
-        delete_nothing(&mut cluster);
-        cluster.set_down(last, false);
-        cluster.run();
-        assert_eq!(cluster.read(last, KEY, Level::All), OpResult::Value(None), "the third {third}");
-    }
-}
-
-/// No replica has the write, so the deletion has nothing to cover. Catch-up must not deliver it
+/// No replica has the write, so a deletion has nothing to cover. Catch-up must not deliver it
 /// afterwards.
 #[test]
 fn unconfirmed_write_is_not_replayed() {

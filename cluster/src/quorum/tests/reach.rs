@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::kit::Cluster;
-use super::script::{Script, found, promised, record};
+use super::script::{Script, found, record};
 use super::*;
 use crate::model::{Timestamp, Version};
 use crate::time::Instant;
@@ -56,7 +56,7 @@ fn lost_replica_is_not_waited_for() {
     script.disconnect(2);
     assert_eq!(script.results[&op], not_applied(error));
 
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
+    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
     script.disconnect(2);
     assert!(!script.results.contains_key(&op));
     script.disconnect(3);
@@ -80,17 +80,6 @@ fn busy_replicas_are_asked_again_together() {
         }
         assert!(script.sent.len() <= 52, "{level:?}: {} requests", script.sent.len());
     }
-}
-
-#[test]
-fn round_succeeds_with_bare_majority() {
-    let mut script = Script::new(3);
-    script.set_reachable(&[1, 2]);
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    script.assert_sent(Prepare, &[1, 2]);
-    script.reply_majority(promised(), None);
-    script.reply_majority(ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.results[&op]));
 }
 
 /// Catch-up starts only once the peer is reachable.
@@ -154,7 +143,7 @@ fn only_unready_replicas_are_asked_again() {
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     assert_eq!(script.results[&local_read], text("v"));
 
-    let quorum_read = script.begin(b"k", Level::Quorum, OpKind::Read);
+    let quorum_read = script.begin_hedged(b"k");
     script.refuse(3, Reason::Epoch);
     script.run_until_sent(Read);
     assert_eq!(script.last().to, [NodeId(3)]);
@@ -194,77 +183,19 @@ fn preempted_write_is_retried_above() {
     assert_eq!(script.coordinator.stats().retries, 1);
 }
 
-/// A flush invalidates earlier promises.
 #[test]
-fn flush_voids_earlier_promises() {
+fn write_after_a_flush_exceeds_its_cutoff() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    script.reply(1, promised(), None);
-    let before = script.last().id;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     script.install(topology(3, 3).with(&Change::Flush { timestamp: at.0, node: 2 }));
-    assert_ne!(script.last().id, before);
-    assert_eq!(script.last().kind, Prepare);
-    assert!(script.last().record().version.timestamp > at, "the ballot exceeds the cutoff");
-}
-
-/// Seed 0x50e0a6: an append was read, then flushed, and then reappeared.
-#[test]
-fn flush_voids_possibly_accepted_values() {
-    for is_accepted in [true, false] {
-        let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-        script.reply_majority(promised(), None);
-        if is_accepted {
-            assert_eq!(script.last().kind, Accept);
-            script.reply(1, ReplyKind::Accepted, None);
-        } else {
-            (1..=3).for_each(|replica| script.preempt(replica));
-        }
-        let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
-        script.install(topology(3, 3).with(&Change::Flush { timestamp: at.0, node: 2 }));
-        let unknown = OpResult::Done(Outcome::Unknown(OpError::Contended));
-        assert_eq!(script.results.get(&op), is_accepted.then_some(&unknown));
-    }
-}
-
-/// Starts a linearizable read that must propose a record because only one replica has it.
-fn read_that_proposes(script: &mut Script) -> OpId {
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Read);
-    let newer = record(b"k", b"x", 5);
-    for kind in [found(), promised()] {
-        script.reply(1, kind, None);
-        script.reply(2, kind, Some(&newer));
-    }
-    assert_eq!(script.last().kind, Accept);
-    op
-}
-
-/// A failed read is reported as not applied, even if it proposed a record.
-#[test]
-fn failed_read_is_never_unknown() {
-    let mut script = Script::new(3);
-    let op = read_that_proposes(&mut script);
-    script.run_for(CONFIG.request_timeout);
-    assert_eq!(script.results[&op], not_applied(OpError::TimedOut { answered: 0, needed: 2 }));
-
-    let mut script = Script::new(3);
-    let op = read_that_proposes(&mut script);
-    script.preempt(1);
-    script.preempt(2);
-    script.reply(3, ReplyKind::Accepted, None);
-    script.run_until_sent(Prepare);
-    let other = record(b"k", b"y", 70_000_000_000);
-    script.reply_majority(promised(), Some(&other));
-    assert_eq!(script.results[&op], not_applied(OpError::Contended));
+    write(&mut script, Level::Quorum);
+    assert!(script.last().record().version.timestamp > at);
 }
 
 #[test]
-fn change_deferred_by_all_is_not_applied() {
+fn write_deferred_by_all_is_not_applied() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    script.reply_majority(promised(), None);
-    assert_eq!(script.last().kind, Accept);
+    let op = write(&mut script, Level::Quorum);
     // The next retry comes after the deadline.
     script.now = Instant::ZERO + (CONFIG.request_timeout - Duration::from_millis(5));
     for replica in 1..=3 {
@@ -274,34 +205,14 @@ fn change_deferred_by_all_is_not_applied() {
     assert_eq!(script.results[&op], not_applied(OpError::Refused(Reason::Frozen)));
 }
 
-/// A read-modify-write that times out after it was proposed has an unknown outcome.
 #[test]
-fn sent_change_times_out_as_unknown() {
+fn sent_write_times_out_as_unknown() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    script.reply_majority(promised(), None);
-    script.reply(2, ReplyKind::Accepted, None);
+    let op = write(&mut script, Level::Quorum);
+    script.reply(2, WRITTEN, None);
     script.run_for(CONFIG.request_timeout);
     let error = OpError::TimedOut { answered: 1, needed: 2 };
     assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(error)));
-}
-
-/// A repeatedly preempted round backs off exponentially, up to a limit.
-#[test]
-fn preempted_round_backs_off_up_to_bound() {
-    let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, OpKind::Rmw);
-    let mut pauses = Vec::new();
-    for _ in 0..12 {
-        (1..=3).for_each(|replica| script.preempt(replica));
-        let before = script.now;
-        script.run_until_sent(Prepare);
-        pauses.push(script.now.saturating_since(before));
-    }
-    let millis = Duration::from_millis;
-    assert!(pauses[0] <= millis(2), "{pauses:?}");
-    assert!(pauses.iter().all(|it| *it > Duration::ZERO && *it <= millis(64)), "{pauses:?}");
-    assert!(pauses.iter().any(|it| *it > millis(10)), "{pauses:?}");
 }
 
 /// One replica returns after an outage. The other is unresponsive, which the coordinator has not

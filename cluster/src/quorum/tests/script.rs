@@ -12,9 +12,6 @@ use crate::token::Slot;
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
 
-/// The letters that read-modify-writes append.
-const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-
 /// Maximum number of timeouts handled in one call.
 const TICKS_MAX: usize = 10_000;
 
@@ -38,17 +35,13 @@ pub(super) struct Script {
     /// All requests, oldest first.
     pub(super) sent: Vec<SentRequest>,
     pub(super) results: BTreeMap<OpId, OpResult>,
-    /// The last value that the driver computed for each read-modify-write.
-    pub(super) computed_values: BTreeMap<OpId, Vec<u8>>,
-    /// The record that each read has returned.
-    pub(super) records: BTreeMap<OpId, Archive>,
     pub(super) logged: Vec<Archive>,
+    /// The writes that have asked for a leader, each with the node that it blames.
+    pub(super) leader_requests: Vec<(OpId, Option<NodeId>)>,
     /// Pending clock requests, as node and request ID. They are answered immediately unless
     /// `holds_clock_queries` is set.
     pub(super) clock_queries: Vec<(NodeId, u64)>,
     pub(super) holds_clock_queries: bool,
-    /// The key of each operation, and its letter.
-    letters: BTreeMap<OpId, (Vec<u8>, &'static str)>,
 }
 
 impl Script {
@@ -79,12 +72,10 @@ impl Script {
             now: Instant::ZERO,
             sent: Vec::new(),
             results: BTreeMap::new(),
-            computed_values: BTreeMap::new(),
-            records: BTreeMap::new(),
             logged: Vec::new(),
+            leader_requests: Vec::new(),
             clock_queries: Vec::new(),
             holds_clock_queries: false,
-            letters: BTreeMap::new(),
         }
     }
 
@@ -121,19 +112,28 @@ impl Script {
     }
 
     pub(super) fn begin(&mut self, key: &[u8], level: Level, kind: OpKind) -> OpId {
-        self.begin_at(self.now(), key, level, kind)
-    }
-
-    pub(super) fn begin_at(&mut self, now: Now, key: &[u8], level: Level, kind: OpKind) -> OpId {
-        let op =
-            self.coordinator.begin(now, ClientId(0), Slot::for_key(key).first(), key, level, kind);
-        let letter = LETTERS[self.letters.len() % LETTERS.len()];
-        self.letters.insert(op, (key.to_vec(), letter));
+        let op = self.coordinator.begin(
+            self.now(),
+            ClientId(0),
+            Slot::for_key(key).first(),
+            key,
+            level,
+            kind,
+        );
         self.drain();
         op
     }
 
-    /// Executes the coordinator's outputs. A read-modify-write appends its letter.
+    /// Starts a quorum read and waits until it has been sent to all replicas.
+    pub(super) fn begin_hedged(&mut self, key: &[u8]) -> OpId {
+        let op = self.begin(key, Level::Quorum, OpKind::Read);
+        if self.last().to.len() < 3 {
+            self.run_until_sent(Read);
+        }
+        op
+    }
+
+    /// Executes the coordinator's outputs.
     pub(super) fn drain(&mut self) {
         let now = self.now();
         let mut outputs = VecDeque::new();
@@ -151,17 +151,12 @@ impl Script {
                     self.sent.push(SentRequest { to: to.to_vec(), id, kind, mutation });
                 }
                 CoordinatorOutput::Record { op, record } => {
-                    self.records.extend(record.clone().map(|record| (op, record)));
                     self.results.insert(op, OpResult::Value(record.and_then(|it| value(&it))));
                 }
-                CoordinatorOutput::Compute { op, record, .. } => {
-                    let mut bytes = record.and_then(|it| value(&it)).unwrap_or_default();
-                    let (key, letter) = &self.letters[&op];
-                    bytes.extend_from_slice(letter.as_bytes());
-                    self.computed_values.insert(op, bytes.clone());
-                    let computed = Computed::Put(Draft::new(key, Some(&bytes), None));
-                    self.coordinator.on_computed(now, op, computed);
+                CoordinatorOutput::NeedLeader { op, faulty, .. } => {
+                    self.leader_requests.push((op, faulty));
                 }
+                CoordinatorOutput::InDoubt(op) => _ = self.results.insert(op, OpResult::InDoubt),
                 CoordinatorOutput::AppendLog { mutation, .. } => self.logged.push(mutation),
                 CoordinatorOutput::ReadLog { peer, from } => {
                     self.coordinator.on_log_read(now, peer, &read_log(&self.logged, from));
@@ -221,12 +216,6 @@ impl Script {
         (1..=2).for_each(|from| self.reply(from, kind, record));
     }
 
-    /// Preempts the latest attempt with a higher promise.
-    pub(super) fn preempt(&mut self, from: u16) {
-        let by = self.last().record().version;
-        self.reply(from, ReplyKind::Preempted { by: by.into() }, None);
-    }
-
     pub(super) fn refuse(&mut self, from: u16, reason: Reason) {
         self.reply(from, ReplyKind::Refused { epoch: 0, reason }, None);
     }
@@ -260,12 +249,8 @@ impl Script {
     }
 }
 
-pub(super) fn promised() -> ReplyKind {
-    ReplyKind::Promised { is_accepted: true }
-}
-
 pub(super) fn found() -> ReplyKind {
-    ReplyKind::Found { is_accepted: true }
+    ReplyKind::Found { pending: Version::ZERO.into() }
 }
 
 /// A record of a key, with a small version number.

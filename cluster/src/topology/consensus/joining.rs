@@ -14,7 +14,6 @@ use crate::model::MemberId;
 use crate::state::Survey;
 use crate::time::Instant;
 use crate::topology::{Change, Member, Refusal, Topology, placeholder_address};
-use crate::wire::VERSION_LOSS;
 
 /// What a node states about itself in a [`Request::Join`].
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +156,7 @@ impl Consensus {
             // This node is not a member, so it redirects the joining node by sending the topology.
             return Response::Update(TopologyUpdate::snapshot(current));
         }
-        let (id, version) = (member.id(), member.version);
+        let id = member.id();
         let is_new = current.member(id).is_none();
         let change = if is_new && !replaces.is_empty() {
             let Some(old) = current.find_member(replaces) else {
@@ -172,8 +171,6 @@ impl Consensus {
         let refusal = match current.apply(&change) {
             Err(refusal) => refusal,
             Ok(None) => return Response::Update(TopologyUpdate::snapshot(current)),
-            // Older nodes cannot decode `WouldLose`.
-            Ok(_) if would_lose && version < VERSION_LOSS => Refusal::TooFewLeft,
             Ok(_) if would_lose => Refusal::WouldLose,
             Ok(_) if has_foreign_data && cluster == current.cluster => Refusal::WasRemoved,
             Ok(_) if has_foreign_data => Refusal::HoldsOwnData,
@@ -185,9 +182,7 @@ impl Consensus {
                 earlier
             }
         };
-        // Older nodes cannot decode `EpochsExhausted`.
-        let is_exhausted = refusal == Refusal::EpochsExhausted;
-        Response::Rejected(if is_exhausted { Refusal::Full } else { refusal })
+        Response::Rejected(refusal)
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::message::Reason;
 
-use crate::error::{Error, OnceRefusal, Outcome};
+use crate::error::{Error, Outcome};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -77,7 +77,6 @@ fn write_store_error(error: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // LOADING is the only code that clients retry automatically.
         Error::NotApplied { why: OpError::NoCluster } => write!(f, "LOADING {error}"),
         Error::NotApplied { .. } | Error::TopologyRefused { .. } => write!(f, "NOQUORUM {error}"),
-        Error::Once(OnceRefusal::Full) => write!(f, "TRYAGAIN {error}"),
         Error::Interrupted => {
             f.write_str("UNKNOWN the core stopped while the command was in flight")
         }

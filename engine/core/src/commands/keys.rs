@@ -96,7 +96,7 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result 
     let Some(record) = call.shard.peek(call.key)? else {
         // An unconditional expiry in the past is a deletion.
         if expires_at <= call.shard.now() && call.args.len() == 3 {
-            call.shard.note_noop_delete();
+            call.shard.remove(call.key)?;
         }
         call.reply.integer(0);
         return Ok(());

@@ -23,8 +23,6 @@ pub(crate) mod dumps;
 pub mod failure;
 #[cfg(feature = "commands")]
 pub(crate) mod hashes;
-#[cfg(feature = "commands")]
-pub mod key_transaction;
 pub mod key_use;
 #[cfg(feature = "commands")]
 pub(crate) mod keys;
@@ -32,6 +30,8 @@ pub(crate) mod keys;
 pub mod multi_key;
 pub(crate) mod per_key;
 pub mod scope;
+#[cfg(feature = "commands")]
+pub mod slot_transaction;
 #[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
@@ -94,7 +94,7 @@ pub enum Run {
     Session,
     /// Incrementally, in the driver.
     Task,
-    /// Atomically on the records of its keys. If the keys are replicated to other nodes, it runs as
+    /// Atomically on the records of its keys. In a cluster, with keys of several slots, it runs as
     /// a task.
     MultiKey(MultiKeyHandler),
     /// Runs the requests that the client has queued.
@@ -365,6 +365,24 @@ impl Command {
         protocol: Protocol,
     ) -> PartOutcome {
         self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
+    }
+
+    /// Like [`Command::run_part`], and charges the time of a slow command to the work budget.
+    pub(crate) fn run_timed(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        out: &mut Vec<u8>,
+        protocol: Protocol,
+    ) -> PartOutcome {
+        let started_at = (shard.is_in_batch() && !self.has(Flag::Fast))
+            .then(|| shard.budget().clock().monotonic());
+        let part = self.run_part(shard, token, args, out, protocol);
+        if let Some(started_at) = started_at {
+            shard.budget().add_since(started_at);
+        }
+        part
     }
 
     /// Like [`Command::run_part`], for a caller that may accept a value by reference. The value is

@@ -100,6 +100,7 @@ fn move_key(
     options: MoveOptions,
 ) -> Result<MoveOutcome> {
     let (from, to) = (scope.key(source), scope.key(target));
+    from.check_writable()?;
     let Some(record) = scope.shard_mut(from.token).read_any(from)? else {
         return Ok(MoveOutcome::NoSource);
     };

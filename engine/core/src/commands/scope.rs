@@ -52,6 +52,11 @@ pub struct TxnScope<'s> {
     script: Option<&'static Command>,
     /// The time limit of the running script. It is also checked within a multi-key request.
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
+    /// The time limit of a transaction that cannot pause.
+    pub(crate) time_limit: Option<TimeLimit>,
+    /// True if work was skipped because of that limit, so that the transaction must not commit.
+    pub(crate) has_timed_out: bool,
+    pub(crate) reply_bytes_max: usize,
     /// A key whose token is already known. Most scripts use a single key several times.
     pub(crate) known_key: Option<Key<'s>>,
     /// True if a request may pause partway and resume in a later step.
@@ -89,6 +94,9 @@ impl<'s> TxnScope<'s> {
             permissions: None,
             script: None,
             script_time_limit: None,
+            time_limit: None,
+            has_timed_out: false,
+            reply_bytes_max: REPLY_BYTES_MAX,
             known_key: None,
             may_pause: false,
             progress: Progress::default(),
@@ -116,11 +124,24 @@ impl<'s> TxnScope<'s> {
         }
     }
 
+    /// Returns true if the transaction has reached its time limit and must stop.
+    pub(super) fn is_out_of_time(&mut self) -> bool {
+        let limit = self.time_limit.as_ref();
+        self.has_timed_out = limit.is_some_and(|it| it.is_reached(&**self.budget().clock()));
+        self.has_timed_out
+    }
+
+    /// Returns the slot whose leader runs the transaction, or `None` on a standalone node.
+    #[cfg(feature = "scripts")]
+    pub(crate) fn leader_slot(&self) -> Option<gridkv_cluster::Slot> {
+        self.shards().first()?.batch.slot()
+    }
+
     /// Returns an error if the replies so far exceed the size limit.
-    fn size_error(&self, reply_bytes: usize) -> Option<Failure> {
+    pub(super) fn size_error(&self, reply_bytes: usize) -> Option<Failure> {
         let (max, subject) = match self.script {
             Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
-            None => (REPLY_BYTES_MAX, "a transaction"),
+            None => (self.reply_bytes_max, "a transaction"),
         };
         let message = || format!("ERR the reply to {subject} exceeds the limit of {max} bytes");
         (reply_bytes > max).then(message).map(Failure::Text)
@@ -235,6 +256,9 @@ impl<'s> TxnScope<'s> {
             let time_limit = self.script_time_limit.as_ref();
             if time_limit.is_some_and(|it| it.is_reached(&**self.budget().clock())) {
                 return Err(Failure::text("ERR the script exceeded its time limit"));
+            }
+            if self.is_out_of_time() {
+                return Err(Failure::text("ERR the transaction exceeded its time limit"));
             }
             // Each step runs at least one part, so that the request makes progress.
             let outcome = if progress.done_count > first && self.must_pause() {

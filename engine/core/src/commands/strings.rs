@@ -30,7 +30,7 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 /// Replies with the value that was just read at `addresses`, by reference if the store allows it.
 #[cold]
 fn get_large(call: &mut KeyCall<'_, '_>, addresses: &Range<*const u8>) -> Result {
-    // The stored bytes differ from the value if they include receipts.
+    // The stored bytes differ from the value in a legacy record.
     let shared = call.shard.share(call.key).filter(|it| it.as_ptr_range() == *addresses);
     match &mut call.value {
         Some(value) if shared.is_some() => **value = shared,

@@ -12,7 +12,7 @@ use super::{Command, Flag, KeyOp, KeySpec, Run};
 #[cfg(feature = "commands")]
 use {
     super::hashes::{self, expiry as fields},
-    super::{bits, conditional, dumps, key_transaction, keys, multi_key, strings},
+    super::{bits, conditional, dumps, keys, multi_key, slot_transaction, strings},
     crate::scripts,
     crate::shard::Shard,
 };
@@ -297,14 +297,16 @@ pub static ALL: &[Command] = &[
         "A container for GridKV-specific commands."),
     command("gridkv|bigkeys", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the largest keys that were accessed."),
-    command("gridkv|block", -6, INTERNAL, "server", "1.0.0", Run::Key(key_transaction::execute),
-        "Runs requests on one key atomically. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
+    command("gridkv|block", -4, INTERNAL, "server", "1.0.0", Run::Key(slot_transaction::execute),
+        "Runs requests on one slot atomically. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
+    command("gridkv|block_ro", -4, &[Flag::ReadOnly, Flag::Internal], "server", "1.0.0", Run::Key(slot_transaction::execute),
+        "Runs reads of one slot atomically. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, READS),
     command("gridkv|consistency", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for."),
     command("gridkv|hotkeys", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the most frequently accessed keys."),
     command("gridkv|once", -5, SECRET_WRITE, "server", "1.0.0", Run::Once,
-        "Runs a single-key command, or returns the reply recorded for this request ID."),
+        "Runs a command on one slot, or returns the reply recorded for this request ID."),
     command("gridkv|scope", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets which keys the connection's SCAN, KEYS and DBSIZE cover."),
     command("gridkv|snapshot", -2, ADMIN, "server", "1.0.0", Run::Task,

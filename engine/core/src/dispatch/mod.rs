@@ -1,18 +1,19 @@
 //! One core's share of a cluster node, without I/O. Client requests become coordinator operations
-//! or are forwarded to another node. Requests from peers are served by the core's local replicas.
+//! or go to the leader of their slot. Requests from peers are served by the core's local replicas.
 //!
 //! ```text
 //!   clients --> queued --> dry run on its shard --> coordinator ----> requests to peers
 //!                 |                                  ^    |  |
 //!                 |                      peers' replies   |  +-----> sync log
 //!                 |                                       v
-//!                 +--> forwarded to another node    local replicas <-- peers' requests
+//!                 +--> slot leaders                 local replicas <-- peers' requests
 //! ```
 //!
-//! - `commands`: turns client requests into coordinator operations
-//! - `node_forwarding`: forwards read-modify-writes to the preferred proposer
-//! - `read_barriers`: keeps a client's write behind its earlier read of the same key
+//! - `commands`: chooses the path of a `request`
+//! - `client_order`: keeps a client's requests in order across those paths
+//! - `slots`: slot leaders, their acceptors, and forwarding to them
 //! - `flush`: applies a cluster-wide flush to the local shards
+//! - `incoming`, `outgoing`: decode and encode the messages of peers
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
 //! - `slot_cleanup`: removes slots that have migrated to other nodes
 //! - `tombstone_gc`: tombstone garbage collection
@@ -25,21 +26,23 @@
 //!
 //! # Invariants
 //!
-//! - Every request completes exactly once: with a local reply, or with a
-//!   [`ReplicationOutput::CommandReply`].
+//! - Every request completes exactly once.
 //! - The coordinator's outputs for one event are executed before it receives the next event.
 //! - A reply to a coordinator is sent only when the write-ahead log is durable up to the position
 //!   that the reply depends on. See [`gridkv_storage::replica`].
 
+mod client_order;
 mod commands;
 mod flush;
-pub(crate) mod node_forwarding;
+mod incoming;
+mod outgoing;
 mod output;
-mod read_barriers;
 pub mod readiness;
 mod replica_repair;
 mod replicas;
+mod request;
 mod slot_cleanup;
+mod slots;
 pub(crate) mod tombstone_gc;
 pub mod traces;
 mod watermarks;
@@ -50,35 +53,29 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::quorum::{
-    Archive, Config, Coordinator, CoordinatorOutput, LeaseGrants, OpId, QuorumConfig, ReplicaState,
-    View,
+    Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
 };
 use gridkv_cluster::state::{ClusterState, Survey};
-use gridkv_cluster::wire::message::{
-    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply,
-};
+use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
-    HybridClock, Instant, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version, WallTime,
-    mutation,
+    HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime, mutation,
 };
 use gridkv_storage::ReadError;
 use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
-use rkyv::util::AlignedVec;
-use rustc_hash::FxHashMap;
-use smallvec::SmallVec;
 
+use self::client_order::ClientOrder;
 use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
-use self::node_forwarding::{ANNOUNCEMENT_DELAY, Forwarder};
-use self::read_barriers::ReadBarriers;
 use self::slot_cleanup::SlotCleanup;
+use self::slots::Slots;
 use self::tombstone_gc::TombstoneGc;
 use self::traces::{SpanPart, Tracer};
 use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
 use crate::job::Job;
-use crate::reply_to::{LinkId, PartOutcome, ReplicaReplyTo, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplicaReplyTo, ReplyTo};
+use crate::request::RequestPool;
 use crate::shard::Shard;
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -91,8 +88,8 @@ pub use self::output::{PeerShard, ReplicationOutput};
 /// process was paused, and other nodes may have declared it dead.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Time after a pause within which all messages that arrived during the pause have been read.
-const PAUSE_DRAIN_TIME: Duration = Duration::from_millis(200);
+/// Time within which all other nodes almost always learn that a node has started.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// A completed request or job of this node.
 pub(crate) enum CompletedRequest {
@@ -120,13 +117,9 @@ pub struct ReplicationSetup {
 /// The state machine that coordinates a core's requests and serves its replicas.
 pub struct Replication {
     coordinator: Coordinator,
-    grants: LeaseGrants,
+    config: Config,
     sync_log: SyncLog,
     sync_reader: SyncReader,
-    request_timeout: Duration,
-    drift_max: Duration,
-    /// The write and read quorum sizes for level `quorum`, where they are not a majority.
-    quorums: QuorumConfig,
     state: Option<ClusterState>,
     anti_entropy: AntiEntropy,
     /// Peers whose links are down, so that messages to them would be lost.
@@ -139,8 +132,8 @@ pub struct Replication {
     watermarks: Watermarks,
     /// [`Instant::ZERO`] before the first event.
     last_event_at: Instant,
-    /// After a process pause, forwarded requests are rejected until this time.
-    reject_until: Instant,
+    /// The end of the last process pause.
+    resumed_at: Instant,
     /// When the first cluster state arrived.
     started_at: Option<Instant>,
     is_draining: bool,
@@ -151,15 +144,19 @@ pub struct Replication {
     announced_at: Option<Instant>,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
-    pending: FxHashMap<OpId, CoordinatedRequest>,
-    forwarder: Forwarder,
-    barriers: ReadBarriers<QueuedRequest>,
-    /// Coordinator outputs that have not been executed yet.
-    coordinator_outputs: VecDeque<CoordinatorOutput>,
-    /// Requests from the coordinator to this core's local replicas. `local_replies` holds their
+    pending: OpTable<CoordinatedRequest>,
+    pub(crate) pool: RequestPool,
+    batches: outgoing::Batches,
+    /// Operations to start for writes that a leader has committed.
+    awaiting: Vec<(CoordinatedRequest, Level, OpKind)>,
+    slots: Slots,
+    order: ClientOrder<QueuedRequest>,
+    /// The peers for which the coordinator wants the sync log read, each with the first entry.
+    log_reads: VecDeque<(NodeId, u64)>,
+    /// Requests from anti-entropy to this core's local replicas. `local_replies` holds their
     /// replies.
     local_requests: VecDeque<(PeerRequest, Archive)>,
-    local_replies: VecDeque<(Reply, Option<AlignedVec>)>,
+    local_replies: VecDeque<(Reply, Option<Archive>)>,
     traces: Tracer,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: LookupStats,
@@ -170,7 +167,7 @@ pub struct Replication {
 }
 
 impl Replication {
-    pub(crate) fn new(setup: ReplicationSetup, shards: &Shards, account: Account) -> Self {
+    pub(crate) fn new(setup: ReplicationSetup, shards: &mut Shards, account: Account) -> Self {
         let ReplicationSetup { config, sync_log_bytes, seed, .. } = setup;
         // New versions must exceed every version that the stores have ever used, regardless of the
         // wall clock.
@@ -178,7 +175,7 @@ impl Replication {
             shards.iter().map(Shard::highest_version).max().unwrap_or_default().timestamp;
         // This node's ID is not known before the first cluster state.
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
-        let shards = shards.iter().map(Shard::range).collect();
+        let ranges = shards.iter().map(Shard::range).collect();
         let (sync_log, sync_reader) = sync_log(sync_log_bytes);
         let repair_config = anti_entropy::Config {
             request_timeout: config.request_timeout,
@@ -188,12 +185,9 @@ impl Replication {
             bytes_per_second: setup.migration_rate,
             section_slots: setup.section_slots,
         };
-        let anti_entropy = AntiEntropy::new(repair_config, shards, opened_at, seed);
-        Self {
-            request_timeout: config.request_timeout,
-            drift_max: config.drift_max,
-            quorums: config.quorums,
-            grants: LeaseGrants::new(config.has_read_leases.then_some(config.drift_max)),
+        let anti_entropy = AntiEntropy::new(repair_config, ranges, opened_at, seed);
+        let mut replication = Self {
+            config,
             coordinator: Coordinator::new(config, clock, seed),
             sync_log,
             sync_reader,
@@ -206,16 +200,19 @@ impl Replication {
             tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
             last_event_at: Instant::ZERO,
-            reject_until: Instant::ZERO,
+            resumed_at: Instant::ZERO,
             started_at: None,
             is_draining: false,
             allows_direct_reads: false,
             announced_at: None,
             queued: VecDeque::new(),
-            pending: FxHashMap::default(),
-            forwarder: Forwarder::default(),
-            barriers: ReadBarriers::new(),
-            coordinator_outputs: VecDeque::new(),
+            pending: OpTable::new(0),
+            pool: RequestPool::default(),
+            batches: outgoing::Batches::default(),
+            awaiting: Vec::new(),
+            slots: Slots::new(seed),
+            order: ClientOrder::new(),
+            log_reads: VecDeque::new(),
             local_requests: VecDeque::new(),
             local_replies: VecDeque::new(),
             traces: Tracer::default(),
@@ -223,7 +220,9 @@ impl Replication {
             account,
             outputs: VecDeque::new(),
             completed: VecDeque::new(),
-        }
+        };
+        replication.watermarks.has_lost_heads = !replication.load_heads(shards);
+        replication
     }
 
     /// Returns the latest cluster state.
@@ -243,7 +242,17 @@ impl Replication {
 
     /// Returns the number of requests that were forwarded to other nodes.
     pub fn forwarded_count(&self) -> u64 {
-        self.forwarder.total_count()
+        self.slots.forwarded_count
+    }
+
+    /// Returns the number of requests that wait for replicas or for a leader.
+    pub fn request_count(&self) -> usize {
+        self.coordinator.op_count() + self.slots.request_count
+    }
+
+    /// Returns true if a vote is waiting for a write-ahead log.
+    pub(crate) fn has_held_votes(&self) -> bool {
+        self.slots.has_held_votes()
     }
 
     /// Returns true if all records up to `version` have been flushed from this core.
@@ -253,7 +262,7 @@ impl Replication {
 
     /// Returns true if no request is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.queued.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
+        self.queued.is_empty() && self.pending.count() == 0 && self.slots.is_idle()
     }
 
     /// Returns when to call [`Replication::run_iteration`] if no event arrives first.
@@ -263,8 +272,7 @@ impl Replication {
             has_work.then_some(Instant::ZERO),
             self.coordinator.poll_timeout(),
             self.anti_entropy.poll_timeout(),
-            self.forwarder.next_deadline(),
-            self.forwarder.next_avoidance_expiry(),
+            self.slots.next_deadline(),
             self.watermarks.next_deadline(),
             self.flush.next_deadline(),
             self.slot_cleanup.next_deadline(),
@@ -274,9 +282,13 @@ impl Replication {
 
     /// Returns the next output, oldest first.
     pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
-        self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Span))
+        self.outputs
+            .pop_front()
+            .or_else(|| self.batches.pop())
+            .or_else(|| self.traces.poll().map(ReplicationOutput::Span))
     }
 
+    #[inline]
     pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
         self.completed.pop_front()
     }
@@ -302,6 +314,7 @@ impl Replication {
     }
 
     /// Queues a client request, which starts at the next event.
+    #[inline]
     pub(crate) fn enqueue(&mut self, queued: QueuedRequest) {
         self.queued.push_back(queued);
     }
@@ -315,12 +328,13 @@ impl Replication {
             state.replica_state = ReplicaState::Frozen;
         }
         // A recovering node does not know which records it held.
-        let is_empty = !self.is_recovering() && shards.iter().all(|shard| shard.is_empty());
+        let is_empty = !self.is_recovering()
+            && self.pending_records().next().is_none()
+            && shards.iter().all(|shard| shard.is_empty());
         Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
     }
 
-    /// Sets whether the node is about to stop, in which case it relays read-modify-writes to
-    /// another node.
+    /// Sets whether the node is about to stop, in which case it leaves the leadership of slots to others.
     pub const fn set_draining(&mut self, is_draining: bool) {
         self.is_draining = is_draining;
     }
@@ -330,6 +344,7 @@ impl Replication {
     pub fn run_iteration(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let has_started = !self.queued.is_empty();
+        self.start_slot_iteration(now);
         let has_expired = self.handle_timeouts(now, shards);
         self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
@@ -346,30 +361,17 @@ impl Replication {
         let was_paused = now.at.saturating_since(self.last_event_at) > PAUSE_THRESHOLD
             && self.last_event_at > Instant::ZERO;
         if was_paused {
-            self.reject_until = now.at + PAUSE_DRAIN_TIME;
+            self.resumed_at = now.at;
         }
         self.last_event_at = now.at;
-        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
-        let is_timed_out = is_due(self.coordinator.poll_timeout());
-        let is_forward_overdue = is_due(self.forwarder.next_deadline());
+        let is_timed_out = self.coordinator.poll_timeout().is_some_and(|at| at <= now.at);
         if is_timed_out {
             self.coordinator.handle_timeout(now);
         }
-        // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
-        let is_avoidance_over = is_due(self.forwarder.next_avoidance_expiry());
-        let has_avoided_changed =
-            (is_forward_overdue && !was_paused || is_avoidance_over) && self.update_avoided(now);
-        if is_forward_overdue {
-            self.abandon_forwarded(|forwarded| forwarded.deadline <= now.at);
-        }
-        if is_timed_out || is_forward_overdue {
+        if is_timed_out || was_paused {
             self.drain(now, shards);
         }
-        if has_avoided_changed {
-            self.refresh_view(now);
-            self.drain(now, shards);
-        }
-        is_timed_out || is_forward_overdue
+        is_timed_out
     }
 
     /// Installs a new cluster state and starts the flush, slot cleanup and garbage collection that
@@ -377,9 +379,11 @@ impl Replication {
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
         let (cutoff, is_collecting) = (state.topology.flush_cutoff(), state.is_collecting);
-        self.start_tombstone_gc(shards, &state.topology.gc);
-        self.watermarks.on_state(now, shards, &state, self.drift_max * 2);
-        shards.iter_mut().for_each(|shard| shard.set_wire_version(state.topology.version));
+        self.start_tombstone_gc(now, shards, &state.topology.gc);
+        self.watermarks.on_state(now, shards, &state, self.config.drift_max * 2);
+        if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {
+            self.watch_all_heads(now);
+        }
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
         shards.iter().for_each(Shard::withdraw_all);
@@ -414,9 +418,9 @@ impl Replication {
     /// Handles the loss of a peer that will not reply to its outstanding messages and requests.
     pub fn on_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
         self.assert_drained();
+        self.on_slot_messages_lost(now, shards, node);
         self.coordinator.on_lost(now, node);
         self.anti_entropy.on_peer_lost(node);
-        self.abandon_forwarded(|forwarded| forwarded.node == node);
         self.drain(now, shards);
     }
 
@@ -425,72 +429,6 @@ impl Replication {
     pub fn on_peer_clock(&mut self, now: Now, from: NodeId, remote: WallTime) {
         self.announced_at.get_or_insert(now.at + ANNOUNCEMENT_DELAY);
         self.coordinator.on_peer_clock(now, from, remote);
-    }
-
-    /// Handles the messages in the body of a peer's frame. Returns their number.
-    ///
-    /// # Errors
-    ///
-    /// [`DecodeError`] at the first invalid message. Some of the preceding messages may have been
-    /// handled.
-    pub fn on_messages(
-        &mut self,
-        now: Now,
-        shards: &mut Shards,
-        from: NodeId,
-        link: LinkId,
-        body: &[u8],
-    ) -> Result<u64, DecodeError> {
-        const BATCH: usize = 32;
-        self.assert_drained();
-        self.handle_timeouts(now, shards);
-        let (mut messages, mut count) = (message::read(body), 0);
-        // Fill the batch in place. It takes several kilobytes, and most frames carry only one or
-        // two messages.
-        let mut batch: SmallVec<[Message<'_>; BATCH]> = SmallVec::new();
-        loop {
-            for message in messages.by_ref().take(BATCH) {
-                batch.push(message?);
-            }
-            if batch.is_empty() {
-                return Ok(count);
-            }
-            count += batch.len() as u64;
-            // The records for all messages are prefetched before the first one is handled.
-            let token_key = shards.token_key();
-            let request_tokens = batch.iter().filter_map(|message| match message {
-                Message::PeerRequest(request, mutation) => {
-                    Some(replica_repair::request_token(token_key, request, mutation))
-                }
-                Message::Reply(..) => None,
-            });
-            let tokens: SmallVec<[Token; BATCH]> = request_tokens.collect();
-            shards.prefetch(&tokens);
-            let mut tokens = tokens.into_iter();
-            for message in batch.drain(..) {
-                match message {
-                    Message::PeerRequest(request, mutation) => {
-                        let token = tokens.next().expect("each request has a token");
-                        if let PeerRequestKind::StoreWatermark | PeerRequestKind::ReadWatermark =
-                            request.kind
-                        {
-                            self.on_watermark(from, link, request, &mutation);
-                            continue;
-                        }
-                        if !self.check_leases(now, from, link, request, token) {
-                            continue;
-                        }
-                        self.traces.begin_serving(now.at, link, request, mutation.key);
-                        let source = ReplicaReplyTo::Link(link);
-                        self.submit_to_replica(now, shards, source, request, token, &mutation);
-                    }
-                    Message::Reply(reply, record) => {
-                        self.on_peer_reply(now, shards, from, reply, record.as_ref());
-                    }
-                }
-                self.drain(now, shards);
-            }
-        }
     }
 
     /// Handles a store ticket that has become ready. Returns true if replication was waiting for
@@ -507,9 +445,14 @@ impl Replication {
             shards.release(wait);
             return true;
         }
+        if self.resume_slot(now, shards, wait, result.is_err()) {
+            self.drain(now, shards);
+            return true;
+        }
         let Some(view) = self.coordinator.view().cloned() else { return false };
         let is_recovered = |token| self.anti_entropy.is_complete(token);
-        let context = self.replica_context(now, &view, &is_recovered);
+        let status = |token| self.slots.status(&view, token);
+        let context = self.replica_context(now, &view, &is_recovered, &status);
         let shard = shards.by_index(wait.shard);
         let previous_bytes = shard.waiting_bytes();
         let is_handled = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
@@ -525,7 +468,7 @@ impl Replication {
     /// advanced. Returns true if there were any.
     pub(crate) fn release_durable_replies(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
-        let mut has_replied = false;
+        let mut has_replied = self.release_votes(shards);
         for shard in shards.iter_mut() {
             shard.release_durable();
             while let Some(response) = shard.poll_reply() {
@@ -545,6 +488,7 @@ impl Replication {
 
     /// Returns the state that determines whether this core's replicas accept writes and count for
     /// reads.
+    #[inline]
     pub fn replica_state(&self) -> ReplicaState {
         match &self.state {
             None => ReplicaState::Frozen,
@@ -565,26 +509,35 @@ impl Replication {
         });
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
-        view.suspected.extend(self.forwarder.avoided());
         // `Frozen` and `Verifying` do not count here. They are brief, and requests wait them out.
         view.serves_reads =
             !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
-        // Nodes that are stopping still reply to earlier requests.
-        let mut responsive = view.reachable.clone();
-        responsive.extend(state.stopping.difference(&self.failing));
-        self.grants.on_view(now.at, &view);
+        self.anti_entropy.on_view(now, &std::rc::Rc::new(view.clone()));
+        // A node that is too slow to lead must still be repaired.
+        view.suspected.extend(self.slots.avoided.keys());
         self.coordinator.on_view(now, view);
-        let view = self.coordinator.view().expect("the view is set");
-        self.anti_entropy.on_view(now, view);
-        self.abandon_forwarded(|forwarded| !responsive.contains(&forwarded.node));
+        self.expedite_slots(now);
     }
 
     /// Processes all work that follows from an event.
     fn drain(&mut self, now: Now, shards: &mut Shards) {
         loop {
-            self.coordinator.take_outputs(&mut self.coordinator_outputs);
-            if let Some(output) = self.coordinator_outputs.pop_front() {
+            self.drain_coordinator(now, shards);
+            if !self.advance_slots(now, shards) && !self.advance_anti_entropy(now, shards) {
+                break;
+            }
+        }
+        self.update_direct_reads(now, shards);
+        self.assert_invariants();
+    }
+
+    /// Starts the queued requests and executes the coordinator's outputs.
+    fn drain_coordinator(&mut self, now: Now, shards: &mut Shards) {
+        loop {
+            if let Some(output) = self.coordinator.poll_output() {
                 self.execute(now, shards, output);
+            } else if let Some((peer, from)) = self.log_reads.pop_front() {
+                self.coordinator.on_log_read(now, peer, &self.sync_reader.slice(from));
             } else if let Some((reply, record)) = self.local_replies.pop_front() {
                 self.on_local_reply(now, reply, record.as_ref());
             } else if let Some((request, archive)) = self.local_requests.pop_front() {
@@ -600,67 +553,41 @@ impl Replication {
                 );
             } else if let Some(queued) = self.queued.pop_front() {
                 self.start_request(now, shards, queued);
-            } else if !self.advance_anti_entropy(now, shards) {
+            } else if let Some((pending, level, kind)) = self.awaiting.pop() {
+                self.start_op(now, pending, level, kind);
+            } else {
                 break;
             }
         }
-        self.update_direct_reads(now, shards);
-        self.assert_invariants();
     }
 
+    #[inline(always)]
     fn execute(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
         match output {
-            CoordinatorOutput::Send { to, request, mutation, brief } => {
-                let key = mutation::access(&mutation).expect("a local archive is valid").key;
-                // A message without a key goes to the peer's shard that this core already has a
-                // link to.
-                let token = match shards.first_token() {
-                    Some(first) if request.kind == PeerRequestKind::Clock => first,
-                    _ => Slot::for_key(key).first(),
-                };
-                self.traces.begin_requests(now.at, &to, request, key);
-                let Some((kind, brief)) = brief else {
-                    return self.send(&to, request, token, &mutation);
-                };
-                let local = self.local_node();
-                for node in to {
-                    if Some(node) == local {
-                        self.send(&[node], request, token, &mutation);
-                    } else {
-                        self.send(&[node], PeerRequest { kind, ..request }, token, &brief);
-                    }
-                }
+            CoordinatorOutput::Send { to, token, request, mutation } => {
+                self.send(now, shards, &to, token, request, &mutation);
+                mutation::recycle(mutation);
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
-            CoordinatorOutput::Compute { op, record, version } => {
-                self.on_compute(now, shards, op, record, version);
+            CoordinatorOutput::InDoubt(op) => self.on_read_in_doubt(now, op),
+            CoordinatorOutput::NeedLeader { op, token, faulty } => {
+                // After a pause of this process, the leader's reply may be waiting in a socket.
+                if let Some(node) = faulty.filter(|_| self.resumed_at < now.at) {
+                    self.avoid_leader(now, node);
+                }
+                self.find_leader(now, op, token);
             }
             CoordinatorOutput::AppendLog { sequence, mutation } => {
                 let assigned = self.sync_log.push(&mutation);
+                mutation::recycle(mutation);
                 assert_eq!(assigned.0, sequence, "the coordinator tracks the sync log's position");
             }
-            CoordinatorOutput::ReadLog { peer, from } => {
-                let slice = self.sync_reader.slice(from);
-                self.coordinator.on_log_read(now, peer, &slice);
-            }
+            CoordinatorOutput::ReadLog { peer, from } => self.log_reads.push_back((peer, from)),
             CoordinatorOutput::Done { op, outcome } => self.on_done(now, op, outcome),
         }
     }
 
-    /// Sends a message to replicas, both local and remote.
-    fn send(&mut self, nodes: &[NodeId], request: PeerRequest, token: Token, archive: &Archive) {
-        let Some(state) = &self.state else { return };
-        for node in nodes {
-            let mutation = Archive::clone(archive);
-            if state.local == Some(*node) {
-                self.local_requests.push_back((request, mutation));
-            } else if let Some(to) = peer_shard(state, *node, token) {
-                self.outputs.push_back(ReplicationOutput::PeerRequest { to, request, mutation });
-            }
-        }
-    }
-
-    fn on_local_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
+    fn on_local_reply(&mut self, now: Now, reply: Reply, record: Option<&Archive>) {
         if AntiEntropy::owns_request(reply.id) {
             let clock_error = self.coordinator.clock_error(now);
             return self.anti_entropy.on_merged(now, reply, clock_error);
@@ -676,7 +603,7 @@ impl Replication {
     }
 
     fn assert_invariants(&self) {
-        assert!(self.coordinator_outputs.is_empty());
+        assert!(!self.coordinator.has_outputs());
         assert!(self.local_requests.is_empty());
         assert!(self.local_replies.is_empty());
         assert!(self.queued.is_empty(), "all queued requests have started");

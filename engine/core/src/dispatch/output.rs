@@ -31,11 +31,10 @@ pub enum ReplicationOutput {
     PeerRequest { to: PeerShard, request: PeerRequest, mutation: Archive },
     /// Send a reply to a peer's coordinator.
     PeerReply { link: LinkId, reply: Reply, record: Option<AlignedVec> },
-    /// Forward a client request to a peer. If it cannot be sent, call
-    /// [`on_send_failed`](super::Replication::on_send_failed).
-    Command { to: PeerShard, id: u64, encoded: Vec<u8> },
-    /// Send the reply to a request that a peer forwarded.
-    CommandReply { link: LinkId, encoded: Vec<u8> },
+    /// Like `PeerRequest`, for `count` encoded messages.
+    PeerRequests { to: PeerShard, messages: Vec<u8>, count: u64 },
+    /// Like `PeerReply`, for `count` encoded messages.
+    PeerReplies { link: LinkId, messages: Vec<u8>, count: u64 },
     /// Notify the membership protocol that this core has caught up with its peers.
     /// `unverified_count` is the number of ranges for which every replica may have been missing
     /// writes.

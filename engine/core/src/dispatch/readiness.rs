@@ -56,7 +56,7 @@ impl Replication {
         let acks_min = state.topology.acks_min();
         let is_served = |token: Token| {
             let set = state.placement.replica_set(token);
-            self.quorums.are_reachable(set, acks_min, |node| readable.contains(&node))
+            self.config.quorums.are_reachable(set, acks_min, |node| readable.contains(&node))
         };
         let range = shards.token_bounds();
         let runs = range.into_iter().flat_map(|(first, last)| state.placement.runs(first, last));
@@ -68,9 +68,10 @@ impl Replication {
     }
 
     /// Returns true if other nodes may not know yet that this node has started. If another node
-    /// were stopped now, some read-modify-writes would complete with an unknown outcome.
+    /// were stopped now, they might not find a quorum.
     pub fn is_recently_started(&self, now: Now) -> bool {
-        self.is_unannounced(now) && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
+        self.announced_at.is_none_or(|at| now.at < at)
+            && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
     }
 
     /// Returns the reachable members whose replicas can be queried, including this node unless it

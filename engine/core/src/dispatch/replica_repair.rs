@@ -43,7 +43,7 @@ impl anti_entropy::Versions for ShardVersions<'_> {
         let mut garbage = GarbageStats::default();
         for shard in self.0.iter() {
             let stats = shard.stats();
-            garbage.key_count += stats.key_count;
+            garbage.key_count += stats.key_count + stats.hidden_count;
             garbage.tombstone_count += stats.tombstone_count;
             garbage.is_urgent |= shard.is_low_on_space();
         }
@@ -52,6 +52,7 @@ impl anti_entropy::Versions for ShardVersions<'_> {
 }
 
 /// Returns the token that a request concerns: that of its key, or the first of its range.
+#[inline(always)]
 pub(super) fn request_token(
     token_key: &TokenKey,
     request: &PeerRequest,
@@ -63,7 +64,7 @@ pub(super) fn request_token(
 
 impl Replication {
     /// Passes a peer's reply to the state machine that sent the request.
-    #[inline]
+    #[inline(always)]
     pub(super) fn on_peer_reply(
         &mut self,
         now: Now,
@@ -96,6 +97,7 @@ impl Replication {
                     let output = ReplicationOutput::PeerRequest { to, request, mutation };
                     self.outputs.push_back(output);
                 }
+                AntiEntropyOutput::MergeHead(id, head) => self.on_peer_head(now, shards, id, &head),
                 AntiEntropyOutput::Merge { request, record } => {
                     self.local_requests.push_back((request, record));
                 }

@@ -2,7 +2,7 @@
 //! still arrive. See [`gridkv_cluster::topology::gc`].
 
 use gridkv_cluster::topology::gc::{GcReport, GcState};
-use gridkv_cluster::{Now, Timestamp, Token, Version};
+use gridkv_cluster::{Instant, Now, Timestamp, Token, Version};
 use gridkv_storage::LogPosition;
 
 use super::{Replication, ReplicationOutput};
@@ -20,6 +20,8 @@ pub(super) struct TombstoneGc {
     horizon: Version,
     /// The round in which the last scan started.
     round: u64,
+    /// The current fence, and the time at which this core learned of it.
+    fence: (Version, Instant),
     /// A report to send once the logs are durable up to these positions. The repairs made by
     /// anti-entropy must survive a crash.
     pending_report: Option<(GcReport, Vec<LogPosition>)>,
@@ -28,8 +30,11 @@ pub(super) struct TombstoneGc {
 impl Replication {
     /// Starts a tombstone scan once per round. Even if the version has not increased, older records
     /// may have expired since the last scan.
-    pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, agreed: &GcState) {
+    pub(super) fn start_tombstone_gc(&mut self, now: Now, shards: &Shards, agreed: &GcState) {
         let gc = &mut self.tombstone_gc;
+        if gc.fence.0 != agreed.fence() {
+            gc.fence = (agreed.fence(), now.at);
+        }
         let has_advanced = agreed.horizon() > gc.horizon;
         let is_due = agreed.round != gc.round && gc.cursor.is_none() && gc.horizon > Version::ZERO;
         if has_advanced || is_due {
@@ -68,7 +73,11 @@ impl Replication {
     ) {
         let pending = self.tombstone_gc.pending_report.as_ref();
         let is_new = pending.is_none_or(|(report, _)| report.round != round);
-        if is_new && self.coordinator.clock_error(now).is_none() {
+        // A batch from before the fence must be applied before the next round compares the replicas.
+        if is_new
+            && self.is_settled(self.tombstone_gc.fence.1)
+            && self.coordinator.clock_error(now).is_none()
+        {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();
             self.tombstone_gc.pending_report = Some((GcReport { round, floor, latest }, positions));

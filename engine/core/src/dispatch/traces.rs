@@ -11,8 +11,7 @@
 //! | [`SpanPart::Forwarded`] | a node that forwards a request | with the request | with the reply |
 //!
 //! A reply that arrives after the outcome is still recorded, because the slowest replica is often
-//! the one of interest. Read-modify-writes of a key share a consensus round, whose ID then
-//! identifies each of them. Times have the resolution of an event loop iteration. A request that
+//! the one of interest.  Times have the resolution of an event loop iteration. A request that
 //! never gets a reply is not reported.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -88,12 +87,17 @@ impl Tracer {
     }
 
     #[inline]
-    fn is_sampled(&self, key: &[u8]) -> bool {
+    pub(super) const fn is_enabled(&self) -> bool {
+        self.one_in > 0
+    }
+
+    #[inline(always)]
+    pub(super) fn is_sampled(&self, key: &[u8]) -> bool {
         self.one_in > 0 && xxh3_64(key).is_multiple_of(self.one_in)
     }
 
     /// Starts a span if its key is sampled.
-    #[inline]
+    #[inline(always)]
     pub(super) fn begin(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
         if self.is_sampled(key) {
             self.open(now, part, name, key);
@@ -128,25 +132,13 @@ impl Tracer {
         key: &[u8],
     ) {
         let Some(name) = span_name(request.kind).filter(|_| self.is_sampled(key)) else { return };
-        if matches!(request.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
-            self.join_round(split_request_id(request.id).0, key);
-        }
         for node in to {
             self.open(now, SpanPart::ReplicaRequest(request.id, *node), name, key);
         }
     }
 
-    /// Assigns the ID of a consensus round to the open operations on its key.
-    fn join_round(&mut self, round: OpId, key: &[u8]) {
-        let key = &key[..key.len().min(KEY_BYTES_MAX)];
-        for (part, open) in &mut self.open {
-            if matches!(part, SpanPart::Operation(_)) && open.key == key {
-                open.operation = round;
-            }
-        }
-    }
-
     /// Starts the span of a peer's request to a local replica.
+    #[inline(always)]
     pub(super) fn begin_serving(
         &mut self,
         now: Instant,
@@ -160,11 +152,16 @@ impl Tracer {
     }
 
     /// Ends a span if it is open.
-    #[inline]
+    #[inline(always)]
     pub(super) fn end(&mut self, now: Instant, part: SpanPart, outcome: &'static str) {
-        if !self.open.is_empty()
-            && let Some(OpenSpan { operation, name, key, started_at }) = self.open.remove(&part)
-        {
+        if !self.open.is_empty() {
+            self.close(now, part, outcome);
+        }
+    }
+
+    #[cold]
+    fn close(&mut self, now: Instant, part: SpanPart, outcome: &'static str) {
+        if let Some(OpenSpan { operation, name, key, started_at }) = self.open.remove(&part) {
             let duration = now.saturating_since(started_at);
             let span = Span { part, operation, name, key, started_at, duration, outcome };
             self.completed.push_back(span);
@@ -179,11 +176,9 @@ impl Tracer {
 
 /// Returns the name of a message kind, or `None` if it is not part of a client operation.
 const fn span_name(kind: PeerRequestKind) -> Option<&'static str> {
-    match kind.base_kind() {
+    match kind {
         PeerRequestKind::Write => Some("write"),
         PeerRequestKind::Read => Some("read"),
-        PeerRequestKind::Prepare => Some("prepare"),
-        PeerRequestKind::Accept => Some("accept"),
         _ => None,
     }
 }
@@ -214,18 +209,6 @@ mod tests {
         let times: Vec<u128> = spans.iter().map(|span| span.duration.as_millis()).collect();
         assert_eq!(times, [1, 1, 90]);
         assert!(spans.iter().all(|span| span.operation == OpId(7)));
-    }
-
-    #[test]
-    fn read_modify_writes_take_their_round_id() {
-        let mut traces = Tracer { one_in: 1, ..Tracer::default() };
-        for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
-            traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
-        }
-        traces.begin_requests(at(0), &[], request(9 << 8, PeerRequestKind::Prepare), b"a");
-        (1..4).for_each(|op| traces.end(at(1), SpanPart::Operation(OpId(op)), "done"));
-        let numbers: Vec<u64> = std::iter::from_fn(|| Some(traces.poll()?.operation.0)).collect();
-        assert_eq!(numbers, [9, 9, 3]);
     }
 
     #[test]

@@ -91,6 +91,8 @@ pub(super) struct Watermarks {
     /// The ID of this node's store in the topology. Every watermark includes it.
     store: Option<u64>,
     check: RollbackCheck,
+    /// True if the head of a slot could not be read at startup.
+    pub(super) has_lost_heads: bool,
     /// The latest watermark of each peer and shard.
     peers: BTreeMap<(NodeId, u16), StoreWatermark>,
     /// The peers to which the watermarks are sent.
@@ -156,7 +158,7 @@ impl Watermarks {
             self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
         }
         let is_serving = state.replica_state == ReplicaState::Serving;
-        let has_lost_records = || shards.iter().any(Shard::has_lost_records);
+        let has_lost_records = || self.has_lost_heads || shards.iter().any(Shard::has_lost_records);
         match &mut self.check {
             _ if state.local.is_none() => {}
             RollbackCheck::NotStarted if is_serving && has_lost_records() => {

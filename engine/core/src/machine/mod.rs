@@ -112,9 +112,9 @@ impl Core {
     pub fn new(setup: CoreSetup) -> Self {
         let id = setup.id;
         let account = Account::default();
-        let shards =
+        let mut shards =
             Shards::new(setup.layout, id, setup.stores, setup.shards, WorkBudget::new(setup.clock));
-        let replicate = |options| Box::new(Replication::new(options, &shards, account.clone()));
+        let replicate = |options| Box::new(Replication::new(options, &mut shards, account.clone()));
         Self {
             replication: setup.replication.map(replicate),
             shards,
@@ -175,7 +175,9 @@ impl Core {
     /// Releases the replies whose logs have become durable or have failed. Returns true if there
     /// were any.
     fn release_resolved(&mut self, now: Now) -> bool {
-        let mut has_released = !self.shards.iter().all(Shard::is_idle)
+        let has_held = !self.shards.iter().all(Shard::is_idle)
+            || self.replication.as_ref().is_some_and(|it| it.has_held_votes());
+        let mut has_released = has_held
             && self.with_replication(|it, shards| it.release_durable_replies(now, shards))
                 == Some(true);
         if self.commit_queue.is_empty() {
@@ -203,6 +205,7 @@ impl Core {
                 }
                 CompletedRequest::Client { reply_to, part, bytes } => {
                     self.send_reply(reply_to, part, &bytes);
+                    self.recycle_reply(bytes);
                 }
                 CompletedRequest::Job { job, result } => self.complete_job(job, result),
             }
@@ -315,7 +318,7 @@ impl Core {
             cores: self.links.outstanding_count() - self.links.path_count,
             disk: self.disk_queue.len(),
             log: self.commit_queue.owned_reply_count(),
-            replicas: self.replication.as_ref().map_or(0, |it| it.coordinator().op_count()),
+            replicas: self.replication.as_ref().map_or(0, |it| it.request_count()),
         }
     }
 

@@ -125,10 +125,11 @@ impl Core {
             }
             return self.links.send_request(owner, slot, header, args);
         }
-        let request = Request::new(&self.request_memory, reply_to, header, args);
+
         if let Some(replication) = &mut self.replication {
-            return replication.enqueue(QueuedRequest::request(request, header.level));
+            return replication.enqueue_request(reply_to, header, args);
         }
+        let request = Request::new(&self.request_memory, reply_to, header, args);
         let waits = self.shards.take_waits();
         self.disk_queue.push(Some(header.token), Work::Request(request), waits);
     }
@@ -242,6 +243,29 @@ impl Core {
     /// Takes a batch that has been handled completely, to reuse its memory.
     pub fn recycle(&mut self, mail: Mail) {
         self.links.recycle(mail);
+    }
+
+    /// Takes the bytes of a [`CoreOutput::ReplyPart`] that has been delivered, to reuse their memory.
+    #[inline]
+    pub fn recycle_reply(&mut self, bytes: Vec<u8>) {
+        if let Some(replication) = &mut self.replication {
+            replication.pool.recycle_reply(bytes);
+        }
+    }
+
+    /// Returns the next output if it is a [`CoreOutput::ReplyPart`] for `connection`.
+    #[inline]
+    pub fn poll_reply_part(
+        &mut self,
+        connection: u64,
+    ) -> Option<(ReplySlot, PartOutcome, Vec<u8>)> {
+        let CoreOutput::ReplyPart(slot, part, bytes) = self.outputs.front_mut()? else {
+            return None;
+        };
+        let reply =
+            (slot.connection == connection).then(|| (*slot, *part, std::mem::take(bytes)))?;
+        self.outputs.pop_front();
+        Some(reply)
     }
 
     /// Runs the entries of a queue in order, until one has to wait.
@@ -379,7 +403,6 @@ impl Core {
                 self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.send_reply(core, id, part, bytes),
-            ReplyTo::Peer { .. } => unreachable!("the replication module replies to peers"),
         }
     }
 

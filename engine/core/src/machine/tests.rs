@@ -16,7 +16,9 @@ use crate::clock::{Clock, ManualClock};
 use crate::commands::{Command, table};
 use crate::request::RequestHeader;
 use crate::resp::Protocol;
+use crate::shard::batch::Current;
 use crate::shard::dry_run::{DryRun, Effect};
+use crate::shard::overlay::WriteSet;
 use crate::views::ViewOptions;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
@@ -308,12 +310,12 @@ impl Clock for StarvedClock {
 
 /// An overloaded machine or a process pause does not fail a short MULTI in a cluster.
 #[test]
-fn single_key_transaction_is_limited_by_cpu_time() {
+fn slot_transaction_is_limited_by_cpu_time() {
     let reply = |clock| {
         let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
-        let (command, args) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
+        let (command, args) = parse("GRIDKV BLOCK b multi 2 INCR b 2 INCR b");
         let (shard, mut out) = (core.shards.by_token(token), Vec::new());
-        shard.start_dry_run(DryRun::with_record(None, Version::ZERO));
+        shard.begin_batch(token.slot(), Current::All, WriteSet::default());
         command.run_part(shard, token, &args, &mut out, Protocol::Resp2);
         String::from_utf8(out).unwrap()
     };

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use gridkv_cluster::hash::Fields;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::pubsub::Entry;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{RemovalCause, StoreEvent};
@@ -88,6 +89,7 @@ impl ChangedKeys {
     #[cold]
     fn record_event(&self, event: &StoreEvent<'_>) {
         let (key, writer) = match *event {
+            StoreEvent::Applied(_, mutation) if is_hidden(mutation.key) => return,
             StoreEvent::Applied(_, mutation) => (mutation.key, self.noloop_client.get()),
             // If an expired key was read, its timer sends the invalidation.
             StoreEvent::Removed { key: None, .. }
@@ -99,7 +101,6 @@ impl ChangedKeys {
         Entry::Changed { key, writer }.encode(&mut self.pending.borrow_mut());
         // The writer may cache its own write without reading it.
         if let StoreEvent::Applied(_, mutation) = event
-            && let mutation = mutation.without_receipts()
             && let Some(value) = mutation.value
             && writer != 0
         {
@@ -127,7 +128,7 @@ impl ChangedKeys {
     /// Sets the timer of a key whose value was read, unless it has an earlier one.
     pub(super) fn set_timer(&self, key: &[u8], at: WallTime) {
         let timers = &mut *self.timers.borrow_mut();
-        if timers.by_key.get(key).is_some_and(|existing| *existing <= at) {
+        if is_hidden(key) || timers.by_key.get(key).is_some_and(|existing| *existing <= at) {
             return;
         }
         timers.remove(key);

@@ -2,7 +2,9 @@
 //!
 //! A step queries at least as many replicas of its tokens as a read does. A key that all of them
 //! hold exists, because at least one of them would know of an acknowledged deletion. A key that
-//! only some of them hold must be read.
+//! only some of them hold must be read. So must a key in an open batch, which may have been
+//! acknowledged although no store has it. A node lists those keys before it scans its store, so
+//! that it does not miss a batch that is applied in between.
 //!
 //! A former replica drops a slot as soon as it learns that the slot has migrated, but still replies
 //! to queries. All members are therefore queried during slot migration, and a step during which the
@@ -16,8 +18,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use gridkv_cluster::quorum::{OpError, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_cluster::{NodeId, Token};
+use gridkv_cluster::{Mutation, NodeId, Token};
 use gridkv_storage::KeyRange;
 
 use crate::error::Error;
@@ -37,6 +40,22 @@ pub struct Candidate {
     pub key: Vec<u8>,
     /// True if some replica is missing the key, so only a read can determine whether it exists.
     pub needs_read: bool,
+}
+
+/// Returns the keys of a core's open batches that are in the range of a scan call.
+pub fn pending_keys<'r>(
+    call: &Call,
+    records: impl Iterator<Item = (Token, Mutation<'r>)>,
+) -> Vec<Vec<u8>> {
+    let is_in_range = |token: Token, key: &[u8]| match call {
+        Call::Scan { from, to, .. } => (*from..=*to).contains(&token.0),
+        Call::Range { first, end, .. } => {
+            *key >= **first && end.as_deref().is_none_or(|end| key < end)
+        }
+        _ => false,
+    };
+    let selected = records.filter(|(token, it)| is_in_range(*token, it.key) && !is_hidden(it.key));
+    selected.map(|(_, record)| record.key.to_vec()).collect()
 }
 
 /// The queries of one step, and the replies so far.
@@ -129,9 +148,13 @@ impl ReplicatedStep {
 
     /// Handles the reply of a node.
     pub fn on_reply(&mut self, node: NodeId, reply: CallReply) {
-        let (keys, next) = match reply {
-            CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
-            CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
+        let (keys, next, pending) = match reply {
+            CallReply::Keys(keys, next, pending) => {
+                (keys, next.map(|next| (Token(next), Vec::new())), pending)
+            }
+            CallReply::Range(keys, next, pending) => {
+                (keys, next.map(|next| (Token::MIN, next)), pending)
+            }
             other => {
                 self.is_unordered |= other == CallReply::Unordered;
                 return;
@@ -139,9 +162,14 @@ impl ReplicatedStep {
         };
         self.responders.push(node);
         let is_by_token = matches!(self.call, Call::Scan { .. });
+        let position = |key: Vec<u8>| {
+            (if is_by_token { self.state.placement.token(&key) } else { Token::MIN }, key)
+        };
         for key in keys {
-            let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
-            self.holders.entry((token, key)).or_default().push(node);
+            self.holders.entry(position(key)).or_default().push(node);
+        }
+        for key in pending {
+            self.holders.entry(position(key)).or_default().retain(|holder| *holder != node);
         }
         self.resume_at = [self.resume_at.take(), next].into_iter().flatten().min();
     }
@@ -256,6 +284,21 @@ mod tests {
             replica_state: ReplicaState::Serving,
             has_restarted: false,
         }
+    }
+
+    #[test]
+    fn keys_of_open_batches_need_a_read() {
+        let range = KeyRange::from_prefix(b"k".to_vec());
+        let mut step = ReplicatedStep::by_key(state(1, 1), QuorumConfig::default(), range, 10);
+        let (node, call) = step.poll_call().unwrap();
+        let record = |key: &'static str| {
+            (Token::MIN, Mutation::new(key.as_bytes(), None, gridkv_cluster::Version::ZERO))
+        };
+        let pending = pending_keys(&call, ["j", "k2", "k3", "l"].into_iter().map(record));
+        step.on_reply(node, CallReply::Range(vec!["k1".into(), "k2".into()], None, pending));
+        let expected = [("k1", false), ("k2", true), ("k3", true)]
+            .map(|(key, needs_read)| Candidate { key: key.into(), needs_read });
+        assert_eq!(step.finish(|_| true).unwrap().0, expected);
     }
 
     /// The new owner may reply before it has the keys, and the old owner after it has dropped them.

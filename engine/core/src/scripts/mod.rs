@@ -6,7 +6,8 @@
 //! effects.
 //!
 //! The language is Lua 5.1, as in Redis. A script is limited in CPU time and memory, and may access
-//! only the keys that its caller declares. It has no functions that reach outside the store.
+//! only the keys that its caller declares or, in a cluster, any key of their slot.
+//! It has no functions that reach outside the store.
 
 pub mod cache;
 #[cfg(feature = "scripts")]

@@ -19,8 +19,6 @@ use crate::error::{Error, Result};
 pub(crate) enum Effect {
     /// No effect, except possibly a read of the known record.
     None,
-    /// No effect, because the deletion target does not exist.
-    NoopDelete,
     /// The command needs the record and must be retried.
     NeedsRecord,
     /// The command wrote this mutation.
@@ -71,6 +69,7 @@ impl DryRun {
     }
 
     /// Returns the record if it is known and has a value.
+    #[inline(always)]
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let mutation = match &self.effect {
             Effect::Write(draft) => Mutation { version: self.version, ..draft.mutation() },
@@ -91,26 +90,33 @@ impl DryRun {
     /// Captures a write. Returns true if it is known to replace a value.
     fn write(&mut self, mutation: &Mutation<'_>) -> bool {
         let replaced = self.record().is_some();
-        self.effect = Effect::Write(Draft::from(Archive::new(mutation::encode(mutation))));
+        self.effect = Effect::Write(Draft::from(mutation::archive(mutation)));
         replaced
     }
 }
 
 impl Shard {
     /// Makes the next command a dry run.
+    #[inline(always)]
     pub(crate) fn start_dry_run(&mut self, dry_run: DryRun) {
         assert!(self.overlay.is_none(), "a shard has one overlay at a time");
-        self.overlay = Some(Overlay::DryRun(Box::new(dry_run)));
+        self.overlay = Some(Overlay::DryRun(dry_run));
     }
 
     /// Ends the dry run and returns the effect of the command.
+    #[inline(always)]
     pub(crate) fn end_dry_run(&mut self) -> Effect {
-        let Some(Overlay::DryRun(dry_run)) = self.overlay.take() else {
+        let Some(Overlay::DryRun(dry_run)) = &mut self.overlay else {
             unreachable!("a dry run is in progress")
         };
+        let effect = std::mem::replace(&mut dry_run.effect, Effect::None);
+        if let Some(archive) = dry_run.archive.take() {
+            mutation::recycle(archive);
+        }
+        self.overlay = None;
         // A dry run never waits for the store.
         self.discard_waits();
-        dry_run.effect
+        effect
     }
 
     /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_savepoint`].
@@ -149,39 +155,27 @@ impl Shard {
         match &self.overlay {
             None => false,
             Some(Overlay::DryRun(_)) => true,
-            Some(Overlay::WriteSet(writes)) => writes.contains(key),
+            Some(Overlay::WriteSet(writes)) => self.is_in_batch() || writes.contains(key),
         }
     }
 
     /// Reads the record of a key for which [`Shard::is_in_overlay`] is true.
-    pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>> {
+    pub(super) fn read_overlay(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        if self.is_in_batch() {
+            return self.read_in_batch(key, false);
+        }
+        let key = key.bytes;
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("the shard has an overlay"),
         };
-        let decoder = RecordDecoder {
-            budget: &self.budget,
-            changed_keys: &self.changed_keys,
-            has_seen_receipts: &self.has_seen_receipts,
-            now: self.now,
-        };
+        let decoder =
+            RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now: self.now };
         Ok(record.map(|record| decoder.decode(key, record)))
     }
 
-    /// Records that a deletion found nothing, unless the command has already written. In a cluster,
-    /// the deletion must still supersede writes that it did not see.
-    #[cold]
-    pub(crate) fn note_noop_delete(&mut self) {
-        if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
-            && matches!(dry_run.effect, Effect::None)
-        {
-            dry_run.effect = Effect::NoopDelete;
-        }
-    }
-
     /// Returns the bytes of the values in the open write set, or 0 if there is none.
-    #[cfg(feature = "scripts")]
     pub(crate) const fn write_set_bytes(&self) -> usize {
         if let Some(Overlay::WriteSet(writes)) = &self.overlay { writes.bytes() } else { 0 }
     }
@@ -195,6 +189,9 @@ impl Shard {
     pub(super) fn write_overlay(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
             return Ok(dry_run.write(&mutation));
+        }
+        if self.is_in_batch() {
+            return self.write_in_batch(token, mutation);
         }
         let replaced = self.contains(Key { bytes: mutation.key, token })?;
         let version = self.clock.tick(self.now);

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use gridkv_cluster::hash::{Edit, Field, Fields, Splice};
-use gridkv_cluster::wire::VERSION_HASHES;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
@@ -90,14 +89,13 @@ impl Shard {
     /// key.
     #[inline]
     pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>> {
-        self.require_wire_version(VERSION_HASHES)?;
         hash_fields(self.read_any(key)?)
     }
 
     /// Applies `edits` as one write, or writes nothing if they have no effect. A hash without
     /// fields is deleted. Returns the absolute change in the number of live fields.
     pub(crate) fn edit_hash(&mut self, key: Key<'_>, edits: &mut Edits<'_>) -> Result<usize> {
-        self.require_wire_version(VERSION_HASHES)?;
+        key.check_writable()?;
         let may_patch = self.overlay.is_none() && !self.has_log;
         let now = self.now;
         if may_patch
@@ -119,7 +117,7 @@ impl Shard {
     /// Edits the value in place. Returns false if the store needs a newly written value instead.
     fn edit_in_place(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
         let value_len = splice.value_len();
-        if value_len > self.value_bytes_max || self.record_with_receipts(key).is_some() {
+        if value_len > self.value_bytes_max {
             return false;
         }
         if value_len > SMALL_VALUE_BYTES {
@@ -141,12 +139,8 @@ impl Shard {
         let record = self.peek(key)?;
         let (fields, expires_at) = (hash_fields(record)?, record.and_then(|it| it.expires_at));
         Edit::normalize(edits);
-        let deletes = edits.iter().any(|edit| matches!(edit, Edit::Remove(_)));
         edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
         if edits.is_empty() {
-            if deletes {
-                self.note_noop_delete();
-            }
             return Ok(0);
         }
         let old_count = fields.live_count(now);
@@ -179,7 +173,6 @@ impl Shard {
         value: &[u8],
         expires_at: Option<WallTime>,
     ) -> Result<bool> {
-        self.require_wire_version(VERSION_HASHES)?;
         let fields = Fields::new(value);
         let record_expires_at = fields.record_expiry(expires_at);
         // In a cluster, the coordinator evaluates the expiry.

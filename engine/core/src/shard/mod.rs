@@ -15,6 +15,7 @@
 //! A call records the log position that must be durable before its reply may be sent. That position
 //! covers its own write and any write whose value it has read. The core holds the reply until then.
 
+pub(crate) mod batch;
 mod dependencies;
 pub(crate) mod dry_run;
 mod hashes;
@@ -28,13 +29,14 @@ mod store;
 mod update;
 mod views;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use gridkv_cluster::token::hash_tag;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
 };
@@ -206,7 +208,7 @@ impl From<Record<'_>> for Versioned {
 /// A buffer that receives the writes of commands instead of the store.
 enum Overlay {
     /// Captures the effect of one command.
-    DryRun(Box<dry_run::DryRun>),
+    DryRun(dry_run::DryRun),
     /// Buffers the writes of a transaction.
     WriteSet(overlay::WriteSet),
 }
@@ -231,12 +233,6 @@ pub struct Shard {
     /// The length of the longest value ever written to any shard of the node, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
-    /// The protocol version that all cluster members support, which determines the value types that
-    /// they can store.
-    wire_version: u16,
-    /// True once a read has found receipts. Until then, writes skip the lookup for receipts to
-    /// preserve.
-    has_seen_receipts: Cell<bool>,
     changed_keys: Rc<ChangedKeys>,
     rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
@@ -269,6 +265,8 @@ pub struct Shard {
     hold: Option<LogPosition>,
     /// If set, receives the writes of the current command instead of the store.
     overlay: Option<Overlay>,
+    /// Tracks the commands that run for a slot leader.
+    pub(crate) batch: batch::BatchAccess,
     /// The hash tag that all keys of the current call must have.
     hash_tag: Option<SmallVec<[u8; 32]>>,
     /// True if values on disk are read synchronously. `pinned` pins the values read that way.
@@ -289,6 +287,12 @@ impl<'a> Key<'a> {
     /// Creates a key and computes its token.
     pub fn new(token_key: &TokenKey, bytes: &'a [u8]) -> Self {
         Self { bytes, token: token_key.token(bytes) }
+    }
+
+    /// Fails for the key of a hidden record, which only the engine may write.
+    #[inline]
+    pub(crate) fn check_writable(self) -> Result<()> {
+        if is_hidden(self.bytes) { Err(Error::ReservedKey) } else { Ok(()) }
     }
 }
 
@@ -345,8 +349,6 @@ impl Shard {
             shard_count,
             rng: fastrand::Rng::with_seed(token_key.token(&index.to_le_bytes()).0),
             token_key,
-            wire_version: gridkv_cluster::wire::VERSION,
-            has_seen_receipts: Cell::new(false),
             changed_keys,
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
@@ -368,6 +370,7 @@ impl Shard {
             missing: Dependencies::default(),
             hold: None,
             overlay: None,
+            batch: batch::BatchAccess::default(),
             hash_tag: None,
             views: None,
             is_blocking: false,
@@ -468,8 +471,8 @@ impl Shard {
     /// # Errors
     ///
     /// [`Error::WrongShard`], [`Error::OutOfMemory`], [`Error::KeyTooLarge`],
-    /// [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also [`Error::Read`],
-    /// [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
+    /// [`Error::ReservedKey`], [`Error::ValueTooLarge`], [`Error::Busy`]; with a store on disk also
+    /// [`Error::Read`], [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
     #[inline]
     pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let key = self.checked_key(key)?;

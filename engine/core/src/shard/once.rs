@@ -1,26 +1,35 @@
-//! Exactly-once requests. A write stores its reply as one of the [`receipts`] of its record, later
-//! writes preserve the receipts, and a retry gets the stored reply.
+//! Exactly-once requests. A request that writes also stores its reply as a *receipt*, and a retry
+//! gets that reply (Lee et al., "Implementing Linearizability at Large Scale and Low Latency",
+//! 2015).
+//!
+//! A receipt is a [hidden] record in the slot of the request's key. Integers are little-endian. A
+//! malformed receipt counts as that of another request.
+//!
+//! ```text
+//!  | sequence, 8 | hash of the arguments, 8 | reply |
+//! ```
 //!
 //! # Invariants
 //!
-//! - A receipt is dropped only together with the value (by a deletion, an expiry or a blind write),
-//!   when a later receipt of its sequence replaces it, or after [`RETENTION`]. If there is no space
-//!   for a new receipt, the new request is rejected.
+//! - A receipt is written in the same transaction as the effect of its request.
+//! - A receipt is kept for [`RETENTION`], unless a later one of its sequence replaces it or all
+//!   keys are flushed. If there is no space for a receipt, its request is rejected.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
-use gridkv_cluster::receipts::{self, REPLY_BYTES_MAX, Receipt, Receipts};
-use gridkv_cluster::wire::VERSION_RECEIPTS;
-use gridkv_cluster::{Mutation, ValueType};
-use gridkv_storage::{Lookup, Record};
+use gridkv_cluster::token::hidden;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::{Key, Overlay, Shard, Versioned};
+use super::{Key, Overlay, Shard};
 use crate::error::{Error, OnceRefusal, Result};
 
-/// Minimum retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
+/// Retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.
 const RETENTION: Duration = Duration::from_secs(120);
+
+/// Maximum size of a stored reply, in bytes.
+const REPLY_BYTES_MAX: usize = 4 << 10;
 
 /// Identifies a request across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,125 +49,120 @@ impl RequestId {
         }
         Self { id: xxh3_128(id), sequence, args_hash: hasher.digest() }
     }
-}
 
-fn receipts_of(record: Option<Record<'_>>) -> Receipts<'_> {
-    record.map(|it| receipts::split(it.value_type, it.value).2).unwrap_or_default()
+    /// Returns the key of the receipt for a request with `id` whose first key is `key`.
+    #[must_use]
+    pub fn receipt_key(id: &[u8], key: &[u8]) -> Vec<u8> {
+        hidden::receipt_key(key, xxh3_128(id))
+    }
+
+    fn receipt(self, reply: &[u8]) -> Result<Vec<u8>, OnceRefusal> {
+        if reply.len() > REPLY_BYTES_MAX {
+            return Err(OnceRefusal::AnswerTooLarge);
+        }
+        Ok([&self.sequence.to_le_bytes(), &self.args_hash.to_le_bytes(), reply].concat())
+    }
+
+    /// Returns the reply in a receipt, or `None` if it is from earlier in the sequence.
+    fn stored_reply(self, receipt: &[u8]) -> Result<Option<&[u8]>, OnceRefusal> {
+        let (sequence, rest) = receipt.split_first_chunk().ok_or(OnceRefusal::OtherRequest)?;
+        let reply = rest.strip_prefix(&self.args_hash.to_le_bytes());
+        match u64::from_le_bytes(*sequence).cmp(&self.sequence) {
+            Ordering::Less => Ok(None),
+            Ordering::Equal => reply.map(Some).ok_or(OnceRefusal::OtherRequest),
+            Ordering::Greater => Err(OnceRefusal::Superseded),
+        }
+    }
 }
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Runs `work`, which may write `key` and returns its reply, unless the key already has the
-    /// reply of an earlier run. Work that writes nothing leaves no receipt.
+    /// Runs `work` as a transaction and returns its reply, unless the reply of an earlier run is
+    /// stored for `key` and `id`. `work` may write any keys in the slot of `key`. Work that writes
+    /// nothing leaves no receipt.
     ///
     /// # Errors
     ///
-    /// The errors of `work`, [`Error::Once`], [`Error::NotUpgraded`], and those of [`Shard::set`].
-    /// Nothing is written on error.
+    /// The errors of `work`, [`Error::Once`], and those of [`Shard::transaction`]. Nothing is
+    /// written on error.
     pub fn once<E: From<Error>>(
         &mut self,
         key: Key<'_>,
         id: RequestId,
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        self.require_wire_version(VERSION_RECEIPTS)?;
-        // Loads the record, so that `raw_record` finds it.
-        self.peek(key)?;
-        match receipts_of(self.raw_record(key)).find(|prior| prior.id == id.id) {
-            Some(prior) if prior.sequence > id.sequence => return reject(OnceRefusal::Superseded),
-            Some(prior) if prior.sequence < id.sequence => {}
-            Some(prior) if prior.request_hash != id.args_hash => {
-                return reject(OnceRefusal::OtherRequest);
-            }
-            Some(prior) => return Ok(prior.reply.to_vec()),
-            None => {}
+        let receipt_key = hidden::receipt_key(key.bytes, id.id);
+        let receipt_key = self.key(&receipt_key);
+        if let Some(receipt) = self.peek(receipt_key)?
+            && let Some(reply) = id.stored_reply(receipt.value).map_err(Error::Once)?
+        {
+            return Ok(reply.to_vec());
         }
         self.transaction(|shard| {
             let reply = work(shard)?;
-            if shard.has_written(key.bytes) {
-                shard.add_receipt(key, id, &reply)?;
+            if matches!(&shard.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
+                let receipt = id.receipt(&reply).map_err(Error::Once)?;
+                shard.write_hidden(receipt_key, &receipt, Some(shard.now + RETENTION))?;
             }
             Ok(reply)
         })
     }
-
-    fn add_receipt(&mut self, key: Key<'_>, id: RequestId, reply: &[u8]) -> Result<()> {
-        let Some(record) = self.raw_record(key) else { return reject(OnceRefusal::RemovesKey) };
-        if reply.len() > REPLY_BYTES_MAX {
-            return reject(OnceRefusal::AnswerTooLarge);
-        }
-        let RequestId { id, sequence, args_hash: request } = id;
-        let new = Receipt {
-            id,
-            sequence,
-            request_hash: request,
-            expires_at: self.now + RETENTION,
-            reply,
-        };
-        let (value_type, value, existing) = receipts::split(record.value_type, record.value);
-        let all = existing.filter(|it| it.id != id).chain([new]);
-        let Some((value_type, value)) = receipts::join(value_type, value, all) else {
-            return reject(OnceRefusal::Full);
-        };
-        let mutation =
-            Mutation { value_type, ..Mutation::new(key.bytes, Some(&value), record.version) };
-        self.write_raw(key, mutation.with_expiry(record.expires_at)).map(drop)
-    }
-
-    /// Writes a value together with the current record's unexpired receipts.
-    #[cold]
-    pub(super) fn write_with_receipts(
-        &mut self,
-        key: Key<'_>,
-        mutation: Mutation<'_>,
-    ) -> Result<bool> {
-        let mut unexpired =
-            receipts_of(self.raw_record(key)).filter(|it| it.expires_at > self.now).peekable();
-        if unexpired.peek().is_none() {
-            return self.write_raw(key, mutation);
-        }
-        let (value_type, value) =
-            receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), unexpired)
-                .expect("a subset of a record's receipts fits");
-        self.write_raw(key, Mutation { value: Some(&value), value_type, ..mutation })
-    }
-
-    /// Returns a copy of the record of `key` including its receipts, which a transaction must write
-    /// back. Counts as an access.
-    pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>> {
-        let decoded = self.read_any(key)?.map(Versioned::from);
-        Ok(self.record_with_receipts(key).map(Versioned::from).or(decoded))
-    }
-
-    /// Returns the record of a key that was just read, if it has receipts.
-    #[inline]
-    pub(super) fn record_with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
-        let raw_record = self.has_seen_receipts.get().then(|| self.raw_record(key))?;
-        raw_record.filter(|record| record.value_type == ValueType::WithReceipts)
-    }
-
-    /// Returns the raw stored record if it is available without the disk or another node, as it is
-    /// after a read.
-    fn raw_record(&self, key: Key<'_>) -> Option<Record<'_>> {
-        match &self.overlay {
-            Some(Overlay::DryRun(dry_run)) => dry_run.record(),
-            Some(Overlay::WriteSet(writes)) if writes.contains(key.bytes) => writes.read(key.bytes),
-            _ => match self.replica.store().peek(key.token, key.bytes, self.now) {
-                Lookup::Found(record) => Some(record),
-                Lookup::Absent | Lookup::OnDisk | Lookup::Unknown => None,
-            },
-        }
-    }
-
-    fn has_written(&self, key: &[u8]) -> bool {
-        match &self.overlay {
-            Some(Overlay::DryRun(dry_run)) => dry_run.has_written(),
-            Some(Overlay::WriteSet(writes)) => writes.contains(key),
-            None => false,
-        }
-    }
 }
 
-fn reject<T, E: From<Error>>(refusal: OnceRefusal) -> Result<T, E> {
-    Err(Error::Once(refusal).into())
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use gridkv_storage::{MemoryStorage, Tombstones, contract};
+
+    use super::*;
+    use crate::account::WorkBudget;
+    use crate::clock::ManualClock;
+    use crate::shard::ShardOptions;
+
+    fn shard() -> Shard {
+        let store = Box::new(MemoryStorage::new(&contract::options(Tombstones::Drop)));
+        Shard::new(
+            0,
+            1,
+            store,
+            ShardOptions::new(contract::token_key(), 8),
+            WorkBudget::new(Rc::new(ManualClock::default())),
+        )
+    }
+
+    /// Increments two keys other than the one that scopes the ID, and returns their value.
+    fn increment_both(shard: &mut Shard) -> Result<Vec<u8>> {
+        shard.once(shard.key(b"{t}"), RequestId::new(b"id", 0, &[]), |shard| {
+            shard.increment(b"{t}a", 1)?;
+            Ok(shard.increment(b"{t}b", 1)?.to_string().into())
+        })
+    }
+
+    #[test]
+    fn receipt_covers_several_keys_until_it_expires() {
+        let mut shard = shard();
+        for (elapsed_ms, expected) in [(0, b"1"), (119_999, b"1"), (1, b"2")] {
+            shard.set_now(shard.now + Duration::from_millis(elapsed_ms));
+            assert_eq!(increment_both(&mut shard).unwrap(), expected);
+            assert_eq!(shard.get(b"{t}a").unwrap().unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn receipt_requires_a_write_of_its_own() {
+        let mut shard = shard();
+        let outer = shard.transaction(|shard| {
+            shard.set(b"{t}", b"outer")?;
+            shard.once(shard.key(b"{t}"), RequestId::new(b"id", 0, &[]), |shard| {
+                let failed = shard.transaction(|it| {
+                    it.set(b"{t}a", b"x").and_then(|()| it.increment(b"{t}a", 1))
+                });
+                Ok::<_, Error>(failed.unwrap_err().to_string().into())
+            })?;
+            increment_both(shard)?;
+            increment_both(shard)
+        });
+        assert_eq!(outer.unwrap(), b"1");
+    }
 }

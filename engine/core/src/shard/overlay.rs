@@ -163,24 +163,38 @@ impl WriteSet {
         self.release_savepoint();
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
+    /// Returns true if the innermost [`Shard::transaction`] has writes that were not rolled back.
+    pub(super) fn has_new_writes(&self) -> bool {
+        self.savepoints.last().map_or(!self.is_empty(), |mark| self.undo_log.len() > *mark)
+    }
+
     /// Rolls back to the empty write set. No savepoint may be active.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
         self.entries.clear();
         self.bytes = 0;
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.entries.contains_key(key)
     }
 
     pub(super) fn read(&self, key: &[u8]) -> Option<Record<'_>> {
         let (key, write) = self.entries.get_key_value(key)?;
         Record::from_mutation(&write.mutation(key))
+    }
+
+    pub(super) fn version(&self, key: &[u8]) -> Option<Version> {
+        self.entries.get(key).map(|entry| entry.version)
+    }
+
+    /// Adds a write regardless of the memory bound.
+    pub(crate) fn put(&mut self, token: Token, mutation: &Mutation<'_>) {
+        self.write(token, mutation, |_| Ok(())).expect("only the check can fail");
     }
 
     /// Adds a write, unless `check` rejects the resulting size in bytes.
@@ -225,7 +239,7 @@ impl WriteSet {
     }
 
     /// Returns the writes as mutations, in the order in which they were made.
-    fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
+    pub(crate) fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
         let mut mutations = SmallVec::<[_; 2]>::with_capacity(self.entries.len());
         for (key, write) in &self.entries {
             mutations.push((write.token, write.mutation(key)));
@@ -299,6 +313,14 @@ impl Shard {
         }
     }
 
+    /// Like [`Shard::check_write_set`], for a caller that then undoes the writes of the transaction.
+    pub(crate) fn take_write_set_error(&mut self) -> Result<()> {
+        match &mut self.overlay {
+            Some(Overlay::WriteSet(writes)) => writes.error.take().map_or(Ok(()), Err),
+            _ => Ok(()),
+        }
+    }
+
     /// Runs `work` on the write set of a suspended transaction, without committing it.
     pub(crate) fn with_write_set<T>(
         &mut self,
@@ -311,12 +333,12 @@ impl Shard {
         result
     }
 
-    fn resume_write_set(&mut self, writes: WriteSet) {
+    pub(super) fn resume_write_set(&mut self, writes: WriteSet) {
         assert!(self.overlay.is_none(), "a shard has one overlay at a time");
         self.overlay = Some(Overlay::WriteSet(writes));
     }
 
-    fn suspend_write_set(&mut self) -> WriteSet {
+    pub(super) fn suspend_write_set(&mut self) -> WriteSet {
         let Some(Overlay::WriteSet(writes)) = self.overlay.take() else {
             unreachable!("the overlay is a write set")
         };

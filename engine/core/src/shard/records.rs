@@ -1,11 +1,8 @@
-//! Records as commands see them: optionally filtered by type, without receipts, and with the expiry
-//! of the key itself.
-
-use std::cell::Cell;
+//! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
 
 use bytes::Bytes;
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ValueType, WallTime, receipts};
+use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Lookup, Record};
 
 use super::{Key, Shard};
@@ -24,7 +21,6 @@ pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record
 pub(super) struct RecordDecoder<'a> {
     pub(super) budget: &'a WorkBudget,
     pub(super) changed_keys: &'a ChangedKeys,
-    pub(super) has_seen_receipts: &'a Cell<bool>,
     pub(super) now: WallTime,
 }
 
@@ -33,10 +29,8 @@ impl RecordDecoder<'_> {
     pub(super) fn decode<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
         self.budget.add(record.value.len());
         if record.value_type != ValueType::String || record.expires_at.is_some() {
-            if record.value_type == ValueType::WithReceipts {
-                self.has_seen_receipts.set(true);
-                (record.value_type, record.value, _) =
-                    receipts::split(record.value_type, record.value);
+            if record.value_type == ValueType::Legacy {
+                (record.value_type, record.value) = ValueType::decode_legacy(record.value);
             }
             record.expires_at = Self::key_expiry(self.changed_keys, self.now, key, record);
         }
@@ -119,7 +113,8 @@ impl Shard {
     #[inline(always)]
     fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes);
+            self.batch.is_read_counted = TOUCH;
+            return self.read_overlay(key);
         }
         if self.has_log {
             self.prepare_read(key)?;
@@ -132,12 +127,8 @@ impl Shard {
         };
         match lookup {
             Lookup::Found(record) => {
-                let decoder = RecordDecoder {
-                    budget: &self.budget,
-                    changed_keys: &self.changed_keys,
-                    has_seen_receipts: &self.has_seen_receipts,
-                    now,
-                };
+                let decoder =
+                    RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now };
                 Ok(Some(decoder.decode(key.bytes, record)))
             }
             Lookup::Absent => Ok(None),
@@ -157,18 +148,6 @@ impl Shard {
             ValueType::Hash => self.write_hash(key, value, expires_at),
             _ => self.write(key, value, expires_at),
         }
-    }
-
-    /// Fails unless all members support protocol version `needed`. Reads check this as well,
-    /// because a read-modify-write could otherwise be forwarded to a node that does not know its
-    /// command.
-    #[inline]
-    pub(super) const fn require_wire_version(&self, needed: u16) -> Result<()> {
-        if self.wire_version >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
-    }
-
-    pub(crate) const fn set_wire_version(&mut self, version: u16) {
-        self.wire_version = version;
     }
 
     /// Returns a random number generator for one command.

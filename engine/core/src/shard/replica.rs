@@ -1,21 +1,28 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::quorum::Context;
-use gridkv_cluster::wire::message::PeerRequest;
-use gridkv_cluster::{HybridClock, Mutation, Token, Version};
+use gridkv_cluster::leader::HeadState;
+use gridkv_cluster::quorum::Archive;
+use gridkv_cluster::quorum::{Context, RecordError};
+use gridkv_cluster::wire::codec::Packed;
+use gridkv_cluster::wire::message::{PeerRequest, Reason};
+use gridkv_cluster::{HybridClock, Mutation, Slot, Token, Version};
 use gridkv_storage::replica::Response;
-use gridkv_storage::{LogPosition, ReadError};
+use gridkv_storage::{Accepted, LogPosition, ReadError};
 
-use super::Shard;
-use crate::error::Result;
+use super::{Key, Shard};
+use crate::error::{Error, Result};
 use crate::reply_to::ReplicaReplyTo;
 use crate::wait::Wait;
 
+/// Maximum number of records that one merge waits for concurrently.
+const MERGE_WAIT_COUNT_MAX: usize = 256;
+
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Handles a coordinator's request. [`Shard::poll_reply`] returns the replies that are ready
-    /// to be sent.
+    /// Handles a coordinator's request. Returns the reply unless it has to wait, in which case
+    /// [`Shard::poll_reply`] returns it later.
+    #[inline(always)]
     pub(crate) fn on_peer_request(
         &mut self,
         clock: &mut HybridClock,
@@ -24,9 +31,22 @@ impl Shard {
         token: Token,
         request: PeerRequest,
         mutation: &Mutation<'_>,
-    ) {
-        self.replica.on_request(clock, context, source, token, request, mutation);
+    ) -> Option<Response<ReplicaReplyTo>> {
+        let response = self.replica.on_request(clock, context, source, token, request, mutation);
         self.refresh_appended();
+        response
+    }
+
+    /// See [`gridkv_storage::replica::ReplicaStore::try_read`].
+    #[inline]
+    pub(crate) fn try_replica_read(
+        &mut self,
+        clock: &mut HybridClock,
+        context: &Context<'_>,
+        token: Token,
+        key: &[u8],
+    ) -> Option<(Version, Option<Archive>)> {
+        self.replica.try_read(clock, context, token, key)
     }
 
     /// Handles a store ticket that has become ready. Returns true if a coordinator's request was
@@ -138,9 +158,100 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns the number of per-key promises that the replica holds.
-    pub fn promise_count(&self) -> usize {
-        self.replica.promise_count()
+    /// Returns the stored record of a key, including a tombstone or an expired record.
+    pub(crate) fn stored_record<'a>(
+        &'a mut self,
+        key: Key<'a>,
+    ) -> Result<Option<Mutation<'a>>, RecordError> {
+        let (version, expires_at) = match self.replica.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Nothing => return Ok(None),
+            Accepted::Value(record) => return Ok(Some(record.mutation(key.bytes))),
+            Accepted::Deleted(version) => (version, None),
+            Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
+            Accepted::OnDisk(_) | Accepted::Unknown => {
+                self.missing.need_record(key.token, key.bytes);
+                return Err(RecordError::Busy);
+            }
+        };
+        Ok(Some(Mutation::new(key.bytes, None, version).with_expiry(expires_at)))
+    }
+
+    /// Returns the version of that record without loading its value, or [`Version::ZERO`].
+    pub(crate) fn stored_version(&mut self, key: Key<'_>) -> Result<Version, RecordError> {
+        self.replica.store_mut().accepted(key.token, key.bytes).version().map_err(|_| {
+            self.missing.need_record(key.token, key.bytes);
+            RecordError::Busy
+        })
+    }
+
+    /// Checks that the store has the space for a new batch of a slot leader.
+    pub(crate) fn admit_batch(
+        &mut self,
+        records: &[(Token, Mutation<'_>)],
+    ) -> Result<(), RecordError> {
+        self.replica
+            .store_mut()
+            .admit(records, self.now)
+            .map_err(|error| self.on_replica_error(error))
+    }
+
+    /// Merges committed records, using the reserve if necessary. Those up to `horizon` are ignored,
+    /// because their tombstones may have been purged. After an error, some may have been merged.
+    pub(crate) fn merge_all<'m>(
+        &mut self,
+        records: impl Iterator<Item = (Token, Mutation<'m>)>,
+        horizon: Version,
+    ) -> Result<(), RecordError> {
+        let mut result = Ok(());
+        for (token, record) in records.filter(|(_, record)| record.version > horizon) {
+            if let Err(error) = self.replica.merge(token, &record, self.now) {
+                result = Err(self.on_replica_error(error));
+                if result != Err(RecordError::Busy)
+                    || self.missing.tickets.len() >= MERGE_WAIT_COUNT_MAX
+                {
+                    break;
+                }
+            }
+        }
+        self.refresh_appended();
+        result
+    }
+
+    /// Appends the head of a slot to the write-ahead log, if there is one. `None` removes the head.
+    #[inline]
+    pub(crate) fn put_head(
+        &mut self,
+        slot: Slot,
+        head: Option<&HeadState<'_>>,
+    ) -> Result<(), RecordError> {
+        if !self.has_log {
+            return Ok(());
+        }
+        let result = self.with_scratch(|shard, bytes| {
+            head.iter().for_each(|head| head.pack(bytes));
+            shard.replica.store_mut().put_head(slot, head.map(|_| &bytes[..]))
+        });
+        self.refresh_appended();
+        result.map_err(|error| self.on_replica_error(error))
+    }
+
+    /// Returns the reason why the store rejects new values, if it does.
+    pub(crate) fn lack_of_space(&self) -> Option<Reason> {
+        if self.is_disk_full() {
+            Some(Reason::DiskFull)
+        } else {
+            self.is_out_of_memory().then_some(Reason::OutOfMemory)
+        }
+    }
+
+    fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {
+        RecordError::Refused(match self.on_store_error(error) {
+            Error::Busy => return RecordError::Busy,
+            Error::DiskFull => Reason::DiskFull,
+            Error::OutOfMemory { .. } => Reason::OutOfMemory,
+            Error::ValueTooLarge { .. } => Reason::TooLarge,
+            _ => Reason::Failed,
+        })
     }
 
     /// Returns true if the shard holds neither values nor tombstones.
@@ -148,7 +259,7 @@ impl Shard {
         self.replica.is_empty()
     }
 
-    /// Returns the highest version that the store or any of its promises has ever used.
+    /// Returns the highest version that the store  has ever used.
     pub fn highest_version(&self) -> Version {
         self.replica.version_watermark()
     }

@@ -67,7 +67,7 @@ impl Shard {
     #[inline]
     pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
         if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes).map(|record| record.is_some());
+            return self.read_overlay(key).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for_key(key);
@@ -101,22 +101,24 @@ impl Shard {
         let version = Version::ZERO;
         let mutation =
             Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
-        if self.has_seen_receipts.get() {
-            return self.write_with_receipts(key, mutation);
-        }
-        self.write_raw(key, mutation)
-    }
-
-    /// Writes a value in its stored form.
-    #[inline]
-    pub(super) fn write_raw(&mut self, key: Key<'_>, mutation: Mutation<'_>) -> Result<bool> {
-        let value = mutation.value.unwrap_or_default();
         self.budget.add(value.len());
         self.check_sizes(key, value)?;
         if value.len() > SMALL_VALUE_BYTES {
             self.longest_value.fetch_max(value.len(), Ordering::Relaxed);
         }
         self.apply(key.token, mutation)
+    }
+
+    /// Writes a [hidden record](gridkv_cluster::token::hidden). `max_value` does not apply.
+    pub(super) fn write_hidden(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<()> {
+        self.budget.add(value.len());
+        let mutation = Mutation::new(key.bytes, Some(value), Version::ZERO);
+        self.apply(key.token, mutation.with_expiry(expires_at)).map(drop)
     }
 
     /// Writes a value, or deletes the key if the expiry is in the past.
@@ -139,8 +141,9 @@ impl Shard {
         }
     }
 
-    /// Checks the size limits of a key and a value.
+    /// Checks the size limits of a key and a value, and that the key is not reserved.
     pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<()> {
+        key.check_writable()?;
         if key.bytes.len() > KEY_BYTES_MAX {
             return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
         }
@@ -154,8 +157,9 @@ impl Shard {
     /// Deletes a key. Returns whether it had a value; if not, nothing is written.
     #[inline]
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool> {
+        key.check_writable()?;
         if !self.contains(key)? {
-            self.note_noop_delete();
+            self.batch.on_absent(key);
             return Ok(false);
         }
         self.apply(key.token, deletion(key))
@@ -164,7 +168,7 @@ impl Shard {
     /// Returns the version of the key's value, without loading it. Does not count as an access.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
         if self.is_in_overlay(key.bytes) {
-            return self.read_overlay(key.bytes).map(|found| found.map(|record| record.version));
+            return self.read_overlay(key).map(|found| found.map(|record| record.version));
         }
         if !self.contains(key)? {
             return Ok(None);
@@ -279,6 +283,9 @@ impl Shard {
     }
 
     pub(crate) fn latest_version(&self) -> Version {
+        if self.is_in_batch() {
+            return self.batch.version;
+        }
         if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
             return dry_run.version;
         }
@@ -429,7 +436,7 @@ impl Shard {
     }
 
     /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
-    fn hold_for_key(&mut self, key: Key<'_>) {
+    pub(crate) fn hold_for_key(&mut self, key: Key<'_>) {
         if self.durability == Durability::Commit
             && self.durable < self.appended
             && let Some(position) = self.replica.store().pending_position(key.token, key.bytes)
@@ -447,7 +454,7 @@ impl Shard {
 
     /// Holds this call's reply until its writes have the requested durability.
     #[inline]
-    pub(super) fn on_write(&mut self) {
+    pub(crate) fn on_write(&mut self) {
         if !self.has_log {
             return;
         }

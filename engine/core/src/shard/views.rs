@@ -3,6 +3,7 @@
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Token, WallTime};
 use gridkv_storage::{Durability, KeyRange, Lookup, ReadError, Reporting, Step};
 
@@ -83,7 +84,11 @@ impl Shard {
         let store = self.replica.store();
         let is_durable =
             self.durability != Durability::Commit || store.pending_position(token, bytes).is_none();
-        if is_durable && let Ok(record) = store.peek(token, bytes, self.now).record() {
+        // The store does not report the removal of a hidden record.
+        if is_durable
+            && !is_hidden(bytes)
+            && let Ok(record) = store.peek(token, bytes, self.now).record()
+        {
             index.publish(token, bytes, record);
         }
     }

@@ -317,7 +317,7 @@ impl TransactionKey {
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
         let key = Key { bytes: &self.entry.key, token: self.entry.token };
         self.entry.record = if self.needs_value {
-            shard.copy_record(key)?
+            shard.read_any(key)?.map(Versioned::from)
         } else {
             if access == Access::Read {
                 shard.touch(key)?;

@@ -8,8 +8,8 @@
 //!   lock and copy, core by core -> run once on the copies -> write and unlock -> reply
 //! ```
 //!
-//! In a cluster, only a single-key transaction is atomic. See
-//! [`key_transaction`](super::commands::key_transaction).
+//! In a cluster, only a transaction on one slot is atomic. See
+//! [`slot_transaction`](super::commands::slot_transaction).
 //!
 //! # Invariants
 //!
@@ -71,6 +71,8 @@ pub struct Transaction {
     pub permissions: Option<Arc<dyn PermissionCheck>>,
     /// The transaction is aborted if any of these keys has changed.
     pub watches: Vec<Watch>,
+    /// Further keys to lock and read, for a request that wraps another one.
+    pub inner_keys: Vec<Vec<u8>>,
     /// The protocol of the replies.
     pub protocol: Protocol,
     /// Set for reads that can also be served one key at a time. The transaction is declined if its
@@ -223,6 +225,7 @@ impl Transaction {
             let needs_value = command.needs_values(args.len());
             command.key_args(&args).into_iter().map(move |key| (key, needs_value))
         });
+        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], true)));
         used.chain(self.watches.iter().map(|watch| (&watch.key[..], false)))
     }
 

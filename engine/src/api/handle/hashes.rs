@@ -52,8 +52,7 @@ impl HashHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::WrongType`] if the key holds a string, [`Error::NotUpgraded`], and the errors of
-    /// [`Handle::get`].
+    /// [`Error::WrongType`] if the key holds a string, and the errors of [`Handle::get`].
     pub async fn get(&self, field: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let field = field.as_ref().to_vec();
         let get = move |shard: &mut Shard, key: &[u8]| {

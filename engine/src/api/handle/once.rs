@@ -11,8 +11,7 @@ use crate::api::closure;
 ///
 /// # Errors
 ///
-/// Each method fails like its counterpart on [`Handle`], or with [`Error::Once`] or
-/// [`Error::NotUpgraded`].
+/// Each method fails like its counterpart on [`Handle`], or with [`Error::Once`].
 #[derive(Clone, Debug)]
 pub struct Once {
     handle: Handle,
@@ -24,7 +23,7 @@ impl Handle {
     /// Returns a handle for calls that are safe to retry after an [unknown
     /// outcome](crate::Outcome::Unknown).
     ///
-    /// The first call with this `id` that modifies a key stores its result with the value. A retry
+    /// The first call with this `id` that modifies a key stores its result atomically. A retry
     /// within two minutes, through any node and after any crash, returns that result and has no
     /// effect. See the [guide](crate::guide::consistency#exactly-once) for the limits.
     ///

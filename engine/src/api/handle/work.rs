@@ -1,5 +1,6 @@
 //! Application closures and tasks that run on the core that owns the data.
 
+use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use gridkv_core::shard::{Current, Shard, Update};
@@ -94,6 +95,11 @@ impl Handle {
     /// as `{alice}:visits` and `{alice}:seen`. Other keys fail with [`Error::WrongTag`], regardless
     /// of the number of shards.
     ///
+    /// In a cluster the transaction is linearizable, and takes one round trip on the leader of the
+    /// tag's slot. Any other node reruns `work` on records from the leader, which costs a request
+    /// for each read that `work` stops at, and one to commit. The versions that `work` sees for its
+    /// own writes are provisional there.
+    ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
@@ -118,15 +124,19 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// The errors of `work` and of [`Shard::transaction`], in which case nothing was written;
-    /// [`Error::Replicated`] in a cluster; and the errors of [`Handle::set`].
+    /// The errors of `work` and of [`Shard::transaction`], in which case nothing was written,
+    /// and the errors of [`Handle::set`].
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
         mut work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         if self.is_replicated() {
-            return Err(Error::Replicated.into());
+            let work = move |shard: &mut Shard, key: &[u8]| {
+                Ok(closure::transaction(shard, key, &mut work))
+            };
+            let handle = self.with_consistency(Level::Linearizable);
+            return handle.on_owner(Access::Write, key.as_ref().to_vec(), work).await?;
         }
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);

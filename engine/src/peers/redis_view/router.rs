@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::wire::VERSION_CORE_PORTS;
 use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement, PortSet};
 use gridkv_cluster::{Instant, NodeId, Slot, Token};
 
@@ -142,9 +141,8 @@ impl Router {
     pub(crate) fn update(&self, now: Instant, leaders: Leaders) -> Vec<NodeId> {
         let Inputs { exchange, leaders: built_from } = &mut *lock(&self.inputs);
         if !built_from.as_ref().is_some_and(|it| it.same_as(&leaders)) {
-            let is_enabled = leaders.topology.version >= VERSION_CORE_PORTS;
             let mut peers = leaders.reachable.clone();
-            peers.retain(|node| is_enabled && leaders.local.is_some_and(|local| local != *node));
+            peers.retain(|node| leaders.local.is_some_and(|local| local != *node));
             exchange.set_peers(&peers);
             let members = leaders.topology.members.iter();
             let nodes =
@@ -179,12 +177,10 @@ impl Router {
     }
 }
 
-/// Describes a member, unless it accepts no clients. Until all members support core ports, each is
-/// described by its main port, as the older members describe it.
+/// Describes a member, unless it accepts no clients.
 fn map_node(member: &Member, leaders: &Leaders, exchange: &Exchange) -> Option<MapNode> {
-    let is_enabled = leaders.topology.version >= VERSION_CORE_PORTS;
     let announcement = match leaders.local == Some(member.node()) {
-        true => Some(exchange.local()).filter(|_| is_enabled),
+        true => Some(exchange.local()),
         false => exchange.announcement_of(member.node()),
     };
     let ports = announcement.map(|it| it.ports.clone()).or_else(|| {
@@ -193,7 +189,7 @@ fn map_node(member: &Member, leaders: &Leaders, exchange: &Exchange) -> Option<M
         Some(NodePorts { plain: Some(set), ..NodePorts::default() })
     });
     // A client that was sent to a main port in the meantime would never be redirected.
-    let is_known = announcement.is_some() || !is_enabled;
+    let is_known = announcement.is_some();
     Some(MapNode {
         identity: member.id,
         cluster_address: Some(member.address),

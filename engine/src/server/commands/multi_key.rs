@@ -1,8 +1,8 @@
 //! Multi-key commands: `RENAME`, `RENAMENX`, `COPY`, `MSETNX`, `MSETEX`, `BITOP` and `LCS`.
 //!
 //! On a standalone node the writes are atomic, regardless of which shards own their keys
-//! ([`gridkv_core::transaction`]). In a cluster, each key is modified by a separate
-//! read-modify-write:
+//! ([`gridkv_core::transaction`]). In a cluster they are atomic within a slot. This module serves
+//! keys of several slots, each of which is modified by a separate read-modify-write:
 //!
 //! - `RENAME`, `RENAMENX`, `COPY`: the new key is written atomically. `RENAME` then deletes the old
 //!   key unless it has been written in the meantime. A reader may briefly see both keys, but never

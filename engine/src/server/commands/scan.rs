@@ -128,10 +128,31 @@ async fn random_local_key(
     // If all keys of the chosen shard have expired, try the others.
     for shard in (chosen..counts.len()).chain(0..chosen).filter(|shard| counts[*shard] > 0) {
         let shard = u16::try_from(shard).expect("shard indexes fit in 16 bits");
-        let first = ShardRange::new(shard, layout.shard_count).first();
+        let range = ShardRange::new(shard, layout.shard_count);
+        let first = range.first();
         let work = move |shards: &mut Shards| shards.by_token(first).random_key();
         if let Some(key) = handle.run_retryable(layout.core_of(first), work).await? {
             return Ok(Some(key));
+        }
+        // Sampling is bounded, and can miss a few keys among many hidden records.
+        if let Some(key) = scan_for_key(handle, range).await? {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a key at or after a random token of a shard, wrapping around at its end.
+async fn scan_for_key(handle: &Handle, range: ShardRange) -> Result<Option<Vec<u8>>, Error> {
+    let start = Token(fastrand::u64(range.first().0..=range.last().0));
+    for tokens in [start..=range.last(), range.first()..=start] {
+        let mut next = Some(*tokens.start());
+        while let Some(from) = next.filter(|token| tokens.contains(token)) {
+            let (keys, resume_at) = step_local(handle, from, STEP_INDEX_SLOTS, |_| true).await?;
+            if !keys.is_empty() {
+                return Ok(fastrand::choice(keys));
+            }
+            next = resume_at;
         }
     }
     Ok(None)

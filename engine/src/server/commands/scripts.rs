@@ -1,4 +1,4 @@
-//! The `SCRIPT` subcommands, and the rejection of a multi-key `EVAL` in a cluster. Scripts run in
+//! The `SCRIPT` subcommands, and the rejection of a cross-slot `EVAL` in a cluster. Scripts run in
 //! [`gridkv_core::scripts`].
 
 use gridkv_core::commands::failure::Failure;
@@ -6,9 +6,9 @@ use gridkv_core::scripts::cache::digest;
 
 use super::{Result, SessionCall, TaskCall};
 
-/// Rejects a multi-key `EVAL` in a cluster, where the keys cannot be modified atomically.
+/// Rejects a cross-slot `EVAL` in a cluster, where the keys cannot be modified atomically.
 pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
-    Err(Failure::text("ERR in a cluster a script may use only one key"))
+    Err(Failure::text("CROSSSLOT Keys in request don't hash to the same slot"))
 }
 
 /// `SCRIPT LOAD script`

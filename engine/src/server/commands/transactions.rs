@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use gridkv_cluster::quorum::Level;
 use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Run};
@@ -111,7 +112,8 @@ pub(crate) async fn watch(call: TaskCall) -> Result {
     let mut new_keys: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
     new_keys.retain(|key| !watches.contains(key));
     new_keys.iter().try_for_each(|key| watches.reserve(key, accounts))?;
-    let captured = capture(&call.handle, new_keys.into_iter().cloned().collect()).await?;
+    let handle = call.handle.with_consistency(Level::Linearizable);
+    let captured = capture(&handle, new_keys.into_iter().cloned().collect()).await?;
     watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
     call.reply_ok();
     Ok(())

@@ -66,6 +66,22 @@ impl Session {
         is_disallowed.then(|| pubsub::subscribed_mode_error(command))
     }
 
+    /// Returns true if all earlier requests must complete first. Tasks and transactions reach other
+    /// cores by separate paths and could otherwise overtake them.
+    #[inline]
+    pub(super) fn must_await_all(
+        &self,
+        state: &ServerState,
+        command: Option<&Command>,
+        args: &[&[u8]],
+    ) -> bool {
+        let may_overtake = |command: &Command| {
+            (command.may_overtake() && !(state.is_replicated() && self.can_pipeline(command, args)))
+                || super::reads::is_isolated(state, command, args.len())
+        };
+        self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))
+    }
+
     pub(super) fn reject_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // Close the connection: the following lines may be commands chosen by a web page

@@ -21,11 +21,12 @@ mod receive;
 mod redirect;
 mod run;
 mod simple;
+mod slot_transaction;
 mod transaction;
 
 use std::time::Instant;
 
-use gridkv_cluster::Token;
+use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::affinity::Affinity;
 use gridkv_core::commands::failure::Failure;
@@ -198,6 +199,8 @@ pub(crate) struct Session {
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.
     awaits_all: bool,
+    /// The slot of all requests in flight, while the next reply has this sequence number.
+    pipelined_slot: Option<(Slot, u64)>,
     /// Maximum number of outstanding replies. Grows by one per reply, and shrinks for large ones.
     window: usize,
 }
@@ -247,6 +250,7 @@ impl Session {
             reads: ReadBatch::Empty,
             barrier: None,
             awaits_all: false,
+            pipelined_slot: None,
             window: WINDOW_INITIAL,
         }
     }
@@ -471,12 +475,13 @@ impl Session {
             if let Some(pause) = self.backpressure(state, parsed) {
                 return Some(EarlyStop::Pause(parsed.start, pause));
             }
-            self.awaits_all = !joins_reads && self.must_await_all(state, parsed);
+            let request = &input[parsed.start..parsed.end];
+            let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
+            self.awaits_all =
+                !joins_reads && self.must_await_all(state, parsed.command, &arguments);
             if self.awaits_all {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
-            let request = &input[parsed.start..parsed.end];
-            let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
             state.counters.commands += 1;
             state.core.budget().add(WorkBudget::REQUEST + request.len());
             self.replies.begin();
@@ -552,17 +557,6 @@ impl Session {
                 self.admit_tracked(state, header, arguments, request_bytes);
             }
         }
-    }
-
-    /// Returns true if all earlier requests must complete first. Tasks and transactions reach other
-    /// cores by separate paths and could otherwise overtake them.
-    #[inline]
-    fn must_await_all(&self, state: &ServerState, parsed: &ParsedRequest) -> bool {
-        let may_overtake = |command: &Command| {
-            command.may_overtake() || reads::is_isolated(state, command, parsed.arguments.len())
-        };
-        self.replies.waiting_count() > 0
-            && (self.is_replaying || parsed.command.is_some_and(may_overtake))
     }
 
     /// Called when all parts of a request have started.

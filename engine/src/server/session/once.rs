@@ -2,19 +2,20 @@
 //! however often a client retries it.
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_transaction::{encode, parse_sequence};
+use gridkv_core::commands::slot_transaction::{encode, parse_sequence, routing_key};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run, is_keyword};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
+use gridkv_core::shard::RequestId;
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 
-use super::Session;
+use super::{ATOMIC_ARGUMENT_COUNT_MAX, Session};
 use crate::server::state::ServerState;
 
 impl Session {
     /// Validates the wrapped request as if it had been sent alone, and runs it as a transaction on
-    /// its key.
+    /// its slot.
     pub(super) fn run_once(&mut self, state: &mut ServerState, args: &[&[u8]]) {
         let (sequence, inner, request) = match self.parse_once(args) {
             Ok(parsed) => parsed,
@@ -37,10 +38,22 @@ impl Session {
             }
             Transaction::single(inner, request)
         };
-        // `parse_once` has checked that there is exactly one key.
-        let key = inner.key_args(request)[0];
-        let encoded = encode(&transaction, key, &self.client.user, Some((args[2], sequence)));
-        self.run_key_transaction(state, &encoded.iter().map(Vec::as_slice).collect::<Args<'_>>());
+        // `parse_once` has checked that there is a key.
+        let (keys, once) = (inner.key_args(request), Some((args[2], sequence)));
+        if state.is_replicated() {
+            return self.run_at_leader(state, &transaction, keys[0], once);
+        }
+        let encoded = encode(&transaction, keys[0], &self.client.user, once);
+        let encoded: Args<'_> = encoded.iter().map(AsRef::as_ref).collect();
+        let block = resolve(encoded[0], || Some(encoded[1])).expect("the command is in the table");
+        if keys.len() == 1 {
+            return self.run_key_transaction(state, block, &encoded);
+        }
+        // Another transaction may have locked any of the keys.
+        let mut outer = Transaction::single(block, &encoded);
+        outer.inner_keys.extend(keys.iter().map(|key| key.to_vec()));
+        outer.inner_keys.push(RequestId::receipt_key(args[2], keys[0]));
+        self.run_transaction(state, outer);
     }
 
     /// Returns the sequence number, and the wrapped command and its arguments.
@@ -54,15 +67,21 @@ impl Session {
             }
             request => (0, request),
         };
-        let unsupported = || Failure::text("ERR GRIDKV ONCE takes a command that writes one key");
+        let unsupported =
+            || Failure::text("ERR GRIDKV ONCE takes a command that writes keys of one slot");
         let command = request.first().and_then(|name| resolve(name, || request.get(1).copied()));
         let command = command.filter(|it| it.has(Flag::Write) && !it.has(Flag::Internal));
         let command = command.ok_or_else(unsupported)?;
         if let Some(failure) = self.precheck(command, request.len()) {
             return Err(failure);
         }
+        if matches!(command.run, Run::PerKey(_)) && request.len() > ATOMIC_ARGUMENT_COUNT_MAX {
+            let text =
+                format!("ERR an atomic command has at most {ATOMIC_ARGUMENT_COUNT_MAX} arguments");
+            return Err(Failure::Text(text));
+        }
         let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::EvalSha);
-        if !is_atomic || command.key_args(request).len() != 1 {
+        if !is_atomic || routing_key(command.key_args(request)).is_none() {
             return Err(unsupported());
         }
         Ok((sequence, command, request))
@@ -70,8 +89,12 @@ impl Session {
 
     /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
     /// for its reply.
-    fn run_key_transaction(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let command = resolve(args[0], || Some(args[1])).expect("the command is in the table");
+    fn run_key_transaction(
+        &mut self,
+        state: &mut ServerState,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) {
         let header = self.header(command, state.core.shards.token_key().token(args[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();

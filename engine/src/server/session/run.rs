@@ -13,6 +13,7 @@ use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
+use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
@@ -322,6 +323,9 @@ impl Session {
         let key_count = command.key_indexes(args.len()).count();
         if matches!(operation, KeyOp::Set) && args.len().is_multiple_of(2) {
             return self.reject(state, &Failure::Arity(command.name.to_owned()));
+        }
+        if state.is_replicated() && self.is_slot_transaction(command, args) {
+            return self.run_at_leader(state, &Transaction::single(command, args), args[1], None);
         }
         let sequence = match operation {
             // Clients retry after this error, but not after an array of such errors.

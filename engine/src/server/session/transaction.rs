@@ -7,7 +7,6 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_transaction::encode;
 use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run};
@@ -19,6 +18,7 @@ use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
+use super::slot_transaction::leader_key;
 use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, bypasses_queue, may_be_queued};
 use crate::server::state::ServerState;
@@ -240,11 +240,21 @@ impl Session {
     }
 
     /// Runs a transaction atomically, or request by request if that is not possible.
-    fn run_transaction(&mut self, state: &mut ServerState, mut transaction: Transaction) {
+    pub(super) fn run_transaction(
+        &mut self,
+        state: &mut ServerState,
+        mut transaction: Transaction,
+    ) {
+        if state.is_replicated()
+            && let Some(key) = leader_key(&transaction).map(<[u8]>::to_vec)
+        {
+            self.run_keyless(state, &mut transaction);
+            return self.run_at_leader(state, &transaction, &key, None);
+        }
         // Any node can answer a request without keys.
         let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();
         if needs_replicas || !transaction.is_atomic() {
-            return self.run_non_atomic(state, transaction);
+            return self.run_non_atomic(state, &transaction);
         }
         transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
@@ -288,15 +298,9 @@ impl Session {
         }
     }
 
-    /// Runs a transaction in a cluster, or one that contains a multi-step command. In a cluster, a
-    /// single-key transaction runs as one read-modify-write; any other runs request by request.
-    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: Transaction) {
-        if state.is_replicated()
-            && let Some(key) = single_key(&transaction)
-        {
-            let key = key.to_vec();
-            return self.run_as_read_modify_write(state, transaction, &key);
-        }
+    /// Runs a transaction request by request, because it spans several slots of a cluster or
+    /// contains a multi-step command.
+    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: &Transaction) {
         if !transaction.is_multi() {
             return self.run_handler(state, transaction.command(0), &transaction.args(0));
         }
@@ -304,9 +308,9 @@ impl Session {
             "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, \
              SCAN or INFO"
         } else if !transaction.watches.is_empty() {
-            "in a cluster, WATCH requires a transaction that uses only the one watched key"
+            "in a cluster, WATCH requires that all watched and used keys hash to the same slot"
         } else if state.settings.cluster.is_multi_strict {
-            "a multi-key transaction is not isolated in a cluster, so --multi strict rejects it"
+            "a transaction over several slots is not isolated, so --multi strict rejects it"
         } else {
             state.counters.unisolated += 1;
             self.reply(|reply| reply.array(transaction.request_count()));
@@ -316,29 +320,4 @@ impl Session {
         let text = format!("EXECABORT Transaction discarded because of: ERR {error}");
         self.reject(state, &Failure::text(text));
     }
-
-    /// Runs a single-key transaction as one read-modify-write of that key.
-    fn run_as_read_modify_write(
-        &mut self,
-        state: &mut ServerState,
-        mut transaction: Transaction,
-        key: &[u8],
-    ) {
-        self.run_keyless(state, &mut transaction);
-        let args = encode(&transaction, key, &self.client.user, None);
-        let args: Args<'_> = args.iter().map(Vec::as_slice).collect();
-        let command = resolve(b"gridkv", || Some(b"block")).expect("the command is in the table");
-        let token = state.core.shards.token_key().token(key);
-        self.run(state, self.header(command, token), &args);
-    }
-}
-
-/// Returns the key of a transaction that uses exactly one key, including its watched keys.
-fn single_key(transaction: &Transaction) -> Option<&[u8]> {
-    if !transaction.is_atomic() {
-        return None;
-    }
-    let mut keys = transaction.keys().map(|(key, _)| key);
-    let first = keys.next()?;
-    keys.all(|key| key == first).then_some(first)
 }

@@ -5,10 +5,11 @@
 //!
 //! Each check reads all keys and verifies that acknowledged writes are present with their newest
 //! values, that a key with unacknowledged writes is in one of the complete states it went through,
-//! that deleted keys stay deleted, that the statistics match a full scan, and that durable promises
+//! that deleted keys stay deleted, that the statistics match a full scan, and that durable heads
 //! are kept.
 
 mod batches;
+mod heads;
 mod purge;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 use gridkv_cluster::Timestamp;
+use gridkv_cluster::token::hidden;
 
 use super::*;
 use crate::backend::parts::*;
@@ -75,7 +77,7 @@ struct Coverage {
     crashes: u64,
     unchecked: u64,
     aborted_opens: u64,
-    promised: u64,
+    heads: u64,
     acknowledged: u64,
     lost: u64,
     failed_logs: u64,
@@ -95,7 +97,7 @@ impl Coverage {
         self.crashes += other.crashes;
         self.unchecked += other.unchecked;
         self.aborted_opens += other.aborted_opens;
-        self.promised += other.promised;
+        self.heads += other.heads;
         self.acknowledged += other.acknowledged;
         self.lost += other.lost;
         self.failed_logs += other.failed_logs;
@@ -114,10 +116,7 @@ struct Simulation {
     file_options: FileOptions,
     options: Options,
     model: BTreeMap<Vec<u8>, History>,
-    /// The highest durable promise, the highest that may have survived a crash, and pending ones.
-    promised: Version,
-    promised_in_doubt: Version,
-    pending_promises: Vec<(LogPosition, Version)>,
+    heads: BTreeMap<Slot, heads::HeadHistory>,
     /// Atomic batches: the first version of each, and its keys.
     batches: Vec<(Version, Vec<Vec<u8>>)>,
     now: WallTime,
@@ -160,9 +159,7 @@ impl Simulation {
             file_options,
             options,
             model: BTreeMap::new(),
-            promised: Version::ZERO,
-            promised_in_doubt: Version::ZERO,
-            pending_promises: Vec::new(),
+            heads: BTreeMap::new(),
             batches: Vec::new(),
             now: START,
             clock_nanos: 0,
@@ -217,20 +214,23 @@ impl Simulation {
     }
 
     fn random_key(&mut self) -> Vec<u8> {
-        format!("key-{}", self.rng.u32(..self.key_count)).into_bytes()
+        let number = self.rng.u32(..self.key_count);
+        let key = format!("key-{number}").into_bytes();
+        if number % 5 == 4 { hidden::key(Slot::for_key(&key), &key) } else { key }
     }
 
     fn step(&mut self) {
-        match self.rng.u8(..20) {
+        match self.rng.u8(..22) {
             0..9 => self.write(0..self.value_bytes_max),
             9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
             15..19 => (0..self.rng.u32(1..12)).for_each(|_| self.tick()),
+            19..21 => self.put_head(),
             _ => match self.rng.u8(..10) {
                 0 => self.clear(),
                 4 => self.purge(),
-                2 => self.promise(),
+
                 // Roll the segment, as a snapshot does.
                 3 if self.rng.bool() => drop(self.store.roll()),
                 1 => {
@@ -297,30 +297,18 @@ impl Simulation {
         }
     }
 
-    /// Promises a version that may be above or below the current maximum.
-    fn promise(&mut self) {
-        let mut through = self.next_version();
-        through.timestamp.0 += self.rng.u64(..1_000);
-        through.timestamp.0 -= self.rng.u64(..500);
-        match self.store.promise(through) {
-            Ok(()) => self.pending_promises.push((self.store.appended(), through)),
-            Err(error) => self.on_rejected(error),
-        }
-        assert!(self.store.promised() >= self.promised);
-    }
-
     fn tick(&mut self) {
         self.clock_nanos += self.rng.u64(..20_000_000);
         self.store.tick(Instant::from_nanos(self.clock_nanos));
         while let Some((ticket, _)) = self.store.poll_ready() {
             self.store.release(ticket);
         }
-        let durable = self.store.durable();
-        let count = self.pending_promises.iter().take_while(|(at, _)| *at <= durable).count();
-        for (_, through) in self.pending_promises.drain(..count) {
-            self.promised = self.promised.max(through);
-            self.coverage.promised += 1;
-        }
+        self.acknowledge(self.store.durable());
+    }
+
+    /// Records that the writes up to a position must survive.
+    fn acknowledge(&mut self, durable: LogPosition) {
+        self.acknowledge_heads(durable);
         for history in self.model.values_mut() {
             let count = history.pending.iter().take_while(|(at, _)| *at <= durable).count();
             for (_, written) in history.pending.drain(..count) {
@@ -430,15 +418,17 @@ impl Simulation {
         };
         self.store = store;
         assert!(is_flipped || recovered.damages.is_empty(), "{:?}", recovered.damages);
+        // A flipped bit in the last commit is indistinguishable from a torn write.
+        let is_truncated = is_flipped && recovered.torn_bytes > 0;
+        if !is_truncated && self.store.lost_count == 0 {
+            self.check_heads();
+        }
         if !is_flipped && self.rng.u8(..3) == 0 {
             self.batches.clear();
             return self.continue_unchecked();
         }
-        // A flipped bit in the last commit is indistinguishable from a torn write.
-        let is_truncated = is_flipped && recovered.torn_bytes > 0;
         let is_damaged = !recovered.damages.is_empty() || is_truncated;
         self.coverage.damaged += u64::from(is_damaged);
-        self.check_promise(is_damaged);
         self.check_keys(is_damaged, is_flipped);
         if !is_flipped {
             self.check_statistics();
@@ -477,24 +467,13 @@ impl Simulation {
             let pending = std::mem::take(&mut history.pending);
             history.in_doubt.extend(pending.into_iter().map(|(_, written)| written));
         }
-        let latest = self.pending_promises.drain(..).map(|(_, through)| through).max();
-        self.promised_in_doubt = self.promised_in_doubt.max(latest.unwrap_or_default());
-    }
-
-    fn check_promise(&mut self, is_damaged: bool) {
-        let promised = self.store.promised();
-        assert!(is_damaged || promised >= self.promised, "{promised}, not {}", self.promised);
-        let latest = self.pending_promises.drain(..).map(|(_, through)| through).max();
-        let bound = self.promised.max(self.promised_in_doubt).max(latest.unwrap_or_default());
-        assert!(promised <= bound, "{promised}");
-        (self.promised, self.promised_in_doubt) = (promised, Version::ZERO);
     }
 
     fn reset(&mut self) {
         self.disk = SimulatedDisk::new(self.rng.u64(..), Faults::NONE);
         self.store = self.open().expect("an empty, fault-free disk can be opened").0;
         self.model.clear();
-        (self.promised, self.promised_in_doubt) = (Version::ZERO, Version::ZERO);
+        self.heads.clear();
     }
 
     fn check_keys(&mut self, is_damaged: bool, is_flipped: bool) {
@@ -546,12 +525,14 @@ impl Simulation {
                 expected.push((contract::token_of(key), key.clone(), value));
             }
         }
+        let payload: usize = expected.iter().map(|(_, key, value)| key.len() + value.len()).sum();
+        let hidden_count = expected.extract_if(.., |(_, key, _)| is_hidden(key)).count();
         expected.sort();
         let (now, budget) = (self.now, self.rng.usize(1..100));
         assert_eq!(contract::scan_all(&mut self.store, budget, now), expected);
         let stats = self.store.stats();
         assert_eq!(stats.key_count, expected.len() as u64);
-        let payload: usize = expected.iter().map(|(_, key, value)| key.len() + value.len()).sum();
+        assert_eq!(stats.hidden_count, hidden_count as u64);
         assert_eq!(stats.payload_bytes, payload as u64);
         self.check_live_bytes();
     }
@@ -561,6 +542,9 @@ impl Simulation {
         self.store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| {
             *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
         });
+        for meta in self.store.heads.values() {
+            *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
+        }
         for (number, file) in self.store.log.files.iter().enumerate() {
             let expected = live.get(&(number as u32)).copied().unwrap_or(0);
             assert_eq!(file.map_or(0, |file| file.live_bytes), expected, "file {number}");
@@ -614,7 +598,7 @@ fn acknowledged_writes_survive_crashes() {
         for (event, amount) in [
             ("acknowledged", coverage.acknowledged),
             ("lost without being acknowledged", coverage.lost),
-            ("promises", coverage.promised),
+            ("heads", coverage.heads),
             ("atomic batches", coverage.batches),
             ("loads", coverage.loads),
             ("failed logs", coverage.failed_logs),

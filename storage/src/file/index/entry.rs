@@ -3,8 +3,8 @@
 //! ```text
 //!            63                                 8 7              0
 //!  word 0    position, without its first byte     fingerprint, high
-//!            63                                        4 3       0
-//!  word 1    timestamp                                   fingerprint, middle
+//!            63 62                                     4 3       0
+//!  word 1    h  timestamp                                fingerprint, middle
 //!            63      45 44          22 21         8 7     2 1 0
 //!  word 2    file       granule        payload      node    t e
 //!            15                     0
@@ -13,8 +13,8 @@
 //!
 //! The first byte of the position is implied by the entry's partition. `t` marks a tombstone. `e`
 //! marks an entry with an [`Extra`], which holds the fields that do not fit: an expiry, a payload
-//! of 16 KiB or more, a node id of 64 or more, or a timestamp after the year 2500. Entries are
-//! ordered by position, then by fingerprint.
+//! of 16 KiB or more, a node id of 64 or more, or a timestamp after the year 2200. Entries are
+//! ordered by position, then by fingerprint. `h` marks a hidden record.
 //!
 //! # Collision probability
 //!
@@ -59,6 +59,7 @@ const NODE_SHIFT: u32 = 2;
 const NODE_MASK: u64 = (1 << NODE_BITS) - 1;
 const TOMBSTONE: u64 = 2;
 const HAS_EXTRA: u64 = 1;
+const HIDDEN: u64 = 1 << 63;
 
 /// Maximum number of files that entries can refer to.
 pub(crate) const FILE_COUNT_MAX: u32 = 1 << FILE_BITS;
@@ -96,6 +97,7 @@ pub(crate) struct RecordMeta {
     /// Bytes of key and value.
     pub(crate) payload_bytes: u32,
     pub(crate) is_tombstone: bool,
+    pub(crate) is_hidden: bool,
 }
 
 impl RecordMeta {
@@ -116,7 +118,7 @@ impl RecordMeta {
         self.expires_at.is_none()
             && u64::from(self.payload_bytes) <= PAYLOAD_MASK
             && u64::from(self.version.node.0) <= NODE_MASK
-            && self.version.timestamp.0 >> (64 - TIMESTAMP_SHIFT) == 0
+            && self.version.timestamp.0 >> (63 - TIMESTAMP_SHIFT) == 0
     }
 }
 
@@ -174,6 +176,7 @@ impl Entry {
     #[inline(always)]
     pub(super) fn new(sort_key: SortKey, meta: &RecordMeta) -> (Self, Option<Extra>) {
         let mut word1 = u64::from(sort_key.low >> LOW_BITS);
+        word1 |= if meta.is_hidden { HIDDEN } else { 0 };
         let mut word2 = location_bits(meta.location);
         word2 |= if meta.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
@@ -237,15 +240,23 @@ impl Entry {
         let location = self.location();
         let word2 = self.word(2);
         let is_tombstone = word2 & TOMBSTONE != 0;
+        let is_hidden = self.word(1) & HIDDEN != 0;
         if let Some(Extra { version, expires_at, payload_bytes, .. }) = extra.copied() {
-            return RecordMeta { location, version, expires_at, payload_bytes, is_tombstone };
+            return RecordMeta {
+                location,
+                version,
+                expires_at,
+                payload_bytes,
+                is_tombstone,
+                is_hidden,
+            };
         }
         let version = Version {
-            timestamp: Timestamp(self.word(1) >> TIMESTAMP_SHIFT),
+            timestamp: Timestamp((self.word(1) & !HIDDEN) >> TIMESTAMP_SHIFT),
             node: NodeId((word2 >> NODE_SHIFT & NODE_MASK) as u16),
         };
         let payload_bytes = (word2 >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
-        RecordMeta { location, version, expires_at: None, payload_bytes, is_tombstone }
+        RecordMeta { location, version, expires_at: None, payload_bytes, is_tombstone, is_hidden }
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {

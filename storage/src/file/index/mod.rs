@@ -58,6 +58,10 @@ const _: () = assert!(size_of::<Partition>() <= 72);
 pub(crate) struct Totals {
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
+    /// The hidden records among `key_count` and among `expiring_key_count`.
+    pub(crate) hidden_count: u64,
+    pub(crate) expiring_hidden_count: u64,
+    /// Excludes hidden records.
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
     /// Bytes of keys and values, excluding tombstones.
@@ -72,7 +76,12 @@ impl Totals {
         }
         self.key_count += 1;
         self.expiring_key_count += u64::from(meta.expires_at.is_some());
-        self.expiry_sum_ms += u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        if meta.is_hidden {
+            self.hidden_count += 1;
+            self.expiring_hidden_count += u64::from(meta.expires_at.is_some());
+        } else {
+            self.expiry_sum_ms += u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        }
         self.payload_bytes += u64::from(meta.payload_bytes);
     }
 
@@ -83,7 +92,12 @@ impl Totals {
         }
         self.key_count -= 1;
         self.expiring_key_count -= u64::from(meta.expires_at.is_some());
-        self.expiry_sum_ms -= u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        if meta.is_hidden {
+            self.hidden_count -= 1;
+            self.expiring_hidden_count -= u64::from(meta.expires_at.is_some());
+        } else {
+            self.expiry_sum_ms -= u128::from(meta.expires_at.map_or(0, WallTime::as_millis));
+        }
         self.payload_bytes -= u64::from(meta.payload_bytes);
     }
 }

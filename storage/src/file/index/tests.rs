@@ -22,6 +22,7 @@ fn random_meta(rng: &mut Rng) -> RecordMeta {
         expires_at: needs_extra.then(|| WallTime::from_millis(rng.u64(1..1_000))),
         payload_bytes: if needs_extra { rng.u32(..1 << 28) } else { rng.u32(..1 << 14) },
         is_tombstone: rng.u8(..10) == 0,
+        is_hidden: rng.u8(..10) == 0,
     }
 }
 

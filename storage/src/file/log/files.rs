@@ -261,16 +261,16 @@ impl<D: Disk> Wal<D> {
         self.next_segment.0 += 1;
         let bytes = self.file(file).bytes;
         *self.file_mut(file) = FileMeta::new(FileState::Preparing, id, bytes);
-        self.pending_marks = (self.floor, self.promised);
+        self.pending_floor = self.floor;
         let buffer = self.header(Some(id), bytes).encode();
         let op = Op::Write { file, offset: 0, buffer, is_durable: true };
         self.submit(Purpose::Header(file), op);
     }
 
     const fn header(&self, segment: Option<SegmentId>, file_bytes: u32) -> SegmentHeader {
-        let Self { version_max, floor, promised, token_key_id, prior_end, .. } = *self;
+        let Self { version_max, floor, token_key_id, prior_end, .. } = *self;
         let prior_end = if segment.is_some() { prior_end } else { None };
-        SegmentHeader { segment, version_max, floor, promised, token_key_id, file_bytes, prior_end }
+        SegmentHeader { segment, version_max, floor, token_key_id, file_bytes, prior_end }
     }
 
     /// Handles the completion of a header write. The file becomes the active one or the spare.
@@ -284,7 +284,7 @@ impl<D: Disk> Wal<D> {
             }
             Err(error) => return self.fail(error),
         }
-        self.durable_marks = self.pending_marks;
+        self.durable_floor = self.pending_floor;
         if self.active.is_none() {
             // This first header of the run has recorded where the preceding WAL ends.
             self.prior_end = None;
@@ -299,15 +299,14 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
-    /// writing a final header, so another header must already carry the floor and the promise.
+    /// writing a final header, so another header must already carry the floor.
     pub(in crate::file) fn may_free(&self, file: FileId) -> bool {
-        !self.disk.is_hard_linked(file) || self.are_marks_durable()
+        !self.disk.is_hard_linked(file) || self.is_floor_durable()
     }
 
-    /// Returns true if a durable header carries the current floor and promise.
-    fn are_marks_durable(&self) -> bool {
-        let (floor, promised) = self.durable_marks;
-        floor >= self.floor && promised >= self.promised
+    /// Returns true if a durable header carries the current floor.
+    fn is_floor_durable(&self) -> bool {
+        self.durable_floor >= self.floor
     }
 
     /// Frees a file whose live records are all durable elsewhere.
@@ -334,7 +333,7 @@ impl<D: Disk> Wal<D> {
                 return self.fail(error);
             }
             self.on_out_of_space(error);
-            if self.are_marks_durable() && self.has_active() {
+            if self.is_floor_durable() && self.has_active() {
                 // Removing the file frees space.
                 return self.delete(file);
             }
@@ -351,7 +350,7 @@ impl<D: Disk> Wal<D> {
     /// Returns the time of the next removal of a surplus free file, or of the next step that
     /// releases a removed file's space.
     pub(super) fn delete_due_at(&self) -> Option<Instant> {
-        // Until the first segment exists, a free file may hold the only copy of the promise.
+        // Until the first segment exists, a free file may hold the only copy of the floor.
         let is_running = self.active.is_some() && !self.is_closed;
         let has_more = self.free.len() > 1 && is_running;
         let pause = if self.needs_space() { DELETE_INTERVAL_SHORT } else { DELETE_INTERVAL };

@@ -14,7 +14,8 @@
 //!   can always be written.
 //! - After a failed write or sync, nothing more is written or becomes durable. Records in memory
 //!   stay readable. A write that only runs out of space has not failed, and is retried in full.
-//! - A segment is sealed only after all of its commits are durable.
+//! - A segment is sealed only after all of its commits are durable. They are also durable before
+//!   the next segment is written, so recovery always finds a prefix of the WAL.
 //! - Appends other than compaction's roll over to the next file only if another free file remains,
 //!   so compaction always has an entire file available, however full the disk is.
 //!
@@ -49,6 +50,7 @@ use std::io;
 use std::time::Duration;
 
 use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::admission::fits_empty_file;
@@ -151,7 +153,6 @@ pub(super) struct RecoveredWal {
     pub(super) segment_max: SegmentId,
     pub(super) version_max: Version,
     pub(super) floor: Version,
-    pub(super) promised: Version,
 }
 
 /// The write-ahead log of one shard.
@@ -199,16 +200,13 @@ pub(super) struct Wal<D> {
     unsynced_since: Option<Instant>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
-    pub(super) promised: Version,
-    /// The segment that contains the latest promise.
-    promise_segment: SegmentId,
     /// Id of the hash key used to compute tokens.
     pub(super) token_key_id: u64,
     /// End of the WAL before this run. Cleared once a header records it durably.
     pub(super) prior_end: Option<LogLocation>,
-    /// The floor and promise in the header being written, and in the last durable header.
-    pending_marks: (Version, Version),
-    durable_marks: (Version, Version),
+    /// The floor in the header being written, and in the last durable header.
+    pending_floor: Version,
+    durable_floor: Version,
     /// True while an atomic batch is appended. All its records must go into the open commit.
     is_in_batch: bool,
     /// Set while no file can be created: the time of the next attempt.
@@ -257,7 +255,7 @@ impl<D: Disk> Wal<D> {
         recovered: RecoveredWal,
         token_key_id: u64,
     ) -> Self {
-        let RecoveredWal { files, segment_max, version_max, floor, promised } = recovered;
+        let RecoveredWal { files, segment_max, version_max, floor } = recovered;
         let numbered = (0..).map(FileId).zip(&files);
         let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
         let free = numbered.filter(|(_, file)| is_free(file)).map(|(number, _)| number).collect();
@@ -291,12 +289,10 @@ impl<D: Disk> Wal<D> {
             unsynced_since: None,
             version_max,
             floor,
-            promised,
-            promise_segment: SegmentId(0),
             token_key_id,
             prior_end: None,
-            pending_marks: (Version::ZERO, Version::ZERO),
-            durable_marks: (Version::ZERO, Version::ZERO),
+            pending_floor: Version::ZERO,
+            durable_floor: Version::ZERO,
             is_in_batch: false,
             full_until: None,
             ballast: None,
@@ -384,6 +380,7 @@ impl<D: Disk> Wal<D> {
         active.toc.push(&TocEntry {
             token: append.token,
             fingerprint: append.fingerprint,
+            is_hidden: is_hidden(append.mutation.key),
             version,
             expires_at,
             kind: append.kind,
@@ -392,10 +389,7 @@ impl<D: Disk> Wal<D> {
             payload_bytes: size_u32(payload),
         });
         open.record_count += 1;
-        if append.kind == Kind::Promise {
-            self.promised = self.promised.max(version);
-            self.promise_segment = active.id;
-        } else if append.kind.has_version() {
+        if append.kind.has_version() {
             self.version_max = self.version_max.max(version);
         }
         let location = Location { file: active.file, offset };
@@ -502,11 +496,6 @@ impl<D: Disk> Wal<D> {
             Some(active) if active.toc.count() == 0 => Ok(()),
             _ => self.roll(Priority::Client, 0),
         }
-    }
-
-    /// Returns true if the active segment contains the latest promise.
-    pub(super) fn has_promise(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.id == self.promise_segment)
     }
 
     /// Closes the WAL to appends and starts sealing the last segment.

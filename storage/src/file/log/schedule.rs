@@ -84,6 +84,6 @@ impl<D: Disk> Wal<D> {
             && self.is_flush_due();
         let awaits_sync =
             |it: &SealJob| it.last_commit > self.durable && it.last_commit <= self.written;
-        is_due || self.sealing.front().is_some_and(awaits_sync)
+        is_due || self.sealing.iter().any(awaits_sync)
     }
 }

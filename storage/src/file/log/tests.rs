@@ -30,7 +30,7 @@ impl Fixture {
         let files = free.iter().map(file).collect();
         let found = RecoveredWal { files, segment_max: SegmentId(7), ..RecoveredWal::default() };
         let log = Wal::new(disk.clone(), segment_bytes, durability, found, 1);
-        assert_eq!(log.due_at(), None, "a free file may hold the only copy of the promise");
+        assert_eq!(log.due_at(), None, "a free file may hold the only copy of the floor");
         let mut fx = Self { log, disk, now: Instant::ZERO, version: 0 };
         fx.run_until(|log| log.has_active() && !log.is_busy());
         fx

@@ -92,6 +92,7 @@ mod tests {
             expires_at: None,
             payload_bytes: 0,
             is_tombstone: false,
+            is_hidden: false,
         };
         ChunkRecord { item_index: 0, key_id, meta, needed_bytes: bytes, needs_value: false }
     }

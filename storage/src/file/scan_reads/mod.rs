@@ -285,7 +285,9 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true if a key scan includes the record.
     pub(super) fn is_scannable(&self, meta: &RecordMeta) -> bool {
-        meta.is_live(self.now) && !self.damaged_locations.contains(&meta.location)
+        meta.is_live(self.now)
+            && !meta.is_hidden
+            && !self.damaged_locations.contains(&meta.location)
     }
 
     /// Submits reads, oldest window first, and makes the tickets of completed windows ready.

@@ -140,20 +140,17 @@ fn linked_free_file_is_deleted_not_reused() {
     }
 }
 
-/// A linked file is deleted without a final header, so another header must carry the floor and
-/// promise first.
+/// A linked file is deleted without a final header, so another header must carry the floor first.
 #[test]
-fn linked_file_waits_for_floor_and_promise() {
+fn linked_file_waits_for_the_floor() {
     let (mut churn, file) = (Churn::new(1), FileId(0));
     let (initial, later) = (Version::ZERO, contract::version(5));
-    for (floor, promised) in
-        [(initial, initial), (later, initial), (initial, later), (later, later)]
-    {
+    for floor in [initial, later] {
         let log = &mut churn.fx.store.log;
-        (log.floor, log.promised) = (floor, promised);
+        log.floor = floor;
         churn.links.borrow_mut().shared.clear();
         assert!(log.may_free(file));
         churn.links.borrow_mut().shared.insert(file);
-        assert_eq!(log.may_free(file), (floor, promised) == (initial, initial));
+        assert_eq!(log.may_free(file), floor == initial);
     }
 }

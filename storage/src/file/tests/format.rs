@@ -25,7 +25,9 @@ use crate::file::format::{FORMAT, FORMAT_MIN};
 const LINE_BYTES: usize = 32;
 const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
 
-const PROMISED: Version = contract::version(40);
+const SLOT: Slot = Slot::new(300).unwrap();
+/// Older fixtures have a promise record in place of the head.
+const FIRST_FORMAT_WITH_HEADS: u32 = 6;
 
 fn fixture_path(format: u32) -> PathBuf {
     let name = format!("tests/fixtures/format-{format}.txt");
@@ -52,7 +54,7 @@ fn write_directory() -> SimulatedDisk {
     fx.apply(b"expiring", Some(b"for an hour"), Some(expires_at));
     fx.commit();
     fx.set(&long_key(), &[0xa5; 3_000]);
-    fx.store.promise(PROMISED).unwrap();
+    fx.store.put_head(SLOT, Some(b"head")).unwrap();
     fx.commit();
     fx.roll();
     fx.set(b"overwritten", b"after");
@@ -164,7 +166,8 @@ fn read_fixture(format: u32) {
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));
     fx.assert_contents(&model.into());
     assert_eq!(fx.store.version_max(), contract::version(11));
-    assert_eq!(fx.store.promised(), PROMISED);
+    let head = (format >= FIRST_FORMAT_WITH_HEADS).then(|| (SLOT, b"head".to_vec()));
+    assert_eq!(fx.store.take_heads(), head.as_slice());
     fx.now = expires_at;
     assert_eq!(fx.read(b"expiring").unwrap(), None);
 }

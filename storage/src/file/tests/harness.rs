@@ -122,7 +122,7 @@ impl<D: Disk> Fixture<D> {
         }
     }
 
-    fn wait_if_busy(&mut self, error: Error) {
+    pub(super) fn wait_if_busy(&mut self, error: Error) {
         let Error::Busy(ticket) = error else { panic!("{error}") };
         self.wait_for(ticket).expect("space is eventually freed");
     }

@@ -10,7 +10,7 @@ mod file_release;
 mod format;
 mod fuzz;
 mod harness;
-mod promises;
+mod heads;
 mod restores;
 mod scan_reads;
 mod scrub;

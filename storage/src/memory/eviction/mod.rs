@@ -17,6 +17,7 @@
 
 use std::collections::VecDeque;
 
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use super::MemoryStorage;
@@ -217,8 +218,13 @@ impl MemoryStorage {
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         let bytes_min = needed_bytes + sketch_bytes + protected_bytes;
         let totals = self.table.totals();
-        let count =
-            if is_volatile(self.eviction) { totals.volatile_key_count } else { totals.key_count };
+        let count = if is_volatile(self.eviction) {
+            totals.volatile_key_count
+        } else if self.is_cache {
+            totals.key_count
+        } else {
+            totals.key_count - totals.hidden_count
+        };
         self.eviction != Eviction::Refuse
             && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
             && (count > protected_count || !self.teardowns.is_empty())
@@ -285,7 +291,9 @@ impl MemoryStorage {
     }
 
     fn is_candidate(&self, item: Item<'_>) -> bool {
-        !item.is_tombstone() && (!is_volatile(self.eviction) || item.key_expiry().is_some())
+        !item.is_tombstone()
+            && (!is_volatile(self.eviction) || item.key_expiry().is_some())
+            && (self.is_cache || !is_hidden(item.key()))
     }
 
     fn rank(&self, token: Token, slot: SlotRef, now: WallTime) -> Rank {

@@ -31,6 +31,7 @@ fn context(view: &View) -> Context<'_> {
         view,
         replica_state: ReplicaState::Serving,
         is_recovered: &|_| false,
+        slot_status: &|_| quorum::SlotStatus::default(),
         wall: START,
     }
 }
@@ -103,7 +104,16 @@ impl Fixture {
         let context = context(&self.view);
         let mutation = Mutation::new(key, value, version(timestamp));
         let request = PeerRequest { id: request_id, epoch: EPOCH, kind };
-        self.shard.on_request(&mut self.clock, &context, source, token_of(key), request, &mutation);
+        let response = self.shard.on_request(
+            &mut self.clock,
+            &context,
+            source,
+            token_of(key),
+            request,
+            &mutation,
+        );
+        self.replies
+            .extend(response.map(|it| (it.source, it.reply.kind, it.record.as_deref().cloned())));
         self.take_replies();
     }
 
@@ -118,7 +128,7 @@ impl Fixture {
     fn take_replies(&mut self) {
         while let Some(Response { source, reply, record, .. }) = self.shard.poll_reply() {
             assert_ne!(reply.id, 0, "a one-way request gets no reply");
-            self.replies.push((source, reply.kind, record));
+            self.replies.push((source, reply.kind, record.as_deref().cloned()));
         }
     }
 
@@ -180,22 +190,9 @@ fn write_is_acknowledged_only_when_durable() {
     let appended_at = fixture.shard.store().appended();
     let replies = fixture.run_until_idle();
     assert!(fixture.shard.store().durable() >= appended_at);
-    assert!(matches!(replies[0], (1, ReplyKind::Written { replaced: false }, None)));
+    assert!(matches!(replies[0], (1, ReplyKind::Written { replaced: false, .. }, None)));
     assert!(matches!(replies[1], (2, ReplyKind::Found { .. }, Some(_))));
     assert_eq!(value_of(replies[1].2.as_ref()), Some(b"value".to_vec()));
-}
-
-#[test]
-fn promise_reply_waits_for_durable_watermark() {
-    let mut fixture = Fixture::new(Durability::Commit);
-    fixture.request(1, PeerRequestKind::Prepare, 1, b"key", None, 5);
-    assert!(fixture.replies.is_empty());
-    assert!(fixture.shard.store().promised() >= version(5));
-    assert!(matches!(fixture.run_until_idle()[..], [(1, ReplyKind::Promised { .. }, None)]));
-    fixture.request(2, PeerRequestKind::Prepare, 1, b"other", None, 6);
-    // The durable watermark already covers this ballot, so the reply is not held.
-    assert!(matches!(fixture.replies[..], [(2, ReplyKind::Promised { .. }, None)]));
-    assert_eq!(fixture.shard.promise_count(), 2);
 }
 
 #[test]
@@ -330,33 +327,23 @@ fn empty_store_has_neither_values_nor_tombstones() {
 }
 
 #[test]
-fn new_versions_exceed_writes_promises_and_flushes() {
+fn new_versions_exceed_writes_and_flushes() {
     let mut fixture = Fixture::new(Durability::None);
     fixture.write(1, b"key", b"value", 5);
     assert_eq!(fixture.shard.version_watermark(), version(5));
-    fixture.request(1, PeerRequestKind::Prepare, 1, b"key", None, 7);
-    let promised = fixture.shard.store().promised();
-    assert!(promised >= version(7));
-    assert_eq!(fixture.shard.version_watermark(), promised);
-    let later = version(promised.timestamp.0 + 1);
+    let later = version(8);
     fixture.shard.clear(later).unwrap();
     assert_eq!(fixture.shard.version_watermark(), later);
 }
 
-/// Otherwise consensus could choose a write that is immediately removed.
+/// Otherwise a write could be acknowledged and immediately removed.
 #[test]
-fn promises_exceed_accepted_and_flushed_versions() {
+fn writes_must_exceed_the_flushed_version() {
     let mut fixture = Fixture::new(Durability::None);
-    fixture.write(1, b"key", b"value", 5);
     fixture.shard.clear(version(3)).unwrap();
-    let ballots =
-        [(&b"key"[..], 5, false), (b"key", 6, true), (b"other", 3, false), (b"other", 4, true)];
-    for (key, ballot, is_above) in ballots {
-        fixture.replies.clear();
-        fixture.request(1, PeerRequestKind::Prepare, 1, key, None, ballot);
-        let [(1, kind, _)] = fixture.replies[..] else { panic!("{:?}", fixture.replies) };
-        assert_eq!(matches!(kind, ReplyKind::Promised { .. }), is_above, "{kind:?}");
-    }
+    (3..=4).for_each(|number| fixture.write(1, b"key", b"value", number));
+    assert!(matches!(fixture.replies[0].1, ReplyKind::Preempted { .. }));
+    assert!(matches!(fixture.replies[1].1, ReplyKind::Written { .. }));
 }
 
 /// Followers see a change under the same durability rule by which clients are acknowledged.
@@ -395,4 +382,14 @@ fn followers_see_changes_at_their_durability() {
         }
         assert_eq!(seen, [3, 4, 5, 6, 9].map(version), "a superseded write is not logged");
     }
+}
+
+#[test]
+fn direct_read_declines_whatever_must_wait() {
+    let mut fixture = Fixture::with_values_on_disk();
+    let (on_disk, cached) = (fixture.key(false), fixture.key(true));
+    fixture.write(1, b"not durable", b"value", 1_000);
+    let Fixture { shard, clock, view, .. } = &mut fixture;
+    let is_served = |key| shard.try_read(clock, &context(view), token_of(key), key).is_some();
+    assert_eq!([&cached[..], &on_disk, b"not durable"].map(is_served), [true, false, false]);
 }

@@ -41,32 +41,21 @@ fn delete_and_purge(world: &mut World, leader: NodeId, keys: Set, connected: Set
 
 #[test]
 fn value_read_at_leader_survives_failover() {
-    assert_catches(NoWriteBack, BatchesAreCurrent, 3, |world| {
+    assert_catches(NoWriteBack, LeaderReadsAreCurrent, 3, |world| {
         world.take_over(0, ALL);
         world.plain_write(0, set(&[0]));
         world.deliver_all(ALL);
         world.leader_read(0);
         world.deliver_all(ALL);
         world.take_over(1, set(&[1, 2]));
-    });
-}
-
-#[test]
-fn replayed_batch_resurrects_nothing() {
-    assert_catches(PassKeepsHead, NoResurrection, 3, |world| {
-        world.take_over(0, ALL);
-        world.execute(0, set(&[0]), true);
-        world.deliver_all(set(&[0, 1]));
-        let delayed = take(&mut world.network);
-        delete_and_purge(world, 0, set(&[0]), set(&[0, 1]));
-        world.network = delayed;
-        world.deliver_all(ALL);
+        world.leader_read(1);
+        world.deliver_all(set(&[1, 2]));
     });
 }
 
 #[test]
 fn delayed_confirmation_resurrects_nothing() {
-    assert_catches(ResolutionIgnoresHorizon, NoResurrection, 3, |world| {
+    assert_catches(NoHorizon, NoResurrection, 3, |world| {
         world.plain_write(0, ALL);
         world.take_over(0, ALL);
         world.leader_read(0);
@@ -79,57 +68,42 @@ fn delayed_confirmation_resurrects_nothing() {
 
 #[test]
 fn leader_sees_write_below_the_fence() {
-    for omission in [ResolutionObeysFence, EarlyHorizon] {
-        assert_catches(omission, BatchesAreCurrent, 3, |world| {
-            world.plain_write(0, set(&[0, 1]));
-            (0..2).for_each(|_| run_round(world));
-            // Only node 2 knows the fence when the write arrives.
-            world.run_round(2);
-            world.deliver_all(ALL);
-            [0, 1, 3].into_iter().for_each(|it| world.run_round(it));
-            world.learn_topology(2);
-            world.take_over(2, set(&[1, 2]));
-        });
-    }
-}
-
-#[test]
-fn snapshot_waits_for_replaced_batch() {
-    assert_catches(ReplacementSettles, SnapshotsAreComplete, 5, |world| {
-        world.take_over(0, ALL);
-        world.execute(0, set(&[0]), true);
-        let delayed = take(&mut world.network);
-        world.start_snapshot();
-        (1..5).for_each(|it| world.roll_log(it));
-        // A batch above the cut replaces the only accepted copy of the first.
-        world.campaign(1);
-        world.deliver_all(set(&[1, 3, 4]));
-        world.execute(1, set(&[1]), true);
-        world.deliver_all(set(&[0, 1]));
-        world.roll_log(0);
-        // The first batch is chosen nevertheless.
-        world.network = delayed;
-        world.deliver_all(set(&[0, 2]));
-        world.take_over(2, set(&[2, 3, 4]));
+    assert_catches(EarlyHorizon, LeaderReadsAreCurrent, 3, |world| {
+        world.plain_write(0, set(&[0, 1]));
+        (0..2).for_each(|_| run_round(world));
+        // Only node 2 knows the fence when the write arrives.
+        world.run_round(2);
+        world.deliver_all(ALL);
+        [0, 1, 3].into_iter().for_each(|it| world.run_round(it));
+        world.learn_topology(2);
+        world.take_over(2, set(&[1, 2]));
+        world.leader_read(2);
+        world.deliver_all(set(&[1, 2]));
     });
 }
 
 #[test]
-fn former_replica_set_acknowledges_nothing() {
-    assert_catches(IgnoreEpoch, OneBatchPerNumber, 3, |world| {
-        world.migrate(0);
-        (1..4).for_each(|it| world.learn_topology(it));
-        (1..3).for_each(|peer| world.compare_all(3, peer));
-        world.report_backfill(3);
-        (1..4).for_each(|it| world.learn_topology(it));
-        world.take_over(0, set(&[0, 1]));
-        world.take_over(2, set(&[2, 3]));
+fn repair_splits_no_batch_in_a_snapshot() {
+    assert_catches(RollBeforeOthersSettle, SnapshotsAreAtomic, 3, |world| {
+        world.take_over(0, ALL);
+        world.execute(0, set(&[0, 1]), true);
+        world.start_snapshot();
+        (1..3).for_each(|it| world.roll_log(it));
+        // Node 1 adopts the batch, and overwrites one of its keys above the cut.
+        world.network.retain(|it| it.to == 1);
+        world.deliver_all(ALL);
+        world.take_over(1, set(&[1, 2]));
+        world.execute(1, set(&[0]), true);
+        world.deliver_all(set(&[1, 2]));
+        world.read_repair(0, 1, 0);
+        world.deliver_all(ALL);
+        (0..3).for_each(|it| world.roll_log(it));
     });
 }
 
 #[test]
 fn lost_promise_does_not_bypass_the_leader() {
-    assert_catches(RecoveringAcknowledges, BatchesAreCurrent, 3, |world| {
+    assert_catches(RecoveringVouches, BatchesAreCurrent, 3, |world| {
         world.take_over(0, set(&[0, 1]));
         world.lose_disk(1);
         world.learn_topology(2);
@@ -173,12 +147,12 @@ fn plain_write_survives_successive_disk_losses() {
 
 #[test]
 fn open_batch_survives_successive_disk_losses() {
-    assert_catches(RecoverWithoutBatch, WritesSurvive, 3, |world| {
+    assert_catches(NoHeadTransfer, WritesSurvive, 3, |world| {
         world.take_over(0, ALL);
         world.execute(0, set(&[0]), true);
-        // Node 2 misses `Accept`, and node 1 misses `Chosen`.
+        // Node 2 misses `Accept`, and node 1 misses `Commit`.
         world.network.retain(|it| it.to != 2);
-        while world.nodes[0].head.open.is_some() {
+        while world.nodes[0].head.is_open {
             let message = world.network.remove(0);
             world.deliver(message);
         }
@@ -200,5 +174,27 @@ fn delayed_plain_write_resurrects_nothing() {
         delete_and_purge(world, 0, set(&[UNTAGGED]), ALL);
         world.network = delayed;
         world.deliver_all(ALL);
+    });
+}
+
+#[test]
+fn history_outlasts_an_absent_replica() {
+    assert_catches(EarlyPruning, QuorumReadsAreCurrent, 3, |world| {
+        world.take_over(0, ALL);
+        world.execute(0, set(&[0]), true);
+        // Node 2 misses `Accept`, and node 1 misses `Commit` and the next election.
+        world.network.retain(|it| it.to != 2);
+        while world.nodes[0].head.is_open {
+            let message = world.network.remove(0);
+            world.deliver(message);
+        }
+        world.network.clear();
+        world.take_over(0, set(&[0, 2]));
+        world.ready_leader(0);
+        world.deliver_all(set(&[0, 2]));
+        world.network.clear();
+        world.execute(0, set(&[1]), true);
+        world.deliver_all(ALL);
+        world.quorum_read(1, set(&[1, 2]));
     });
 }

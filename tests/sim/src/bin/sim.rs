@@ -14,7 +14,7 @@ use gridkv_sim::report::Report;
 use gridkv_sim::shrink::{Reduction, failure_kind};
 use gridkv_sim::{
     Failure, RunSummary, assert_coverage, eprint_line, histories, parse_seed, run, run_reduced,
-    standalone,
+    schedules, standalone,
 };
 
 #[global_allocator]
@@ -27,6 +27,9 @@ struct Cli {
     /// Simulate one node with transactions, scans and snapshots instead of a cluster.
     #[arg(long)]
     standalone: bool,
+    /// Simulate one slot under adversarial message schedules.
+    #[arg(long, conflicts_with = "standalone")]
+    schedules: bool,
     /// Number of seeds to run.
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     seeds: u64,
@@ -63,6 +66,9 @@ struct Cli {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if let Some(seed) = cli.seed {
+        if cli.schedules {
+            return print_result(schedules::run(seed));
+        }
         if cli.standalone {
             return print_result(standalone::run(seed));
         }
@@ -86,7 +92,9 @@ fn main() -> ExitCode {
     print_line(&format!("{report}\n{count} seeds in {seconds:.1} s: {rate:.1} per second"));
     if failed.is_empty() {
         // Panics, naming the first expected event that no seed triggered.
-        if cli.standalone {
+        if cli.schedules {
+            schedules::assert_coverage(&report, count);
+        } else if cli.standalone {
             standalone::assert_coverage(&report, count);
         } else {
             assert_coverage(&report, count);
@@ -126,7 +134,13 @@ fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCo
 /// Runs the seeds in parallel, and returns the merged report and the failures.
 fn run_all(cli: &Cli) -> (Report, Vec<Failure>) {
     let &Cli { first, seeds: count, threads, failures: failures_max, .. } = cli;
-    let run = if cli.standalone { standalone::run } else { run };
+    let run = if cli.standalone {
+        standalone::run
+    } else if cli.schedules {
+        schedules::run
+    } else {
+        run
+    };
     let failure_count = AtomicU64::new(0);
     let work = |thread: u64| {
         let (mut report, mut failed) = (Report::default(), Vec::new());

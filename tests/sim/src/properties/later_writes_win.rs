@@ -24,12 +24,18 @@ pub(super) fn check_reads(world: &World, kind: OpKind) -> u64 {
         let mut overwrites = operations.clone();
         overwrites.retain(|it| it.kind == kind && is_visible_to(world, it, it));
         for read in &operations {
-            let OpOutcome::Found(found) = &read.outcome else { continue };
+            let found = match (&read.outcome, read.old_value.as_ref().and_then(|it| it.exactly())) {
+                (OpOutcome::Found(found), _) => {
+                    found.as_ref().and_then(|(_, value)| value.as_deref())
+                }
+                (OpOutcome::Acknowledged(_), Some(old_value)) => old_value.as_deref(),
+                _ => continue,
+            };
             let mut completed =
                 overwrites.iter().filter(|it| completed_before(it, read.invoked_at));
             let Some(later) = completed.rfind(|it| intersect(world, it, read)) else { continue };
             checked += 1;
-            match found.as_ref().and_then(|(_, value)| value.as_deref()) {
+            match found {
                 Some(value) => check_value(world, &operations, later, read, value),
                 None if kind == OpKind::Write => check_absence(world, &operations, later, read),
                 None => {}
@@ -61,7 +67,11 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
     let end = read.completed_at.unwrap_or(read.invoked_at);
     let may_remove = |op: &&Operation| {
         let removes = op.kind == OpKind::Delete || op.expires_at.is_some();
-        removes && op.may_have_written() && op.invoked_at <= end && !precedes(world, op, later)
+        removes
+            && !std::ptr::eq(*op, read)
+            && op.may_have_written()
+            && op.invoked_at <= end
+            && !precedes(world, op, later)
     };
     let may_be_flushed = world.monitor.flushes.iter().any(|flush| {
         flush.started_at <= end

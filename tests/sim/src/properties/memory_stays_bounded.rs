@@ -1,7 +1,5 @@
 //! The data that a process holds stays within its limits, and little remains once the clients stop.
 
-use gridkv_cluster::quorum::PROMISE_COUNT_MAX;
-
 use crate::process::OP_COUNT_MAX;
 use crate::world::World;
 
@@ -12,11 +10,9 @@ pub(super) fn check(world: &mut World) {
     let peak = world.monitor.peak;
     // Completed operations keep their slots while an earlier operation is still in flight.
     assert!(peak.ops <= 2 * OP_COUNT_MAX, "{peak:?}");
-    assert!(peak.promises <= PROMISE_COUNT_MAX, "{peak:?}");
     assert!(peak.parked <= HELD_MAX, "{peak:?}");
     assert!(peak.held_replies <= HELD_MAX, "{peak:?}");
     world.report.record_max("most operations held", peak.ops as u64);
-    world.report.record_max("most promises held", peak.promises as u64);
     world.report.record_max("most messages parked", peak.parked as u64);
     world.report.record_max("most answers held", peak.held_replies as u64);
     world.report.count("checked: memory");

@@ -31,6 +31,7 @@ pub mod scans_return_every_stable_key;
 mod tap;
 pub mod tombstones_are_collected;
 pub mod tombstones_outlast_late_writes;
+pub mod transfers_keep_their_sum;
 pub mod unapplied_writes_are_never_visible;
 pub mod version_identifies_one_value;
 
@@ -40,7 +41,9 @@ use gridkv_cluster::{Instant, Version};
 pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
 pub(super) use self::replicas_converge_after_healing::replicas_match_before_reads;
-pub(super) use self::replicas_keep_acknowledged_writes::replicas_keep_acknowledged_writes;
+pub(super) use self::replicas_keep_acknowledged_writes::{
+    replicas_keep_acknowledged_writes, replicas_keep_their_votes,
+};
 pub(super) use self::tombstones_are_collected::tombstones_are_collected;
 use super::clients::token_of_key;
 use super::history::{OpKind, OpOutcome, Operation};
@@ -68,6 +71,7 @@ pub(super) fn check(world: &mut World) {
     replicas_converge_after_healing::check(world);
     linearizable_keys_have_linearizable_histories::check(world);
     increments_add_up::check(world);
+    transfers_keep_their_sum::check(world);
     backups_contain_acknowledged_writes::check(world);
     scans_return_every_stable_key::check(world);
     memory_stays_bounded::check(world);

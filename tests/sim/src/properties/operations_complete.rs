@@ -20,6 +20,12 @@ pub(super) fn check(world: &World) -> Result<(), String> {
             let usage = process.current_usage();
             return Err(format!("a request is pending at n{node}, which holds {usage:?}"));
         }
+        if !process.is_settled(world.node_now(node).at)
+            && not_serving.is_empty()
+            && world.options.faults.wild_jump.is_none()
+        {
+            return Err(format!("n{node} has a batch whose fate is unknown"));
+        }
         // A node that has lost its store accepts no writes, and no node accepts versions from a
         // clock that was far ahead.
         let has_wild_jumps = world.options.faults.wild_jump.is_some();

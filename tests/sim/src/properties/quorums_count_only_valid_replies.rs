@@ -27,6 +27,13 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
     if !world.injector.is_enabled() || !matches!(operation.level, Level::Quorum | Level::All) {
         return;
     }
+    // A read that has met an open batch is answered by the leader, whose votes are checked separately.
+    let leader_read_at =
+        monitor.tap.leader_requests.get(&(operation.node, token_of_key(operation.key).slot()));
+    if kind == PeerRequestKind::Read && leader_read_at.is_some_and(|at| *at >= operation.invoked_at)
+    {
+        return;
+    }
     let set = monitor.placements[&epoch].replica_set(token_of_key(operation.key));
     let member = |node: usize| monitor.topologies[&epoch].member(world.nodes[node].id(node));
     let is_valid = |sent: &&TappedRequest| {

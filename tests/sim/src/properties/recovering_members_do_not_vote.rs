@@ -4,15 +4,14 @@
 use std::collections::BTreeSet;
 
 use super::tap::TappedRequest;
-use crate::clients::token_of_key;
 use crate::world::World;
 
-pub(super) fn check(world: &mut World, vote: &TappedRequest) {
+pub(super) fn check(world: &mut World, vote: &TappedRequest, token: gridkv_cluster::Token) {
     let (monitor, node) = (&world.monitor, vote.replica);
     let Some(topology) = monitor.topologies.get(&vote.epoch) else { return };
     let member = topology.member(world.nodes[node].id(node));
     let Some(member) = member.filter(|it| topology.recovering.contains(&it.node)) else { return };
-    let set = monitor.placements[&vote.epoch].replica_set(token_of_key(vote.key));
+    let set = monitor.placements[&vote.epoch].replica_set(token);
     if set.epoch() != vote.request.epoch {
         // The core's topology differed from its node's.
         return;

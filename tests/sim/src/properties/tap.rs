@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_cluster::quorum::split_request_id;
+use gridkv_cluster::leader::{self, Ballot, Term};
 use gridkv_cluster::wire::message::{
     self, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId,
 };
-use gridkv_cluster::{Instant, Mutation, Version};
+use gridkv_cluster::{Instant, Mutation, Slot, Version};
 
 use super::{recovering_members_do_not_vote, rejected_repairs_are_retried};
 use crate::clients::key_index;
@@ -36,12 +36,16 @@ pub(super) struct TappedRequest {
 #[derive(Default)]
 pub(crate) struct Tap {
     requests: BTreeMap<(ConnectionId, RequestId), TappedRequest>,
+    /// The requests of leaders, each with the term and the ballot that a vote makes durable.
+    rounds: BTreeMap<(ConnectionId, RequestId), (TappedRequest, Term, Ballot)>,
+    /// The store, the highest promise and the highest accepted ballot of each replica and slot.
+    pub(super) votes: BTreeMap<(usize, Slot), (u64, Term, Ballot)>,
+    /// When a node last sent a request as the origin or the leader of a slot.
+    pub(super) leader_requests: BTreeMap<(usize, Slot), Instant>,
     /// Reads and writes that replicas have replied to, by coordinator and key.
     pub(super) replied: BTreeMap<(usize, usize), Vec<TappedRequest>>,
     /// The newest acknowledged write, by replica and key.
     pub(super) confirmed: BTreeMap<(usize, usize), TappedRequest>,
-    /// The latest promise of each replica.
-    pub(super) promised: BTreeMap<usize, TappedRequest>,
     /// The newest version sent, by replica and key.
     newest: BTreeMap<(usize, usize), Version>,
     /// Catch-up writes that a peer rejects in the current frame.
@@ -58,6 +62,13 @@ impl World {
         }
         for message in message::read(messages).flatten() {
             match message {
+                Message::PeerRequest(
+                    PeerRequest { kind: PeerRequestKind::Slots, .. },
+                    envelope,
+                )
+                | Message::Reply(Reply { kind: ReplyKind::Slots, .. }, Some(envelope)) => {
+                    self.tap_envelope(conn, envelope.value.unwrap_or_default());
+                }
                 Message::PeerRequest(request, mutation) => {
                     self.tap_request(conn, request, &mutation);
                 }
@@ -66,16 +77,58 @@ impl World {
         }
     }
 
-    fn tap_request(&mut self, conn: ConnectionId, request: PeerRequest, mutation: &Mutation<'_>) {
-        let Some(key) = key_index(mutation.key) else { return };
-        let request = PeerRequest { kind: request.kind.base_kind(), ..request };
-        let (replica, version) = (conn.acceptor.node, mutation.version);
+    fn tapped(
+        &self,
+        conn: ConnectionId,
+        request: PeerRequest,
+        key: usize,
+        version: Version,
+    ) -> TappedRequest {
+        let replica = conn.acceptor.node;
         let node = &self.nodes[replica];
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, epoch) = (node.run, node.store_id, topology.map_or(0, |it| it.epoch));
-        let arrived_at = self.now;
-        let tapped =
-            TappedRequest { request, key, version, arrived_at, replica, run, store, epoch };
+        TappedRequest { request, key, version, arrived_at: self.now, replica, run, store, epoch }
+    }
+
+    fn tap_envelope(&mut self, conn: ConnectionId, bytes: &[u8]) {
+        use leader::Message::{Accept, Accepted, Confirm, Forward, Opened, Prepare, Promised};
+        for (slot, id, message) in crate::trace::envelope_entries(bytes) {
+            if matches!(message, Forward(_) | Confirm { .. } | Accept { .. }) {
+                self.monitor.tap.leader_requests.insert((conn.initiator.node, slot), self.now);
+            }
+            let (term, ballot) = match message {
+                Prepare(term) => (term, Ballot::default()),
+                Accept { ballot, .. } => (ballot.term, ballot),
+                Promised(_) | Accepted | Opened(_) => {
+                    self.tap_vote(conn, slot, id);
+                    continue;
+                }
+                _ => continue,
+            };
+            let request = PeerRequest { id, epoch: term.epoch, kind: PeerRequestKind::Slots };
+            let tapped = self.tapped(conn, request, 0, Version::ZERO);
+            self.monitor.tap.rounds.insert((conn, id), (tapped, term, ballot));
+        }
+    }
+
+    fn tap_vote(&mut self, conn: ConnectionId, slot: Slot, id: RequestId) {
+        let Some((tapped, term, ballot)) = self.monitor.tap.rounds.remove(&(conn, id)) else {
+            return;
+        };
+        let votes = self.monitor.tap.votes.entry((tapped.replica, slot)).or_default();
+        *votes = if votes.0 == tapped.store {
+            (votes.0, term.max(votes.1), ballot.max(votes.2))
+        } else {
+            (tapped.store, term, ballot)
+        };
+        recovering_members_do_not_vote::check(self, &tapped, slot.first());
+    }
+
+    fn tap_request(&mut self, conn: ConnectionId, request: PeerRequest, mutation: &Mutation<'_>) {
+        let Some(key) = key_index(mutation.key) else { return };
+        let tapped = self.tapped(conn, request, key, mutation.version);
+        let TappedRequest { replica, version, .. } = tapped;
         self.monitor.tap.requests.insert((conn, request.id), tapped);
         if request.kind == PeerRequestKind::Write {
             let newest = self.monitor.tap.newest.entry((replica, key)).or_default();
@@ -93,31 +146,28 @@ impl World {
             tap.synced_peers.entry((from, self.nodes[from].store_id)).or_default().insert(to);
         }
         let Some(tapped) = tap.requests.get(&(conn, reply.id)).copied() else { return };
-        if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Found { .. }) {
+        if matches!(
+            reply.kind,
+            ReplyKind::Written { .. } | ReplyKind::Found { .. } | ReplyKind::Omitted { .. }
+        ) {
             tap.replied.entry((from, tapped.key)).or_default().push(tapped);
         }
-        if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Accepted) {
+        if matches!(reply.kind, ReplyKind::Written { .. }) {
             let latest = tap.confirmed.entry((tapped.replica, tapped.key)).or_insert(tapped);
             if latest.version < tapped.version {
                 *latest = tapped;
             }
         }
-        if matches!(reply.kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. }) {
-            tap.promised.insert(tapped.replica, tapped);
-        }
         match reply.kind {
-            ReplyKind::Found { .. }
-            | ReplyKind::Promised { .. }
-            | ReplyKind::PromisedBrief { .. }
-            | ReplyKind::Accepted => {
-                recovering_members_do_not_vote::check(self, &tapped);
+            ReplyKind::Found { .. } | ReplyKind::Omitted { .. } => {
+                recovering_members_do_not_vote::check(
+                    self,
+                    &tapped,
+                    crate::clients::token_of_key(tapped.key),
+                );
             }
-            // Exclude the repair of a lease holder. It has a different attempt number and is sent
-            // only once.
             ReplyKind::Refused { .. }
-                if tapped.request.kind == PeerRequestKind::Repair
-                    && reply.id != 0
-                    && split_request_id(reply.id).1 == 0 =>
+                if tapped.request.kind == PeerRequestKind::Repair && reply.id != 0 =>
             {
                 self.monitor.tap.refused.push(tapped);
             }

@@ -156,9 +156,7 @@ fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -
 
 /// `HGETDEL key FIELDS count field ...`
 pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
-    get_and_expire(call, only_fields(&call.args[2..])?, Expiry::At(WallTime::EPOCH))?;
-    call.shard.note_noop_delete();
-    Ok(())
+    get_and_expire(call, only_fields(&call.args[2..])?, Expiry::At(WallTime::EPOCH))
 }
 
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gridkv_cluster::Slot;
+
 use super::context::MEMORY_BYTES_MAX;
 use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TxnScope, run_request};
@@ -89,7 +91,10 @@ impl<'a, 's> CommandRunner<'a, 's> {
         };
         if !are_declared {
             let text = "ERR Script attempted to access a key that is not among its KEYS";
-            return Err(Failure::text(text));
+            let slot = self.scope.leader_slot().ok_or_else(|| Failure::text(text))?;
+            if command.key_args(args).iter().any(|key| Slot::for_key(key) != slot) {
+                return Err(Failure::text(format!("{text} and does not hash to their slot")));
+            }
         }
         Ok(run_request(command, args, self.scope, protocol, out)?)
     }

@@ -1,0 +1,150 @@
+//! The acceptor state of one replica of a slot.
+
+use smallvec::SmallVec;
+
+use super::message::{Ballot, Batch, HeadState, Term};
+use crate::model::{Timestamp, Version};
+use crate::mutation::Mutation;
+use crate::time::{Instant, WallTime};
+use crate::token::Token;
+use crate::wire::codec::List;
+
+/// An idle head keeps a buffer of up to this many bytes.
+const IDLE_BYTES_MAX: usize = 256;
+
+/// An owned [`HeadState`], with an index of the keys in its open batch.
+#[derive(Debug, Default)]
+pub struct Head {
+    /// See [`HeadState::promised`].
+    pub promised: Term,
+    accepted: Ballot,
+    is_open: bool,
+    id: Ballot,
+    time: Timestamp,
+    /// The history, the receipts and the records.
+    bytes: Vec<u8>,
+    receipts_start: usize,
+    records_start: usize,
+    /// The token and version of each record.
+    index: SmallVec<[(Token, Version); 1]>,
+    unsettled_since: Option<Instant>,
+}
+
+impl Head {
+    /// Returns the state to persist or to send.
+    pub fn state(&self) -> HeadState<'_> {
+        let Self { promised, accepted, is_open, .. } = *self;
+        HeadState { promised, accepted, is_open, batch: self.batch() }
+    }
+
+    /// Returns the latest accepted batch, which has no records once it is committed.
+    #[inline]
+    pub fn batch(&self) -> Batch<'_> {
+        Batch {
+            id: self.id,
+            time: self.time,
+            history: List::new(&self.bytes[..self.receipts_start]),
+            receipts: List::new(&self.bytes[self.receipts_start..self.records_start]),
+            records: List::new(&self.bytes[self.records_start..]),
+        }
+    }
+
+    /// Returns the ballot of the latest accepted batch.
+    pub const fn accepted(&self) -> Ballot {
+        self.accepted
+    }
+
+    /// Returns true unless that ballot is known to be committed.
+    pub const fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    /// Returns the records of the open batch with their tokens.
+    pub fn records(&self) -> impl Iterator<Item = (Token, Mutation<'_>)> {
+        self.tokens().zip(self.batch().records.iter())
+    }
+
+    /// Returns the tokens of the records of the open batch.
+    pub fn tokens(&self) -> impl Iterator<Item = Token> {
+        self.index.iter().map(|(token, _)| *token)
+    }
+
+    /// Returns the buffer that holds the batch, for prefetching.
+    #[inline]
+    pub fn buffer(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the version that the open batch writes to `token`, or [`Version::ZERO`]. Takes time
+    /// linear in the number of its records.
+    #[inline]
+    pub fn pending_version(&self, token: Token) -> Version {
+        let entry = self.index.iter().find(|(it, _)| *it == token);
+        entry.map_or(Version::ZERO, |(_, version)| *version)
+    }
+
+    /// Returns the time since which the fate of an accepted batch has been unknown (G1).
+    pub const fn unsettled_since(&self) -> Option<Instant> {
+        self.unsettled_since
+    }
+
+    /// Replaces the state. `records` are those of its batch. If that batch
+    /// [follows](Batch::follows) the open one, the caller must have applied the open one.
+    pub fn install(
+        &mut self,
+        now: Instant,
+        state: &HeadState<'_>,
+        records: &[(Token, Mutation<'_>)],
+    ) {
+        let HeadState { promised, accepted, is_open, batch } = *state;
+        // An opening batch settles nothing: the batch that it replaces may still be adopted.
+        if !is_open || accepted.sequence > 0 {
+            self.unsettled_since = None;
+        }
+        if is_open {
+            self.unsettled_since.get_or_insert(now);
+        }
+        (self.promised, self.accepted, self.is_open) = (promised, accepted, is_open);
+        (self.id, self.time) = (batch.id, batch.time);
+        self.bytes.clear();
+        self.bytes.extend_from_slice(batch.history.bytes());
+        self.receipts_start = self.bytes.len();
+        self.bytes.extend_from_slice(batch.receipts.bytes());
+        self.records_start = self.bytes.len();
+        self.bytes.extend_from_slice(batch.records.bytes());
+        self.index.clear();
+        for (token, record) in records {
+            self.index.push((*token, record.version));
+        }
+    }
+
+    /// Drops the records of the open batch, which is committed and has been applied.
+    #[inline]
+    pub fn commit(&mut self) {
+        self.is_open = false;
+        self.unsettled_since = None;
+        self.bytes.truncate(self.records_start);
+        self.index.clear();
+    }
+
+    /// Returns true if the head holds memory that [`Head::trim`] will eventually free.
+    pub const fn is_large(&self) -> bool {
+        self.bytes.capacity() > IDLE_BYTES_MAX && self.bytes.capacity() > self.receipts_start
+    }
+
+    /// Frees unused memory, and the receipts of a committed batch once all have expired. Returns
+    /// true if that changed the state.
+    pub fn trim(&mut self, now: WallTime) -> bool {
+        let last_expiry = self.batch().receipts.iter().map(|it| it.expires_at).max();
+        let expired = last_expiry.filter(|at| *at < now && !self.is_open);
+        if let Some(expires_at) = expired {
+            // A leader that continues from this head must not run those groups again (F2).
+            self.time = self.time.max(Timestamp::last_of(expires_at));
+            self.records_start = self.receipts_start;
+            self.bytes.truncate(self.receipts_start);
+        }
+        self.bytes.shrink_to_fit();
+        self.index.shrink_to_fit();
+        expired.is_some()
+    }
+}

@@ -1,0 +1,297 @@
+//! The messages of slot leaders, in the [packed encoding](crate::wire::codec).
+//!
+//! ```text
+//!   | slot 2 | id 8 | message | slot 2 | id 8 | message | ...
+//! ```
+//!
+//! The messages for one peer travel as the value of one replication message. A response repeats the
+//! ID of its request. [`HeadState`] is also the format of a head on disk.
+
+use crate::anti_entropy::Digest;
+use crate::model::{NodeId, Timestamp, Version};
+use crate::mutation::Mutation;
+use crate::quorum::OpError;
+use crate::time::WallTime;
+use crate::wire::codec::{List, Packed, packed};
+use crate::wire::message::Reason;
+
+/// Records of one slot.
+pub type Records<'a> = List<'a, Mutation<'a>>;
+
+/// One node's period of leadership over a slot. The default is lower than every real term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Term {
+    /// The epoch of the slot's replica set.
+    pub epoch: u64,
+    /// Counts the elections in that epoch, from 1.
+    pub counter: u32,
+    /// The candidate.
+    pub leader: NodeId,
+}
+packed!(Term { epoch, counter, leader });
+
+/// Identifies and orders proposals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ballot {
+    /// The proposer's term.
+    pub term: Term,
+    /// Counts the proposals of the term. The opening batch has 0.
+    pub sequence: u64,
+}
+packed!(Ballot { term, sequence });
+
+impl Ballot {
+    /// Returns true if `other` must be committed when this ballot is.
+    pub fn covers(self, other: Self) -> bool {
+        self.term == other.term && other.sequence <= self.sequence
+    }
+}
+
+/// The effects of commands that commit atomically.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Batch<'a> {
+    /// The ballot under which the batch was first proposed.
+    pub id: Ballot,
+    /// No record is newer than this, and every later batch is.
+    pub time: Timestamp,
+    /// The ID of the last committed batch of each earlier term that a replica may have open.
+    pub history: List<'a, Ballot>,
+    /// The receipts of this and earlier batches.
+    pub receipts: List<'a, Receipt<'a>>,
+    /// Records with distinct keys: the new ones, whose versions share one millisecond, and witnesses.
+    pub records: Records<'a>,
+}
+packed!(Batch<'a> { id, time, history, receipts, records });
+
+impl Batch<'_> {
+    /// Returns true if this batch was computed after the batch `id` had been committed.
+    pub fn follows(&self, id: Ballot) -> bool {
+        (self.id.covers(id) && self.id != id) || self.history.iter().any(|last| last.covers(id))
+    }
+}
+
+/// The outcome of a [`Group`], kept for a core that may not have received it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt<'a> {
+    /// See [`Group::origin`].
+    pub origin: u64,
+    /// The ID of the group.
+    pub id: u64,
+    /// A batch with a later time may omit the receipt.
+    pub expires_at: WallTime,
+    /// True if the group ran in the batch that carries the receipt.
+    pub is_new: bool,
+    /// The number of commands that ran.
+    pub count: usize,
+    /// Their results. Empty if the origin was the leader, and so already has them.
+    pub results: List<'a, CommandResult<'a>>,
+}
+packed!(Receipt<'a> { origin, id, expires_at, is_new, count, results });
+
+/// The durable state of one replica of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeadState<'a> {
+    /// Lower terms are rejected.
+    pub promised: Term,
+    /// The ballot under which `batch` was accepted.
+    pub accepted: Ballot,
+    /// False once that ballot is known to be committed. The records are then in the store instead.
+    pub is_open: bool,
+    /// The latest accepted batch.
+    pub batch: Batch<'a>,
+}
+packed!(HeadState<'a> { promised, accepted, is_open, batch });
+
+/// Plain writes on which replies depend, and which a replica must hold before it votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Witnesses<'a> {
+    /// False if the records consist only of keys and versions.
+    pub has_values: bool,
+    /// The records.
+    pub records: Records<'a>,
+}
+packed!(Witnesses<'a> { has_values, records });
+
+/// Commands that one core submits to a slot's leader. A prefix of them runs, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Group<'a> {
+    /// A random number that identifies the core until its process ends. Its group IDs increase.
+    pub origin: u64,
+    /// No command starts after this time.
+    pub deadline: WallTime,
+    /// The origin's clock. Writes get higher versions.
+    pub clock: Timestamp,
+    /// True if the leader must commit a receipt even if no command writes.
+    pub needs_receipt: bool,
+    /// True if another replica lacked the space for the first command.
+    pub needs_space: bool,
+    /// Replicas to which the origin must not be redirected.
+    pub excluded: List<'a, NodeId>,
+    /// The commands.
+    pub commands: List<'a, Command<'a>>,
+}
+packed!(Group<'a> { origin, deadline, clock, needs_receipt, needs_space, excluded, commands });
+
+/// A forwarded command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
+pub enum Command<'a> {
+    /// A name in the command table, followed by the arguments. If it stands for an API call, a
+    /// failure ends the group, because the origin repeats the call to obtain a typed error.
+    Client { is_resp3: bool, is_call: bool, args: List<'a, &'a [u8]> },
+    /// The effect of a closure that ran on the origin. If all `reads` still have their versions,
+    /// `writes` are applied. Otherwise the current records are returned, which ends the group unless
+    /// the closure only reads. [`Version::MAX`] marks a key that the origin has not read yet.
+    Conditional { is_read_only: bool, reads: Records<'a>, writes: Records<'a> },
+}
+packed!(enum Command<'a> {
+    0 => Client { is_resp3, is_call, args },
+    1 => Conditional { is_read_only, reads, writes },
+});
+
+impl Command<'_> {
+    /// Packs a [`Command::Client`] without copying the arguments into a list first.
+    pub fn pack_client(is_resp3: bool, is_call: bool, args: &[&[u8]], out: &mut Vec<u8>) {
+        Command::Client { is_resp3, is_call, args: List::EMPTY }.pack(out);
+        out.truncate(out.len() - size_of::<u32>());
+        args.iter().map(|arg| size_of::<u32>() + arg.len()).sum::<usize>().pack(out);
+        args.iter().for_each(|arg| arg.pack(out));
+    }
+}
+
+/// The result of a [`Command`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandResult<'a> {
+    /// The version that the command wrote, or else the last one that it read.
+    pub version: Version,
+    /// The reply.
+    pub outcome: CommandOutcome<'a>,
+}
+packed!(CommandResult<'a> { version, outcome });
+
+/// The reply to a [`Command`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
+pub enum CommandOutcome<'a> {
+    /// The reply in the client's protocol.
+    Reply(&'a [u8]),
+    /// True if this key adds to the count that a multi-key command returns.
+    Count(bool),
+    /// The command had no effect, for this reason.
+    Failed(&'a [u8]),
+    /// A condition did not hold. After a conflict, the slot is reserved for the origin's next group.
+    Current { is_reserved: bool, records: Records<'a> },
+}
+packed!(enum CommandOutcome<'a> {
+    0 => Reply(bytes),
+    1 => Count(counts),
+    2 => Failed(text),
+    3 => Current { is_reserved, records },
+});
+
+/// The reason why a node did not complete a [`Group`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decline {
+    /// This other node leads the slot.
+    Redirect(NodeId),
+    /// The node cannot lead, or cannot store the effect of the first command.
+    Failed(OpError),
+    /// The first command writes this many bytes, which do not fit into a batch.
+    TooLarge(u64),
+    /// By the leader's clock, the deadline has passed or is implausibly far ahead.
+    Expired,
+}
+packed!(enum Decline {
+    0 => Redirect(node),
+    1 => Failed(error),
+    2 => TooLarge(bytes),
+    3 => Expired,
+});
+
+/// A request or response about one slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
+pub enum Message<'a> {
+    /// Paxos phase 1: promise the term and return the head.
+    Prepare(Term),
+    /// Paxos phase 2: make this the open batch.
+    Accept { ballot: Ballot, batch: Batch<'a> },
+    /// The ballot is committed. There is no response.
+    Commit(Ballot),
+    /// Confirm that no higher term is promised, and that the `absent` keys have no value.
+    Confirm { term: Term, wants_lease: bool, witnesses: Witnesses<'a>, absent: List<'a, &'a [u8]> },
+    /// Promise the term, apply the open batch if `history` covers it, and return the keys' records.
+    Fetch { term: Term, history: List<'a, Ballot>, keys: List<'a, &'a [u8]> },
+    /// Merge a peer's head. Valid only from the replica's own anti-entropy.
+    Merge(HeadState<'a>),
+    /// Run these commands as the leader.
+    Forward(Group<'a>),
+
+    /// The response to `Prepare`.
+    Promised(HeadState<'a>),
+    /// The response to `Accept` or `Merge`.
+    Accepted,
+    /// The response to `Accept` for the opening batch of a small slot, with a digest of the slot.
+    Opened(Digest),
+    /// The response to `Confirm`. A lease of 0 milliseconds means that none was granted.
+    Confirmed { lease_ms: u32, has_value: bool },
+    /// The response to `Fetch`: the records among the first `count` keys.
+    Fetched { count: usize, records: Records<'a> },
+    /// The replica needs the values of the witnesses.
+    WitnessMissing,
+    /// The replica has promised this higher term.
+    Preempted(Term),
+    /// The replica rejects the request.
+    Refused(Reason),
+    /// The response to `Forward`, as in a [`Receipt`], with the leader's last committed ballot.
+    Done { committed: Ballot, count: usize, results: List<'a, CommandResult<'a>> },
+    /// The group did not complete. It is in doubt if it is part of a batch that may yet commit.
+    Declined { reason: Decline, is_in_doubt: bool },
+}
+packed!(enum Message<'a> {
+    0 => Prepare(term),
+    1 => Accept { ballot, batch },
+    2 => Commit(ballot),
+    3 => Confirm { term, wants_lease, witnesses, absent },
+    4 => Fetch { term, history, keys },
+    5 => Merge(head),
+    6 => Forward(group),
+    7 => Promised(head),
+    8 => Accepted,
+    9 => Opened(digest),
+    10 => Confirmed { lease_ms, has_value },
+    11 => Fetched { count, records },
+    12 => WitnessMissing,
+    13 => Preempted(term),
+    14 => Refused(reason),
+    15 => Done { committed, count, results },
+    16 => Declined { reason, is_in_doubt },
+});
+
+packed!(Digest { count, sum });
+packed!(enum Reason {
+    0 => Epoch,
+    1 => Frozen,
+    2 => NotReplica,
+    3 => Empty,
+    4 => Recovering,
+    5 => Drift,
+    6 => DiskFull,
+    7 => OutOfMemory,
+    8 => Failed,
+    9 => Overloaded,
+    10 => TooLarge,
+});
+packed!(enum OpError {
+    0 => TooFew { reachable, needed },
+    1 => TimedOut { answered, needed },
+    2 => Refused(reason),
+    3 => Contended,
+    4 => NoCluster,
+    5 => ClockAhead,
+    6 => ClocksUnheard,
+    7 => VersionsAhead,
+    8 => ClockBehind,
+    9 => Overloaded,
+    10 => NoLeader,
+});

@@ -1,0 +1,72 @@
+//! Consensus per slot. A stable leader executes commands once, and replicates batches of their
+//! effects in one round trip.
+//!
+//! This is Multi-Paxos without a log: a replica keeps only its latest batch, in the slot's
+//! [`Head`], and merges the records into its store once the batch is committed. As in Cassandra's
+//! lightweight transactions, a replica that has missed batches still votes, and ordinary repair
+//! supplies their records. This module has the messages and the state; `gridkv-core` drives them.
+//!
+//! # Invariants
+//!
+//! 1. Stores hold only plain writes and records of committed batches.
+//! 2. Every quorum has a member that has applied a given committed batch, or has it in its head.
+//! 3. A batch is computed from all committed batches and all acknowledged plain writes.
+//! 4. No reply depends on a record that a quorum does not hold.
+//!
+//! # Consensus
+//!
+//! - **C1.** A replica rejects terms below its promise. A higher term ends its own leadership, as
+//!   do a restart and a new epoch of the slot. A head is durable before a vote that depends on it.
+//! - **C2.** A candidate collects the heads of a quorum and picks the highest ballot. It proposes
+//!   that batch again, unless it is known to be committed, or the candidate itself abandoned that
+//!   ballot. Then it proposes an empty batch. It *serves* once this opening batch is committed.
+//! - **C3.** A leader has one batch in flight, and applies it before it executes the next.
+//! - **C4.** A batch carries a *history*: the last committed batch of each earlier term. A replica
+//!   that replaces its open batch first applies it if the new one proves that it was committed.
+//! - **C5.** The history is dropped once all replicas have voted in the term, or a quorum had equal
+//!   stores when it voted for the opening batch.
+//! - **C6.** Before a leader first uses a key, it fetches the key from a quorum. This ends when its
+//!   store equals, or has been merged with, those of a quorum that had voted in its term.
+//!
+//! # Plain writes and reads
+//!
+//! - **P1.** A plain write at a majority or more needs the acknowledgement of a serving leader and
+//!   of a majority that has promised its term, unless the slot has never had a leader.
+//! - **P2.** A replica rejects a plain write below the key's version in its open batch.
+//! - **R1.** A leader answers reads after a quorum has confirmed its term, or under a lease.
+//! - **R2.** Plain writes that were read but not replaced are *witnesses*. They are part of the
+//!   batch, or are stored by the quorum that confirms the term.
+//! - **R3.** A plain read goes to the leader if an open batch is newer than every record it found.
+//!
+//! # Forwarding
+//!
+//! - **F1.** A core has one [`Group`] of commands in flight per slot, and sends it only once.
+//! - **F2.** A batch carries a [`Receipt`] for each core's latest group that wrote, until its time
+//!   passes the group's deadline. No group runs after its deadline or in spite of a receipt.
+//! - **F3.** A core that lacks the outcome sends the ID without commands. The leader returns the
+//!   receipt, or commits an empty one.
+//!
+//! # Membership, garbage collection and snapshots
+//!
+//! - **M1.** During a migration, a quorum is a majority of both replica sets. A recovering replica
+//!   does not vote, and does not vouch that a slot has no leader.
+//! - **M2.** A recovering or new replica merges a peer's heads before it fetches the records.
+//! - **G1.** A head is *unsettled* from the time it accepts records until it learns that its ballot
+//!   or a higher one is committed. A member does not report in a garbage collection round while a
+//!   head has been unsettled since before the fence. A snapshot waits likewise, for all members.
+//! - **G2.** Replicas reject new batches up to the fence, and ignore records up to the horizon.
+
+mod head;
+mod lease;
+mod message;
+mod route;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use self::head::Head;
+pub use self::lease::{Lease, LeaseGrant};
+pub use self::message::{
+    Ballot, Batch, Command, CommandOutcome, CommandResult, Decline, Group, HeadState, Message,
+    Receipt, Records, Term, Witnesses,
+};
+pub use self::route::{Next, Route, TENURE};

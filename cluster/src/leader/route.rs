@@ -1,0 +1,93 @@
+//! Chooses the replica that a core asks to run its commands.
+//!
+//! There are no heartbeats: a replica that is asked either leads, redirects or starts an election.
+//! Every core asks in the order of the replica set, so they agree on a successor, and leadership
+//! returns to the first replica. A node that was deposed is skipped. If two nodes cannot reach each
+//! other, both therefore end up at a third one instead of competing.
+
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use crate::model::NodeId;
+use crate::quorum::{OpError, View};
+use crate::wire::message::Reason;
+
+/// The time for which a new leader is left in place although another replica is preferred.
+pub const TENURE: Duration = Duration::from_secs(2);
+
+/// The next step in finding a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// Ask this replica.
+    Ask(NodeId),
+    /// Every replica has declined, at least one of them temporarily. Start again after a delay.
+    BackOff,
+    /// No replica can lead, for this reason.
+    Fail(OpError),
+}
+
+/// The replicas that have declined since the last success.
+#[derive(Debug, Default)]
+pub struct Route {
+    declined: SmallVec<[NodeId; 5]>,
+    /// The most informative of their permanent errors.
+    error: Option<OpError>,
+    may_recover: bool,
+    full_count: usize,
+}
+
+impl Route {
+    /// Returns the next step. `hint` is the node that is believed to lead.
+    pub fn next(&self, view: &View, replicas: &[NodeId], hint: Option<NodeId>) -> Next {
+        let hint = hint.filter(|node| replicas.contains(node));
+        let mut candidates = hint.iter().chain(replicas);
+        if let Some(node) = candidates.find(|node| !self.excludes(view, **node)) {
+            return Next::Ask(*node);
+        }
+        if self.may_recover && self.full_count * 2 < replicas.len() {
+            return Next::BackOff;
+        }
+        // Only suspected replicas are left.
+        let is_left =
+            |node: &&NodeId| view.reachable.contains(node) && !self.declined.contains(node);
+        let error =
+            self.error.unwrap_or(OpError::TooFew { reachable: 0, needed: replicas.len() / 2 + 1 });
+        replicas.iter().find(is_left).map_or(Next::Fail(error), |node| Next::Ask(*node))
+    }
+
+    /// Returns true if `node` should not be asked while there is an alternative.
+    pub fn excludes(&self, view: &View, node: NodeId) -> bool {
+        self.declined.contains(&node) || !view.is_responsive(node)
+    }
+
+    /// Records that `node` has declined.
+    pub fn on_declined(&mut self, node: NodeId, error: OpError) {
+        self.declined.push(node);
+        if !is_temporary(error) && !self.needs_space() {
+            self.error = Some(error);
+        }
+        self.may_recover |= is_temporary(error);
+        self.full_count += usize::from(error.is_lack_of_space());
+    }
+
+    /// Lets all replicas be asked again.
+    pub fn restart(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Returns true if a replica has declined because it is full.
+    pub const fn needs_space(&self) -> bool {
+        self.full_count > 0
+    }
+}
+
+const fn is_temporary(error: OpError) -> bool {
+    matches!(
+        error,
+        OpError::Refused(Reason::Epoch | Reason::Frozen | Reason::NotReplica)
+            | OpError::ClocksUnheard
+            | OpError::NoLeader
+            | OpError::TimedOut { .. }
+    )
+}

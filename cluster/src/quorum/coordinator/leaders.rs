@@ -1,0 +1,146 @@
+//! The coordinator's dealings with [slot leaders](crate::leader): plain writes wait for them, and
+//! they share the coordinator's request IDs, clock samples and catch-up.
+
+use std::time::Duration;
+
+use super::ops::OpState;
+use super::{Coordinator, CoordinatorOutput, Stats, check_quorum, request_id, split_request_id};
+use crate::model::NodeId;
+use crate::quorum::op::{Level, OpError, OpId, Status, Targets};
+use crate::quorum::round::Round;
+use crate::quorum::thresholds::JointQuorum;
+use crate::time::Now;
+use crate::token::Token;
+use crate::topology::replica_set::ReplicaSet;
+use crate::wire::message::RequestId;
+
+/// How long a leader may be silent, in addition to the expected round trips, before it is replaced.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl Coordinator {
+    /// Returns the time after which `leader` counts as unresponsive, for work that takes
+    /// `round_trip_count` round trips.
+    pub fn leader_timeout(&self, leader: NodeId, round_trip_count: u32) -> Duration {
+        LEADER_TIMEOUT + self.round_trip(leader) * round_trip_count
+    }
+
+    /// Returns the time to allow for one round trip to `node`.
+    pub fn round_trip(&self, node: NodeId) -> Duration {
+        self.skew.round_trip(node)
+    }
+
+    /// Returns true if the last reply from `node` was so slow that it would time out as a leader.
+    pub fn is_slow(&self, node: NodeId) -> bool {
+        let last = self.skew.last_round_trip(node);
+        last > LEADER_TIMEOUT && last > self.leader_timeout(node, 1)
+    }
+
+    /// Returns the counters, to which slot leaders add their own operations.
+    pub const fn stats_mut(&mut self) -> &mut Stats {
+        &mut self.stats
+    }
+
+    /// Returns an ID that no other operation of this core has.
+    pub fn allocate_id(&mut self) -> OpId {
+        self.ops.skip()
+    }
+
+    /// Checks that enough replicas of `token` are reachable for a write at `level`.
+    ///
+    /// # Errors
+    ///
+    /// [`OpError::NoCluster`], [`OpError::TooFew`].
+    pub fn check_reachable(&self, token: Token, level: Level) -> Result<(), OpError> {
+        let view = self.member_view().ok_or(OpError::NoCluster)?;
+        let set = view.placement.replica_set(token);
+        check_quorum(view, set, JointQuorum::for_write(level, set, self.policy()))
+    }
+
+    /// Creates a round among the replicas in `set`. Nothing is sent.
+    pub fn new_round(&mut self, now: Now, set: &ReplicaSet) -> Round {
+        let id = self.allocate_id();
+        self.skew.record_send(id, now.at);
+        let quorum = JointQuorum::for_write(Level::Linearizable, set, self.policy());
+        Round { id: request_id(id, 0), targets: Targets::new(set), quorum }
+    }
+
+    /// Takes a sample of the clock and the round-trip time from a response to the round `id`.
+    pub fn sample_response(&mut self, now: Now, from: NodeId, id: RequestId) {
+        self.skew.record_reply(now.at, from, split_request_id(id).0);
+    }
+
+    /// Records that the driver has appended the `record_count` records of a committed batch to the
+    /// sync log. Replicas that do not vote for it in time receive them through catch-up.
+    pub fn on_batch_logged(&mut self, now: Now, round: &Round, record_count: u64) {
+        self.assert_drained();
+        if record_count > 0 {
+            let deadline = now.at + self.config.request_timeout;
+            self.track_unconfirmed(now, &round.targets, round.id, self.next_sequence, deadline);
+            self.next_sequence += record_count;
+        }
+    }
+
+    /// Handles the response to a round that has already ended.
+    pub fn on_late_response(&mut self, from: NodeId, id: RequestId, is_vote: bool) {
+        if let Some(sequence) = self.unconfirmed.remove(from, id).filter(|_| !is_vote) {
+            self.catch_up.record_miss(from, sequence);
+        }
+    }
+
+    /// Handles a write that has its quorum, but not the acknowledgement of a serving leader.
+    pub(super) fn await_leader(&mut self, now: Now, id: OpId) {
+        let (Some(OpState::Write(write)), Some(view)) = (self.ops.get_mut(id), &self.view) else {
+            return;
+        };
+        match write.presumed_leader() {
+            Some((node, Status::Sent | Status::RetryPending(_))) if view.is_responsive(node) => {
+                if !std::mem::replace(&mut write.has_leader_timer, true) {
+                    self.leader_timers.push_back((now.at + self.leader_timeout(node, 1), id));
+                }
+            }
+            Some((node, Status::Refused(_))) => self.request_leader(id, Some(node)),
+            _ => self.request_leader(id, None),
+        }
+    }
+
+    /// Requests new leaders for the writes that have waited too long for theirs.
+    pub(super) fn expire_leader_timers(&mut self, now: Now) {
+        while let Some(&(_, id)) = self.leader_timers.front().filter(|(at, _)| *at <= now.at) {
+            self.leader_timers.pop_front();
+            if let Some(OpState::Write(write)) = self.ops.get(id)
+                && write.has_leader_timer
+            {
+                self.request_leader(id, write.presumed_leader().map(|(node, _)| node));
+            }
+        }
+    }
+
+    fn request_leader(&mut self, op: OpId, faulty: Option<NodeId>) {
+        if let Some(OpState::Write(write)) = self.ops.get_mut(op)
+            && !std::mem::replace(&mut write.has_requested_leader, true)
+        {
+            let token = write.meta.token;
+            self.outputs.push_back(CoordinatorOutput::NeedLeader { op, token, faulty });
+        }
+    }
+
+    /// Handles the result of [`CoordinatorOutput::NeedLeader`].
+    pub fn on_leader_found(&mut self, now: Now, op: OpId, result: Result<(), OpError>) {
+        self.assert_drained();
+        let Some(OpState::Write(write)) = self.ops.get_mut(op) else { return };
+        write.has_requested_leader = false;
+        if let Err(error) = result {
+            let progress = write.fail(error);
+            self.on_write_progress(now, op, progress);
+        } else {
+            // The versions stay the same, so the reads in between keep their replies.
+            for id in self.pipelines.ops(&write.meta) {
+                if let Some(OpState::Write(write)) = self.ops.get_mut(id) {
+                    write.restart();
+                    self.resend(now, id);
+                }
+            }
+        }
+        self.finish_event();
+    }
+}

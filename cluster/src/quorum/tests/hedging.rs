@@ -1,0 +1,80 @@
+//! Tests of reads that start with the local record and ask as few replicas as possible.
+
+use std::time::Duration;
+
+use super::script::{Script, found, record};
+use super::*;
+use crate::mutation;
+
+/// Starts a read whose local record has version 5.
+fn read(script: &mut Script, level: Level, pending: u64) -> OpId {
+    let pending = record(b"k", b"", pending).version;
+    let record = Some(mutation::archive(&record(b"k", b"local", 5)));
+    script.begin(b"k", level, OpKind::Verify { pending, record })
+}
+
+fn omitted(version: u64) -> ReplyKind {
+    ReplyKind::Omitted { version: record(b"k", b"", version).version.into() }
+}
+
+#[test]
+fn one_peer_confirms_the_local_record() {
+    for (pending, expected) in [(0, text("local")), (7, OpResult::InDoubt)] {
+        let mut script = Script::new(3);
+        let (one, quorum) =
+            (read(&mut script, Level::One, pending), read(&mut script, Level::Quorum, pending));
+        script.assert_sent(Read, &[2]);
+        assert_eq!(script.last().record().version.timestamp.0, 5);
+        script.reply(2, omitted(5), None);
+        script.run_for(CONFIG.request_timeout);
+        assert_eq!((&script.results[&one], &script.results[&quorum]), (&text("local"), &expected));
+        assert_eq!(script.sent.len(), 1);
+    }
+}
+
+#[test]
+fn older_side_is_repaired() {
+    let mut script = Script::new(3);
+    read(&mut script, Level::Quorum, 0);
+    script.reply(2, omitted(4), None);
+    script.assert_sent(Repair, &[2]);
+    let op = read(&mut script, Level::Quorum, 0);
+    script.reply(2, found(), Some(&record(b"k", b"new", 6)));
+    script.assert_sent(Repair, &[1]);
+    assert_eq!(script.results[&op], text("new"));
+}
+
+#[test]
+fn faulty_peer_delays_only_one_read() {
+    let faults: [fn(&mut Script); 3] = [
+        |script| script.run_for(Duration::from_millis(5)),
+        |script| script.refuse(2, Reason::Failed),
+        |script| script.disconnect(2),
+    ];
+    for fault in faults {
+        let mut script = Script::new(3);
+        let op = read(&mut script, Level::Quorum, 0);
+        fault(&mut script);
+        script.assert_sent(Read, &[3]);
+        script.reply(3, omitted(5), None);
+        assert_eq!(script.results[&op], text("local"));
+        read(&mut script, Level::Quorum, 0);
+        script.assert_sent(Read, &[3]);
+    }
+}
+
+#[test]
+fn nearest_peer_is_preferred() {
+    let mut script = Script::new(3);
+    for peers in [[3, 2], [2, 3]] {
+        read(&mut script, Level::All, 0);
+        for peer in peers {
+            script.run_for(Duration::from_millis(20));
+            script.reply(peer, omitted(5), None);
+        }
+        read(&mut script, Level::Quorum, 0);
+        script.run_for(Duration::from_millis(30));
+        script.assert_sent(Read, &peers[..1]);
+        script.reply(peers[0], omitted(5), None);
+    }
+}

@@ -1,0 +1,60 @@
+//! The keys of *hidden records*, in which the engine stores its own data.
+//!
+//! ```text
+//!  | 0xff "gridkv{" | tag, 2 | "}" | name |
+//! ```
+//!
+//! A hidden record is versioned, replicated, expired, flushed and restored like any other. It is
+//! not listed, counted as a key, reported as a change or evicted, and clients cannot write it.
+//!
+//! The tag is an ordinary hash tag that is chosen to hash to the record's slot, so the computation
+//! of slots and tokens has no special case. The first byte of the name identifies the kind of
+//! record: `r` is the receipt of an exactly-once request.
+
+use super::{SLOT_BITS, Slot, crc16};
+
+/// The prefix of all hidden keys. It is not valid UTF-8.
+pub const PREFIX: &[u8; 8] = b"\xffgridkv{";
+
+/// Returns true if `key` is reserved for a hidden record.
+#[must_use]
+#[inline]
+pub fn is_hidden(key: &[u8]) -> bool {
+    key.first_chunk() == Some(PREFIX)
+}
+
+/// Returns the key of the hidden record `name` in `slot`.
+#[must_use]
+pub fn key(slot: Slot, name: &[u8]) -> Vec<u8> {
+    [&PREFIX[..], &tag(slot), b"}", name].concat()
+}
+
+/// Returns the key of the receipt of the request `id` on `user_key`, in the slot of that key. The
+/// hash is cryptographic, so that a client cannot reach the receipt of another key.
+#[must_use]
+pub fn receipt_key(user_key: &[u8], id: u128) -> Vec<u8> {
+    let mut name = [b'r'; 17];
+    let hash = blake3::Hasher::new().update(&id.to_le_bytes()).update(user_key).finalize();
+    name[1..].copy_from_slice(&hash.as_bytes()[..16]);
+    key(Slot::for_key(user_key), &name)
+}
+
+fn tag(slot: Slot) -> [u8; 2] {
+    // Four CRCs map to each slot.
+    let mut tags = (0..4).map(|high| crc16::preimage(high << SLOT_BITS | slot.number()));
+    tags.find(|tag| !tag.contains(&b'}')).expect("every slot has a tag without a closing brace")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidden_key_is_in_its_slot() {
+        for slot in Slot::all() {
+            let key = key(slot, b"{name}");
+            assert!(is_hidden(&key) && !is_hidden(&key[1..]) && !is_hidden(&key[..7]));
+            assert_eq!(Slot::for_key(&key), slot);
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Runs the commands that wait at a leader, with the same code as on a standalone node.
+
+use std::time::Duration;
+
+use gridkv_cluster::leader::{Command, CommandOutcome, CommandResult, Records};
+use gridkv_cluster::wire::codec::{List, Packed};
+use gridkv_cluster::{Mutation, Version, probe};
+use smallvec::SmallVec;
+
+use super::SlotDriver;
+use super::outbox::Address;
+use crate::account::WorkBudget;
+use crate::commands::failure::Failure;
+use crate::commands::table::resolve;
+use crate::error::{Error, Result};
+use crate::reply_to::PartOutcome;
+use crate::resp::Protocol;
+use crate::shard::Shard;
+use crate::shard::dry_run::Savepoint;
+
+/// No command is added to a batch whose values or replies have reached this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// If the first command has to wait for a record, this many more run only to request theirs.
+const LOOKAHEAD_COUNT: usize = 256;
+/// How long a slot stays reserved, in addition to the round trips.
+const RESERVATION: Duration = Duration::from_millis(50);
+
+/// The progress of executing one batch.
+pub(super) struct Execution {
+    /// The version of the latest command.
+    pub(super) version: Version,
+    /// True if the first command has to wait. Nothing that was executed counts in that case.
+    pub(super) is_blocked: bool,
+    is_closed: bool,
+    count: usize,
+    reply_bytes: usize,
+    /// The work budget that was spent before the batch.
+    spent_before: usize,
+}
+
+impl SlotDriver<'_> {
+    pub(super) fn next_version(&mut self) -> Version {
+        self.node.coordinator.clock_mut().tick_as_leader(self.now.timestamp())
+    }
+
+    /// Runs as many commands as fit into the shard's open batch, starting with `version`.
+    pub(super) fn execute_groups(&mut self, version: Version, reply: &mut Vec<u8>) -> Execution {
+        let spent_before = self.shards.budget().spent();
+        let mut execution = Execution {
+            version,
+            is_blocked: false,
+            is_closed: false,
+            count: 0,
+            reply_bytes: 0,
+            spent_before,
+        };
+        for index in 0..self.work.groups.len() {
+            let group = &mut self.work.groups[index];
+            (group.run_count, group.has_receipt) = (0, group.needs_receipt);
+            group.results.clear();
+            if group.sender.reply_to == Address::Local {
+                self.execute_local(index, &mut execution);
+            } else {
+                self.execute_remote(index, &mut execution, reply);
+            }
+            let group = &self.work.groups[index];
+            if !execution.is_blocked && (group.run_count > 0 || group.command_count == 0) {
+                self.work.executed_count += 1;
+            }
+            if execution.is_closed {
+                break;
+            }
+        }
+        self.node.slots.spent += self.shards.budget().spent() - spent_before;
+        execution
+    }
+
+    /// Prepares the shard for a command. Returns `None` if the batch is full.
+    fn start_command(&mut self, execution: &mut Execution) -> Option<Savepoint> {
+        if execution.count > 0 {
+            let spent =
+                self.node.slots.spent + self.shards.budget().spent() - execution.spent_before;
+            let version = self.next_version();
+            execution.is_closed |= spent >= WorkBudget::PER_ITERATION
+                || self.state.is_short_of_space
+                || self.shard().write_set_bytes() + execution.reply_bytes >= BATCH_BYTES
+                || (execution.is_blocked && (execution.count > LOOKAHEAD_COUNT || self.shard().is_read_batch_full()))
+                // Snapshots are cut at the end of a millisecond, and must not split the batch.
+                || version.timestamp.wall() != execution.version.timestamp.wall();
+            if execution.is_closed {
+                return None;
+            }
+            execution.version = version;
+        }
+        let shard = self.shard();
+        shard.budget().add(WorkBudget::REQUEST);
+        shard.batch.start_command(execution.version);
+        Some(shard.savepoint())
+    }
+
+    /// Keeps or undoes the writes of a command of the group `index`. Returns its version, or `None`
+    /// if it has to wait.
+    fn end_command(
+        &mut self,
+        index: usize,
+        execution: &mut Execution,
+        savepoint: Savepoint,
+        has_failed: bool,
+    ) -> Option<Result<Version>> {
+        let shard = self.shards.by_token(self.slot.first());
+        let must_wait = execution.is_blocked || shard.batch.has_missed || shard.must_retry();
+        let checked = shard.take_write_set_error();
+        let keeps_writes = !must_wait && !has_failed && checked.is_ok();
+        shard.end_savepoint(savepoint, keeps_writes);
+        shard.batch.has_written &= keeps_writes;
+        execution.is_blocked |= must_wait && execution.count == 0 && self.work.executed_count == 0;
+        execution.is_closed |= must_wait && !execution.is_blocked;
+        execution.count += 1;
+        if must_wait {
+            return None;
+        }
+        let group = &mut self.work.groups[index];
+        group.run_count += 1;
+        self.node.lookups.hit_count += shard.batch.hit_count;
+        self.node.lookups.miss_count += shard.batch.miss_count;
+        group.has_receipt |= shard.batch.has_written;
+        Some(checked.map(|()| shard.batch.result_version()))
+    }
+
+    fn execute_local(&mut self, index: usize, execution: &mut Execution) {
+        for position in 0..self.work.groups[index].command_count {
+            let Some(savepoint) = self.start_command(execution) else { return };
+            let request = &mut self.work.origin.requests[position].request;
+            let has_failed = request.run(self.shards);
+            execution.reply_bytes += request.reply_len();
+            let result = self.end_command(index, execution, savepoint, has_failed);
+            let request = &mut self.work.origin.requests[position];
+            request.local_result = result.map(|result| result.map_err(Box::new));
+            request.conditional.clear();
+        }
+    }
+
+    fn execute_remote(&mut self, index: usize, execution: &mut Execution, reply: &mut Vec<u8>) {
+        let group = &mut self.work.groups[index];
+        let (commands, origin, node) =
+            (std::mem::take(&mut group.commands), group.origin, group.sender.node);
+        let was_reserved = self.work.reservation.is_some();
+        let mut is_reserved = false;
+        for command in List::<Command<'_>>::new(&commands).iter() {
+            let Some(savepoint) = self.start_command(execution) else { break };
+            reply.clear();
+            let outcome = match command {
+                Command::Client { is_resp3, args, .. } => {
+                    run_client(self.shard(), is_resp3, args, reply)
+                }
+                Command::Conditional { reads, writes, .. } => {
+                    run_conditional(self.shard(), reads, writes, reply)
+                }
+            };
+            let has_failed = matches!(outcome, Err(_) | Ok(CommandOutcome::Failed(_)));
+            let Some(version) = self.end_command(index, execution, savepoint, has_failed) else {
+                continue;
+            };
+            let result = version
+                .and_then(|version| Ok((version, outcome?)))
+                .map_err(|error| Failure::Store(error).to_string());
+            let (version, mut outcome) = match &result {
+                Ok(result) => *result,
+                Err(text) => (Version::ZERO, CommandOutcome::Failed(text.as_bytes())),
+            };
+            let is_repeated = match (command, &mut outcome) {
+                (Command::Client { is_call, .. }, CommandOutcome::Failed(_)) => is_call,
+                (
+                    Command::Conditional { is_read_only: false, .. },
+                    CommandOutcome::Current { is_reserved: has_conflict, .. },
+                ) => {
+                    *has_conflict |= was_reserved && execution.count == 1;
+                    is_reserved = *has_conflict;
+                    true
+                }
+                _ => false,
+            };
+            CommandResult { version, outcome }.pack(&mut self.work.groups[index].results);
+            execution.reply_bytes += reply.len();
+            if is_repeated {
+                break;
+            }
+        }
+        self.work.groups[index].commands = commands;
+        if !execution.is_blocked {
+            // Without a reservation, a busy key would make the closure fail every time.
+            probe!(is_reserved, "a slot is reserved");
+            let until = || self.now.at + RESERVATION + self.node.coordinator.round_trip(node) * 4;
+            self.work.reservation = is_reserved.then(|| (origin, until()));
+            execution.is_closed |= is_reserved;
+        }
+    }
+}
+
+fn run_client<'a, 'r>(
+    shard: &mut Shard,
+    is_resp3: bool,
+    args: List<'a, &'a [u8]>,
+    reply: &'r mut Vec<u8>,
+) -> Result<CommandOutcome<'r>> {
+    let mut args = args.iter();
+    let name = args.next().unwrap_or_default();
+    let args: SmallVec<[&[u8]; 8]> = args.collect();
+    // The name may have the form `container|subcommand`.
+    let separator = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
+    let command = resolve(&name[..separator], || name.get(separator + 1..));
+    let Some(command) = command.filter(|it| it.can_be_forwarded(args.len())) else {
+        return Ok(CommandOutcome::Failed(b"ERR the leader of the slot does not know the command"));
+    };
+    let token = shard.key(args[command.part_key_index()]).token;
+    if !shard.range().contains(token) {
+        return Err(Error::WrongShard);
+    }
+    let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    Ok(match command.run_timed(shard, token, &args, reply, protocol) {
+        PartOutcome::Reply => CommandOutcome::Reply(reply),
+        PartOutcome::Count(counts) => CommandOutcome::Count(counts),
+        PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(reply),
+    })
+}
+
+/// Runs a [`Command::Conditional`]. A conflict is reported as a reservation.
+fn run_conditional<'r>(
+    shard: &mut Shard,
+    reads: Records<'_>,
+    writes: Records<'_>,
+    reply: &'r mut Vec<u8>,
+) -> Result<CommandOutcome<'r>> {
+    let keys = reads.iter().map(|it| (it.key, true));
+    shard.load_for_batch(keys.chain(writes.iter().map(|it| (it.key, false))))?;
+    let (mut is_current, mut has_conflict) = (true, false);
+    for Mutation { key, version: expected, .. } in reads.iter() {
+        match shard.read_in_batch(shard.key(key), true)? {
+            Some(record) => record.mutation(key).pack(reply),
+            None => Mutation::new(key, None, shard.batch.last_read.0).pack(reply),
+        }
+        shard.check_transaction_bytes(reply.len(), 0)?;
+        is_current &= shard.batch.last_read.0 == expected;
+        has_conflict |= shard.batch.last_read.0 != expected && expected != Version::MAX;
+    }
+    shard.budget().add(reply.len() + writes.bytes().len());
+    if !is_current {
+        return Ok(CommandOutcome::Current {
+            is_reserved: has_conflict,
+            records: List::new(reply),
+        });
+    }
+    for write in writes.iter() {
+        shard.write_in_batch(shard.key(write.key).token, write)?;
+    }
+    Ok(CommandOutcome::Reply(&[]))
+}

@@ -1,0 +1,337 @@
+//! The leader's rounds: sends their requests, counts the votes and acts on the result.
+
+use std::time::Duration;
+
+use gridkv_cluster::leader::{Ballot, Batch, Decline, Lease, Message, Records, Witnesses};
+use gridkv_cluster::quorum::{OpError, RecordError};
+use gridkv_cluster::wire::codec::{List, Packed, pack_all};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Mutation, NodeId, Token, probe};
+
+use super::SlotDriver;
+use super::outbox::Address;
+use super::state::{InFlight, Phase};
+use crate::shard::batch::Current;
+
+/// Larger witnesses are first sent without their values, which most replicas already have.
+const INLINE_WITNESS_BYTES_MAX: usize = 256;
+/// How long a deletion of nothing waits for the slowest replica before it writes a tombstone.
+const UNANIMITY_DELAY: Duration = Duration::from_millis(10);
+/// Limits of two caches, which are emptied when they are full.
+const FETCHED_COUNT_MAX: usize = 1_024;
+const WITNESSED_COUNT_MAX: usize = 100_000;
+
+type Result<T = ()> = std::result::Result<T, RecordError>;
+
+impl SlotDriver<'_> {
+    /// Creates a round without sending it, and returns its ID.
+    pub(super) fn new_round(&mut self, phase: Phase) -> u64 {
+        let votes = self.node.coordinator.new_round(self.now, self.replicas);
+        self.work.round.insert(InFlight { votes, phase, started: self.now }).votes.id
+    }
+
+    /// Accepts a batch and sends it to the other replicas, without waiting for the local disk.
+    pub(super) fn propose(
+        &mut self,
+        ballot: Ballot,
+        batch: &Batch<'_>,
+        records: &[(Token, Mutation<'_>)],
+    ) -> Result {
+        let vote = self.accept(ballot, batch, records)?;
+        // The new batch implies the commit of its predecessor.
+        self.work.committed = None;
+        let id = self.new_round(Phase::Accept(Vec::new()));
+        self.send_round(false);
+        match self.shard().take_hold() {
+            None => return self.on_response(self.local, id, &vote),
+            hold => self.node.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
+        }
+        Ok(())
+    }
+
+    /// Sends the request of the round to the replicas that need it.
+    pub(super) fn send_round(&mut self, is_retry: bool) {
+        self.announce_commit();
+        let (Some(round), Some(leader)) = (&mut self.work.round, &self.state.leader) else {
+            return;
+        };
+        let unsent = round.votes.take_unsent(self.view);
+        let (term, head, keys) = (leader.term, &self.state.head, List::new(&self.work.keys));
+        let mut witnesses =
+            Witnesses { has_values: true, records: List::new(&self.work.witnesses) };
+        let (mut versions, mut history) = (Vec::new(), Vec::new());
+        if !is_retry && self.work.witnesses.len() > INLINE_WITNESS_BYTES_MAX {
+            pack_all(
+                &mut versions,
+                witnesses.records.iter().map(|it| Mutation::new(it.key, None, it.version)),
+            );
+            witnesses = Witnesses { has_values: false, records: List::new(&versions) };
+        }
+        let wants_lease = self.node.config.has_read_leases;
+        let (request, skips_local) = match round.phase {
+            Phase::Prepare(_) => (Message::Prepare(term), false),
+            Phase::Accept(_) => {
+                (Message::Accept { ballot: head.accepted(), batch: head.batch() }, true)
+            }
+            Phase::Confirm { .. } => {
+                (Message::Confirm { term, wants_lease, witnesses, absent: keys }, false)
+            }
+            Phase::Fetch { .. } => {
+                round.votes.on_vote(self.local);
+                pack_all(&mut history, head.batch().history.iter().chain([head.batch().id]));
+                (Message::Fetch { term, history: List::new(&history), keys }, true)
+            }
+        };
+        for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
+            let to = Address::of_replica(self.view, node, self.slot);
+            self.node.slots.outbox.push(to, self.slot, round.votes.id, &request);
+        }
+    }
+
+    /// Notifies the other replicas of the last commit, unless a new batch has done so.
+    #[inline]
+    pub(super) fn announce_commit(&mut self) {
+        let Some(ballot) = self.work.committed.take() else { return };
+        for &node in self.replicas.nodes() {
+            if node != self.local && self.view.reachable.contains(&node) {
+                self.send(
+                    Address::of_replica(self.view, node, self.slot),
+                    0,
+                    &Message::Commit(ballot),
+                );
+            }
+        }
+    }
+
+    /// Handles the response of an acceptor. After [`RecordError::Busy`], it must be repeated.
+    pub(super) fn on_response(&mut self, from: NodeId, id: u64, response: &Message<'_>) -> Result {
+        let is_current = self.work.round.as_ref().is_some_and(|round| round.votes.id == id);
+        let mut response = response;
+        match *response {
+            Message::Preempted(term) if term.epoch == self.replicas.epoch() => {
+                self.raise_promise(term);
+            }
+            Message::Accepted | Message::Opened(_) => self.count_voter(from, id),
+            Message::Fetched { records, .. } if is_current => match self.merge_records(records) {
+                // The sender has stored a record under a wrong clock.
+                Err(RecordError::Refused(Reason::Drift)) => {
+                    response = &Message::Refused(Reason::Drift);
+                }
+                result => result?,
+            },
+            // No replica with a correct clock would accept that batch.
+            Message::Promised(head) if head.is_open && self.observe(head.batch.time).is_err() => {
+                response = &Message::Refused(Reason::Drift);
+            }
+            _ => {}
+        }
+        let Some(InFlight { votes, phase, .. }) = self.work.round.as_mut().filter(|_| is_current)
+        else {
+            let is_vote = matches!(response, Message::Accepted | Message::Opened(_));
+            self.node.coordinator.on_late_response(from, id, is_vote);
+            return Ok(());
+        };
+        match (phase, *response) {
+            (Phase::Accept(_), Message::Accepted) => {}
+            (Phase::Accept(digests), Message::Opened(digest)) => digests.push((from, digest)),
+            (Phase::Prepare(heads), Message::Promised(head)) => {
+                let mut bytes = Vec::new();
+                head.pack(&mut bytes);
+                heads.push((from, bytes));
+            }
+            (
+                Phase::Confirm { lease_ms: shortest, has_value: any },
+                Message::Confirmed { lease_ms, has_value },
+            ) => {
+                *shortest = lease_ms.min(*shortest);
+                *any |= has_value;
+            }
+            (Phase::Fetch { count: common }, Message::Fetched { count, .. }) => {
+                *common = count.min(*common);
+            }
+            (_, rejection) => return self.on_rejection(from, &rejection),
+        }
+        votes.on_vote(from);
+        Ok(())
+    }
+
+    fn on_rejection(&mut self, from: NodeId, response: &Message<'_>) -> Result {
+        let Some(InFlight { votes, .. }) = &mut self.work.round else { return Ok(()) };
+        match *response {
+            Message::Refused(reason) if from == self.local && reason != Reason::Frozen => {
+                return Err(RecordError::Refused(reason));
+            }
+            Message::Refused(reason) => votes.on_refusal(from, reason),
+            Message::WitnessMissing => {
+                votes.on_lost(from);
+                self.send_round(true);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn count_voter(&mut self, from: NodeId, id: u64) {
+        if let Some(leader) = &mut self.state.leader
+            && id > leader.first_round
+            && !leader.voters.contains(&from)
+        {
+            leader.voters.push(from);
+            leader.voted_at = self.now.at;
+            leader.is_history_obsolete |=
+                self.replicas.nodes().iter().all(|it| leader.voters.contains(it));
+        }
+    }
+
+    /// Completes or fails the round if its votes allow it. Returns true if it has ended.
+    pub(super) fn advance_round(&mut self) -> Result<bool> {
+        let round = self.work.round.as_ref().expect("a round is in flight");
+        let is_overdue = self.now.at >= round.started.at + self.node.config.request_timeout;
+        let has_quorum = round.votes.has_quorum();
+        match &round.phase {
+            Phase::Prepare(heads) if has_quorum && !is_overdue => {
+                let Some(head) = self.choose_head(round, heads).map(<[u8]>::to_vec) else {
+                    return Ok(false);
+                };
+                self.open_term(&head)?;
+            }
+            Phase::Accept(_) if has_quorum => self.commit()?,
+            &Phase::Confirm { lease_ms, has_value } if has_quorum => {
+                if self.work.keys.is_empty() || (round.votes.is_unanimous() && !has_value) {
+                    let lease = Lease::new(round.started, Duration::from_millis(lease_ms.into()));
+                    self.leader().lease = lease;
+                    self.complete_groups();
+                } else if has_value
+                    || !round.votes.expects_votes(self.view)
+                    || self.now.at
+                        >= round.started.at
+                            + UNANIMITY_DELAY
+                            + self.node.coordinator.round_trip(self.local)
+                {
+                    probe!(has_value, "a deletion supersedes a write that it did not see");
+                    (self.work.round, self.work.executed_count, self.work.needs_tombstones) =
+                        (None, 0, true);
+                } else {
+                    return Ok(false);
+                }
+            }
+            &Phase::Fetch { count } if has_quorum => self.complete_fetch(count),
+            _ => match round.votes.error() {
+                Some(error) => self.fail_round(error),
+                None if is_overdue => self.fail_round(OpError::NoLeader),
+                None => return Ok(false),
+            },
+        }
+        Ok(true)
+    }
+
+    fn fail_round(&mut self, error: OpError) {
+        if !error.is_lack_of_space() || self.work.executed_count == 0 {
+            return self.resign(Decline::Failed(error));
+        }
+        // The next term abandons the batch. Some of its commands may fit when they run alone.
+        let was_alone = self.run_count() <= 1;
+        self.state.is_short_of_space = true;
+        self.end_term(if was_alone {
+            Decline::Failed(error)
+        } else {
+            Decline::Redirect(self.local)
+        });
+    }
+
+    /// Returns the number of commands in the current batch.
+    pub(super) fn run_count(&self) -> usize {
+        self.work.groups.iter().take(self.work.executed_count).map(|it| it.run_count).sum()
+    }
+
+    /// Applies the batch that a quorum has accepted, and replies to its commands.
+    fn commit(&mut self) -> Result {
+        self.apply_open_batch()?;
+        let round = self.work.round.as_mut().expect("a round is in flight");
+        let archives = List::<&[u8]>::new(self.state.head.batch().records.bytes());
+        let record_count = archives.iter().map(|archive| self.node.sync_log.push(archive)).count();
+        let leader = self.state.leader.as_mut().expect("this node has a term");
+        if !std::mem::replace(&mut leader.is_serving, true) {
+            self.node.coordinator.stats_mut().takeovers += 1;
+            self.work.has_lost_election = false;
+        }
+        if let Phase::Accept(digests) = &round.phase
+            && let Some(&(_, local)) = digests.iter().find(|(node, _)| *node == self.local)
+            && round.votes.is_quorum(|node| digests.contains(&(node, local)))
+        {
+            (leader.current, leader.is_history_obsolete) = (Current::All, true);
+        }
+        round.votes.on_vote(self.local);
+        self.node.coordinator.on_batch_logged(self.now, &round.votes, record_count as u64);
+        self.close_batch();
+        self.work.committed = Some(self.state.head.accepted());
+        self.complete_groups();
+        Ok(())
+    }
+
+    /// Ends the round, if any, and sends the results of its groups.
+    pub(super) fn complete_groups(&mut self) {
+        let run_count = self.run_count() as u64;
+        self.state.is_short_of_space &= run_count == 0;
+        let stats = self.node.coordinator.stats_mut();
+        if self.work.round.take().is_some() {
+            stats.rounds += u64::from(run_count > 0);
+            stats.round_ops += run_count;
+        } else {
+            stats.lease_reads += run_count;
+        }
+        if self.node.config.has_read_leases {
+            let witnessed = &mut self.node.slots.witnessed;
+            if witnessed.len() >= WITNESSED_COUNT_MAX {
+                witnessed.clear();
+            }
+            let witnesses = Records::new(&self.work.witnesses).iter();
+            witnessed
+                .extend(witnesses.map(|it| (self.shards.token_key().token(it.key), it.version)));
+        }
+        let is_corrupt =
+            !matches!(self.leader().current, Current::All) && self.shard().is_corrupt();
+        if let Current::Fetched(tokens) = &mut self.leader().current
+            && (is_corrupt || tokens.len() > FETCHED_COUNT_MAX)
+        {
+            *tokens = Default::default();
+        }
+        let committed = self.state.head.accepted();
+        for _ in 0..std::mem::take(&mut self.work.executed_count) {
+            let group = self.work.groups.pop_front().expect("the group is queued");
+            self.respond(
+                &group,
+                &Message::Done {
+                    committed,
+                    count: group.run_count,
+                    results: List::new(&group.results),
+                },
+            );
+        }
+    }
+
+    /// Marks the fetched keys as current, or all keys if anti-entropy has made them so (C6).
+    fn complete_fetch(&mut self, count: usize) {
+        let is_corrupt = self.shard().is_corrupt();
+        let round = self.work.round.take().expect("a round is in flight");
+        let leader = self.state.leader.as_mut().expect("this node has a term");
+        let mut merged = leader.voters.clone();
+        merged.retain(|node| {
+            self.node.anti_entropy.ensure_merged(
+                self.now.at,
+                self.slot.first(),
+                *node,
+                leader.voted_at,
+            )
+        });
+        if !is_corrupt && round.votes.is_quorum(|node| node == self.local || merged.contains(&node))
+        {
+            probe!(true, "anti-entropy completes a leader");
+            leader.current = Current::All;
+        } else if let Current::Fetched(tokens) = &mut leader.current {
+            probe!(true, "a leader fetches keys");
+            let keys = List::<&[u8]>::new(&self.work.keys).iter().take(count);
+            tokens.extend(keys.map(|key| self.shards.token_key().token(key)));
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Runs commands for a slot leader. They may access any key of the slot, their writes collect in a
+//! write set, and their reads are tracked. See [`gridkv_cluster::leader`] for the rules.
+
+use gridkv_cluster::token::hash_tag;
+use gridkv_cluster::wire::codec::Packed;
+use gridkv_cluster::{Mutation, Slot, Token, Version};
+use gridkv_storage::{Accepted, Record};
+use rustc_hash::FxHashSet;
+
+use super::overlay::WriteSet;
+use super::records::RecordDecoder;
+use super::{KEY_BYTES_MAX, Key, Overlay, Shard};
+use crate::error::{Error, Result};
+
+/// Further missing keys are requested when the command is retried.
+const MISSING_BYTES_MAX: usize = 1 << 20;
+
+/// The keys for which a store has every acknowledged write.
+#[derive(Debug, Default)]
+pub(crate) enum Current {
+    #[default]
+    All,
+    /// The keys that a new leader has fetched from a quorum (C6).
+    Fetched(FxHashSet<Token>),
+    /// This node does not lead the slot. The write set holds the records that the leader has sent.
+    None,
+}
+
+/// The accesses of the commands of one batch.
+#[derive(Default)]
+pub(crate) struct BatchAccess {
+    /// Set while a batch is executed.
+    slot: Option<Slot>,
+    current: Current,
+    /// The version for the writes of the running command.
+    pub(crate) version: Version,
+    /// The version of the record that it read last, and its token if that record had a value.
+    pub(crate) last_read: (Version, Option<Token>),
+    pub(crate) has_written: bool,
+    /// True if its next read counts as a hit or a miss.
+    pub(super) is_read_counted: bool,
+    /// Its counted reads that found a value, and those that found none.
+    pub(crate) hit_count: u64,
+    pub(crate) miss_count: u64,
+    /// True if it has accessed a key that is not current.
+    pub(crate) has_missed: bool,
+    /// Those keys, packed.
+    pub(crate) missing: Vec<u8>,
+    /// The keys whose records were read and are plain writes (R2).
+    pub(crate) witnesses: Vec<(Token, Vec<u8>)>,
+    /// The keys that a deletion did not find. A minority may hold a plain write of them.
+    pub(crate) absent: Vec<(Token, Vec<u8>)>,
+}
+
+impl BatchAccess {
+    pub(super) const fn is_active(&self) -> bool {
+        self.slot().is_some()
+    }
+
+    pub(crate) const fn slot(&self) -> Option<Slot> {
+        self.slot
+    }
+
+    pub(crate) const fn start_command(&mut self, version: Version) {
+        self.version = version;
+        self.last_read = (Version::ZERO, None);
+        (self.has_written, self.has_missed) = (false, false);
+        (self.is_read_counted, self.hit_count, self.miss_count) = (false, 0, 0);
+    }
+
+    /// Returns the version that the running command wrote, or else the last one that it read.
+    pub(crate) const fn result_version(&self) -> Version {
+        if self.has_written { self.version } else { self.last_read.0 }
+    }
+
+    pub(super) fn on_absent(&mut self, key: Key<'_>) {
+        if self.is_active() && hash_tag(key.bytes).len() == key.bytes.len() {
+            self.absent.push((key.token, key.bytes.to_vec()));
+        }
+    }
+
+    fn check(&mut self, key: Key<'_>, is_read: bool) -> Result<()> {
+        if self.slot != Some(key.token.slot()) {
+            return Err(Error::WrongTag);
+        }
+        if key.bytes.len() > KEY_BYTES_MAX {
+            return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
+        }
+        let is_current = match &self.current {
+            Current::All => true,
+            // Even a blind write needs the record, because it must get a higher version.
+            Current::Fetched(tokens) => tokens.contains(&key.token),
+            Current::None => !is_read,
+        };
+        if is_current {
+            return Ok(());
+        }
+        self.has_missed = true;
+        if self.missing.len() < MISSING_BYTES_MAX {
+            key.bytes.pack(&mut self.missing);
+        }
+        Err(Error::Busy)
+    }
+}
+
+impl Shard {
+    /// Makes the following commands part of a batch for `slot`, which starts with `writes`.
+    pub(crate) fn begin_batch(&mut self, slot: Slot, current: Current, writes: WriteSet) {
+        self.resume_write_set(writes);
+        (self.batch.slot, self.batch.current) = (Some(slot), current);
+        self.batch.missing.clear();
+        self.batch.witnesses.clear();
+        self.batch.absent.clear();
+    }
+
+    /// Ends the batch without applying its writes.
+    pub(crate) fn end_batch(&mut self) -> (Current, WriteSet) {
+        self.batch.slot = None;
+        (std::mem::take(&mut self.batch.current), self.suspend_write_set())
+    }
+
+    /// Returns true while a batch is executed.
+    pub(crate) const fn is_in_batch(&self) -> bool {
+        self.batch.is_active()
+    }
+
+    /// Requests all missing records of `keys` together, so that a command is not retried for each.
+    /// The flag is false for a key that is only overwritten. Does nothing outside a batch.
+    pub(crate) fn load_for_batch<'k>(
+        &mut self,
+        keys: impl Iterator<Item = (&'k [u8], bool)>,
+    ) -> Result<()> {
+        if !self.is_in_batch() || (matches!(self.batch.current, Current::All) && !self.has_log) {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (key, is_read) in keys {
+            let key = self.key(key);
+            match self.batch.check(key, is_read) {
+                Err(Error::Busy) => result = Err(Error::Busy),
+                Ok(()) if is_read && self.is_on_disk(key) && !self.is_read_batch_full() => {
+                    let read = self.read_in_batch(key, true).map(drop);
+                    result = result.and(read);
+                }
+                // The command reports an invalid key.
+                _ => {}
+            }
+        }
+        result
+    }
+
+    /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
+    /// with a slower clock can return it.
+    pub(crate) fn read_in_batch(
+        &mut self,
+        key: Key<'_>,
+        is_raw: bool,
+    ) -> Result<Option<Record<'_>>> {
+        let Self { batch, overlay: Some(Overlay::WriteSet(writes)), .. } = self else {
+            unreachable!("a batch has a write set")
+        };
+        let (version, record) = if let Some(version) = writes.version(key.bytes) {
+            (version, writes.read(key.bytes))
+        } else {
+            batch.check(key, true)?;
+            let (version, record) = match self.replica.store_mut().accepted(key.token, key.bytes) {
+                Accepted::Nothing => (Version::ZERO, None),
+                Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= self.now) => {
+                    writes.put(key.token, &Mutation::new(key.bytes, None, batch.version));
+                    (batch.version, None)
+                }
+                Accepted::Value(record) => (record.version, Some(record)),
+                Accepted::Deleted(version) | Accepted::Expired(version, _) => (version, None),
+                Accepted::OnDisk(_) | Accepted::Unknown => {
+                    return Err(self.missing.need_record(key.token, key.bytes));
+                }
+            };
+            let is_plain = version > Version::ZERO && !version.is_from_leader();
+            if is_plain && batch.witnesses.last().is_none_or(|(token, _)| *token != key.token) {
+                batch.witnesses.push((key.token, key.bytes.to_vec()));
+            }
+            (version, record)
+        };
+        if std::mem::take(&mut batch.is_read_counted) {
+            batch.hit_count += u64::from(record.is_some());
+            batch.miss_count += u64::from(record.is_none());
+        }
+        batch.last_read = (version, record.map(|_| key.token));
+        let decoder =
+            RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now: self.now };
+        Ok(record.map(|record| if is_raw { record } else { decoder.decode(key.bytes, record) }))
+    }
+
+    /// Buffers a write. Returns true if it replaces the value that was read last.
+    pub(crate) fn write_in_batch(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        self.batch.check(Key { bytes: mutation.key, token }, false)?;
+        self.budget.add(mutation.key.len());
+        // A value that another node has computed may have expired on its way here.
+        let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now);
+        let mutation =
+            if is_expired { Mutation::new(mutation.key, None, Version::ZERO) } else { mutation };
+        self.stage(token, &Mutation { version: self.batch.version, ..mutation })?;
+        self.batch.has_written = true;
+        Ok(self.batch.last_read.1 == Some(token))
+    }
+}

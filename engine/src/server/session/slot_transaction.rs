@@ -1,0 +1,92 @@
+//! Sends a transaction whose keys share a slot to the leader of that slot.
+//!
+//! It takes the same path as the client's single-key requests for the slot, so it can be pipelined
+//! with them. Messages are published when the reply arrives, and must not overtake earlier requests.
+//! A transaction that may publish is therefore pipelined only behind transactions of its own slot.
+
+use gridkv_cluster::Slot;
+use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::slot_transaction::{encode, routing_key};
+use gridkv_core::commands::table::resolve;
+use gridkv_core::commands::{Command, Run};
+use gridkv_core::request::RequestHeader;
+use gridkv_core::transaction::{Args, Transaction};
+
+use super::{ATOMIC_ARGUMENT_COUNT_MAX, Session, WINDOW_BYTES};
+use crate::server::commands::transactions::bypasses_queue;
+use crate::server::state::ServerState;
+
+/// Maximum transactions of one client in flight. The size of their replies is not known in advance.
+const PIPELINE_DEPTH_MAX: usize = 16;
+
+/// Returns a key of the transaction if the leader of that key's slot can run all of it.
+pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {
+    routing_key(transaction.keys().map(|(key, _)| key)).filter(|_| transaction.is_atomic())
+}
+
+fn may_publish(command: &Command) -> bool {
+    command.is_script() || matches!(command.run, Run::Publish(_))
+}
+
+impl Session {
+    /// Returns true if a command such as `MGET` or `MSET` runs as a transaction in a cluster.
+    pub(super) fn is_slot_transaction(&self, command: &Command, args: &[&[u8]]) -> bool {
+        (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())
+            && !(command.is_per_key_read() && self.client.consistency == Level::One)
+            && routing_key(command.key_indexes(args.len()).map(|index| args[index])).is_some()
+    }
+
+    /// Returns true if a request in a cluster is only queued, or is a transaction that can start
+    /// while earlier requests are in flight.
+    pub(super) fn can_pipeline(&self, command: &Command, args: &[&[u8]]) -> bool {
+        let (key, publishes) = match (&self.client.multi, &command.run) {
+            _ if !command.accepts_arity(args.len()) => return false,
+            (Some(_), _) if !bypasses_queue(command) => return true,
+            (Some(multi), Run::Exec) => {
+                let queued = &multi.transaction;
+                let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
+                (leader_key(queued), commands.any(may_publish))
+            }
+            (None, Run::MultiKey(_) | Run::EvalSha) => {
+                (routing_key(command.key_args(args)), may_publish(command))
+            }
+            (None, Run::Once) => {
+                return self.parse_once(args).is_ok_and(|(_, inner, args)| {
+                    !may_publish(inner) || self.can_pipeline(inner, args)
+                });
+            }
+            _ => return false,
+        };
+        key.is_some_and(|key| !publishes || self.awaits_only(Slot::for_key(key)))
+    }
+
+    /// Returns true if all requests in flight are transactions of `slot`.
+    fn awaits_only(&self, slot: Slot) -> bool {
+        self.replies.waiting_count() == 0
+            || self.pipelined_slot == Some((slot, self.replies.next_sequence()))
+    }
+
+    /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.
+    pub(super) fn run_at_leader(
+        &mut self,
+        state: &mut ServerState,
+        transaction: &Transaction,
+        key: &[u8],
+        once: Option<(&[u8], u64)>,
+    ) {
+        let args = encode(transaction, key, &self.client.user, once);
+        let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
+        let command = resolve(args[0], || Some(args[1])).expect("the command is in the table");
+        let token = state.core.shards.token_key().token(key);
+        let header = RequestHeader { level: Level::Linearizable, ..self.header(command, token) };
+        let (sequence, is_only_slot) =
+            (self.replies.next_sequence(), self.awaits_only(token.slot()));
+        self.defer_key(state, header, &args);
+        self.pipelined_slot = is_only_slot.then(|| (token.slot(), self.replies.next_sequence()));
+        if self.replies.waiting_count() >= PIPELINE_DEPTH_MAX
+            || state.value_bytes_max(args.len()) >= WINDOW_BYTES
+        {
+            self.barrier = Some(sequence);
+        }
+    }
+}

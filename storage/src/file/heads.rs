@@ -1,0 +1,136 @@
+//! [Heads](crate::Replicable::put_head): the consensus state of each slot, stored as WAL records.
+//!
+//! The key of such a record is the slot number, and its value is the head. A record without a value
+//! removes the head. Heads have no versions and are not in the index: the last record of a slot in
+//! WAL order is the live one, and compaction copies only that one.
+//!
+//! # Invariants
+//!
+//! - The last record of a slot counts toward the live bytes of its file, even if it is a removal
+//!   (40 bytes). An older head can therefore never reappear.
+//! - A corrupt record stays live until it is replaced, so every recovery reports it.
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::{Mutation, Slot, Version};
+
+use super::FileStorage;
+use super::damage::{Damage, DamagedPart};
+use super::error::RecoveryError;
+use super::format::{Kind, read_record, record_bytes, size_u32};
+use super::index::Location;
+use super::inventory::{read, read_error};
+use super::log::{Append, AppendError, Priority};
+use super::read_ahead::{ByteRange, ReadAhead};
+use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX};
+use crate::disk::{BLOCK_BYTES, Disk};
+
+/// The live record of each slot that has ever had a head.
+pub(super) type HeadIndex = BTreeMap<Slot, HeadMeta>;
+
+/// The location and size of a head's record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HeadMeta {
+    pub(super) location: Location,
+    /// Bytes of key and value.
+    pub(super) payload_bytes: u32,
+}
+
+impl HeadMeta {
+    pub(super) const fn record_bytes(&self) -> u64 {
+        record_bytes(self.payload_bytes as usize) as u64
+    }
+
+    /// Returns the blocks that contain the record.
+    const fn blocks(&self) -> ByteRange {
+        let skipped = self.location.offset as usize % BLOCK_BYTES;
+        let len = skipped + record_bytes(self.payload_bytes as usize);
+        let offset = self.location.offset as u64 - skipped as u64;
+        ByteRange { file: self.location.file, offset, len: len.next_multiple_of(BLOCK_BYTES) }
+    }
+}
+
+/// Decodes the key of a head's record.
+pub(super) fn slot_of(key: &[u8]) -> Option<Slot> {
+    Slot::new(u16::from_le_bytes(key.try_into().ok()?))
+}
+
+const fn to_append<'a>(slot: Slot, mutation: &'a Mutation<'a>, priority: Priority) -> Append<'a> {
+    let token = slot.first();
+    Append { kind: Kind::Head, origin: None, mutation, token, fingerprint: 0, priority }
+}
+
+impl<D: Disk> FileStorage<D> {
+    pub(super) fn append_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
+        let key = slot.number().to_le_bytes();
+        let mutation = Mutation::new(&key, head, Version::ZERO);
+        self.check_size(&mutation)?;
+        let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
+        let priority = if is_small { Priority::Deletion } else { Priority::Client };
+        let location = self.append(&to_append(slot, &mutation, priority))?;
+        self.index_head(slot, &mutation, location);
+        Ok(())
+    }
+
+    /// Copies the record at `from` to the end of the WAL if it is live.
+    pub(super) fn copy_head(
+        &mut self,
+        mutation: &Mutation<'_>,
+        from: Location,
+    ) -> Result<(), AppendError> {
+        if let Some(slot) = slot_of(mutation.key)
+            && let Some(meta) = self.heads.get(&slot).filter(|meta| meta.location == from)
+        {
+            let to = self.log.append(&to_append(slot, mutation, Priority::Compaction))?;
+            self.compacted_bytes += meta.record_bytes();
+            self.index_head(slot, mutation, to);
+        }
+        Ok(())
+    }
+
+    fn index_head(&mut self, slot: Slot, mutation: &Mutation<'_>, location: Location) {
+        let meta = HeadMeta { location, payload_bytes: size_u32(payload_bytes(mutation)) };
+        self.log.file_mut(location.file).live_bytes += meta.record_bytes();
+        if let Some(previous) = self.heads.insert(slot, meta) {
+            self.log.file_mut(previous.location.file).live_bytes -= previous.record_bytes();
+        }
+    }
+
+    /// Adds the heads to live byte counts that were computed from the index alone.
+    pub(super) fn add_live_head_bytes(&mut self) {
+        for meta in self.heads.values() {
+            self.log.file_mut(meta.location.file).live_bytes += meta.record_bytes();
+        }
+    }
+
+    /// Reads all heads into memory, blocking the caller. Adds the corrupt ones to `damages`.
+    pub(super) fn load_heads(&mut self, damages: &mut Vec<Damage>) -> Result<(), RecoveryError> {
+        let mut reads = ReadAhead::new(self.heads.values().map(HeadMeta::blocks));
+        for (slot, meta) in &self.heads {
+            let ByteRange { file, offset, len } = meta.blocks();
+            let segment = self.log.file(file).id;
+            let disk = &mut self.log.disk;
+            let blocks = match reads.next(disk).map_err(|it| read_error(disk, file, it))? {
+                Some(blocks) => blocks,
+                None => read(disk, file, offset, len)?,
+            };
+            let at = meta.location.offset as usize;
+            let record = read_record(segment, &blocks[at % BLOCK_BYTES..]).filter(|record| {
+                record.header.kind == Kind::Head && slot_of(record.mutation.key) == Some(*slot)
+            });
+            if let Some(record) = record {
+                self.recovered_heads.extend(record.mutation.value.map(|it| (*slot, it.to_vec())));
+            } else {
+                let (file, bytes) = (disk.name(file), record_bytes(meta.payload_bytes as usize));
+                tracing::error!(
+                    directory = %self.directory, file, offset = at, %slot,
+                    "the consensus state of a slot is damaged"
+                );
+                damages.push(Damage::new(file, Some(segment), at, bytes, DamagedPart::Records));
+            }
+            reads.recycle(blocks);
+        }
+        Ok(())
+    }
+}

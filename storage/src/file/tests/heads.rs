@@ -1,0 +1,150 @@
+//! A head survives every change to the files that contain it, and its loss is reported.
+
+use super::*;
+use crate::disk::SyncMethod;
+use crate::file::format::RECORD_HEADER_BYTES;
+
+const KEPT: Slot = Slot::new(1).unwrap();
+const REMOVED: Slot = Slot::new(16_383).unwrap();
+
+fn overwrite(fx: &mut Fixture, disk: &SimulatedDisk) {
+    for number in 0..2_000_u64 {
+        fx.set(&(number % 100).to_be_bytes(), &[number as u8; 1_000]);
+        fx.tick();
+    }
+    fx.run_until_idle(disk);
+}
+
+fn with_heads() -> (Fixture, SimulatedDisk) {
+    let (mut fx, disk) = Fixture::new(1);
+    contract::put_head(&mut fx.store, KEPT, Some(b"old")).unwrap();
+    contract::put_head(&mut fx.store, REMOVED, Some(b"old")).unwrap();
+    contract::put_head(&mut fx.store, KEPT, Some(b"new")).unwrap();
+    contract::put_head(&mut fx.store, REMOVED, None).unwrap();
+    fx.commit();
+    (fx, disk)
+}
+
+#[test]
+fn heads_survive_compaction_clears_and_restarts() {
+    let (mut fx, disk) = with_heads();
+    for round in 0..6 {
+        let segment = |fx: &Fixture| fx.store.log.file(fx.store.heads[&KEPT].location.file).id;
+        let before = segment(&fx);
+        overwrite(&mut fx, &disk);
+        fx.store.clear(fx.store.version_max()).unwrap();
+        overwrite(&mut fx, &disk);
+        assert!(segment(&fx) > before, "compaction has copied the head");
+        if round % 2 == 0 {
+            fx.store.close();
+        }
+        fx = fx.crash(&disk);
+        assert_eq!(fx.recovered.has_checkpoint, round % 2 == 0);
+        assert_eq!(fx.store.take_heads(), [(KEPT, b"new".to_vec())]);
+    }
+}
+
+#[test]
+fn heads_survive_another_token_key() {
+    let (mut fx, disk) = with_heads();
+    let token_key = TokenKey::new([99; 16]);
+    fx.roll();
+    assert!(fx.store.rekey(&token_key));
+    fx.run_until_idle(&disk);
+    disk.crash();
+    let options = Options { token_key, ..contract::options(Tombstones::Keep) };
+    let (mut store, _) = FileStorage::open(disk, small_options(), &options, START).unwrap();
+    assert_eq!(store.take_heads(), [(KEPT, b"new".to_vec())]);
+}
+
+#[test]
+fn damaged_head_is_reported_until_replaced() {
+    for is_compacted in [false, true] {
+        let (mut fx, disk) = with_heads();
+        let Location { file, offset } = fx.store.heads[&KEPT].location;
+        // Live data keeps compaction away from the file.
+        fx.set(b"large", &[7; 40_000]);
+        fx.store.close();
+        fx = fx.crash(&disk);
+        let mut bytes = disk.bytes(file).unwrap();
+        bytes[offset as usize + RECORD_HEADER_BYTES + 3] ^= 1;
+        disk.put(file, bytes);
+        if is_compacted {
+            fx.delete(b"large");
+            overwrite(&mut fx, &disk);
+            assert!(fx.stats().damaged_count > 0);
+        }
+        for _ in 0..2 {
+            fx.store.close();
+            fx = fx.crash(&disk);
+            assert_eq!((fx.store.take_heads(), fx.stats().lost_count), (vec![], 1));
+        }
+        contract::put_head(&mut fx.store, KEPT, None).unwrap();
+        fx.commit();
+        assert_eq!(fx.crash(&disk).stats().lost_count, 0);
+    }
+}
+
+#[test]
+fn full_disk_keeps_accepting_heads() {
+    let disk = SimulatedDisk::new(1, Faults::NONE);
+    let mut fx = Fixture::open_replica(disk.clone());
+    disk.set_faults(Faults { capacity_bytes: Some(8 * u64::from(SEGMENT_BYTES)), ..Faults::NONE });
+    let mut number = 0;
+    while fx.write(&key(number), Some(&[7; 4_000]), None) != Err(Error::DiskFull) {
+        fx.tick_after(Duration::from_millis(10));
+        number += 1;
+    }
+    // Each commit takes a block, so these heads take many times the capacity.
+    for _ in 0..1_000 {
+        while let Err(error) = fx.store.put_head(KEPT, Some(&[7; 150])) {
+            fx.wait_if_busy(error);
+        }
+        fx.commit();
+    }
+}
+
+#[test]
+fn head_is_limited_by_the_segment_size() {
+    let (mut fx, disk) = Fixture::with_options(1, file_options(32 << 20, 0));
+    let head = vec![7; 32 << 20];
+    assert!(matches!(fx.store.put_head(KEPT, Some(&head)), Err(Error::TooLarge { .. })));
+    contract::put_head(&mut fx.store, KEPT, Some(&head[..24 << 20])).unwrap();
+    fx.commit();
+    assert!(fx.crash(&disk).store.take_heads() == [(KEPT, head[..24 << 20].to_vec())]);
+}
+
+#[test]
+fn heads_are_neither_counted_nor_restored() {
+    let root = tempfile::tempdir().unwrap();
+    let from = create_directory(&root.path().join("from"), 1);
+    let to = create_directory(&root.path().join("to"), 1);
+    let mut store = open_shard(&from, 0);
+    contract::put_head(&mut store, KEPT, Some(b"head")).unwrap();
+    store.close();
+    let report = check_shard(&from, 0).unwrap();
+    assert_eq!((report.key_count, report.damages), (0, vec![]));
+    let window = RestoreWindow::up_to(Version::MAX.timestamp);
+    assert_eq!(restore(&[from], window, &to, SyncMethod::Dsync).unwrap().key_count, 0);
+    assert_eq!(open_shard(&to, 0).take_heads(), []);
+}
+
+/// A segment must be synced before the next is written, even while an older one is being sealed.
+#[test]
+fn recovered_head_implies_writes_in_earlier_segments() {
+    for seed in 0..300 {
+        let options = FileOptions { durability: Durability::None, ..small_options() };
+        let (mut fx, disk) = Fixture::with_options(seed, options);
+        disk.set_faults(Faults { slow_operation: 0.2, ..Faults::NONE });
+        for number in 0..4 {
+            fx.set(&[number], b"v");
+            fx.roll();
+            contract::put_head(&mut fx.store, KEPT, Some(&[number])).unwrap();
+            (0..seed % 20).for_each(|_| fx.tick_after(Duration::from_secs(1)));
+        }
+        fx = fx.crash(&disk);
+        for (_, head) in fx.store.take_heads() {
+            assert!((0..=head[0]).all(|key| fx.read(&[key]).unwrap().is_some()), "seed {seed}");
+        }
+    }
+}

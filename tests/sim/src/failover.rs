@@ -1,0 +1,272 @@
+//! Tests of what clients observe of slot leaders: latency, contention and one faulty node. Times are
+//! simulated, and so exact.
+
+use std::time::Duration;
+
+use gridkv_cluster::quorum::Level;
+use gridkv_storage::{Durability, Eviction};
+
+use crate::clients::token_of_key;
+use crate::driver::Call;
+use crate::effect::Frame;
+use crate::history::{OpKind, OpOutcome, Operation};
+use crate::network::REQUESTS;
+use crate::options::{Backend, Options};
+use crate::world::World;
+
+/// An even number, so that the counter is a string.
+const COUNTER: usize = 0;
+const SHARED: usize = 2;
+
+fn cluster(node_count: usize, backend: Backend, delay: Duration, has_read_leases: bool) -> World {
+    let mut options = Options {
+        backend,
+        durability: Durability::Commit,
+        has_read_leases,
+        has_upgrades: false,
+        replica_count: node_count as u8,
+        key_count: 3,
+        request_timeout: Duration::from_secs(1),
+        // Disables the retries of requests with an ID, which would hide errors.
+        is_within_tolerance: false,
+        ..Options::fault_free(1, node_count)
+    };
+    (options.network.delay_min, options.network.delay_max, options.mail.delay_max) =
+        (delay, delay, Duration::ZERO);
+    let mut world = World::new(options, None);
+    (0..node_count).for_each(|node| world.start(node));
+    assert!(world.run_until(Duration::from_secs(60), World::has_formed), "formation timed out");
+    world.run_for(Duration::from_secs(3));
+    world
+}
+
+impl World {
+    /// Returns the nodes that replicate `key`, in the order of preference.
+    fn replicas_of(&self, key: usize) -> Vec<usize> {
+        let node = |id| self.running().find(|(_, it)| it.node_id() == Some(id)).unwrap().0;
+        self.placement().unwrap().replicas(token_of_key(key)).iter().copied().map(node).collect()
+    }
+
+    fn begin(&mut self, node: usize, key: usize, kind: OpKind, level: Level) -> usize {
+        let value = format!("{},", self.history.operations.len()).into_bytes();
+        self.start_operation(Operation { value, ..self.probe_operation(node, key, kind, level) })
+    }
+
+    /// Runs one operation, which must succeed, and returns its latency in milliseconds.
+    fn latency(&mut self, node: usize, kind: OpKind, level: Level) -> u128 {
+        let index = self.begin(node, COUNTER, kind, level);
+        self.run_for(Duration::from_millis(200));
+        self.longest_latency(index).unwrap()
+    }
+
+    /// Returns the longest latency of the operations from `first` on, or the first that failed.
+    fn longest_latency(&self, first: usize) -> Result<u128, String> {
+        self.history.operations[first..].iter().try_fold(0, |longest, it| {
+            match (&it.outcome, it.completed_at) {
+                (OpOutcome::Found(_) | OpOutcome::Acknowledged(_), Some(at)) => {
+                    Ok(at.saturating_since(it.invoked_at).as_millis().max(longest))
+                }
+                _ => Err(format!("{it:?}")),
+            }
+        })
+    }
+
+    /// Sends a mix of commands and levels through `nodes`, one every `interval` on each.
+    fn load(&mut self, nodes: &[usize], interval: Duration, count: usize) {
+        use OpKind::{Append, Delete, Increment, Read, SetIfAbsent, Write};
+        let mut rng = fastrand::Rng::with_seed(self.history.operations.len() as u64);
+        for _ in 0..count {
+            for node in nodes {
+                let kind = rng
+                    .choice([Append, Delete, Increment, Increment, Read, SetIfAbsent, Write, Write])
+                    .unwrap();
+                let level = rng
+                    .choice([Level::One, Level::Quorum, Level::Quorum, Level::Linearizable])
+                    .unwrap();
+                self.begin(*node, if kind == Increment { COUNTER } else { SHARED }, kind, level);
+            }
+            self.run_for(interval);
+        }
+    }
+
+    /// Waits for all operations, and checks that each increment has counted once.
+    fn finish_load(&mut self, node: usize) -> Result<u128, String> {
+        self.run_for(Duration::from_secs(2));
+        self.check_counter(node)
+    }
+
+    fn check_counter(&mut self, node: usize) -> Result<u128, String> {
+        let read = self.begin(node, COUNTER, OpKind::Read, Level::Linearizable);
+        self.run_for(Duration::from_secs(2));
+        let longest = self.longest_latency(0)?;
+        let count =
+            self.history.operations.iter().filter(|it| it.kind == OpKind::Increment).count();
+        match &self.history.operations[read].outcome {
+            OpOutcome::Found(Some((_, Some(value)))) if *value == count.to_string().as_bytes() => {
+                Ok(longest)
+            }
+            other => Err(format!("{other:?} after {count} increments")),
+        }
+    }
+}
+
+#[test]
+fn leader_commits_in_one_round_trip() {
+    for has_leases in [false, true] {
+        let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), has_leases);
+        let [leader, follower, _] = world.replicas_of(COUNTER)[..] else { panic!() };
+        let increments = [leader, leader, follower]
+            .map(|it| world.latency(it, OpKind::Increment, Level::Quorum));
+        assert_eq!(increments, [30, 10, 20], "the first includes the election");
+        let reads = [leader, leader].map(|it| world.latency(it, OpKind::Read, Level::Linearizable));
+        assert_eq!(reads, [10, if has_leases { 0 } else { 10 }]);
+        let plain =
+            [OpKind::Write, OpKind::Read].map(|it| world.latency(follower, it, Level::Quorum));
+        assert_eq!(plain, [10, 10]);
+    }
+}
+
+#[test]
+fn leadership_returns_to_the_preferred_replica() {
+    let mut world = cluster(3, Backend::File, Duration::from_millis(5), false);
+    let [preferred, other, _] = world.replicas_of(COUNTER)[..] else { panic!() };
+    world.kill_process(preferred);
+    world.load(&[other], Duration::from_millis(50), 40);
+    world.start(preferred);
+    world.load(&[other], Duration::from_millis(50), 240);
+    assert!(world.latency(preferred, OpKind::Increment, Level::Quorum) < 20);
+    world.finish_load(other).unwrap();
+}
+
+#[test]
+fn contention_causes_no_errors() {
+    for (node_count, backend) in [(3, Backend::Memory), (3, Backend::File), (5, Backend::Memory)] {
+        let mut world = cluster(node_count, backend, Duration::from_millis(1), false);
+        let nodes: Vec<usize> = (0..node_count).collect();
+        world.load(&nodes, Duration::from_micros(500), 3_000);
+        for number in 0..300 {
+            world.call_bank(number % node_count, Call::Transfer([0, 1 + number % 2]));
+        }
+        world.run_for(Duration::from_secs(10));
+        assert!(world.finish_load(0).unwrap() < 200);
+        assert_eq!(world.bank.transfers.values().filter_map(|it| it.acknowledged_at).count(), 300);
+    }
+}
+
+/// Injects a fault into the first of the given nodes.
+type Fault = fn(&mut World, &[usize]);
+
+const FAULTS: [(&str, Fault); 10] = [
+    ("killed", |world, nodes| world.kill_process(nodes[0])),
+    ("frozen", |world, nodes| world.nodes[nodes[0]].is_paused = true),
+    ("isolated", |world, nodes| drop(world.isolate(&nodes[..1]))),
+    ("mute", |world, nodes| {
+        nodes[1..].iter().for_each(|it| world.network.cut(world.now, nodes[0], *it));
+    }),
+    ("deaf", |world, nodes| {
+        nodes[1..].iter().for_each(|it| world.network.cut(world.now, *it, nodes[0]));
+    }),
+    ("cut from one peer", |world, nodes| world.network.cut(world.now, nodes[0], nodes[1])),
+    ("slow", |world, nodes| world.network.stalls[nodes[0]] = Duration::from_millis(400)),
+    ("clock behind", |world, nodes| world.nodes[nodes[0]].clock_offset_ms = -60_000),
+    ("clock ahead", |world, nodes| world.nodes[nodes[0]].clock_offset_ms = 60_000),
+    ("full", |world, nodes| {
+        world.process_mut(nodes[0]).stores_mut()[0].1.set_memory_limit(Some(1), Eviction::Refuse);
+    }),
+];
+
+#[test]
+fn one_faulty_node_causes_only_a_pause() {
+    let mut failures = Vec::new();
+    for (node_count, backend, has_leases) in
+        [(3, Backend::Memory, false), (3, Backend::File, true), (5, Backend::Memory, false)]
+    {
+        for ((name, fault), victim) in
+            FAULTS.into_iter().flat_map(|it| (0..node_count).map(move |node| (it, node)))
+        {
+            let mut world = cluster(node_count, backend, Duration::from_millis(1), has_leases);
+            let nodes: Vec<usize> = (0..node_count).map(|it| (victim + it) % node_count).collect();
+            // After a single cut, every node still reaches a majority.
+            let clients = if name == "cut from one peer" { &nodes[..] } else { &nodes[1..] };
+            world.load(clients, Duration::from_millis(1), 50);
+            fault(&mut world, &nodes);
+            world.load(clients, Duration::from_millis(20), 400);
+            match world.finish_load(nodes[1]) {
+                Ok(millis) if millis <= if has_leases { 1_000 } else { 500 } => {}
+                result => failures
+                    .push(format!("n{victim} of {node_count} {backend:?} {name}: {result:?}")),
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn no_write_commits_during_a_lease() {
+    for restarts_grantor in [false, true] {
+        let mut world = cluster(3, Backend::File, Duration::from_millis(1), true);
+        let [leader, rival, grantor] = world.replicas_of(COUNTER)[..] else { panic!() };
+        world.options.network.reconnect_delay_max = Duration::from_millis(5);
+        for (from, to) in [(leader, rival), (rival, leader)] {
+            world.network.cut(world.now, from, to);
+            world.break_links(from, to, Duration::ZERO);
+        }
+        world.latency(leader, OpKind::Increment, Level::Quorum);
+        world.begin(leader, COUNTER, OpKind::Read, Level::Linearizable);
+        world.run_for(Duration::from_millis(10));
+        if restarts_grantor {
+            [leader, rival]
+                .into_iter()
+                .for_each(|it| world.break_links(it, grantor, Duration::ZERO));
+            world.kill_process(grantor);
+            world.start(grantor);
+            world.run_for(Duration::from_millis(150));
+        }
+        world.begin(rival, COUNTER, OpKind::Increment, Level::Quorum);
+        while !world.history.pending.is_empty() {
+            world.run_for(Duration::from_millis(1));
+        }
+        world.check_counter(leader).unwrap();
+    }
+}
+
+#[test]
+fn delayed_witness_resurrects_nothing() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), false);
+    let leader = world.replicas_of(COUNTER)[0];
+    world.latency(leader, OpKind::Increment, Level::Quorum);
+    world.latency(leader, OpKind::Write, Level::Quorum);
+    world.begin(leader, COUNTER, OpKind::Read, Level::Linearizable);
+    world.run_for(Duration::from_millis(1));
+    let links = world.network.links.iter();
+    let delayed: Vec<_> = links
+        .filter_map(|(conn, link)| {
+            Some((*conn, link.lanes[REQUESTS].frames.back()?.frame.messages.clone()))
+        })
+        .collect();
+    world.latency(leader, OpKind::Delete, Level::Quorum);
+    assert!(world.run_until(Duration::from_secs(60), |it| {
+        it.running().all(|(_, it)| it.tombstone_count() == 0)
+    }));
+    for (conn, messages) in delayed {
+        world.send_frame(conn, REQUESTS, world.node_now(leader), Frame { messages });
+    }
+    world.latency(leader, OpKind::Read, Level::All);
+    assert_eq!(world.history.operations.last().unwrap().outcome, OpOutcome::Found(None));
+}
+
+#[test]
+fn open_batch_is_settled_without_further_requests() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), false);
+    let [leader, follower, _] = world.replicas_of(COUNTER)[..] else { panic!() };
+    world.latency(leader, OpKind::Increment, Level::Quorum);
+    world.begin(leader, COUNTER, OpKind::Increment, Level::Quorum);
+    // The client has its reply, and the notification of the commit is in flight.
+    world.run_for(Duration::from_millis(12));
+    world.isolate(&[leader]);
+    let isolated_at = world.now;
+    assert!(!world.process_mut(follower).is_settled(isolated_at));
+    world.run_for(Duration::from_millis(1_500));
+    assert!(world.process_mut(follower).is_settled(isolated_at));
+    world.check_counter(follower).unwrap();
+}

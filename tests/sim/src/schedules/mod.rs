@@ -1,0 +1,97 @@
+//! Adversarial schedules for one slot.
+//!
+//! A run of a whole cluster spends most of its time on membership, and rarely interrupts an election
+//! at the worst moment. Here the cores run alone. The schedule decides the topology, and delays or
+//! drops single messages, so a short run has dozens of overlapping terms.
+
+mod cluster;
+mod workload;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::probe;
+
+use self::cluster::Cluster;
+use crate::report::Report;
+use crate::stream::stream;
+use crate::{Failure, RunSummary, eprint_line, panic_message};
+
+const STEP_COUNT: usize = 1_500;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An action on a random node, with its greatest frequency per 1,000 steps.
+type Action = (fn(&mut Cluster, usize), u32);
+
+const ACTIONS: [Action; 12] = [
+    (Cluster::start_operation, 150),
+    (Cluster::learn_topology, 60),
+    (Cluster::heal, 25),
+    (Cluster::hold_link, 40),
+    (Cluster::isolate, 15),
+    (Cluster::suspect_peer, 40),
+    (Cluster::reset_link, 30),
+    (Cluster::restart, 10),
+    (Cluster::lose_disk, 4),
+    (Cluster::recover_idle_slot, 5),
+    (Cluster::change_members, 4),
+    (Cluster::let_time_pass, 4),
+];
+/// The first actions are part of every run. Each of the others is omitted from a third of the runs.
+const REQUIRED_ACTION_COUNT: usize = 3;
+
+/// Runs the schedule of one seed. With the environment variable `TRACE`, prints every event.
+///
+/// # Errors
+///
+/// Describes the violated property.
+pub fn run(seed: u64) -> Result<RunSummary, Failure> {
+    drop(probe::take());
+    catch_unwind(AssertUnwindSafe(|| simulate(seed, &mut stream(seed, "schedule")))).map_err(|panic| {
+        let reason = panic_message(&*panic);
+        eprint_line(&format!("seed {seed:#x} failed: {reason}\n    TRACE=1 cargo run --release -p gridkv-sim -- --schedules --seed {seed:#x}"));
+        Failure { seed, reason }
+    })
+}
+
+fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
+    let mut cluster = Cluster::new(seed);
+    let mut actions = ACTIONS;
+    for (index, (_, permille)) in actions.iter_mut().enumerate() {
+        let is_enabled = index < REQUIRED_ACTION_COUNT || rng.u8(..3) > 0;
+        *permille = if is_enabled { rng.u32(*permille / 4..=*permille) } else { 0 };
+    }
+    for _ in 0..STEP_COUNT {
+        for (action, permille) in actions {
+            if rng.u32(..1_000) < permille {
+                let node = rng.usize(..cluster.node_count());
+                action(&mut cluster, node);
+            }
+        }
+        cluster.step();
+    }
+    cluster.recover(RECOVERY_TIMEOUT);
+    let mut report = Report::default();
+    cluster.workload.check(&mut report);
+    for (name, count) in probe::take() {
+        report.add(&format!("probe: {name}"), count);
+    }
+    RunSummary { hash: cluster.now.as_nanos(), report }
+}
+
+/// Checks that a batch of runs has exercised the protocol.
+///
+/// # Panics
+///
+/// Panics with the name of the first event that was too rare.
+pub fn assert_coverage(report: &Report, seed_count: u64) {
+    for name in [
+        "checked: appends",
+        "checked: audits",
+        "probe: a batch is adopted",
+        "probe: a leader fetches keys",
+    ] {
+        assert!(report.sum(name) >= seed_count / 4, "too few of {name}:\n{report}");
+    }
+}

@@ -1,0 +1,170 @@
+//! Transactions that move money between the accounts of one hash tag, and audits that read them all.
+//!
+//! A transfer touches two of several accounts, so consecutive batches write different keys. An empty
+//! account is deleted, which involves tombstones and their garbage collection.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::Instant;
+use gridkv_cluster::quorum::Level;
+use gridkv_core::error::{Error, Outcome};
+use gridkv_core::shard::Shard;
+
+use crate::driver::{Call, CallResult};
+use crate::effect::Completion;
+use crate::event::Event;
+use crate::stream::stream;
+use crate::world::World;
+
+/// The tags of these calls lie above the indexes of the history.
+pub(super) const FIRST_TAG: u64 = 1 << 40;
+pub(super) const ACCOUNT_COUNT: usize = 6;
+const CALL_COUNT_MAX: u64 = 400;
+
+pub(super) fn account(number: usize) -> Vec<u8> {
+    format!("{{bank}}{number}").into_bytes()
+}
+
+/// Garbage becomes a balance that no run can reach.
+pub(super) fn parse_balance(value: Option<&[u8]>) -> i64 {
+    value
+        .map_or(0, |it| String::from_utf8_lossy(it).parse().unwrap_or_else(|_| i64::from(i32::MAX)))
+}
+
+/// Moves one unit between two accounts.
+pub(super) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Error> {
+    shard.transaction(|shard| {
+        for (key, amount) in accounts.map(account).iter().zip([-1, 1]) {
+            if shard.increment(key, amount)? == 0 {
+                shard.delete(key)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns all balances, separated by spaces.
+pub(super) fn audit(shard: &mut Shard) -> Result<Vec<u8>, Error> {
+    let balance = |number| shard.get(&account(number)).map(|it| parse_balance(it).to_string());
+    gridkv_core::shards::try_map_all(0..ACCOUNT_COUNT, balance)
+        .map(|all| all.join(" ").into_bytes())
+}
+
+/// A transfer that may have taken effect.
+pub(super) struct Transfer {
+    pub(super) accounts: [usize; 2],
+    pub(super) invoked_at: Instant,
+    pub(super) acknowledged_at: Option<Instant>,
+}
+
+/// The result of an audit.
+#[derive(Debug)]
+pub(super) struct Audit {
+    pub(super) invoked_at: Instant,
+    pub(super) completed_at: Instant,
+    pub(super) balances: Vec<i64>,
+}
+
+pub(super) struct Bank {
+    rng: Rng,
+    pause_millis_max: u64,
+    call_count: u64,
+    pending_audits: BTreeMap<u64, Instant>,
+    pub(super) transfers: BTreeMap<u64, Transfer>,
+    pub(super) audits: Vec<Audit>,
+}
+
+impl Bank {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = stream(seed, "transfers");
+        let pause_millis_max = [30, 100, 400, 2_000][rng.usize(..4)];
+        Self {
+            rng,
+            pause_millis_max,
+            call_count: 0,
+            pending_audits: BTreeMap::new(),
+            transfers: BTreeMap::new(),
+            audits: Vec::new(),
+        }
+    }
+
+    pub(super) fn draw_call(&mut self) -> Call {
+        let from = self.rng.usize(..ACCOUNT_COUNT);
+        let accounts = [from, (from + self.rng.usize(1..ACCOUNT_COUNT)) % ACCOUNT_COUNT];
+        if self.rng.u8(..5) == 0 { Call::Audit } else { Call::Transfer(accounts) }
+    }
+
+    /// Records the start of a call and returns its tag.
+    pub(super) fn begin(&mut self, now: Instant, call: &Call) -> u64 {
+        let tag = FIRST_TAG + self.call_count;
+        self.call_count += 1;
+        if let Call::Transfer(accounts) = *call {
+            self.transfers
+                .insert(tag, Transfer { accounts, invoked_at: now, acknowledged_at: None });
+        } else {
+            self.pending_audits.insert(tag, now);
+        }
+        tag
+    }
+
+    /// Checks the balances of an audit against the outcomes of the transfers.
+    pub(super) fn check(&self, audit: &Audit) {
+        assert_eq!(audit.balances.iter().sum::<i64>(), 0, "a transfer is torn: {audit:?}");
+        let mut ranges = [(0, 0); ACCOUNT_COUNT];
+        for transfer in self.transfers.values().filter(|it| it.invoked_at <= audit.completed_at) {
+            let certain =
+                i64::from(transfer.acknowledged_at.is_some_and(|at| at < audit.invoked_at));
+            let [from, to] = transfer.accounts;
+            ranges[from] = (ranges[from].0 - 1, ranges[from].1 - certain);
+            ranges[to] = (ranges[to].0 + certain, ranges[to].1 + 1);
+        }
+        let is_possible =
+            audit.balances.iter().zip(ranges).all(|(it, (min, max))| (min..=max).contains(it));
+        assert!(is_possible, "a transfer is lost or repeated: {audit:?} is not within {ranges:?}");
+    }
+
+    pub(super) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
+        let Self { transfers, audits, pending_audits, .. } = self;
+        match completion {
+            Completion::Call(Ok(CallResult::Found(_, Some(text)))) => {
+                let balances =
+                    text.split(|byte| *byte == b' ').map(Some).map(parse_balance).collect();
+                audits.push(Audit {
+                    invoked_at: pending_audits[&tag],
+                    completed_at: now,
+                    balances,
+                });
+            }
+            Completion::Call(Ok(_)) => {
+                transfers.get_mut(&tag).expect("a transfer").acknowledged_at = Some(now);
+            }
+            Completion::Call(Err(error)) if error.outcome() == Outcome::NotApplied => {
+                transfers.remove(&tag);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl World {
+    /// Starts a transfer or an audit on a random node.
+    pub(super) fn use_bank(&mut self) {
+        if self.clients.is_enabled && self.bank.call_count < CALL_COUNT_MAX {
+            let pause = Duration::from_millis(self.bank.rng.u64(..self.bank.pause_millis_max));
+            let (node, call) = (self.bank.rng.usize(..self.nodes.len()), self.bank.draw_call());
+            self.schedule(pause, Event::Bank);
+            self.call_bank(node, call);
+        }
+    }
+
+    pub(super) fn call_bank(&mut self, node: usize, call: Call) {
+        if self.nodes[node].is_available() {
+            let (now, tag) = (self.node_now(node), self.bank.begin(self.now, &call));
+            self.trace.log(self.now, || format!("n{node} begins {tag}: {call:?}"));
+            self.process_mut(node).call(now, tag, account(0), call, Level::Linearizable);
+            self.run_iteration(node);
+        }
+    }
+}
