@@ -142,8 +142,15 @@ impl Member {
 
     /// Kills the node with `SIGKILL` and waits for it to exit.
     pub fn kill(&mut self) {
-        self.program().signal(Signal::KILL);
+        self.send_kill();
         self.wait();
+    }
+
+    /// Sends `SIGKILL` without waiting. The endpoint is withdrawn first, because a node of another
+    /// test may get the same port.
+    pub fn send_kill(&mut self) {
+        self.endpoint.set(None);
+        self.program().signal(Signal::KILL);
     }
 
     /// Kills the node, starts it again, and waits until it accepts clients.
@@ -154,6 +161,7 @@ impl Member {
 
     /// Sends `SIGTERM` and waits for the node to exit.
     pub fn terminate(&mut self) -> ExitStatus {
+        self.endpoint.set(None);
         self.program().signal(Signal::TERM);
         self.wait()
     }

@@ -12,7 +12,6 @@ use gridkv_tests::process::eprint_line;
 use gridkv_tests::seed;
 use gridkv_tests::slot_map::core_ports;
 use gridkv_tests::wait_for;
-use rustix::process::Signal;
 
 /// Gives a stopped node a new address, and the addresses of all nodes as seeds.
 fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
@@ -24,9 +23,7 @@ fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
 
 /// Kills all nodes and restarts them at these addresses.
 fn restart_at(cluster: &mut Cluster, addresses: &[SocketAddr]) {
-    for member in &mut cluster.members {
-        member.program().signal(Signal::KILL);
-    }
+    cluster.members.iter_mut().for_each(Member::send_kill);
     for (member, address) in cluster.members.iter_mut().zip(addresses) {
         member.wait();
         reconfigure(member, *address, addresses);
