@@ -59,6 +59,16 @@ impl World {
         self.longest_latency(index).unwrap()
     }
 
+    /// Reads the counter, and returns as soon as the read has succeeded.
+    fn has_value(&mut self, node: usize, level: Level) -> bool {
+        let read = self.begin(node, COUNTER, OpKind::Read, level);
+        while !self.history.pending.is_empty() {
+            self.run_for(Duration::from_millis(1));
+        }
+        self.longest_latency(read).unwrap();
+        matches!(self.history.operations[read].outcome, OpOutcome::Found(Some((_, Some(_)))))
+    }
+
     /// Returns the longest latency of the operations from `first` on, or the first that failed.
     fn longest_latency(&self, first: usize) -> Result<u128, String> {
         self.history.operations[first..].iter().try_fold(0, |longest, it| {
@@ -269,4 +279,51 @@ fn open_batch_is_settled_without_further_requests() {
     world.run_for(Duration::from_millis(1_500));
     assert!(world.process_mut(follower).is_settled(isolated_at));
     world.check_counter(follower).unwrap();
+}
+
+#[test]
+fn slower_successor_does_not_revive_expired_keys() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(1), false);
+    let [leader, second, third] = world.replicas_of(COUNTER)[..] else { panic!() };
+    for (node, offset_ms) in [(leader, 0), (second, -300), (third, -300)] {
+        world.nodes[node].clock_offset_ms = offset_ms;
+    }
+    let expires_at = Some(world.node_now(leader).wall + Duration::from_secs(1));
+    let write = world.probe_operation(leader, COUNTER, OpKind::Write, Level::Linearizable);
+    world.start_operation(Operation { value: b"1".to_vec(), expires_at, ..write });
+    world.run_for(Duration::from_millis(900));
+    assert!(world.has_value(leader, Level::Linearizable));
+    world.run_for(Duration::from_millis(100));
+    assert!(!world.has_value(leader, Level::Linearizable));
+    [second, third].into_iter().for_each(|it| world.break_links(it, leader, Duration::ZERO));
+    world.kill_process(leader);
+    assert!(!world.has_value(second, Level::Linearizable));
+}
+
+#[test]
+fn deletion_supersedes_a_write_on_a_minority() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(1), false);
+    let [leader, _, isolated] = world.replicas_of(COUNTER)[..] else { panic!() };
+    let cuts = world.isolate(&[isolated]);
+    world.latency(isolated, OpKind::Write, Level::One);
+    world.run_for(Duration::from_secs(1));
+    world.latency(leader, OpKind::Delete, Level::Quorum);
+    world.heal_partition(&cuts);
+    world.run_for(Duration::from_secs(10));
+    assert!(!world.has_value(isolated, Level::All));
+}
+
+#[test]
+fn full_majority_rejects_a_batch() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(1), false);
+    let replicas = world.replicas_of(COUNTER);
+    for node in &replicas[1..] {
+        for (_, store) in world.process_mut(*node).stores_mut() {
+            store.set_memory_limit(Some(1), Eviction::Refuse);
+        }
+    }
+    let increment = world.begin(replicas[0], COUNTER, OpKind::Increment, Level::Quorum);
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(world.history.operations[increment].outcome, OpOutcome::NotApplied);
+    assert!(!world.has_value(replicas[0], Level::Linearizable));
 }
