@@ -186,7 +186,7 @@ const FAULTS: [(&str, Fault); 10] = [
 ];
 
 #[test]
-fn one_faulty_node_causes_only_a_pause() {
+fn faulty_node_causes_only_a_pause() {
     let mut failures = Vec::new();
     for (node_count, backend, has_leases) in
         [(3, Backend::Memory, false), (3, Backend::File, true), (5, Backend::Memory, false)]

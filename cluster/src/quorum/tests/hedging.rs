@@ -18,7 +18,7 @@ fn omitted(version: u64) -> ReplyKind {
 }
 
 #[test]
-fn one_peer_confirms_the_local_record() {
+fn read_confirms_local_record_with_one_peer() {
     for (pending, expected) in [(0, text("local")), (7, OpResult::InDoubt)] {
         let mut script = Script::new(3);
         let (one, quorum) =
