@@ -15,6 +15,7 @@
 mod crc16;
 pub mod hidden;
 mod shard;
+pub mod slot_set;
 
 use std::fmt;
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
@@ -11,7 +12,6 @@ use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
-use crate::peers::redis_view::slot_set::SlotSet;
 
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
 /// it from retrying forever.

@@ -8,12 +8,10 @@
 //! - [`slot_map`]: the resulting ranges and addresses
 //! - [`exchange`]: learns the ports of the other members, and whether they have the same map
 //! - [`router`]: keeps the current map, and decides which requests are redirected
-//! - [`slot_set`]: bitmaps of slots
 
 mod exchange;
 pub(crate) mod leaders;
 pub(crate) mod router;
 pub(crate) mod slot_map;
-pub(crate) mod slot_set;
 #[cfg(test)]
 mod tests;

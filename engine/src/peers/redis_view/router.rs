@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gridkv_cluster::token::slot_set::{AtomicSlotSet, SlotSet};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement, PortSet};
 use gridkv_cluster::{Instant, NodeId, Slot, Token};
@@ -22,7 +23,6 @@ use gridkv_cluster::{Instant, NodeId, Slot, Token};
 use super::exchange::Exchange;
 use super::leaders::Leaders;
 use super::slot_map::{Group, MapNode, Role, SlotMap};
-use super::slot_set::{AtomicSlotSet, SlotSet};
 
 /// A master or replica port of this node.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct CorePort {
 
 impl CorePort {
     pub(crate) fn new(role: Role, group: usize, cores: Vec<usize>) -> Self {
-        Self { role, group, cores, redirected: AtomicSlotSet::new() }
+        Self { role, group, cores, redirected: AtomicSlotSet::empty() }
     }
 
     /// Returns true if no request for `token` is redirected. Tests one bit.

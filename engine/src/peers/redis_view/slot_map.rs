@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::ports::{NodePorts, PortSet};
 use gridkv_cluster::{NodeId, Slot};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::leaders::Leaders;
-use super::slot_set::SlotSet;
 
 /// The number under which a standalone node appears in its own map.
 const STANDALONE: NodeId = NodeId(0);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::quorum::{QuorumConfig, ReplicaState};
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology};
@@ -17,7 +18,6 @@ use super::exchange::{Exchange, RETRY_INTERVAL};
 use super::leaders::{Leaders, ReplicaCounts};
 use super::router::{CorePort, Router};
 use super::slot_map::{Group, Role};
-use super::slot_set::SlotSet;
 
 const ALL: [u16; 3] = [1, 2, 3];
 

@@ -4,6 +4,7 @@
 
 use std::time::Instant;
 
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::{ShardRange, Token, ValueType};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
@@ -18,7 +19,6 @@ use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::api::scan::step_local;
 use crate::peers::redis_view::slot_map::SlotScope;
-use crate::peers::redis_view::slot_set::SlotSet;
 use crate::peers::scan as replicated;
 
 /// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
 use crate::peers::redis_view::router::CorePort;
-use crate::peers::redis_view::slot_set::SlotSet;
 use crate::server::commands::scope::{Liveness, Scope, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;

@@ -2,8 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::{Slot, Token};
+use super::{SLOT_COUNT, Slot, Token};
 
 const WORD_COUNT: usize = SLOT_COUNT as usize / 64;
 
@@ -14,8 +13,9 @@ fn position(token: Token) -> (usize, u16) {
     (usize::from(slot / 64), slot % 64)
 }
 
+/// A set of slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SlotSet(Box<[u64; WORD_COUNT]>);
+pub struct SlotSet(Box<[u64; WORD_COUNT]>);
 
 impl Default for SlotSet {
     fn default() -> Self {
@@ -25,20 +25,41 @@ impl Default for SlotSet {
 
 impl SlotSet {
     /// Adds the slots `first..=last`.
-    pub(crate) fn insert_range(&mut self, first: u16, last: u16) {
+    pub fn insert_range(&mut self, first: u16, last: u16) {
         for word in first / 64..=last / 64 {
             let (low, high) = (first.saturating_sub(word * 64), (last - word * 64).min(63));
             self.0[usize::from(word)] |= (u64::MAX << low) & (u64::MAX >> (63 - high));
         }
     }
 
-    pub(crate) fn contains(&self, token: Token) -> bool {
+    /// Adds or removes a slot. Returns true if that changed the set.
+    #[inline]
+    pub fn set(&mut self, slot: Slot, is_member: bool) -> bool {
+        let (word, bit) = position(slot.first());
+        let is_changed = self.contains(slot.first()) != is_member;
+        self.0[word] ^= u64::from(is_changed) << bit;
+        is_changed
+    }
+
+    /// Iterates over the slots in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = Slot> {
+        let mut from = Some(Token::MIN);
+        std::iter::from_fn(move || {
+            let slot = self.seek(from?)?.slot();
+            from = slot.last().next();
+            Some(slot)
+        })
+    }
+
+    /// Returns true if the slot of `token` is in the set.
+    #[inline]
+    pub fn contains(&self, token: Token) -> bool {
         let (word, bit) = position(token);
         (self.0[word] >> bit) & 1 == 1
     }
 
     /// Returns the first token at or after `token` whose slot is in the set.
-    pub(crate) fn seek(&self, token: Token) -> Option<Token> {
+    pub fn seek(&self, token: Token) -> Option<Token> {
         let (start, bit) = position(token);
         let masked = |word| self.0[word] & if word == start { u64::MAX << bit } else { u64::MAX };
         let word = (start..WORD_COUNT).find(|word| masked(*word) != 0)?;
@@ -46,11 +67,13 @@ impl SlotSet {
         Some(Slot::new(slot.try_into().ok()?)?.first().max(token))
     }
 
-    pub(super) fn intersect(&mut self, other: &Self) {
+    /// Removes the slots that are not in `other`.
+    pub fn intersect(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word &= other);
     }
 
-    pub(super) fn extend(&mut self, other: &Self) {
+    /// Adds the slots of `other`.
+    pub fn extend(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word |= other);
     }
 }
@@ -58,21 +81,23 @@ impl SlotSet {
 /// A set that one core updates while others read it. Each slot is updated atomically, but the set
 /// as a whole is not.
 #[derive(Debug)]
-pub(super) struct AtomicSlotSet([AtomicU64; WORD_COUNT]);
+pub struct AtomicSlotSet([AtomicU64; WORD_COUNT]);
 
 impl AtomicSlotSet {
-    pub(super) const fn new() -> Self {
+    /// Creates a set without slots.
+    pub const fn empty() -> Self {
         Self([const { AtomicU64::new(0) }; WORD_COUNT])
     }
 
+    /// Returns true if the slot of `token` is in the set.
     #[inline]
-    pub(super) fn contains(&self, token: Token) -> bool {
+    pub fn contains(&self, token: Token) -> bool {
         let (word, bit) = position(token);
         (self.0[word].load(Ordering::Relaxed) >> bit) & 1 == 1
     }
 
     /// Replaces the contents with the slots of `slots` that are not in `excluded`.
-    pub(super) fn store_difference(&self, slots: &SlotSet, excluded: &SlotSet) {
+    pub fn store_difference(&self, slots: &SlotSet, excluded: &SlotSet) {
         for (index, word) in self.0.iter().enumerate() {
             word.store(slots.0[index] & !excluded.0[index], Ordering::Relaxed);
         }
