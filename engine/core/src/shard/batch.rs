@@ -6,6 +6,7 @@ use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::{Mutation, Slot, Token, Version};
 use gridkv_storage::{Accepted, Record};
 use rustc_hash::FxHashSet;
+use smallvec::SmallVec;
 
 use super::overlay::WriteSet;
 use super::records::RecordDecoder;
@@ -47,9 +48,9 @@ pub(crate) struct BatchAccess {
     /// Those keys, packed.
     pub(crate) missing: Vec<u8>,
     /// The keys whose records were read and are plain writes (R2).
-    pub(crate) witnesses: Vec<(Token, Vec<u8>)>,
+    pub(crate) witnesses: Vec<(Token, SmallVec<[u8; 64]>)>,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.
-    pub(crate) absent: Vec<(Token, Vec<u8>)>,
+    pub(crate) absent: Vec<(Token, SmallVec<[u8; 64]>)>,
 }
 
 impl BatchAccess {
@@ -75,7 +76,7 @@ impl BatchAccess {
 
     pub(super) fn on_absent(&mut self, key: Key<'_>) {
         if self.is_active() && hash_tag(key.bytes).len() == key.bytes.len() {
-            self.absent.push((key.token, key.bytes.to_vec()));
+            self.absent.push((key.token, SmallVec::from_slice(key.bytes)));
         }
     }
 
@@ -159,8 +160,8 @@ impl Shard {
         let Self { batch, overlay: Some(Overlay::WriteSet(writes)), .. } = self else {
             unreachable!("a batch has a write set")
         };
-        let (version, record) = if let Some(version) = writes.version(key.bytes) {
-            (version, writes.read(key.bytes))
+        let (version, record) = if let Some(version) = writes.version(key) {
+            (version, writes.read(key))
         } else {
             batch.check(key, true)?;
             let (version, record) = match self.replica.store_mut().accepted(key.token, key.bytes) {
@@ -177,7 +178,7 @@ impl Shard {
             };
             let is_plain = version > Version::ZERO && !version.is_from_leader();
             if is_plain && batch.witnesses.last().is_none_or(|(token, _)| *token != key.token) {
-                batch.witnesses.push((key.token, key.bytes.to_vec()));
+                batch.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
             }
             (version, record)
         };

@@ -151,7 +151,7 @@ impl Shard {
 
     /// Returns true if the record of `key` is in the overlay instead of the store.
     #[inline]
-    pub(super) fn is_in_overlay(&self, key: &[u8]) -> bool {
+    pub(super) fn is_in_overlay(&self, key: Key<'_>) -> bool {
         match &self.overlay {
             None => false,
             Some(Overlay::DryRun(_)) => true,
@@ -164,7 +164,6 @@ impl Shard {
         if self.is_in_batch() {
             return self.read_in_batch(key, false);
         }
-        let key = key.bytes;
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
             Some(Overlay::WriteSet(writes)) => writes.read(key),
@@ -172,7 +171,7 @@ impl Shard {
         };
         let decoder =
             RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now: self.now };
-        Ok(record.map(|record| decoder.decode(key, record)))
+        Ok(record.map(|record| decoder.decode(key.bytes, record)))
     }
 
     /// Returns the bytes of the values in the open write set, or 0 if there is none.

@@ -12,13 +12,12 @@
 //! value is copied. A rejection is permanent for that write set, because a transaction commits all
 //! its writes or none.
 
-use std::collections::BTreeMap;
-
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
+use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::{Overlay, Shard, Versioned};
+use super::{Key, Overlay, Shard, Versioned};
 use crate::error::{Error, Result};
 
 /// A transaction may always hold this many bytes of values, regardless of other transactions.
@@ -26,6 +25,12 @@ pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
 /// Maximum bytes of values that a transaction may hold, unless two values of the maximum size are
 /// larger.
 const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
+
+/// A write set with up to this many keys is searched without an index.
+const UNINDEXED_COUNT_MAX: usize = 8;
+/// Limits on the number of buffers that a write set keeps for reuse, and on the capacity of each.
+const SPARE_COUNT_MAX: usize = 512;
+const SPARE_BYTES_MAX: usize = 2 << 10;
 
 /// A key and its record, from any shard.
 #[derive(Clone)]
@@ -50,12 +55,17 @@ pub struct KeyWrite {
     pub expires_at: Option<WallTime>,
 }
 
-/// The writes of a transaction to one shard.
+/// The writes of a transaction to one shard. Once it has been [cleared](WriteSet::clear), similar
+/// writes of small records allocate no memory.
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
-    entries: BTreeMap<Vec<u8>, Entry>,
-    /// The entries replaced since the outermost active savepoint.
-    undo_log: Vec<(Vec<u8>, Option<Entry>)>,
+    /// One for each key, in the order of their first use.
+    entries: Vec<Entry>,
+    /// The positions of the entries from [`UNINDEXED_COUNT_MAX`] on.
+    index: HashTable<usize>,
+    /// The positions written since the outermost active savepoint, with their earlier entries.
+    undo_log: Vec<(usize, Option<Entry>)>,
+    spare: SpareBuffers,
     /// The length of `undo_log` at each active savepoint.
     savepoints: Vec<usize>,
     /// Bytes of the values in `entries` and `undo_log`.
@@ -70,6 +80,7 @@ pub(crate) struct WriteSet {
 struct Entry {
     /// True if the transaction wrote this entry, false if it only read it.
     is_dirty: bool,
+    key: SmallVec<[u8; 64]>,
     token: Token,
     /// `None` for an absent or deleted key.
     value: Option<Vec<u8>>,
@@ -85,32 +96,92 @@ impl Entry {
         self.value.as_ref().map_or(0, Vec::len)
     }
 
-    fn mutation<'a>(&'a self, key: &'a [u8]) -> Mutation<'a> {
+    fn mutation(&self) -> Mutation<'_> {
         let Self { value_type, version, expires_at, .. } = *self;
-        Mutation { key, value: self.value.as_deref(), value_type, version, expires_at }
+        Mutation { key: &self.key, value: self.value.as_deref(), value_type, version, expires_at }
     }
+}
+
+#[derive(Debug, Default)]
+struct SpareBuffers(Vec<Vec<u8>>);
+
+impl SpareBuffers {
+    fn copy(&mut self, value: &[u8]) -> Vec<u8> {
+        let mut buffer = self.0.pop().unwrap_or_default();
+        value.clone_into(&mut buffer);
+        buffer
+    }
+
+    /// Drops an entry, and returns the length of its value.
+    #[inline]
+    fn recycle(&mut self, entry: Option<Entry>) -> usize {
+        let Some(buffer) = entry.and_then(|it| it.value) else { return 0 };
+        let len = buffer.len();
+        if buffer.capacity() <= SPARE_BYTES_MAX && self.0.len() < SPARE_COUNT_MAX {
+            self.0.push(buffer);
+        }
+        len
+    }
+}
+
+/// Moves the slot, which many keys share, away from the high and low bits that the index uses.
+const fn index_hash(token: Token) -> u64 {
+    token.0.rotate_right(8)
 }
 
 impl WriteSet {
     /// Creates the write set of a transaction that has read these records.
     pub(crate) fn from_records(records: impl IntoIterator<Item = KeyRecord>) -> Self {
-        let read = |KeyRecord { key, token, record }| {
-            let absent = Entry {
+        let mut writes = Self::default();
+        for KeyRecord { key, token, record } in records {
+            let position = writes.position(Key { bytes: &key, token });
+            let entry = Entry {
                 is_dirty: false,
+                key: key.into(),
                 token,
-                value: None,
-                value_type: ValueType::default(),
-                version: Version::ZERO,
-                expires_at: None,
+                value_type: record.as_ref().map(|it| it.value_type).unwrap_or_default(),
+                version: record.as_ref().map_or(Version::ZERO, |it| it.version),
+                expires_at: record.as_ref().and_then(|it| it.expires_at),
+                value: record.map(|it| it.value),
                 undo_index: 0,
             };
-            let Some(Versioned { value, value_type, version, expires_at }) = record else {
-                return (key, absent);
-            };
-            (key, Entry { value: Some(value), value_type, version, expires_at, ..absent })
-        };
-        let entries: BTreeMap<_, _> = records.into_iter().map(read).collect();
-        Self { bytes: entries.values().map(Entry::bytes).sum(), entries, ..Self::default() }
+            writes.insert(position, entry);
+        }
+        Self { bytes: writes.entries.iter().map(Entry::bytes).sum(), ..writes }
+    }
+
+    #[inline]
+    fn position(&self, key: Key<'_>) -> Option<usize> {
+        let matches = |entry: &Entry| entry.token == key.token && *entry.key == *key.bytes;
+        let unindexed = self.entries.iter().take(UNINDEXED_COUNT_MAX).position(matches);
+        unindexed.or_else(|| {
+            self.index.find(index_hash(key.token), |at| matches(&self.entries[*at])).copied()
+        })
+    }
+
+    /// Replaces the entry at `position` and returns it, or adds the first entry of a key.
+    #[inline]
+    fn insert(&mut self, position: Option<usize>, entry: Entry) -> Option<Entry> {
+        if let Some(position) = position {
+            return Some(std::mem::replace(&mut self.entries[position], entry));
+        }
+        if self.entries.len() >= UNINDEXED_COUNT_MAX {
+            let rehash = |at: &usize| index_hash(self.entries[*at].token);
+            self.index.insert_unique(index_hash(entry.token), self.entries.len(), rehash);
+        }
+        self.entries.push(entry);
+        None
+    }
+
+    /// Removes the entry that was added last.
+    fn pop(&mut self) -> Option<Entry> {
+        let entry = self.entries.pop()?;
+        if let Ok(indexed) =
+            self.index.find_entry(index_hash(entry.token), |at| *at == self.entries.len())
+        {
+            indexed.remove();
+        }
+        Some(entry)
     }
 
     pub(crate) const fn bytes(&self) -> usize {
@@ -123,15 +194,17 @@ impl WriteSet {
     }
 
     /// Returns the writes in the order in which they were made.
-    pub(crate) fn into_writes(self) -> Vec<KeyWrite> {
-        let mut dirty: Vec<_> =
-            self.entries.into_iter().filter(|(_, entry)| entry.is_dirty).collect();
-        dirty.sort_unstable_by_key(|(_, entry)| entry.version);
-        let to_write = |(key, entry)| {
-            let Entry { token, value, value_type, expires_at, .. } = entry;
-            KeyWrite { key, token, value, value_type, expires_at }
+    pub(crate) fn into_writes(mut self) -> Vec<KeyWrite> {
+        self.entries.retain(|entry| entry.is_dirty);
+        self.entries.sort_unstable_by_key(|entry| entry.version);
+        let to_write = |Entry { key, token, value, value_type, expires_at, .. }| KeyWrite {
+            key: key.into_vec(),
+            token,
+            value,
+            value_type,
+            expires_at,
         };
-        dirty.into_iter().map(to_write).collect()
+        self.entries.into_iter().map(to_write).collect()
     }
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
@@ -145,20 +218,20 @@ impl WriteSet {
     pub(super) fn release_savepoint(&mut self) {
         self.savepoints.pop();
         if self.savepoints.is_empty() {
-            let replaced = std::mem::take(&mut self.undo_log);
-            self.bytes -=
-                replaced.iter().flat_map(|(_, write)| write).map(Entry::bytes).sum::<usize>();
+            while let Some((_, replaced)) = self.undo_log.pop() {
+                self.bytes -= self.spare.recycle(replaced);
+            }
         }
     }
 
     /// Rolls back the writes since `savepoint`, which must be the latest one.
     pub(super) fn roll_back(&mut self, savepoint: usize) {
-        for (key, previous) in self.undo_log.drain(savepoint..).rev() {
-            let dropped = match previous {
-                Some(write) => self.entries.insert(key, write),
-                None => self.entries.remove(&key),
+        while self.undo_log.len() > savepoint {
+            let dropped = match self.undo_log.pop() {
+                Some((position, Some(previous))) => self.insert(Some(position), previous),
+                _ => self.pop(),
             };
-            self.bytes -= dropped.as_ref().map_or(0, Entry::bytes);
+            self.bytes -= self.spare.recycle(dropped);
         }
         self.release_savepoint();
     }
@@ -175,21 +248,21 @@ impl WriteSet {
     /// Rolls back to the empty write set. No savepoint may be active.
     pub(crate) fn clear(&mut self) {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
-        self.entries.clear();
+        self.entries.drain(..).for_each(|entry| _ = self.spare.recycle(Some(entry)));
+        self.index.clear();
         self.bytes = 0;
     }
 
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.entries.contains_key(key)
+    pub(crate) fn contains(&self, key: Key<'_>) -> bool {
+        self.position(key).is_some()
     }
 
-    pub(super) fn read(&self, key: &[u8]) -> Option<Record<'_>> {
-        let (key, write) = self.entries.get_key_value(key)?;
-        Record::from_mutation(&write.mutation(key))
+    pub(super) fn read(&self, key: Key<'_>) -> Option<Record<'_>> {
+        Record::from_mutation(&self.entries[self.position(key)?].mutation())
     }
 
-    pub(super) fn version(&self, key: &[u8]) -> Option<Version> {
-        self.entries.get(key).map(|entry| entry.version)
+    pub(super) fn version(&self, key: Key<'_>) -> Option<Version> {
+        Some(self.entries[self.position(key)?].version)
     }
 
     /// Adds a write regardless of the memory bound.
@@ -205,15 +278,16 @@ impl WriteSet {
         check: impl FnOnce(usize) -> Result<()>,
     ) -> Result<()> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
-        let existing = self.entries.get_mut(key);
+        let position = self.position(Key { bytes: key, token });
+        let existing = position.map(|position| &self.entries[position]);
         // A rollback needs only the first version of a key after a savepoint.
-        let undo_index = existing.as_ref().map_or(usize::MAX, |existing| existing.undo_index);
+        let undo_index = existing.map_or(usize::MAX, |existing| existing.undo_index);
         let is_saved = |savepoint: &usize| {
             undo_index >= *savepoint
-                && self.undo_log.get(undo_index).is_some_and(|(saved_key, _)| saved_key == key)
+                && self.undo_log.get(undo_index).is_some_and(|(saved, _)| Some(*saved) == position)
         };
         let must_save = !self.savepoints.last().is_none_or(is_saved);
-        let freed = if must_save { 0 } else { existing.as_deref().map_or(0, Entry::bytes) };
+        let freed = if must_save { 0 } else { existing.map_or(0, Entry::bytes) };
         let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
         if bytes > self.bytes {
             check(bytes).inspect_err(|error| self.error = Some(error.clone()))?;
@@ -222,18 +296,18 @@ impl WriteSet {
         let write = Entry {
             is_dirty: true,
             token,
-            value: value.map(<[u8]>::to_vec),
+            key: SmallVec::from_slice(key),
+            value: value.map(|value| self.spare.copy(value)),
             value_type,
             version,
             expires_at,
             undo_index: if must_save { self.undo_log.len() } else { undo_index },
         };
-        let previous = match existing {
-            Some(existing) => Some(std::mem::replace(existing, write)),
-            None => self.entries.insert(key.to_vec(), write),
-        };
+        let previous = self.insert(position, write);
         if must_save {
-            self.undo_log.push((key.to_vec(), previous));
+            self.undo_log.push((position.unwrap_or(self.entries.len() - 1), previous));
+        } else {
+            self.spare.recycle(previous);
         }
         Ok(())
     }
@@ -241,8 +315,8 @@ impl WriteSet {
     /// Returns the writes as mutations, in the order in which they were made.
     pub(crate) fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
         let mut mutations = SmallVec::<[_; 2]>::with_capacity(self.entries.len());
-        for (key, write) in &self.entries {
-            mutations.push((write.token, write.mutation(key)));
+        for write in &self.entries {
+            mutations.push((write.token, write.mutation()));
         }
         mutations.sort_unstable_by_key(|(_, mutation)| mutation.version);
         mutations
@@ -297,6 +371,12 @@ impl Shard {
 
     /// Adds a write to the open write set.
     pub(super) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+        if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
+            && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES
+        {
+            writes.put(token, mutation);
+            return Ok(());
+        }
         let mut writes = self.suspend_write_set();
         let concurrent_bytes = writes.concurrent_bytes;
         let check = |bytes| self.check_transaction_bytes(bytes, concurrent_bytes);
@@ -465,5 +545,53 @@ impl Shard {
 
     pub(crate) fn discard_write_set(&mut self) {
         self.suspend_write_set();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn write_set_matches_a_map_with_snapshots() {
+        // Pairs of keys share a token.
+        let token = |key: u8| Token(u64::from(key / 2).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let (mut rng, mut writes) = (fastrand::Rng::with_seed(1), WriteSet::default());
+        let (mut model, mut snapshots) = (BTreeMap::new(), Vec::new());
+        for step in 0..20_000_u32 {
+            match (rng.u8(..20), snapshots.len()) {
+                (0 | 1, ..4) => snapshots.push((writes.savepoint(), model.clone())),
+                (2, 1..) => {
+                    snapshots.pop();
+                    writes.release_savepoint();
+                }
+                (3 | 4, 1..) => {
+                    let (savepoint, snapshot) = snapshots.pop().unwrap();
+                    writes.roll_back(savepoint);
+                    model = snapshot;
+                }
+                (5, 0) => {
+                    assert_eq!(
+                        writes.bytes(),
+                        model.values().flatten().map(Vec::len).sum::<usize>()
+                    );
+                    writes.clear();
+                    model.clear();
+                }
+                _ => {
+                    let (key, value) =
+                        (rng.u8(..30), rng.bool().then(|| step.to_string().into_bytes()));
+                    writes.put(token(key), &Mutation::new(&[key], value.as_deref(), Version::ZERO));
+                    model.insert(key, value);
+                }
+            }
+            for name in 0..30 {
+                let key = Key { bytes: &[name], token: token(name) };
+                let found = writes.contains(key).then(|| writes.read(key).map(|it| it.value));
+                assert_eq!(found, model.get(&name).map(Option::as_deref));
+            }
+        }
     }
 }

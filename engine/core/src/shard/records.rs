@@ -112,7 +112,7 @@ impl Shard {
     /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
     #[inline(always)]
     fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        if self.is_in_overlay(key.bytes) {
+        if self.is_in_overlay(key) {
             self.batch.is_read_counted = TOUCH;
             return self.read_overlay(key);
         }

@@ -31,7 +31,7 @@ const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 impl Shard {
     /// Returns true if the key has a value, without loading it. Counts as an access to the key.
     pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool> {
-        if self.is_in_overlay(key.bytes) {
+        if self.is_in_overlay(key) {
             return self.read_any(key).map(|record| record.is_some());
         }
         if self.has_log {
@@ -66,7 +66,7 @@ impl Shard {
     /// Returns true if the key has a value, without loading it. Does not count as an access.
     #[inline]
     pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
-        if self.is_in_overlay(key.bytes) {
+        if self.is_in_overlay(key) {
             return self.read_overlay(key).map(|record| record.is_some());
         }
         if self.has_log {
@@ -167,7 +167,7 @@ impl Shard {
 
     /// Returns the version of the key's value, without loading it. Does not count as an access.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
-        if self.is_in_overlay(key.bytes) {
+        if self.is_in_overlay(key) {
             return self.read_overlay(key).map(|found| found.map(|record| record.version));
         }
         if !self.contains(key)? {

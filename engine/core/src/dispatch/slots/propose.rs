@@ -115,7 +115,7 @@ impl SlotDriver<'_> {
             return self.collect_witnesses(writes).map(|()| self.confirm_reads());
         }
         for (token, key) in absent {
-            if !writes.contains(key) {
+            if !writes.contains(Key { bytes: key, token: *token }) {
                 writes.put(*token, &Mutation::new(key, None, execution.version));
             }
         }
@@ -138,10 +138,11 @@ impl SlotDriver<'_> {
         let mut keys = std::mem::take(&mut shard.batch.witnesses);
         keys.sort_unstable();
         keys.dedup();
-        for (token, key) in keys.iter().filter(|(_, key)| !writes.contains(key)) {
-            if let Some(record) = shard.stored_record(Key { bytes: key, token: *token })?
+        for key in keys.iter().map(|(token, bytes)| Key { bytes, token: *token }) {
+            if !writes.contains(key)
+                && let Some(record) = shard.stored_record(key)?
                 && record.version > self.view.topology.gc.horizon()
-                && self.node.slots.witnessed.get(token) != Some(&record.version)
+                && self.node.slots.witnessed.get(&key.token) != Some(&record.version)
             {
                 record.pack(&mut self.work.witnesses);
             }
