@@ -286,6 +286,7 @@ impl Harness {
         let kind = match source.below(4) {
             0 => OpKind::Read,
             2 => OpKind::Verify {
+                asked: None,
                 pending: Version::ZERO,
                 record: source.flag().then(|| archive(source, self.now.wall).into()),
             },

@@ -48,6 +48,8 @@ pub enum OpKind {
         pending: Version,
         /// The local record.
         record: Option<Archive>,
+        /// A peer whose reply the driver passes to [`Coordinator::adopt_reply`](super::Coordinator::adopt_reply) next.
+        asked: Option<NodeId>,
     },
     /// Write this value unconditionally.
     Write(Draft),

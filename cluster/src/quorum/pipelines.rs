@@ -24,6 +24,12 @@ use crate::token::Token;
 pub(super) struct Pipelines(FxHashMap<(Token, ClientId), SmallVec<[OpId; 2]>>);
 
 impl Pipelines {
+    /// Returns true if the client has an undecided write of the key.
+    #[inline]
+    pub(super) fn contains(&self, token: Token, client: ClientId) -> bool {
+        self.0.contains_key(&(token, client))
+    }
+
     /// Appends a write. Returns true if it is blocked.
     #[inline]
     pub(super) fn push_write(&mut self, meta: &OpMeta, id: OpId) -> bool {

@@ -36,6 +36,9 @@ pub(super) struct QuorumRead {
     pub(super) key: ReadKey,
     /// The version that each replica has reported.
     replies: SmallVec<[(NodeId, Version); 3]>,
+    /// The replicas that were asked only for their version, with that version once they have replied.
+    /// Such a reply counts when a record that is at least as new has arrived.
+    version_only: SmallVec<[(NodeId, Option<Version>); 2]>,
     /// The newest record among the replies, and its rank.
     record: Option<Archive>,
     rank: Rank,
@@ -60,6 +63,7 @@ impl QuorumRead {
             targets,
             quorum,
             replies: SmallVec::new(),
+            version_only: SmallVec::new(),
             key: ReadKey::new(),
             record: None,
             rank: ABSENT,
@@ -80,6 +84,32 @@ impl QuorumRead {
             Version::ZERO
         };
         mutation::archive(&Mutation::new(&self.key, None, known))
+    }
+
+    /// Records that `nodes` may omit a value that is not here yet.
+    pub(super) fn expect_versions(&mut self, nodes: &[NodeId]) {
+        self.version_only.extend(nodes.iter().map(|node| (*node, None)));
+    }
+
+    /// Returns the replicas that were asked and have not replied.
+    pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
+        self.targets.pending().filter(|node| {
+            !self.version_only.iter().any(|(it, version)| it == node && version.is_some())
+        })
+    }
+
+    /// Returns true if all replies have arrived, but not the value of the newest version.
+    pub(super) fn lacks_value(&self) -> bool {
+        !self.is_decided && self.silent().next().is_none() && !self.targets.is_complete()
+    }
+
+    /// Has the replicas whose versions do not count yet asked for their records.
+    pub(super) fn require_values(&mut self) {
+        for (node, _) in self.version_only.drain(..) {
+            if self.targets.awaits(node) {
+                self.targets.set_status(node, Status::Unsent);
+            }
+        }
     }
 
     /// Counts a replica's record, unless the reply is a duplicate or was not requested. Calls `record`
@@ -105,16 +135,25 @@ impl QuorumRead {
         }
     }
 
-    /// Counts a reply without a record, unless the record that made it redundant has been discarded.
+    /// Handles a reply without a record. It counts only while a known record makes it redundant.
     pub(super) fn add_omitted(&mut self, from: NodeId, version: Version) {
-        let rank = Rank { version, has_value: true };
-        if rank <= self.rank {
-            self.add_record(from, rank, || None);
+        // The replica may still have a value that another one has freed as expired.
+        let is_freed = || {
+            self.record.as_ref().is_some_and(|it| mutation::access_local(it).expires_at.is_some())
+        };
+        if version < self.rank.version
+            || (version == self.rank.version && (self.rank.has_value || !is_freed()))
+        {
+            self.add_record(from, Rank { version, has_value: false }, || None);
+        } else if let Some((_, reported)) = self.version_only.iter_mut().find(|(it, _)| *it == from)
+        {
+            *reported = Some(version);
         }
     }
 
     fn clear_replies(&mut self) {
         self.replies.clear();
+        self.version_only.clear();
         (self.rank, self.record) = (ABSENT, None);
     }
 
@@ -137,6 +176,7 @@ impl QuorumRead {
 
     /// Discards all replies if one came from a store that the replica has since lost.
     pub(super) fn discard_reply(&mut self, node: NodeId) {
+        self.version_only.retain(|(from, _)| *from != node);
         if self.replies.iter().any(|(from, _)| *from == node) {
             self.clear_replies();
             self.targets.reset();
@@ -153,6 +193,11 @@ impl QuorumRead {
     pub(super) fn evaluate(&mut self) -> ReadProgress {
         if self.is_decided || self.is_blocked {
             return ReadProgress::Pending;
+        }
+        for index in 0..self.version_only.len() {
+            if let (from, Some(version)) = self.version_only[index] {
+                self.add_omitted(from, version);
+            }
         }
         if !self.targets.has_quorum(self.quorum, |it| it == Status::Acked) {
             let Some(error) = self.targets.quorum_error(self.quorum) else {

@@ -162,7 +162,8 @@ impl RequestPool {
 
     #[inline]
     pub(crate) fn recycle_reply(&mut self, mut reply: Vec<u8>) {
-        if reply.capacity() <= SPARE_BYTES_MAX && self.replies.len() < SPARE_COUNT_MAX {
+        if (1..=SPARE_BYTES_MAX).contains(&reply.capacity()) && self.replies.len() < SPARE_COUNT_MAX
+        {
             reply.clear();
             self.replies.push(reply);
         }

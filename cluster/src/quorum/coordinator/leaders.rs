@@ -17,6 +17,9 @@ use crate::wire::message::RequestId;
 /// How long a leader may be silent, in addition to the expected round trips, before it is replaced.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// Replaces the attempt number in the ID of a round whose late votes do not concern its leader.
+const ALL_HAVE_VOTED: u8 = 1;
+
 impl Coordinator {
     /// Returns the time after which `leader` counts as unresponsive, for work that takes
     /// `round_trip_count` round trips.
@@ -56,12 +59,15 @@ impl Coordinator {
         check_quorum(view, set, JointQuorum::for_write(level, set, self.policy()))
     }
 
-    /// Creates a round among the replicas in `set`. Nothing is sent.
-    pub fn new_round(&mut self, now: Now, set: &ReplicaSet) -> Round {
+    /// Creates a round among the replicas in `set`. Nothing is sent. `voters` are the replicas that
+    /// have already voted in the leader's term.
+    pub fn new_round(&mut self, now: Now, set: &ReplicaSet, voters: &[NodeId]) -> Round {
         let id = self.allocate_id();
         self.skew.record_send(id, now.at);
         let quorum = JointQuorum::for_write(Level::Linearizable, set, self.policy());
-        Round { id: request_id(id, 0), targets: Targets::new(set), quorum }
+        let flags =
+            if set.nodes().iter().all(|it| voters.contains(it)) { ALL_HAVE_VOTED } else { 0 };
+        Round { id: request_id(id, flags), targets: Targets::new(set), quorum }
     }
 
     /// Takes a sample of the clock and the round-trip time from a response to the round `id`.
@@ -78,6 +84,12 @@ impl Coordinator {
             self.track_unconfirmed(now, &round.targets, round.id, self.next_sequence, deadline);
             self.next_sequence += record_count;
         }
+    }
+
+    /// Handles a vote for a committed batch without involving its slot. Returns false if the slot needs it.
+    #[inline]
+    pub fn absorb_vote(&mut self, from: NodeId, id: RequestId) -> bool {
+        split_request_id(id).1 == ALL_HAVE_VOTED && self.unconfirmed.remove(from, id).is_some()
     }
 
     /// Handles the response to a round that has already ended.

@@ -31,6 +31,7 @@ mod pipelines;
 mod plain;
 mod retries;
 mod skew;
+mod speculation;
 mod stats;
 mod views;
 
@@ -47,6 +48,7 @@ use self::ops::OpState;
 pub use self::ops::OpTable;
 use self::retries::RetryTimers;
 use self::skew::ClockSkew;
+pub use self::speculation::Speculation;
 pub use self::stats::Stats;
 use super::account::Account;
 use super::catch_up::{CatchUp, PeerLag};
@@ -213,6 +215,12 @@ impl Coordinator {
         self.ops.count()
     }
 
+    /// Returns the memory of an operation, for prefetching.
+    #[inline]
+    pub fn op_memory(&self, id: OpId) -> Option<&impl Sized> {
+        self.ops.memory(id)
+    }
+
     /// Returns the bytes of keys, values and records held by in-flight operations.
     pub fn op_bytes(&self) -> usize {
         self.account.bytes()
@@ -358,6 +366,7 @@ impl Coordinator {
             }
             Some(OpState::Read(it)) => {
                 it.may_hedge = false;
+                it.require_values();
                 (it.request(), &mut it.targets, it.meta.token, it.attempt, PeerRequestKind::Read)
             }
             _ => return,

@@ -136,17 +136,30 @@ impl<T> OpTable<T> {
         self.values.get_mut(index as usize)?.as_mut()
     }
 
+    /// Returns the operation `id`.
     #[inline]
-    pub(super) fn get(&self, id: OpId) -> Option<&T> {
-        self.values.get(*self.window.get(self.offset(id)?)? as usize)?.as_ref()
+    pub fn get(&self, id: OpId) -> Option<&T> {
+        self.memory(id)?.as_ref()
     }
 
+    /// Returns the memory of the operation `id` without reading it, for prefetching.
+    #[inline]
+    pub fn memory(&self, id: OpId) -> Option<&Option<T>> {
+        self.values.get(*self.window.get(self.offset(id)?)? as usize)
+    }
+
+    /// Returns the oldest operation.
+    pub fn first(&self) -> Option<(OpId, &T)> {
+        self.ids().find_map(|id| Some((id, self.get(id)?)))
+    }
+
+    #[inline]
     fn offset(&self, id: OpId) -> Option<usize> {
         usize::try_from(id.0.checked_sub(self.first_id)?).ok()
     }
 
     /// Returns all IDs in the window, including those of completed operations.
-    pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<T> {
+    pub fn ids(&self) -> impl Iterator<Item = OpId> + use<T> {
         (self.first_id..self.first_id + self.window.len() as u64).map(OpId)
     }
 
@@ -158,7 +171,7 @@ impl<T> OpTable<T> {
 
     /// Drops the IDs before the oldest in-flight operation.
     #[inline]
-    pub(super) fn trim(&mut self) {
+    pub fn trim(&mut self) {
         while self.window.front() == Some(&VACANT) {
             self.window.pop_front();
             self.first_id += 1;
@@ -172,6 +185,6 @@ impl<T> OpTable<T> {
 impl OpTable<OpState> {
     /// Returns the deadline of the first operation. Later operations have later deadlines.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.ids().find_map(|id| self.get(id)).map(OpState::deadline)
+        self.first().map(|(_, op)| op.deadline())
     }
 }

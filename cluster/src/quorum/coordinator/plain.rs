@@ -38,9 +38,11 @@ impl Coordinator {
         };
         read.key.extend_from_slice(key);
         read.is_blocked = self.pipelines.push_read(&read.meta, id);
+        let mut adopted = None;
         match (kind, local) {
             (OpKind::Await(version), _) => read.awaited = Some(version),
-            (OpKind::Verify { pending, record }, Some(local)) if !read.is_blocked => {
+            (OpKind::Verify { pending, record, asked }, Some(local)) if !read.is_blocked => {
+                adopted = asked;
                 let rank =
                     expiry::rank_of(record.as_ref().map(|it| mutation::access_local(it)).as_ref());
                 let _ = self.clock.observe(rank.version.timestamp, now.wall);
@@ -58,7 +60,7 @@ impl Coordinator {
         if read.is_blocked
             || read.awaited.is_some()
             || quorum.next > 0
-            || !self.send_to_nearest(now, id)
+            || !self.send_to_nearest(now, id, adopted)
         {
             self.send(now, id);
         }
@@ -219,6 +221,9 @@ impl Coordinator {
             _ => return,
         }
         let progress = read.evaluate();
+        if read.lacks_value() {
+            self.send(now, id);
+        }
         self.on_read_progress(now, id, progress);
     }
 
@@ -264,7 +269,7 @@ impl Coordinator {
 
     /// Returns true if a record has expired. Fails if this node's clock is too far off to decide,
     /// because the expiry lies between its time and that of most other clocks.
-    fn is_expired(&self, now: Now, record: &Mutation<'_>) -> Result<bool, OpError> {
+    pub(super) fn is_expired(&self, now: Now, record: &Mutation<'_>) -> Result<bool, OpError> {
         let Some(expires_at) = record.expires_at else { return Ok(false) };
         let drift_max = self.config.drift_max;
         if expiry::is_expired(record, now.wall) {

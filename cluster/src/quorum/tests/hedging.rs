@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use super::script::{Script, found, record};
 use super::*;
+use crate::model::Version;
 use crate::mutation;
 
 /// Starts a read whose local record has version 5.
 fn read(script: &mut Script, level: Level, pending: u64) -> OpId {
     let pending = record(b"k", b"", pending).version;
     let record = Some(mutation::archive(&record(b"k", b"local", 5)));
-    script.begin(b"k", level, OpKind::Verify { pending, record })
+    script.begin(b"k", level, OpKind::Verify { pending, record, asked: None })
 }
 
 fn omitted(version: u64) -> ReplyKind {
@@ -77,4 +78,40 @@ fn nearest_peer_is_preferred() {
         script.assert_sent(Read, &peers[..1]);
         script.reply(peers[0], omitted(5), None);
     }
+}
+
+#[test]
+fn value_is_sent_again_only_if_newer() {
+    for (version, is_value_first) in [4, 5, 6].into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut script = Script::new(3);
+        let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+        let sent: Vec<_> = script.sent.iter().map(|it| (it.to[0].0, it.record().version)).collect();
+        assert_eq!(sent, [(2, Version::MAX), (1, Version::ZERO)]);
+        for is_value in [is_value_first, !is_value_first] {
+            assert!(script.results.is_empty());
+            if is_value {
+                script.reply(1, found(), Some(&record(b"k", b"5", 5)));
+            } else {
+                script.reply(2, omitted(version), None);
+            }
+        }
+        if version == 6 {
+            script.assert_sent(Read, &[3, 2]);
+            script.reply(2, found(), Some(&record(b"k", b"6", 6)));
+        }
+        assert_eq!(script.results[&op], text(&version.max(5).to_string()));
+    }
+}
+
+#[test]
+fn value_is_requested_elsewhere_after_a_failure() {
+    let mut script = Script::new(3);
+    let op = script.begin(b"k", Level::Quorum, OpKind::Read);
+    script.reply(2, omitted(5), None);
+    script.refuse(1, Reason::Failed);
+    script.assert_sent(Read, &[3, 2]);
+    script.reply(3, found(), None);
+    script.reply(2, found(), Some(&record(b"k", b"v", 5)));
+    assert_eq!(script.results[&op], text("v"));
 }

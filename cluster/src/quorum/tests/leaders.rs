@@ -110,7 +110,7 @@ fn sent_round(next: [u16; 3]) -> (Script, View, Round) {
     let mut script = Script::new(4);
     let set = ReplicaSet::joint(&[1, 2, 3].map(NodeId), &next.map(NodeId), 1);
     let view = View::clone(script.coordinator.view().unwrap());
-    let mut round = script.coordinator.new_round(script.now(), &set);
+    let mut round = script.coordinator.new_round(script.now(), &set, &[]);
     assert_eq!(round.take_unsent(&view)[..], *set.nodes());
     (script, view, round)
 }
@@ -154,5 +154,19 @@ fn batch_without_a_vote_counts_as_missed() {
         script.disconnect(3);
         assert_eq!(script.lag(3), (response != Some(true)).then_some(1));
         assert_eq!(script.coordinator.next_sequence(), 3);
+    }
+}
+
+#[test]
+fn late_vote_is_absorbed_unless_first_in_term() {
+    let nodes = [1, 2, 3].map(NodeId);
+    for voter_count in [2, 3] {
+        let (mut script, view, _) = sent_round([1, 2, 3]);
+        let set = ReplicaSet::joint(&nodes, &nodes, 1);
+        let mut round = script.coordinator.new_round(script.now(), &set, &nodes[..voter_count]);
+        round.take_unsent(&view);
+        assert!(!script.coordinator.absorb_vote(nodes[2], round.id), "the batch is open");
+        script.coordinator.on_batch_logged(script.now(), &round, 1);
+        assert_eq!(script.coordinator.absorb_vote(nodes[2], round.id), voter_count == 3);
     }
 }

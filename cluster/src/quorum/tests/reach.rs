@@ -78,7 +78,7 @@ fn busy_replicas_are_asked_again_together() {
             script.refuse(2, Reason::Epoch);
             script.run_for(Duration::from_millis(9));
         }
-        assert!(script.sent.len() <= 52, "{level:?}: {} requests", script.sent.len());
+        assert!(script.sent.len() <= 53, "{level:?}: {} requests", script.sent.len());
     }
 }
 

@@ -41,19 +41,27 @@ pub struct LookupStats {
 pub(crate) struct QueuedRequest {
     request: ReplicatedRequest,
     level: Level,
+    /// True if this core has computed the token with the key of the cluster that it has joined.
+    is_token_final: bool,
 }
 
 /// A request whose coordinator operation is in flight.
 pub(super) struct CoordinatedRequest {
-    request: ReplicatedRequest,
+    pub(super) request: ReplicatedRequest,
     path: Path,
     /// The version of a write that a leader has committed, and that waits for further replicas.
     committed: Option<Version>,
 }
 
+impl CoordinatedRequest {
+    pub(super) const fn new(request: ReplicatedRequest, path: Path) -> Self {
+        Self { request, path, committed: None }
+    }
+}
+
 impl QueuedRequest {
     pub(crate) fn job(job: Box<dyn Job>) -> Self {
-        Self { level: job.level(), request: ReplicatedRequest::Job(job) }
+        Self { level: job.level(), request: ReplicatedRequest::Job(job), is_token_final: false }
     }
 }
 
@@ -62,6 +70,7 @@ impl Replication {
     #[inline]
     pub(crate) fn enqueue_request(
         &mut self,
+        shards: &Shards,
         reply_to: ReplyTo,
         header: RequestHeader,
         args: &[&[u8]],
@@ -69,7 +78,9 @@ impl Replication {
         let request = self.pool.request(&self.account, reply_to, header, args);
         let request =
             ReplicatedRequest::Client { request, part: PartOutcome::Wait, out: self.pool.reply() };
-        self.enqueue(QueuedRequest { request, level: header.level });
+        self.prefetch_slot(header.token);
+        let is_token_final = shards.was_rekeyed() && matches!(reply_to, ReplyTo::Client(_));
+        self.enqueue(QueuedRequest { request, level: header.level, is_token_final });
     }
 
     /// Starts a request, unless it is invalid or must wait for earlier requests of its client.
@@ -77,7 +88,7 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        QueuedRequest { mut request, level }: QueuedRequest,
+        QueuedRequest { mut request, level, is_token_final }: QueuedRequest,
     ) {
         let key = request.key();
         if key.len() > KEY_BYTES_MAX {
@@ -85,7 +96,10 @@ impl Replication {
             let error = Error::KeyTooLarge { bytes: key.len(), max_bytes: KEY_BYTES_MAX };
             return self.finish(request, Err(error));
         }
-        if shards.was_rekeyed() && shards.token_key().token(key) != request.token() {
+        if !is_token_final
+            && shards.was_rekeyed()
+            && shards.token_key().token(key) != request.token()
+        {
             // The request was made before the node joined the cluster.
             return self.finish(request, Err(Error::not_applied(OpError::NoCluster)));
         }
@@ -112,17 +126,18 @@ impl Replication {
             let may_follow = level == Level::Quorum && self.config.quorums.write.is_none();
             match self.order.start(key, path, may_follow) {
                 Ok(taken) => path = taken,
-                Err(held) => return held.push_back(QueuedRequest { request, level }),
+                Err(held) => {
+                    return held.push_back(QueuedRequest { request, level, is_token_final });
+                }
             }
         }
         if path == Path::Leader {
             self.coordinator.stats_mut().started += 1;
             self.start_at_leader(now, request, path, awaited_level);
+        } else if path == Path::Read {
+            self.start_read(now, shards, request, level);
         } else {
-            if path == Path::Read {
-                kind = self.read_locally(now, shards, request.token(), request.key());
-            }
-            self.start_op(now, CoordinatedRequest { request, path, committed: None }, level, kind);
+            self.start_op(now, CoordinatedRequest::new(request, path), level, kind);
         }
     }
 
@@ -145,7 +160,7 @@ impl Replication {
         pending: CoordinatedRequest,
         level: Level,
         kind: OpKind,
-    ) {
+    ) -> OpId {
         let request = &pending.request;
         let op = self.coordinator.begin(
             now,
@@ -157,6 +172,7 @@ impl Replication {
         );
         self.traces.begin(now.at, SpanPart::Operation(op), request.name(), request.key());
         self.pending.push(op, pending);
+        op
     }
 
     fn start_at_leader(
@@ -258,7 +274,7 @@ impl Replication {
 
     /// Replies to a request that has started, and requeues the requests that were waiting for it.
     #[inline(always)]
-    fn complete_op(
+    pub(super) fn complete_op(
         &mut self,
         now: Now,
         op: OpId,

@@ -2,10 +2,12 @@
 
 use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::AntiEntropy;
+use gridkv_cluster::quorum::{OpId, split_request_id};
 use gridkv_cluster::wire::message::{
     self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
 };
 use gridkv_cluster::{Mutation, NodeId, Now, Token};
+use gridkv_storage::prefetch;
 
 use super::slots::{Address, ENVELOPE_ID, Sender};
 use super::{Replication, ReplicationOutput, replica_repair};
@@ -14,6 +16,8 @@ use crate::shards::Shards;
 
 /// The number of messages whose records are prefetched together.
 const BATCH_COUNT: usize = 32;
+/// The number of replies by which prefetching runs ahead.
+const PREFETCH_DISTANCE: u64 = 2;
 
 impl Replication {
     /// Handles the messages in the body of a peer's frame. Returns their number.
@@ -68,7 +72,10 @@ impl Replication {
                     self.drain(now, shards);
                 }
                 Message::Reply(reply, record) => {
-                    self.on_peer_reply(now, shards, from, reply, record.as_ref());
+                    self.prefetch_later_requests(reply);
+                    if !self.on_speculation_reply(now, shards, from, reply, record.as_ref()) {
+                        self.on_peer_reply(now, shards, from, reply, record.as_ref());
+                    }
                     if AntiEntropy::owns_request(reply.id) {
                         self.drain(now, shards);
                     } else if self.coordinator.has_outputs() {
@@ -79,6 +86,21 @@ impl Replication {
         }
         self.on_peer_requests(now, shards, (from, link), &requests)?;
         Ok(count)
+    }
+
+    /// Prefetches what the next replies will need, since they mostly arrive in the order of their IDs.
+    #[inline]
+    fn prefetch_later_requests(&self, reply: Reply) {
+        let (op, _) = split_request_id(reply.id);
+        let (near, far) = (OpId(op.0 + PREFETCH_DISTANCE), OpId(op.0 + 2 * PREFETCH_DISTANCE));
+        if let Some(read) = self.speculative.get(near) {
+            self.speculative.memory(far).into_iter().for_each(prefetch);
+            read.request.prefetch();
+        } else if let Some(pending) = self.pending.get(near) {
+            self.pending.memory(far).into_iter().for_each(prefetch);
+            self.coordinator.op_memory(near).into_iter().for_each(prefetch);
+            pending.request.prefetch();
+        }
     }
 
     fn on_peer_requests(

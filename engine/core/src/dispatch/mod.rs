@@ -10,6 +10,7 @@
 //! ```
 //!
 //! - `commands`: chooses the path of a `request`
+//! - `reads`: starts plain reads, speculatively if possible
 //! - `client_order`: keeps a client's requests in order across those paths
 //! - `slots`: slot leaders, their acceptors, and forwarding to them
 //! - `flush`: applies a cluster-wide flush to the local shards
@@ -38,11 +39,14 @@ mod incoming;
 mod outgoing;
 mod output;
 pub mod readiness;
+mod reads;
 mod replica_repair;
 mod replicas;
 mod request;
 mod slot_cleanup;
 mod slots;
+#[cfg(all(test, feature = "commands"))]
+mod tests;
 pub(crate) mod tombstone_gc;
 pub mod traces;
 mod watermarks;
@@ -66,6 +70,7 @@ use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
 use self::client_order::ClientOrder;
 use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
+use self::reads::SpeculativeRead;
 use self::slot_cleanup::SlotCleanup;
 use self::slots::Slots;
 use self::tombstone_gc::TombstoneGc;
@@ -145,6 +150,9 @@ pub struct Replication {
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
     pending: OpTable<CoordinatedRequest>,
+    speculative: OpTable<SpeculativeRead>,
+    /// Speculative reads that must start again as ordinary ones.
+    cancelled_reads: VecDeque<SpeculativeRead>,
     pub(crate) pool: RequestPool,
     batches: outgoing::Batches,
     /// Operations to start for writes that a leader has committed.
@@ -207,6 +215,8 @@ impl Replication {
             announced_at: None,
             queued: VecDeque::new(),
             pending: OpTable::new(0),
+            speculative: OpTable::new(0),
+            cancelled_reads: VecDeque::new(),
             pool: RequestPool::default(),
             batches: outgoing::Batches::default(),
             awaiting: Vec::new(),
@@ -247,7 +257,7 @@ impl Replication {
 
     /// Returns the number of requests that wait for replicas or for a leader.
     pub fn request_count(&self) -> usize {
-        self.coordinator.op_count() + self.slots.request_count
+        self.coordinator.op_count() + self.speculative.count() + self.slots.request_count
     }
 
     /// Returns true if a vote is waiting for a write-ahead log.
@@ -262,7 +272,9 @@ impl Replication {
 
     /// Returns true if no request is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.queued.is_empty() && self.pending.count() == 0 && self.slots.is_idle()
+        self.queued.is_empty()
+            && self.pending.count() + self.speculative.count() == 0
+            && self.slots.is_idle()
     }
 
     /// Returns when to call [`Replication::run_iteration`] if no event arrives first.
@@ -271,6 +283,7 @@ impl Replication {
         let deadlines = [
             has_work.then_some(Instant::ZERO),
             self.coordinator.poll_timeout(),
+            self.speculative.first().map(|(_, read)| read.speculation.hedge_at),
             self.anti_entropy.poll_timeout(),
             self.slots.next_deadline(),
             self.watermarks.next_deadline(),
@@ -290,7 +303,7 @@ impl Replication {
 
     #[inline]
     pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
-        self.completed.pop_front()
+        pop_front(&mut self.completed)
     }
 
     /// Returns a new version for a write by the node itself.
@@ -368,7 +381,7 @@ impl Replication {
         if is_timed_out {
             self.coordinator.handle_timeout(now);
         }
-        if is_timed_out || was_paused {
+        if self.expire_speculations(now) || is_timed_out || was_paused {
             self.drain(now, shards);
         }
         is_timed_out
@@ -420,6 +433,10 @@ impl Replication {
         self.assert_drained();
         self.on_slot_messages_lost(now, shards, node);
         self.coordinator.on_lost(now, node);
+        self.cancel_speculations(|it| it.peer == node);
+        if !self.cancelled_reads.is_empty() {
+            self.coordinator.on_peer_overdue(node);
+        }
         self.anti_entropy.on_peer_lost(node);
         self.drain(now, shards);
     }
@@ -516,6 +533,7 @@ impl Replication {
         // A node that is too slow to lead must still be repaired.
         view.suspected.extend(self.slots.avoided.keys());
         self.coordinator.on_view(now, view);
+        self.cancel_speculations(|_| true);
         self.expedite_slots(now);
     }
 
@@ -551,7 +569,9 @@ impl Replication {
                     token,
                     &mutation,
                 );
-            } else if let Some(queued) = self.queued.pop_front() {
+            } else if let Some(read) = self.cancelled_reads.pop_front() {
+                self.restart_read(now, shards, read, None);
+            } else if let Some(queued) = pop_front(&mut self.queued) {
                 self.start_request(now, shards, queued);
             } else if let Some((pending, level, kind)) = self.awaiting.pop() {
                 self.start_op(now, pending, level, kind);
@@ -608,6 +628,16 @@ impl Replication {
         assert!(self.local_replies.is_empty());
         assert!(self.queued.is_empty(), "all queued requests have started");
     }
+}
+
+/// Removes the first item. An empty queue restarts at the beginning of its buffer, which is more likely
+/// to be in the CPU cache.
+#[inline(always)]
+pub(crate) fn pop_front<T>(queue: &mut VecDeque<T>) -> Option<T> {
+    if queue.is_empty() {
+        queue.clear();
+    }
+    queue.pop_front()
 }
 
 /// Returns the shard of `node` that owns `token`, or `None` if the node is not a member.

@@ -98,7 +98,7 @@ impl Replication {
     }
 
     #[inline]
-    fn send_request(
+    pub(super) fn send_request(
         &mut self,
         node: NodeId,
         token: Token,

@@ -82,7 +82,11 @@ impl Replication {
             token,
             key,
         );
-        reply.map_or(OpKind::Read, |(pending, record)| OpKind::Verify { pending, record })
+        reply.map_or(OpKind::Read, |(pending, record)| OpKind::Verify {
+            pending,
+            record,
+            asked: None,
+        })
     }
 
     /// Passes a replica's reply to its coordinator.

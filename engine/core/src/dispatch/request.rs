@@ -2,6 +2,7 @@
 
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::{ClientId, Level};
+use gridkv_storage::prefetch;
 
 use super::client_order::OrderingKey;
 use crate::job::{Access, Job};
@@ -76,6 +77,15 @@ impl ReplicatedRequest {
         match self {
             Self::Client { request, .. } => request.key(),
             Self::Job(job) => job.key(),
+        }
+    }
+
+    /// Prefetches the memory that is needed to complete the request.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        if let Self::Client { request, out, .. } = self {
+            prefetch(&**request);
+            prefetch(&out[..]);
         }
     }
 

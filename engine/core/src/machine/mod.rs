@@ -243,7 +243,7 @@ impl Core {
     #[inline]
     #[must_use]
     pub fn poll_output(&mut self) -> Option<CoreOutput> {
-        self.outputs.pop_front()
+        crate::dispatch::pop_front(&mut self.outputs)
     }
 
     /// Posts batches to other cores, identified by index. If `post` returns a batch because the

@@ -127,7 +127,7 @@ impl Core {
         }
 
         if let Some(replication) = &mut self.replication {
-            return replication.enqueue_request(reply_to, header, args);
+            return replication.enqueue_request(&self.shards, reply_to, header, args);
         }
         let request = Request::new(&self.request_memory, reply_to, header, args);
         let waits = self.shards.take_waits();

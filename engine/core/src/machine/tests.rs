@@ -28,12 +28,12 @@ pub(crate) fn token_key() -> TokenKey {
     TokenKey::new([1; TokenKey::BYTES])
 }
 
-fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
+pub(crate) fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     (table::lookup(&args).unwrap(), args)
 }
 
-fn header(command: &'static Command, key: &[u8]) -> RequestHeader {
+pub(crate) fn header(command: &'static Command, key: &[u8]) -> RequestHeader {
     RequestHeader {
         command,
         protocol: Protocol::Resp2,

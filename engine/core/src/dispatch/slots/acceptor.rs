@@ -220,10 +220,13 @@ impl SlotDriver<'_> {
 
     /// Merges records from another replica's store.
     pub(super) fn merge_records(&mut self, records: Records<'_>) -> Result {
-        let records = self.index(records)?;
+        self.merge_indexed(&self.index(records)?)
+    }
+
+    fn merge_indexed(&mut self, records: &[(Token, Mutation<'_>)]) -> Result {
         self.observe(records.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default())?;
         let horizon = self.view.topology.gc.horizon();
-        self.shard().merge_all(records.into_iter(), horizon)
+        self.shard().merge_all(records.iter().copied(), horizon)
     }
 
     /// Returns true if this replica has the witnesses or newer records (R2).
@@ -234,10 +237,11 @@ impl SlotDriver<'_> {
         if records.is_empty() {
             return Ok(true);
         }
+        let records = self.index(records)?;
         if has_values {
-            self.merge_records(records)?;
+            self.merge_indexed(&records)?;
         }
-        for (token, witness) in self.index(records)? {
+        for (token, witness) in records {
             let key = Key { bytes: witness.key, token };
             if !has_values && self.shard().stored_version(key)? < witness.version {
                 return Ok(false);

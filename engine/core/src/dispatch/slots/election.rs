@@ -38,7 +38,9 @@ impl SlotDriver<'_> {
         if let Some(index) = waiting.find(|index| groups[*index].origin == origin) {
             groups.remove(index);
         }
-        let (excluded, commands) = (excluded.bytes().to_vec(), commands.bytes().to_vec());
+        let mut buffer = || if commands.is_empty() { Vec::new() } else { self.node.pool.reply() };
+        let (results, mut packed) = (buffer(), buffer());
+        packed.extend_from_slice(commands.bytes());
         groups.push_back(PendingGroup {
             sender,
             origin,
@@ -46,11 +48,11 @@ impl SlotDriver<'_> {
             deadline,
             needs_receipt,
             needs_space,
-            excluded,
-            commands,
+            excluded: excluded.bytes().to_vec(),
+            commands: packed,
             command_count,
             run_count: 0,
-            results: Vec::new(),
+            results,
             has_receipt: false,
         });
     }
@@ -126,7 +128,8 @@ impl SlotDriver<'_> {
             self.raise_promise(term);
             let first_round = self.new_round(Phase::Prepare(Vec::new()));
             let current = Current::Fetched(Default::default());
-            self.state.leader = Some(Leader { term, first_round, current, ..Leader::default() });
+            self.state.leader =
+                Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
             self.send_round(false);
         }
         Ok(true)
@@ -214,7 +217,7 @@ impl SlotDriver<'_> {
     /// Ends the term if it has been superseded (C1).
     #[inline]
     pub(super) fn check_term(&mut self) {
-        let Some(Leader { term, is_serving, .. }) = self.state.leader else { return };
+        let Some(&Leader { term, is_serving, .. }) = self.state.leader.as_deref() else { return };
         let promised = self.state.head.promised;
         if term.epoch != self.replicas.epoch() {
             self.end_term(Decline::Failed(OpError::Refused(Reason::Epoch)));

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::{Decline, Head, HeadState, Message};
 use gridkv_cluster::quorum::{OpError, OpId, admit_anti_entropy};
@@ -14,11 +15,10 @@ use gridkv_cluster::wire::message::{
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Token, mutation, probe};
 use gridkv_storage::prefetch;
 use rkyv::util::AlignedVec;
-use smallvec::SmallVec;
 
 use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Sender};
-use super::state::{Periodic, SlotRequest, SlotState, Work};
+use super::state::{SlotRequest, SlotState, Work};
 use crate::dispatch::{PeerShard, Replication, ReplicationOutput};
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -33,19 +33,6 @@ const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
 const SPARE_WORK_COUNT_MAX: usize = 1_024;
 /// The number of slots whose state and records are prefetched together.
 const PREFETCH_COUNT: usize = 16;
-
-impl Periodic {
-    fn insert(&mut self, slot: Slot, is_listed: &mut bool, due_at: Instant) {
-        if !std::mem::replace(is_listed, true) {
-            self.slots.push(slot);
-            self.due_at.get_or_insert(due_at);
-        }
-    }
-
-    fn take_due(&mut self, now: Instant) -> Option<Vec<Slot>> {
-        self.due_at.take_if(|at| *at <= now).map(|_| std::mem::take(&mut self.slots))
-    }
-}
 
 impl SlotState {
     const fn needs_maintenance(&self) -> bool {
@@ -105,9 +92,9 @@ impl Replication {
 
     /// Has every head checked against a new placement.
     pub(in crate::dispatch) fn watch_all_heads(&mut self, now: Now) {
-        for (slot, state) in Slot::all().zip(&mut self.slots.table) {
-            if let Some(state) = state {
-                self.slots.watched.insert(slot, &mut state.is_watched, now.at);
+        for (slot, state) in Slot::all().zip(&self.slots.table) {
+            if state.is_some() {
+                self.slots.watched.insert(slot, || now.at);
             }
         }
     }
@@ -140,6 +127,11 @@ impl Replication {
         driver.check_term();
         event(&mut driver);
         driver.advance();
+        if state.needs_maintenance() {
+            self.slots.watched.insert(slot, || now.at + MAINTENANCE_INTERVAL);
+        } else if replicas.nodes().contains(&local) {
+            self.slots.watched.remove(slot);
+        }
         self.put_back(now, shards, slot, state, work);
     }
 
@@ -158,15 +150,15 @@ impl Replication {
             work.disk.tickets.drain(..).for_each(|ticket| shards.release(ticket));
         }
         work.is_runnable = false;
-        if !work.is_idle() {
+        if work.is_idle() {
+            self.slots.active.remove(slot);
+            if self.slots.spare.len() < SPARE_WORK_COUNT_MAX {
+                work.reset();
+                self.slots.spare.push(work);
+            }
+        } else {
             state.work = Some(work);
-            self.slots.active.insert(slot, &mut state.is_active, now.at + TICK_INTERVAL);
-        } else if self.slots.spare.len() < SPARE_WORK_COUNT_MAX {
-            work.reset();
-            self.slots.spare.push(work);
-        }
-        if state.needs_maintenance() {
-            self.slots.watched.insert(slot, &mut state.is_watched, now.at + MAINTENANCE_INTERVAL);
+            self.slots.active.insert(slot, || now.at + TICK_INTERVAL);
         }
         *self.slots.entry(slot) = Some(state);
     }
@@ -253,22 +245,40 @@ impl Replication {
         true
     }
 
-    /// Prefetches the state of `slots` and the records that their open batches replace.
-    fn prefetch_slots(&self, shards: &Shards, slots: impl Iterator<Item = Slot> + Clone) {
-        let states = slots.filter_map(|slot| self.slots.get(slot));
-        states.clone().for_each(prefetch);
-        let mut tokens = SmallVec::<[Token; PREFETCH_COUNT]>::new();
-        for state in states {
+    /// Prefetches what a new request needs to know about its slot.
+    #[inline]
+    pub(in crate::dispatch) fn prefetch_slot(&self, token: Token) {
+        self.slots.get(token.slot()).into_iter().for_each(prefetch);
+    }
+
+    /// Prefetches the state of up to [`PREFETCH_COUNT`] slots, their first requests, and the records
+    /// that their open batches replace. Each pass follows the pointers that the previous one loaded.
+    fn prefetch_slots(&self, shards: &Shards, slots: impl Iterator<Item = Slot>) {
+        let Some(view) = self.coordinator.view() else { return };
+        let mut states = ArrayVec::<_, PREFETCH_COUNT>::new();
+        for slot in slots {
+            prefetch(view.placement.replica_set(slot.first()));
+            states.extend(self.slots.get(slot));
+        }
+        states.iter().copied().for_each(prefetch);
+        let mut tokens = ArrayVec::<_, PREFETCH_COUNT>::new();
+        for state in &states {
             prefetch(state.head.buffer());
+            state.leader.as_deref().into_iter().for_each(prefetch);
             state.work.as_deref().into_iter().for_each(prefetch);
             tokens.extend(state.head.tokens().next());
         }
+        let work = states.iter().filter_map(|state| state.work.as_deref());
+        for work in work.clone() {
+            work.groups.front().into_iter().for_each(prefetch);
+            work.origin.requests.front().into_iter().for_each(prefetch);
+        }
         shards.prefetch(&tokens);
+        work.filter_map(|it| it.origin.requests.front()).for_each(|it| it.request.prefetch());
     }
 
     fn tick_slot(&mut self, now: Now, shards: &mut Shards, slot: Slot) {
         let Some(state) = self.slots.entry(slot) else { return };
-        state.is_active = false;
         if state.work.is_some() {
             self.with_slot(now, shards, slot, |driver| {
                 driver.work.reservation.take_if(|(_, until)| *until <= now.at);
@@ -284,12 +294,10 @@ impl Replication {
             && is_replica
             && !state.needs_maintenance()
         {
-            state.is_watched = false;
             return;
         }
 
         self.with_slot(now, shards, slot, |driver| {
-            driver.state.is_watched = false;
             match driver.maintain_head() {
                 Ok(()) => {}
                 // The next visit tries again.
@@ -345,14 +353,11 @@ impl Replication {
         mut bytes: &[u8],
     ) -> Result<(), DecodeError> {
         let mut needs_sample = sender.reply_to != Address::Local;
-        let mut entries = SmallVec::<[_; PREFETCH_COUNT]>::new();
+        let mut entries = ArrayVec::<_, PREFETCH_COUNT>::new();
         while !bytes.is_empty() {
             entries.clear();
-            while !bytes.is_empty() && entries.len() < PREFETCH_COUNT {
-                entries.push(unpack_entry(&mut bytes).ok_or(DecodeError)?);
-            }
-            self.prefetch_slots(shards, entries.iter().map(|(slot, ..)| *slot));
-            for &(slot, id, ref message) in &entries {
+            while !bytes.is_empty() && !entries.is_full() {
+                let (slot, id, message) = unpack_entry(&mut bytes).ok_or(DecodeError)?;
                 if matches!(
                     message,
                     Message::Accepted
@@ -361,18 +366,30 @@ impl Replication {
                         | Message::Refused(_)
                 ) && std::mem::take(&mut needs_sample)
                 {
-                    self.coordinator.sample_response(now, sender.node, id);
-                    // After a pause of this process, every reply seems slow.
-                    if self.coordinator.is_slow(sender.node)
-                        && now.at > self.resumed_at + self.config.request_timeout
-                    {
-                        self.avoid_leader(now, sender.node);
-                    }
+                    self.sample_voter(now, sender.node, id);
                 }
+                if !matches!(message, Message::Accepted)
+                    || !self.coordinator.absorb_vote(sender.node, id)
+                {
+                    entries.push((slot, id, message));
+                }
+            }
+            self.prefetch_slots(shards, entries.iter().map(|(slot, ..)| *slot));
+            for &(slot, id, ref message) in &entries {
                 self.on_slot_message(now, shards, sender, slot, id, message);
             }
         }
         Ok(())
+    }
+
+    /// Measures the round trip of a vote, and avoids its sender as a leader if it is slow.
+    fn sample_voter(&mut self, now: Now, node: NodeId, id: u64) {
+        self.coordinator.sample_response(now, node, id);
+        // After a pause of this process, every reply seems slow.
+        if self.coordinator.is_slow(node) && now.at > self.resumed_at + self.config.request_timeout
+        {
+            self.avoid_leader(now, node);
+        }
     }
 
     fn on_slot_message(
@@ -410,7 +427,7 @@ impl Replication {
         shards: &mut Shards,
         node: NodeId,
     ) {
-        for slot in self.slots.active.slots.clone() {
+        for slot in self.slots.active.iter().collect::<Vec<_>>() {
             self.with_slot(now, shards, slot, |driver| {
                 driver.work.round.iter_mut().for_each(|round| round.votes.on_lost(node));
                 driver.give_up_on(node);

@@ -30,6 +30,8 @@ type Result<T = ()> = std::result::Result<T, RecordError>;
 impl SlotDriver<'_> {
     /// Executes waiting groups and starts their round. Returns false if they have to wait.
     pub(super) fn start_batch(&mut self) -> Result<bool> {
+        assert!(self.leader().is_serving, "commands run only after the opening batch (C2)");
+        assert_eq!(self.work.executed_count, 0, "a leader has one batch in flight (C3)");
         if !self.check_eligible() {
             return Ok(true);
         }

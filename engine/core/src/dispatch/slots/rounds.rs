@@ -26,7 +26,8 @@ type Result<T = ()> = std::result::Result<T, RecordError>;
 impl SlotDriver<'_> {
     /// Creates a round without sending it, and returns its ID.
     pub(super) fn new_round(&mut self, phase: Phase) -> u64 {
-        let votes = self.node.coordinator.new_round(self.now, self.replicas);
+        let voters = self.state.leader.as_ref().map_or(&[][..], |it| &it.voters);
+        let votes = self.node.coordinator.new_round(self.now, self.replicas, voters);
         self.work.round.insert(InFlight { votes, phase, started: self.now }).votes.id
     }
 
@@ -37,6 +38,15 @@ impl SlotDriver<'_> {
         batch: &Batch<'_>,
         records: &[(Token, Mutation<'_>)],
     ) -> Result {
+        assert_eq!(
+            ballot.term, self.state.head.promised,
+            "a superseded leader proposes nothing (C1)"
+        );
+        assert_eq!(
+            self.leader().is_serving,
+            ballot.sequence > 0,
+            "a term starts with its opening batch (C2)"
+        );
         let vote = self.accept(ballot, batch, records)?;
         // The new batch implies the commit of its predecessor.
         self.work.committed = None;
@@ -307,6 +317,8 @@ impl SlotDriver<'_> {
                     results: List::new(&group.results),
                 },
             );
+            self.node.pool.recycle_reply(group.commands);
+            self.node.pool.recycle_reply(group.results);
         }
     }
 

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use gridkv_cluster::anti_entropy::Digest;
 use gridkv_cluster::leader::{Ballot, Head, Lease, LeaseGrant, Message, Route, Term};
 use gridkv_cluster::quorum::{Level, OpError, OpId, Round, SlotStatus, View};
+use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::Leadership;
 use gridkv_cluster::{Instant, NodeId, Now, Slot, Token, Version, WallTime};
@@ -38,7 +39,7 @@ pub(in crate::dispatch) struct Slots {
     pub(super) deferred: Vec<Slot>,
     /// The work done by commands in this iteration, in the units of the work budget.
     pub(super) spent: usize,
-    /// The slots that had work since their timeouts were last checked.
+    /// The slots that have work in flight.
     pub(super) active: Periodic,
     /// The slots whose heads may need to be settled, written or trimmed.
     pub(super) watched: Periodic,
@@ -66,8 +67,34 @@ pub(in crate::dispatch) struct Slots {
 /// Slots that are visited together by a timer, which runs only while there are any.
 #[derive(Default)]
 pub(super) struct Periodic {
-    pub(super) slots: Vec<Slot>,
+    slots: SlotSet,
+    count: usize,
     pub(super) due_at: Option<Instant>,
+}
+
+impl Periodic {
+    #[inline]
+    pub(super) fn insert(&mut self, slot: Slot, due_at: impl FnOnce() -> Instant) {
+        self.count += usize::from(self.slots.set(slot, true));
+        self.due_at.get_or_insert_with(due_at);
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, slot: Slot) {
+        self.count -= usize::from(self.slots.set(slot, false));
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Slot> {
+        self.slots.iter().take(self.count)
+    }
+
+    /// Removes and returns all slots if their timer has expired.
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<Vec<Slot>> {
+        self.due_at.take_if(|at| *at <= now)?;
+        let slots: Vec<_> = self.iter().collect();
+        slots.iter().for_each(|slot| self.remove(*slot));
+        Some(slots)
+    }
 }
 
 /// Buffers for building a batch.
@@ -87,12 +114,10 @@ pub(super) struct SlotState {
     pub(super) accepted_at: Instant,
     /// True if the head differs from its copy in the write-ahead log.
     pub(super) is_dirty: bool,
-    pub(super) is_active: bool,
-    pub(super) is_watched: bool,
     /// The promised leader keeps the slot until then, even if it is not the preferred one.
     pub(super) tenure_ends_at: Instant,
     pub(super) grant: LeaseGrant,
-    pub(super) leader: Option<Leader>,
+    pub(super) leader: Option<Box<Leader>>,
     /// The last ballot that this process proposed and never declared committed.
     pub(super) abandoned: Ballot,
     /// The node that last led for this core, and the time until which it is asked first.
@@ -276,6 +301,9 @@ impl Work {
     #[inline]
     pub(super) fn reset(&mut self) {
         (self.needs_tombstones, self.has_lost_election) = (false, false);
+        // Both are empty. This makes the next slot use the same cache lines.
+        self.origin.requests.clear();
+        self.groups.clear();
         self.origin.requests.shrink_to(SPARE_LEN_MAX);
         if self.witnesses.capacity() + self.keys.capacity() > SPARE_LEN_MAX * SPARE_LEN_MAX {
             (self.witnesses, self.keys) = (Vec::new(), Vec::new());
@@ -325,13 +353,13 @@ impl Slots {
 
     /// Returns the heads whose batches have an unknown fate.
     pub(in crate::dispatch) fn unsettled(&self) -> impl Iterator<Item = &Head> {
-        let heads = self.watched.slots.iter().filter_map(|slot| Some(&self.get(*slot)?.head));
+        let heads = self.watched.iter().filter_map(|slot| Some(&self.get(slot)?.head));
         heads.filter(|head| head.unsettled_since().is_some())
     }
 
     /// Returns true if no client of any node waits for this core.
     pub(in crate::dispatch) fn is_idle(&self) -> bool {
-        let mut work = self.active.slots.iter().filter_map(|slot| self.get(*slot)?.work.as_ref());
+        let mut work = self.active.iter().filter_map(|slot| self.get(slot)?.work.as_ref());
         self.request_count == 0 && work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 

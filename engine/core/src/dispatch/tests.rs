@@ -1,0 +1,241 @@
+//! Counts the allocations and messages of requests on three nodes. Faults are covered in `tests/sim`.
+
+use std::rc::Rc;
+
+use gridkv_cluster::quorum::QuorumConfig;
+use gridkv_cluster::topology::placement::Placement;
+use gridkv_cluster::topology::{Change, Member, Topology};
+use gridkv_cluster::wire::message::{self, Message, PeerRequestKind};
+use gridkv_cluster::{Mutation, TokenKey};
+use gridkv_storage::{MemoryStorage, Options, Tombstones};
+
+use super::*;
+use crate::clock::ManualClock;
+use crate::machine::tests::{header, parse, store_options, token_key};
+use crate::machine::{Core, CoreOutput, CoreSetup};
+use crate::reply_to::{LinkId, ReplySlot};
+use crate::request::RequestHeader;
+use crate::shard::ShardOptions;
+use crate::shards::Layout;
+
+const CONFIG: Config = Config {
+    request_timeout: Duration::from_secs(2),
+    quorums: QuorumConfig { write: None, read: None },
+    drift_max: Duration::from_millis(500),
+    has_read_leases: false,
+    op_count_max: 1 << 16,
+    op_bytes_max: 1 << 24,
+};
+
+fn cluster_state() -> ClusterState {
+    let member = |id: u16| Member {
+        id: id.into(),
+        node: 0,
+        key: [0; 32],
+        client_endpoint: None,
+        name: id.to_string(),
+        address: ([127, 0, 0, 1], id).into(),
+        zone: String::new(),
+        weight: 4,
+        ring_seed: id.into(),
+        shard_count: 1,
+        store: 1,
+        version: gridkv_cluster::wire::VERSION,
+    };
+    let first = Topology::bootstrap(7, [1; TokenKey::BYTES], 3, member(1));
+    let mut topology =
+        (2..=3).fold(first, |it, id| it.apply(&Change::Join(member(id))).unwrap().unwrap());
+    for run in &mut topology.slots {
+        (run.current, run.next) = ((1..=3).collect(), Default::default());
+    }
+    ClusterState {
+        local: None,
+        alive: (1..=3).map(NodeId).collect(),
+        suspected: BTreeSet::new(),
+        stopping: BTreeSet::new(),
+        replica_state: ReplicaState::Serving,
+        has_restarted: false,
+        is_collecting: false,
+        placement: Arc::new(Placement::new(&topology)),
+        topology: Arc::new(topology),
+    }
+}
+
+/// Nodes 1 to 3. Clients connect to the first.
+struct Trio {
+    cores: [Core; 3],
+    now: Now,
+    replies: String,
+    /// The number of plain reads that were sent to peers.
+    read_count: usize,
+    /// The node that receives nothing.
+    frozen: Option<u16>,
+}
+
+impl Trio {
+    fn new() -> Self {
+        let now = Now::new(Instant::ZERO + Duration::from_secs(1), WallTime::from_millis(1 << 40));
+        let cores = [1, 2, 3].map(|node| {
+            let options =
+                Options { tombstones: Tombstones::Keep, ..store_options(ShardRange::new(0, 1)) };
+            let mut core = Core::new(CoreSetup {
+                id: 0,
+                layout: Layout { core_count: 1, shard_count: 1 },
+                stores: vec![Box::new(MemoryStorage::new(&options))],
+                shards: ShardOptions::new(token_key(), 1 << 20),
+                waiting_bytes_max: usize::MAX,
+                clock: Rc::new(ManualClock::default()),
+                replication: Some(ReplicationSetup {
+                    config: CONFIG,
+                    repair_interval: Duration::from_secs(3_600),
+                    section_slots: 16_384,
+                    migration_rate: None,
+                    sync_log_bytes: 1 << 20,
+                    seed: node.into(),
+                }),
+            });
+            let state = ClusterState { local: Some(NodeId(node)), ..cluster_state() };
+            core.with_replication(|it, shards| it.on_state(now, shards, state));
+            core
+        });
+        let mut trio = Self { cores, now, replies: String::new(), read_count: 0, frozen: None };
+        (0..100).for_each(|_| trio.advance(20));
+        trio
+    }
+
+    /// Sends a pipeline, and returns the replies that arrive within a millisecond.
+    fn run(&mut self, level: Level, lines: &[impl AsRef<str>]) -> &str {
+        self.replies.clear();
+        self.read_count = 0;
+        for line in lines {
+            let mut parsed = None;
+            allocation_counter::opt_out(|| {
+                let (command, args) = parse(line.as_ref());
+                parsed = Some((RequestHeader { level, ..header(command, args[1]) }, args));
+            });
+            let (header, args) = parsed.unwrap();
+            let reply_to = ReplyTo::Client(ReplySlot { connection: 0, sequence: 0 });
+            self.cores[0].forward_or_queue(header, &args, reply_to);
+        }
+        self.advance(1);
+        &self.replies
+    }
+
+    /// Lets time pass, and then delivers messages until there are none.
+    fn advance(&mut self, millis: u64) {
+        let step = Duration::from_millis(millis);
+        self.now = Now::new(self.now.at + step, self.now.wall + step);
+        for core in &mut self.cores {
+            core.shards.set_now(self.now.wall);
+            core.run_iteration(self.now);
+            core.with_replication(|it, shards| it.run_iteration(self.now, shards));
+        }
+        while let Some((from, output)) =
+            (1..).zip(&mut self.cores).find_map(|(node, it)| Some((node, it.poll_output()?)))
+        {
+            match output {
+                CoreOutput::Replication(output) => self.deliver(from, output),
+                CoreOutput::ReplyPart(_, PartOutcome::Reply, bytes) => {
+                    self.replies.push_str(str::from_utf8(&bytes).unwrap());
+                    self.cores[0].recycle_reply(bytes);
+                }
+                _ => panic!("a request has failed"),
+            }
+        }
+    }
+
+    fn deliver(&mut self, from: u16, output: ReplicationOutput) {
+        let mut body = Vec::new();
+        let (to, body) = match output {
+            ReplicationOutput::PeerRequests { to, messages, .. } => (to.node.0, messages),
+            ReplicationOutput::PeerReplies { link, messages, .. } => (link.0 as u16, messages),
+            ReplicationOutput::PeerRequest { to, request, mutation } => {
+                message::push_request(request, &mutation, &mut body);
+                (to.node.0, body)
+            }
+            ReplicationOutput::PeerReply { link, reply, record } => {
+                message::push_reply(reply, record.as_deref().unwrap_or_default(), &mut body);
+                (link.0 as u16, body)
+            }
+            _ => return,
+        };
+        let is_read = |it: &Message<'_>| {
+            matches!(it, Message::PeerRequest(PeerRequest { kind: PeerRequestKind::Read, .. }, _))
+        };
+        self.read_count += message::read(&body).flatten().filter(is_read).count();
+        if self.frozen != Some(to) {
+            self.cores[usize::from(to) - 1].with_replication(|it, shards| {
+                it.on_peer_clock(self.now, NodeId(from), self.now.wall);
+                it.on_messages(self.now, shards, NodeId(from), LinkId(from.into()), &body).unwrap();
+            });
+        }
+    }
+
+    /// Writes the key `k` on one node only.
+    fn store(&mut self, node: usize, value: Option<&[u8]>) {
+        let version = self.cores[0].with_replication(|it, _| it.next_version(self.now)).unwrap();
+        let token = token_key().token(b"k");
+        let record = (token, Mutation::new(b"k", value, version));
+        self.cores[node - 1]
+            .shards
+            .by_token(token)
+            .merge_all([record].into_iter(), Version::ZERO)
+            .unwrap();
+    }
+}
+
+/// Two thirds of the keys have their leader on another node.
+#[test]
+fn allocations_are_per_frame_not_per_request() {
+    let mut trio = Trio::new();
+    for (level, pattern) in [
+        (Level::Quorum, "SET key# 100"),
+        (Level::Quorum, "GET key#"),
+        (Level::All, "GET key#"),
+        (Level::Linearizable, "GET key#"),
+        (Level::Quorum, "INCR key#"),
+        (Level::Quorum, "SET key# 100"),
+        (Level::Quorum, "INCR a"),
+        (Level::Quorum, "INCR {a}#"),
+    ] {
+        let lines: Vec<_> = (100..500).map(|it| pattern.replace('#', &it.to_string())).collect();
+        let mut run = || assert!(trio.run(level, &lines).lines().count() >= lines.len());
+        let count =
+            (0..8).map(|_| allocation_counter::measure(&mut run).count_total).min().unwrap();
+        assert!(count < 100, "400 times {pattern} at {level:?}: {count} allocations");
+    }
+}
+
+#[test]
+fn speculative_read_returns_newest_with_one_message() {
+    let mut trio = Trio::new();
+    for node in [1, 2] {
+        for (value, expected) in [(Some(&b"v"[..]), "$1\r\nv\r\n"), (None, "$-1\r\n")] {
+            trio.store(node, value);
+            assert_eq!(trio.run(Level::Quorum, &["GET k"]), expected);
+            assert_eq!(trio.read_count, 1);
+            assert_eq!(trio.run(Level::Quorum, &["GET k"]), expected);
+        }
+    }
+    let stats = trio.cores[0].replication.as_ref().unwrap().coordinator.stats();
+    assert_eq!((stats.started, stats.read_repairs), (8, 4));
+}
+
+#[test]
+fn speculative_read_survives_a_silent_peer() {
+    for is_noticed in [false, true] {
+        let mut trio = Trio::new();
+        // This measures the current round trips.
+        trio.run(Level::All, &["GET k"]);
+        trio.store(3, Some(b"v"));
+        trio.frozen = Some(2);
+        assert_eq!(trio.run(Level::Quorum, &["GET k"]), "");
+        assert!(!trio.cores[0].is_idle());
+        assert!(trio.cores[0].poll_timeout().unwrap() <= trio.now.at + Duration::from_millis(5));
+        if is_noticed {
+            trio.cores[0].with_replication(|it, shards| it.on_lost(trio.now, shards, NodeId(2)));
+        }
+        trio.advance(if is_noticed { 0 } else { 5 });
+        assert_eq!((&*trio.replies, trio.read_count), ("$1\r\nv\r\n", 2));
+    }
+}
