@@ -218,6 +218,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "a slot is reserved",
     "a plain write needs a leader",
     "a plain read meets an open batch",
+    "a speculative read is not confirmed",
     "a deletion supersedes a write that it did not see",
 ];
 

@@ -135,11 +135,11 @@ impl Trio {
         {
             match output {
                 CoreOutput::Replication(output) => self.deliver(from, output),
-                CoreOutput::ReplyPart(_, PartOutcome::Reply, bytes) => {
+                CoreOutput::ReplyPart(_, _, bytes) => {
                     self.replies.push_str(str::from_utf8(&bytes).unwrap());
                     self.cores[0].recycle_reply(bytes);
                 }
-                _ => panic!("a request has failed"),
+                _ => panic!("the output is unexpected"),
             }
         }
     }
@@ -199,7 +199,8 @@ fn allocations_are_per_frame_not_per_request() {
         (Level::Quorum, "INCR {a}#"),
     ] {
         let lines: Vec<_> = (100..500).map(|it| pattern.replace('#', &it.to_string())).collect();
-        let mut run = || assert!(trio.run(level, &lines).lines().count() >= lines.len());
+        let mut run =
+            || assert_eq!(trio.run(level, &lines).matches(['+', '$', ':']).count(), lines.len());
         let count =
             (0..8).map(|_| allocation_counter::measure(&mut run).count_total).min().unwrap();
         assert!(count < 100, "400 times {pattern} at {level:?}: {count} allocations");
@@ -238,4 +239,19 @@ fn speculative_read_survives_a_silent_peer() {
         trio.advance(if is_noticed { 0 } else { 5 });
         assert_eq!((&*trio.replies, trio.read_count), ("$1\r\nv\r\n", 2));
     }
+}
+
+#[test]
+fn error_does_not_blame_a_correct_clock() {
+    let mut trio = Trio::new();
+    let (now, replica_state) = (trio.now, ReplicaState::Empty);
+    let state = ClusterState { local: Some(NodeId(1)), replica_state, ..cluster_state() };
+    trio.cores[0].with_replication(|it, shards| it.on_state(now, shards, state));
+    for peer in &mut trio.cores[1..] {
+        peer.with_replication(|it, _| {
+            it.advance_clock(Timestamp::from_wall(now.wall + Duration::from_secs(60)))
+        });
+    }
+    let errors = trio.run(Level::Quorum, &["INCR a", "INCR b", "INCR c", "INCR d"]);
+    assert!(errors.contains("no leader") && !errors.contains("this node"), "{errors}");
 }

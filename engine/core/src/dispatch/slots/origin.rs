@@ -316,7 +316,17 @@ impl SlotDriver<'_> {
     }
 
     /// Fails the group that is in doubt, or else the first request, or else the sync.
-    fn fail_first(&mut self, why: OpError) {
+    fn fail_first(&mut self, mut why: OpError) {
+        // These errors speak of "this node", but may have come from another one.
+        if matches!(
+            why,
+            OpError::ClockAhead
+                | OpError::ClockBehind
+                | OpError::ClocksUnheard
+                | OpError::VersionsAhead
+        ) {
+            why = self.node.coordinator.clock_error(self.now).unwrap_or(OpError::NoLeader);
+        }
         let doubtful_count = self.work.origin.group.take().map_or(0, |group| group.count);
         if self.work.origin.requests.is_empty() {
             self.finish_sync(Err(why));
