@@ -47,6 +47,8 @@ pub enum ValueType {
     Hash = 1,
     /// A value of another type with a trailer. Only release 0.2.0 wrote it, for `GRIDKV ONCE`.
     Legacy = 2,
+    /// The root of a list, set, sorted set, stream or large hash, or one of its hidden records.
+    Collection = 3,
 }
 
 impl ValueType {
@@ -61,6 +63,7 @@ impl ValueType {
             0 => Some(Self::String),
             1 => Some(Self::Hash),
             2 => Some(Self::Legacy),
+            3 => Some(Self::Collection),
             _ => None,
         }
     }
@@ -90,6 +93,7 @@ impl ValueType {
             Self::String => "string",
             Self::Hash => "hash",
             Self::Legacy => "legacy",
+            Self::Collection => "collection",
         }
     }
 }

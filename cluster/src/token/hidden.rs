@@ -9,12 +9,36 @@
 //!
 //! The tag is an ordinary hash tag that is chosen to hash to the record's slot, so the computation
 //! of slots and tokens has no special case. The first byte of the name identifies the kind of
-//! record: `r` is the receipt of an exactly-once request.
+//! record: `r` is the receipt of an exactly-once request, `p` a page of a collection, and `o` the
+//! *owner* record that leads from pages to their collection.
 
 use super::{SLOT_BITS, Slot, crc16};
+use crate::mutation::ValueType;
 
 /// The prefix of all hidden keys. It is not valid UTF-8.
 pub const PREFIX: &[u8; 8] = b"\xffgridkv{";
+
+/// The first byte of the name of an owner record.
+pub const OWNER: u8 = b'o';
+/// The key and value of an owner record are padded to a multiple of this many bytes, so that an
+/// index without keys can rule out almost all other records.
+pub const OWNER_BYTES_UNIT: usize = 97;
+/// Set in the first byte of the root of a collection that has pages.
+pub const PAGED: u8 = 0x80;
+
+/// Returns true if `key` is that of an owner record.
+#[must_use]
+#[inline]
+pub fn is_owner(key: &[u8]) -> bool {
+    is_hidden(key) && key.get(PREFIX.len() + 3) == Some(&OWNER)
+}
+
+/// Returns true if the value of a client's key is incomplete without hidden records.
+#[must_use]
+#[inline]
+pub fn has_pages(value_type: ValueType, value: &[u8]) -> bool {
+    value_type == ValueType::Collection && value.first().is_some_and(|kind| kind & PAGED != 0)
+}
 
 /// Returns true if `key` is reserved for a hidden record.
 #[must_use]
@@ -26,7 +50,16 @@ pub fn is_hidden(key: &[u8]) -> bool {
 /// Returns the key of the hidden record `name` in `slot`.
 #[must_use]
 pub fn key(slot: Slot, name: &[u8]) -> Vec<u8> {
-    [&PREFIX[..], &tag(slot), b"}", name].concat()
+    [&slot_prefix(slot), name].concat()
+}
+
+/// Returns the bytes that precede the name in the hidden keys of `slot`.
+#[must_use]
+pub fn slot_prefix(slot: Slot) -> [u8; 11] {
+    let mut prefix = [b'}'; _];
+    prefix[..8].copy_from_slice(PREFIX);
+    prefix[8..10].copy_from_slice(&tag(slot));
+    prefix
 }
 
 /// Returns the key of the receipt of the request `id` on `user_key`, in the slot of that key. The

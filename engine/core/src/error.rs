@@ -94,6 +94,10 @@ pub enum Error {
     /// The value could not be read from disk. Other values may be readable. Not applied.
     #[error(transparent)]
     Read(Box<ReadError>),
+    /// A record of a collection is missing, outdated or malformed. Other keys are not affected, and
+    /// the key can be deleted or overwritten. Not applied.
+    #[error("the collection is damaged: restore or delete the key")]
+    Corrupt,
     /// The disk is full. Deletions of entire keys are accepted, possibly after a delay, and free
     /// space. Removing some fields of a hash rewrites the hash and is rejected. Not applied.
     #[error("the disk is full: writes are rejected, but keys can still be read and deleted")]
@@ -247,6 +251,7 @@ impl Error {
             | Self::ChangeLogOff
             | Self::Busy
             | Self::Read(_)
+            | Self::Corrupt
             | Self::DiskFull
             | Self::LogFailed
             | Self::Closed

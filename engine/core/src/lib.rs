@@ -17,6 +17,7 @@
 //!   permissions
 //! - [`shard`], [`shards`]: the stores; [`wait`]: the conditions that a call waits for; [`views`]:
 //!   state derived from the stores
+//! - [`collections`]: the trees under lists, sets, sorted sets and streams
 //! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores;
 //!   [`job`]: embedded API calls
 //! - [`transaction`]: atomic multi-key operations; [`scan`]: incremental key scans
@@ -38,6 +39,7 @@ pub mod affinity;
 #[cfg(feature = "commands")]
 pub mod aof;
 pub mod clock;
+pub mod collections;
 pub mod commands;
 mod commit_queue;
 pub mod core_forwarding;

@@ -6,6 +6,7 @@ use gridkv_cluster::{ValueType, WallTime};
 use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
 use super::{KeyCall, integer, is_keyword, text};
+use crate::collections::type_name;
 use crate::shard::parse_integer;
 
 /// The replies of `TTL` and related commands for an absent key or field, and for a persistent one.
@@ -20,7 +21,7 @@ const EMBSTR_BYTES_MAX: usize = 44;
 /// `TYPE key`
 pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
     let record = call.shard.peek(call.key)?;
-    call.reply.simple(record.map_or("none", |record| record.value_type.name()));
+    call.reply.simple(record.map_or("none", |it| type_name(it.value_type, it.value)));
     Ok(())
 }
 

@@ -16,6 +16,7 @@
 //! covers its own write and any write whose value it has read. The core holds the reply until then.
 
 pub(crate) mod batch;
+pub(crate) mod collections;
 mod dependencies;
 pub(crate) mod dry_run;
 mod hashes;
@@ -38,7 +39,7 @@ use std::time::Duration;
 use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{
-    HybridClock, NodeId, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
+    HybridClock, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 use gridkv_storage::replica::ReplicaStore;
 use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
@@ -238,6 +239,9 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     budget: WorkBudget,
     scratch: Vec<u8>,
+    collection_buffers: Option<Box<collections::Buffers>>,
+    /// The cut of the cluster's latest flush.
+    flushed_at: Timestamp,
     /// An aligned copy of the last value that was requested aligned but is not aligned in the
     /// store.
     aligned: AlignedVec,
@@ -357,6 +361,8 @@ impl Shard {
             longest_value,
             budget,
             scratch: Vec::new(),
+            collection_buffers: None,
+            flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
             has_log: storage.log_stats().is_some(),
             has_change_log: false,

@@ -146,6 +146,11 @@ impl Shard {
     ) -> Result<bool> {
         match value_type {
             ValueType::Hash => self.write_hash(key, value, expires_at),
+            ValueType::Collection => {
+                self.check_sizes(key, &[])?;
+                let root = super::collections::mutation(key.bytes, Some(value));
+                self.apply(key.token, root.with_expiry(expires_at))
+            }
             _ => self.write(key, value, expires_at),
         }
     }

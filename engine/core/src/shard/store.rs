@@ -243,7 +243,7 @@ impl Shard {
     }
 
     /// Assigns a version to a mutation and applies it.
-    fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool> {
+    pub(super) fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool> {
         if self.overlay.is_some() {
             return self.write_overlay(token, mutation);
         }

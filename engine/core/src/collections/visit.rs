@@ -1,0 +1,154 @@
+//! Visits a range of entries with one page per level in memory.
+//!
+//! A command restarts after each wait for a page. A visit that meets a missing page therefore goes
+//! on without its visitor, and requests more pages in proportion to those that it has already read.
+//! The number of restarts is logarithmic, and a visitor that stops early wastes a bounded share.
+
+use std::ops::Range;
+
+use super::Collection;
+use super::node::{Cell, intact};
+use crate::error::{Error, Result};
+
+/// The number of missing pages that a visit may always request.
+const READ_AHEAD_MIN: usize = 8;
+
+/// The order of a visit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From the lowest rank to the highest.
+    Forward,
+    /// From the highest rank to the lowest.
+    Backward,
+}
+
+impl Direction {
+    fn order(self, mut range: Range<usize>) -> impl Iterator<Item = usize> {
+        let next = move || if self == Self::Forward { range.next() } else { range.next_back() };
+        std::iter::from_fn(next)
+    }
+}
+
+type Visitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
+
+struct Visit<'v> {
+    direction: Direction,
+    /// `None` only loads the nodes.
+    visitor: Option<Visitor<'v>>,
+    read_count: usize,
+    missing_count: usize,
+    is_done: bool,
+}
+
+impl Visit<'_> {
+    /// Counts a read. Returns `None` if the page is missing.
+    fn on_read<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
+        if matches!(read, Err(Error::Busy)) {
+            self.missing_count += 1;
+            self.is_done = self.missing_count >= READ_AHEAD_MIN + 2 * self.read_count;
+            return Ok(None);
+        }
+        self.read_count += 1;
+        read.map(Some)
+    }
+}
+
+/// Returns the part of `range` within the `size` entries from `start`, relative to `start`.
+pub(super) fn within(range: &Range<u64>, start: u64, size: u64) -> Range<u64> {
+    range.start.saturating_sub(start).min(size)..range.end.saturating_sub(start).min(size)
+}
+
+impl Collection<'_> {
+    pub(super) fn visit_parts(
+        &mut self,
+        tree: usize,
+        range: &Range<u64>,
+        direction: Direction,
+        visitor: Option<Visitor<'_>>,
+    ) -> Result<()> {
+        let mut visit =
+            Visit { direction, visitor, read_count: 0, missing_count: 0, is_done: false };
+        let parts = Self::parts(tree);
+        for part in direction.order(0..parts.len()).map(|index| parts[index]) {
+            let range = within(range, self.start_of(part), self.size(part));
+            if !range.is_empty() && !visit.is_done {
+                self.visit_node(part, self.size(part), &range, &mut visit)?;
+            }
+        }
+        if visit.missing_count > 0 { Err(Error::Busy) } else { Ok(()) }
+    }
+
+    fn visit_node(
+        &mut self,
+        frame: usize,
+        total: u64,
+        range: &Range<u64>,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        if self.pager[frame].level() == 0 {
+            let index = |rank: u64| intact(rank.try_into().ok());
+            return self.visit_leaf(frame, index(range.start)?..index(range.end)?, visit);
+        }
+        // The children that overlap the range, and the ranks of their entries.
+        let (mut children, mut ranks, mut sum) = (0..0, 0..0, 0);
+        for (size, count) in self.pager[frame].sizes().zip(1..) {
+            if sum < range.end {
+                (children.end, ranks.end) = (count, sum + size);
+            }
+            sum += size;
+            if sum <= range.start {
+                (children.start, ranks.start) = (count, sum);
+            }
+        }
+        intact((sum == total).then_some(()))?;
+        let first_unused = self.pager.next_frame();
+        for index in visit.direction.order(children) {
+            let size = self.pager[frame].child(index)?.size.into();
+            let start = if visit.direction == Direction::Forward {
+                ranks.start += size;
+                ranks.start - size
+            } else {
+                ranks.end -= size;
+                ranks.end
+            };
+            if let Some(child) = visit.on_read(self.load_child(frame, index))? {
+                self.visit_node(child, size, &within(range, start, size), visit)?;
+            }
+            self.pager.release_from(first_unused);
+            if visit.is_done {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_leaf(
+        &mut self,
+        frame: usize,
+        range: Range<usize>,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        let first_unused = self.pager.next_frame();
+        for index in visit.direction.order(range) {
+            if visit.is_done || visit.visitor.is_none() {
+                break;
+            }
+            let Cell { key, value } = self.pager[frame].cell(index)?;
+            let has_overflow = key.overflow.is_some() || value.overflow.is_some();
+            let entry = if has_overflow {
+                visit.on_read(self.entry((frame, index)))?
+            } else {
+                Some((key.bytes, value.bytes))
+            };
+            if let (Some((key, value)), Some(visitor), 0) =
+                (entry, &mut visit.visitor, visit.missing_count)
+            {
+                visit.is_done = !visitor(key, value);
+            }
+            if has_overflow {
+                self.pager.release_from(first_unused);
+            }
+        }
+        Ok(())
+    }
+}
