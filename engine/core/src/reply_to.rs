@@ -1,7 +1,7 @@
 //! The destinations of replies: clients, other cores and other nodes.
 
 /// The sender of a request, to which the reply goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "`id` is the sender's ID for the request")]
 pub enum ReplyTo {
     /// A client of this core.
@@ -11,7 +11,7 @@ pub enum ReplyTo {
 }
 
 /// The destination of a client's reply: a connection and a position in its reply queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplySlot {
     /// The driver's ID for the connection.
     pub connection: u64,

@@ -496,6 +496,7 @@ impl<D: Driver> EventLoop<'_, D> {
             }
             Message::Stop => {
                 self.is_stopping = true;
+                state.core.stop_sweep();
                 state.tasks.stop();
                 self.driver.handle(DriverEvent::Stop);
             }

@@ -490,6 +490,17 @@ pub trait Replicable {
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>>;
 
+    /// Like [`Replicable::scan_accepted`], but may skip any record that is not the
+    /// [owner](gridkv_cluster::token::hidden::is_owner) of a collection. Used after a restart.
+    fn scan_owners(
+        &mut self,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<Option<Token>> {
+        self.scan_accepted(from, budget, &mut |_, _| true, visit)
+    }
+
     /// Like [`Replicable::scan_accepted`], but visits only tokens and versions, from the first to
     /// the last token of `span`. These are held in memory, so the call never waits.
     fn scan_versions(

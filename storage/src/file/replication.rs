@@ -2,6 +2,7 @@
 //! heads.
 
 use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::token::hidden::OWNER_BYTES_UNIT;
 use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version};
 
 use super::format;
@@ -81,21 +82,20 @@ impl<D: Disk> Replicable for FileStorage<D> {
         filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        let Some(from) = self.scan_start(from) else { return Step::Done(None) };
-        let (mut items, next) = self.select_items(from, budget, STEP_LIMITS, filter);
-        let mut next = next.and_then(|position| self.range.token_at(position));
-        if let Some(missing) = items.iter().position(|it| self.resident_mutation(it).is_none()) {
-            let cut = self.truncate_step(ScanMode::Records, from, &items, missing);
-            let Some((count, token)) = cut else {
-                let (ahead, end) =
-                    self.select_items(from, READ_AHEAD_LIMITS.count, READ_AHEAD_LIMITS, filter);
-                return Step::Loading(self.fetch_records(from, end, &ahead));
-            };
-            items.truncate(count);
-            next = Some(token);
-        }
-        items.iter().filter_map(|it| self.resident_mutation(it)).for_each(|it| visit(&it));
-        Step::Done(next)
+        self.scan_records(from, budget, &mut |token, meta| filter(token, meta.version), visit)
+    }
+
+    fn scan_owners(
+        &mut self,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<Option<Token>> {
+        let mut may_be_owner = |_, meta: &RecordMeta| {
+            let has_size = (meta.payload_bytes as usize).is_multiple_of(OWNER_BYTES_UNIT);
+            meta.is_hidden && meta.expires_at.is_none() && has_size
+        };
+        self.scan_records(from, budget, &mut may_be_owner, visit)
     }
 
     fn scan_versions(
@@ -194,20 +194,44 @@ impl<D: Disk> FileStorage<D> {
         !is_transient && !self.damaged_locations.contains(&meta.location)
     }
 
+    fn scan_records(
+        &mut self,
+        from: Token,
+        budget: usize,
+        filter: &mut dyn FnMut(Token, &RecordMeta) -> bool,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<Option<Token>> {
+        let Some(from) = self.scan_start(from) else { return Step::Done(None) };
+        let (mut items, next) = self.select_items(from, budget, STEP_LIMITS, filter);
+        let mut next = next.and_then(|position| self.range.token_at(position));
+        if let Some(missing) = items.iter().position(|it| self.resident_mutation(it).is_none()) {
+            let cut = self.truncate_step(ScanMode::Records, from, &items, missing);
+            let Some((count, token)) = cut else {
+                let (ahead, end) =
+                    self.select_items(from, READ_AHEAD_LIMITS.count, READ_AHEAD_LIMITS, filter);
+                return Step::Loading(self.fetch_records(from, end, &ahead));
+            };
+            items.truncate(count);
+            next = Some(token);
+        }
+        items.iter().filter_map(|it| self.resident_mutation(it)).for_each(|it| visit(&it));
+        Step::Done(next)
+    }
+
     /// Returns the keys for one step of a scan, and the position at which to resume.
     fn select_items(
         &self,
         from: u64,
         budget: usize,
         limits: Limits,
-        filter: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, &RecordMeta) -> bool,
     ) -> (Vec<ScanItem>, Option<u64>) {
         let mut items: Vec<ScanItem> = Vec::new();
         let mut bytes = 0;
         let mut resume_at = None;
         let next = self.index.scan(from, u64::MAX, budget, &mut |key_id, meta| {
             let token = self.range.token_at(key_id.position);
-            if !token.is_some_and(|token| filter(token, meta.version)) {
+            if !token.is_some_and(|token| filter(token, &meta)) {
                 return;
             }
             bytes += if meta.is_tombstone { 0 } else { u64::from(meta.payload_bytes) };

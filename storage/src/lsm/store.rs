@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;
@@ -265,6 +265,31 @@ impl Log for LsmStorage {
     }
 }
 
+impl LsmStorage {
+    fn scan_records(
+        &mut self,
+        from: Token,
+        budget: usize,
+        filter: impl FnMut(&ScannedRecord) -> bool,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<Option<Token>> {
+        let (mut records, next) = match self.scan_cached(from, budget) {
+            Step::Done(records) => records,
+            Step::Loading(ticket) => return Step::Loading(ticket),
+        };
+        records.retain(filter);
+        let missing = Self::missing_values(&records);
+        if !missing.is_empty() {
+            let ticket = self.read_all(missing);
+            self.loads.share_blocks(ticket, from.max(self.range.first()));
+            return Step::Loading(ticket);
+        }
+        let mutations = records.iter().filter_map(|it| it.stored.mutation(it.key()));
+        mutations.for_each(|mutation| visit(&mutation));
+        Step::Done(next)
+    }
+}
+
 impl Replicable for LsmStorage {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let Some(entry) = self.resident.find(token, key) else {
@@ -311,20 +336,20 @@ impl Replicable for LsmStorage {
         filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        let (mut records, next) = match self.scan_cached(from, budget) {
-            Step::Done(records) => records,
-            Step::Loading(ticket) => return Step::Loading(ticket),
-        };
-        records.retain(|it| filter(it.token, it.meta().version));
-        let missing = Self::missing_values(&records);
-        if !missing.is_empty() {
-            let ticket = self.read_all(missing);
-            self.loads.share_blocks(ticket, from.max(self.range.first()));
-            return Step::Loading(ticket);
+        self.scan_records(from, budget, |it| filter(it.token, it.meta().version), visit)
+    }
+
+    fn scan_owners(
+        &mut self,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(&Mutation<'_>),
+    ) -> Step<Option<Token>> {
+        // An owner has no expiry.
+        if self.state.totals.hidden_count == self.state.totals.expiring_hidden_count {
+            return Step::Done(None);
         }
-        let mutations = records.iter().filter_map(|it| it.stored.mutation(it.key()));
-        mutations.for_each(|mutation| visit(&mutation));
-        Step::Done(next)
+        self.scan_records(from, budget, |it| is_owner(it.key()), visit)
     }
 
     fn scan_versions(

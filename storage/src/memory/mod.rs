@@ -462,6 +462,11 @@ impl Records for MemoryStorage {
         // Admission has freed memory for all mutations, as far as it can be computed in advance.
         let saved_limit = self.memory_bytes_max.take();
         apply_admitted(self, mutations, now);
+        if self.waiters.pause > 0
+            && mutations.iter().all(|(_, it)| it.value.is_none() && is_hidden(it.key))
+        {
+            self.waiters.pause = eviction::PAUSE_TICKS;
+        }
         self.memory_bytes_max = saved_limit;
     }
 

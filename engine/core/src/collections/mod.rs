@@ -20,9 +20,13 @@
 //!   and the sweep later finds the pages through the owner.
 
 mod node;
+pub(crate) mod owners;
 pub(crate) mod pager;
 pub(crate) mod root;
+#[cfg(test)]
+mod tests;
 mod tree;
+mod verify;
 mod visit;
 
 use std::ops::Range;
@@ -33,6 +37,7 @@ use self::node::{Cell, intact};
 use self::pager::{HEAD, NEW, PageSource, Pager, TAIL};
 pub use self::root::{Kind, type_name};
 use self::tree::{INLINE_KEY_BYTES, INLINE_VALUE_BYTES};
+pub use self::verify::is_intact;
 pub use self::visit::Direction;
 use self::visit::within;
 use crate::error::{Error, Result};

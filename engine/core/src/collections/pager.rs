@@ -157,7 +157,7 @@ impl Pager {
             self[part].0.extend_from_slice(root.split_off(..usize::from(len))?);
             self[part].is_valid(self.sizes[part]).then_some(())?;
         }
-        root.is_empty().then_some(())
+        root.iter().all(|byte| *byte == 0).then_some(())
     }
 
     /// Encodes the root after [`Pager::seal`].
@@ -179,6 +179,10 @@ impl Pager {
             out.extend_from_slice(&self.sizes[part].to_le_bytes());
             out.extend_from_slice(&short(self[part].0.len()));
             out.extend_from_slice(&self[part].0);
+        }
+        // A removal may refill an end, and must not need more memory for its headers.
+        for _ in (HEAD..=TAIL).filter(|end| self.paging.bytes > 0 && self.sizes[*end] == 0) {
+            out.extend_from_slice(&[0; 9]);
         }
     }
 
@@ -312,6 +316,25 @@ impl Pager {
             self.paging.trunk = Link { number: *number, stamp: self.stamp, size: 1 };
             *state = State::Trunk;
         }
+    }
+
+    /// Visits the numbers of the free pages and trunks. Fails if `is_valid` rejects one.
+    pub(super) fn visit_free(
+        &mut self,
+        source: &mut dyn PageSource,
+        mut is_valid: impl FnMut(u32) -> bool,
+    ) -> Result<()> {
+        let (mut numbers, mut trunk) = (self.free.clone(), self.paging.trunk);
+        while numbers.as_chunks().0.iter().all(|it| is_valid(u32::from_le_bytes(*it))) {
+            if trunk.size == 0 {
+                return Ok(());
+            }
+            let frame = self.load(source, trunk)?;
+            numbers = [intact(self[frame].0.get(..FREE_BYTES_MAX))?, &trunk.number.to_le_bytes()]
+                .concat();
+            trunk = intact(Link::decode(&self[frame].0))?;
+        }
+        Err(Error::Corrupt)
     }
 
     /// Frees an overflow page without reading it.

@@ -1,7 +1,7 @@
 //! The root record of a collection, its owner record, and the keys of its pages.
 //!
 //! ```text
-//!  root    | kind, 1 | paging | length, 1 | metadata | parts present, 1 | parts |
+//!  root    | kind, 1 | paging | length, 1 | metadata | parts present, 1 | parts | padding |
 //!  paging  | ID, 12 | creation, 8 | page count, 4 | bytes, 8 | trunk, 12 | length, 1 | free pages |
 //!  part    | entry count, 4 | length, 2 | top node |
 //!  owner   | page count, 4 | length, 4 | key of the root | padding |
@@ -65,9 +65,10 @@ impl Id {
         Some(Self { token, serial: u32::from_le_bytes(take(bytes)?) })
     }
 
-    /// Returns the ID in the key of an owner record, or `None` for any other key.
-    pub(crate) fn of_owner(key: &[u8]) -> Option<Self> {
-        Self::take(&mut key.get(12..).filter(|_| hidden::is_owner(key))?)
+    /// Returns the ID in the hidden key of a page or an owner.
+    pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
+        let [b'p' | OWNER, name @ ..] = key.get(11..)? else { return None };
+        Self::take(&mut &*name)
     }
 
     pub(crate) fn page_key(self, number: u32) -> PageKey {
@@ -90,7 +91,7 @@ impl Id {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Paging {
     pub(crate) id: Id,
-    /// No page has an older version.
+    /// A flush with a later cut has removed pages, and so counts as a deletion.
     pub(crate) created_at: Timestamp,
     /// All page numbers are below this one.
     pub(crate) page_count: u32,
@@ -108,6 +109,12 @@ impl Paging {
     pub(crate) fn of(record: Record<'_>) -> Option<Self> {
         hidden::has_pages(record.value_type, record.value)
             .then(|| Self::take(&mut &record.value[1..]))?
+    }
+
+    /// Returns true if the record is a root that has outlasted the flush of its first pages.
+    #[inline]
+    pub(crate) fn is_flushed(record: Record<'_>, cut: Timestamp) -> bool {
+        Self::of(record).is_some_and(|paging| paging.created_at <= cut)
     }
 
     #[inline]

@@ -6,6 +6,7 @@ use gridkv_cluster::{ValueType, WallTime};
 use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
 use super::{KeyCall, integer, is_keyword, text};
+use crate::collections::root::Paging;
 use crate::collections::type_name;
 use crate::shard::parse_integer;
 
@@ -205,14 +206,16 @@ pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `MEMORY USAGE key [SAMPLES n]`: bytes of the record, including its slot in the index.
+/// `MEMORY USAGE key [SAMPLES n]`: bytes of the record, including its slot in the index, and
+/// of the contents of its pages.
 pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
     match call.args[3..] {
         [] => {}
         [arg, count] if is_keyword(arg, "SAMPLES") && integer(count)? >= 0 => {}
         _ => return Err(Failure::Syntax),
     }
-    call.shard.contains(call.key)?;
-    call.reply.integer_or_null(call.shard.record_bytes(call.key).map(u64::cast_signed));
+    let paging = call.shard.peek(call.key)?.and_then(Paging::of).unwrap_or_default();
+    let bytes = call.shard.record_bytes(call.key).map(|it| it.saturating_add(paging.bytes));
+    call.reply.integer_or_null(bytes.map(u64::cast_signed));
     Ok(())
 }

@@ -1,10 +1,16 @@
 //! Commands that change several keys atomically: RENAME, RENAMENX, COPY and MSETNX.
 
+use gridkv_cluster::Token;
+
 use super::failure::{Failure, Result};
 use super::scope::TxnScope;
 use super::{integer, is_keyword};
+use crate::collections::pager::PageSource;
+use crate::collections::root::{Owner, Paging};
+use crate::error::Error;
 use crate::resp::Reply;
-use crate::shard::Versioned;
+use crate::shard::{Key, Versioned};
+use crate::shards::try_map_all;
 
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,17 +110,52 @@ fn move_key(
     let Some(record) = scope.shard_mut(from.token).read_any(from)? else {
         return Ok(MoveOutcome::NoSource);
     };
-    let Versioned { value, value_type, expires_at, .. } = Versioned::from(record);
+    let paging = Paging::of(record);
+    let Versioned { mut value, value_type, expires_at, .. } = Versioned::from(record);
     if !options.replaces_target && scope.shard_mut(to.token).contains(to)? {
         return Ok(MoveOutcome::TargetExists);
     }
     if source != target {
-        scope.shard_mut(to.token).write_as(to, value_type, &value, expires_at)?;
-        if options.removes_source {
-            scope.shard_mut(from.token).remove(from)?;
-        }
+        scope.shard_mut(to.token).check_sizes(to, &[])?;
+        scope.atomically(|scope| {
+            if let Some(mut paging) = paging {
+                move_pages(scope, [from, to], options, &mut paging)?;
+                value[1..=Paging::BYTES].copy_from_slice(&paging.encode());
+            }
+            scope.shard_mut(to.token).write_as(to, value_type, &value, expires_at)?;
+            Ok::<_, Error>(options.removes_source && scope.shard_mut(from.token).remove(from)?)
+        })?;
     }
     Ok(MoveOutcome::Done)
+}
+
+/// Makes `to` the owner of a collection's pages. They are copied, unless the key is renamed within
+/// its slot.
+fn move_pages(
+    scope: &mut TxnScope<'_>,
+    [from, to]: [Key<'_>; 2],
+    options: MoveOptions,
+    paging: &mut Paging,
+) -> std::result::Result<(), Error> {
+    let Paging { id, page_count, bytes, .. } = *paging;
+    if Token(id.token).slot() != from.token.slot() {
+        return Err(Error::Corrupt);
+    }
+    let mut copies = Vec::new();
+    if !options.removes_source || from.token.slot() != to.token.slot() {
+        let bytes = usize::try_from(bytes.max(u64::from(page_count) * 64)).unwrap_or(usize::MAX);
+        scope.shard_mut(to.token).check_transaction_bytes(bytes, 0)?;
+        scope.shard_mut(to.token).assign_id(to, paging)?;
+        let shard = scope.shard_mut(from.token);
+        let copy = |number| Ok(shard.read_page(&id.page_key(number))?.map(<[u8]>::to_vec));
+        copies = try_map_all(0..page_count, copy)?;
+    }
+    let mut owner = Vec::new();
+    Owner { root_key: to.bytes, page_count }.encode(&mut owner);
+    let used = copies.iter().zip(0..).filter(|(copy, _)| copy.is_some());
+    let mut pages: Vec<_> = used.map(|(it, at)| (paging.id.page_key(at), it.as_deref())).collect();
+    pages.push((paging.id.owner_key(), Some(&owner)));
+    scope.shard_mut(to.token).write_pages(&pages, None)
 }
 
 /// `MSETNX key value [key value ...]`

@@ -43,6 +43,24 @@ enum Target<'s> {
     Shard(&'s mut Shard),
 }
 
+/// The keys that a script on a standalone node may use without having declared them.
+pub(crate) enum Undeclared<'s> {
+    None,
+    /// Those for which this is true. Any other fails the attempt with [`Error::Busy`].
+    Available(&'s dyn Fn(Token) -> bool),
+    /// Those in the write set. Others are collected, so that the next attempt has them.
+    Copied(&'s mut Attempts),
+}
+
+/// The state that a transaction keeps between attempts to run a script.
+#[derive(Default)]
+pub(crate) struct Attempts {
+    pub(crate) missing_keys: Vec<Vec<u8>>,
+    /// The result of `TIME` and the seed of `math.random`. They may be part of a key.
+    pub(crate) time: Duration,
+    pub(crate) seed: u64,
+}
+
 /// The shards on which a transaction runs, and the permissions of the running script.
 pub struct TxnScope<'s> {
     target: Target<'s>,
@@ -59,6 +77,7 @@ pub struct TxnScope<'s> {
     pub(crate) reply_bytes_max: usize,
     /// A key whose token is already known. Most scripts use a single key several times.
     pub(crate) known_key: Option<Key<'s>>,
+    pub(crate) undeclared: Undeclared<'s>,
     /// True if a request may pause partway and resume in a later step.
     pub(crate) may_pause: bool,
     pub(crate) progress: Progress,
@@ -98,6 +117,7 @@ impl<'s> TxnScope<'s> {
             has_timed_out: false,
             reply_bytes_max: REPLY_BYTES_MAX,
             known_key: None,
+            undeclared: Undeclared::None,
             may_pause: false,
             progress: Progress::default(),
             published: Vec::new(),
@@ -108,6 +128,10 @@ impl<'s> TxnScope<'s> {
     pub(crate) fn with_permissions(mut self, permissions: Option<&'s dyn PermissionCheck>) -> Self {
         self.permissions = permissions;
         self
+    }
+
+    pub(crate) fn with_undeclared(self, undeclared: Undeclared<'s>) -> Self {
+        Self { undeclared, ..self }
     }
 
     fn shards(&self) -> &[Shard] {
@@ -131,10 +155,31 @@ impl<'s> TxnScope<'s> {
         self.has_timed_out
     }
 
-    /// Returns the slot whose leader runs the transaction, or `None` on a standalone node.
-    #[cfg(feature = "scripts")]
-    pub(crate) fn leader_slot(&self) -> Option<gridkv_cluster::Slot> {
-        self.shards().first()?.batch.slot()
+    /// Prepares a key that the running script has not declared. Returns false if the script has to
+    /// run again. Meanwhile the key reads as absent, so that one attempt can find many such keys.
+    pub(crate) fn claim(&mut self, bytes: &[u8]) -> CommandResult<bool> {
+        let key = self.key(bytes);
+        let refusal = |reason| {
+            let name = text(&bytes[..bytes.len().min(128)]);
+            Failure::Text(format!(
+                "ERR Script attempted to access the key '{name}', which is not among its KEYS{reason}"
+            ))
+        };
+        let slot = self.shards().first().and_then(|shard| shard.batch.slot());
+        match (&mut self.undeclared, &mut self.target) {
+            _ if slot == Some(key.token.slot()) => Ok(true),
+            _ if slot.is_some() => Err(refusal(" and does not hash to their slot: use a hash tag")),
+            (Undeclared::Available(is_available), _) if is_available(key.token) => Ok(true),
+            (Undeclared::Available(_), _) => Err(Error::Busy.into()),
+            (Undeclared::Copied(_), Target::Shard(shard)) if shard.is_in_overlay(key) => Ok(true),
+            (Undeclared::Copied(attempts), Target::Shard(shard)) => {
+                shard.check_sizes(key, &[])?;
+                shard.stage(key.token, &crate::shard::collections::mutation(bytes, None))?;
+                attempts.missing_keys.push(bytes.to_vec());
+                Ok(false)
+            }
+            _ => Err(refusal("")),
+        }
     }
 
     /// Returns an error if the replies so far exceed the size limit.

@@ -10,6 +10,7 @@
 
 use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome};
 use gridkv_cluster::token::hash_tag;
+use gridkv_cluster::token::hidden::has_pages;
 use gridkv_cluster::{Now, Token, Version, mutation, probe};
 
 use super::client_order::Path;
@@ -250,6 +251,11 @@ impl Replication {
         }
         let stored =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
+        if stored.is_some_and(|it| has_pages(it.value_type, it.value.unwrap_or_default())) {
+            // Only the leader is certain to have the pages that belong to this root.
+            self.traces.end(now.at, SpanPart::Operation(op), "forwarded");
+            return self.start_at_leader(now, pending.request, pending.path, None);
+        }
         if stored.is_some_and(|it| it.value.is_some()) {
             self.lookups.hit_count += 1;
         } else {

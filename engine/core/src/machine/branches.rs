@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Only the last core of a transaction executes it. The other branches hold their locks until they
-//! receive their writes.
+//! receive their writes, or until the transaction returns to copy further records.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -221,6 +221,30 @@ impl Core {
         self.admit_waiters();
     }
 
+    /// Handles a transaction that has found that it needs further records of this core. It holds
+    /// locks in no particular order, so it must not wait for another one.
+    pub(super) fn on_late_visit(&mut self, mut execution: Box<Execution>) {
+        let (access, tokens) = (execution.access, execution.tokens(self.id));
+        let own = execution.participant(self.id).branch;
+        if (own.is_none() && self.locks.is_gate_closed())
+            || tokens.iter().any(|it| self.is_blocked(*it, access))
+        {
+            for participant in &execution.participants {
+                if let Some(id) = participant.branch {
+                    self.send(participant.core, TxnMessage::Commit(id, Commit::default()));
+                }
+            }
+            let execution = execution.restart(&self.shards);
+            return self.send(execution.first_core(), TxnMessage::Visit(execution));
+        }
+        let Some(id) = own else { return self.on_visit(execution) };
+        let Some(branch) = self.branches.in_state(id, BranchState::Locked) else { return };
+        tokens.iter().for_each(|it| lock_key(&mut self.locks, &mut self.shards, *it, access));
+        branch.tokens.extend(tokens);
+        (branch.state, branch.execution) = (BranchState::Copying, Some(execution));
+        self.branches.runnable.push_back(id);
+    }
+
     /// Starts all work that may pass the gate.
     fn admit_waiters(&mut self) {
         while let Some(work) = self.locks.admit() {
@@ -252,8 +276,13 @@ impl Core {
         let has_runnable = self.branches.has_runnable();
         while let Some(id) = self.branches.runnable.pop_front() {
             let branch = self.branches.by_id.remove(&id).expect("a runnable branch exists");
-            if let Some(branch) = self.advance_branch(id, branch) {
+            if let Some(mut branch) = self.advance_branch(id, branch) {
+                let leaving = branch.execution.take_if(|_| branch.state == BranchState::Locked);
                 self.branches.by_id.insert(id, branch);
+                if let Some(execution) = leaving {
+                    let core = execution.next_core(self.id).expect("a core is left to visit");
+                    self.send(core, TxnMessage::Visit(execution));
+                }
             }
             if self.budget().is_spent() {
                 break;
@@ -319,9 +348,7 @@ impl Core {
             self.branches.with_memory_budget(id, execution, copy)?;
             return Ok(BranchState::Copied);
         }
-        if let Some(core) = execution.next_core() {
-            let execution = branch.execution.take().expect("the transaction is on this core");
-            self.send(core, TxnMessage::Visit(execution));
+        if execution.next_core(self.id).is_some() {
             return Ok(BranchState::Locked);
         }
         branch.state = BranchState::Running;
@@ -332,6 +359,9 @@ impl Core {
             return Err(Error::Busy.into());
         }
         self.branches.with_memory_budget(id, execution, |it| it.run(&mut self.shards))?;
+        if execution.next_core(self.id).is_some() {
+            return Ok(BranchState::Copied);
+        }
         let needs_votes = execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {

@@ -3,6 +3,7 @@
 mod branches;
 mod lent;
 mod requests;
+mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transactions;
@@ -14,6 +15,7 @@ use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
 
 use self::branches::Branches;
+use self::sweep::Sweep;
 use self::transactions::Transactions;
 use crate::account::{Account, WorkBudget};
 use crate::clock::Clock;
@@ -102,6 +104,7 @@ pub struct Core {
     /// transactions.
     transactions: Transactions,
     branches: Branches,
+    sweep: Sweep,
     /// The bytes of pending requests that were copied out of their input buffers.
     request_memory: Account,
     outputs: VecDeque<CoreOutput>,
@@ -117,6 +120,7 @@ impl Core {
         let replicate = |options| Box::new(Replication::new(options, &mut shards, account.clone()));
         Self {
             replication: setup.replication.map(replicate),
+            sweep: Sweep::new(&shards),
             shards,
             id,
             links: CoreLinks::new(id, setup.layout.core_count),
@@ -134,6 +138,10 @@ impl Core {
     /// waited for them, and releases durable replies. Returns true if any such work was done.
     pub fn run_iteration(&mut self, now: Now) -> bool {
         self.budget().reset();
+        // This comes first, so that a store evicts no more keys than necessary.
+        if self.sweep.next_deadline(&self.shards).is_some_and(|at| at <= now.at) {
+            self.advance_sweep(now.at);
+        }
         self.shards.tick(now.at);
         let mut has_run = false;
         while let Some((wait, result)) = self.shards.poll_ready() {
@@ -168,6 +176,7 @@ impl Core {
     /// afterwards.
     pub fn close(&mut self, now: Now) {
         self.shards.iter_mut().for_each(Shard::close);
+        self.stop_sweep();
         self.branches.abandon_unwritten();
         self.release_resolved(now);
     }
@@ -257,6 +266,7 @@ impl Core {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let stores = self.shards.iter().filter_map(Shard::next_tick_at);
+        let stores = stores.chain(self.sweep.next_deadline(&self.shards));
         let replication = self.replication.as_ref().and_then(|it| it.poll_timeout());
         stores.chain(replication).chain(self.has_work().then_some(Instant::ZERO)).min()
     }

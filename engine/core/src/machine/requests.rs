@@ -295,6 +295,7 @@ impl Core {
             (Work::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
             (Work::Request(request), None) => {
                 let mut out = Vec::new();
+                self.shards.by_token(request.token).seed_retries(request.reply_to);
                 let done =
                     self.shards.by_token(request.token).try_run(|it| request.run(it, &mut out));
                 let Some(done) = done else { return Some(Work::Request(request)) };

@@ -1,17 +1,19 @@
 //! The transactions of this core's clients, from start to reply. See
 //! [`transaction`](crate::transaction).
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
+use super::requests::must_wait;
 use super::{Core, CoreOutput};
 use crate::account::ChargeGuard;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PermissionCheck, TxnScope, run_request};
+use crate::commands::scope::{PermissionCheck, TxnScope, Undeclared, run_request};
 use crate::core_forwarding::TransactionBatch;
 use crate::error::{Error, Outcome};
 use crate::job::Access;
@@ -73,6 +75,14 @@ pub struct AtomicRequest<'a> {
     pub permissions: Option<&'a dyn PermissionCheck>,
 }
 
+/// Tells whether a further key can be used without a lock. `None` if keys are replicated.
+type Availability<'a> = Option<&'a dyn Fn(Token) -> bool>;
+
+fn local_scope<'s>(shards: &'s mut Shards, is_available: Availability<'s>) -> TxnScope<'s> {
+    TxnScope::for_core(shards)
+        .with_undeclared(is_available.map_or(Undeclared::None, Undeclared::Available))
+}
+
 impl Core {
     /// Runs a transaction on unreplicated keys. Returns the reply if the transaction completes
     /// immediately. Otherwise a [`CoreOutput::Reply`] follows.
@@ -99,8 +109,8 @@ impl Core {
     ) -> Option<Completed<Result<TransactionProgress, Error>>> {
         let mut progress = TransactionProgress::default();
         let keys = transaction.keys().map(|(key, _)| key);
-        let run = |it: &mut Shards, _: &[Token]| {
-            transaction.resume(TxnScope::for_core(it), &mut progress)
+        let run = |it: &mut Shards, _: &[Token], is_available: Availability<'_>| {
+            transaction.resume(local_scope(it, is_available), &mut progress)
         };
         let Completed { result, hold } = self.try_run_on_keys(keys, transaction.access(), run)?;
         Some(Completed { result: result.map(|()| progress), hold })
@@ -116,8 +126,8 @@ impl Core {
         let AtomicRequest { command, args, protocol, permissions } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
-        let run = |shards: &mut Shards, tokens: &[Token]| {
-            let scope = &mut TxnScope::for_core(shards).with_permissions(permissions);
+        let run = |shards: &mut Shards, tokens: &[Token], is_available: Availability<'_>| {
+            let scope = &mut local_scope(shards, is_available).with_permissions(permissions);
             scope.may_pause = true;
             scope.known_key = keys.first().map(|bytes| Key { bytes, token: tokens[0] });
             run_request(command, args, scope, protocol, out)
@@ -140,7 +150,7 @@ impl Core {
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut Shards, &[Token]) -> Result<(), Error>,
+        work: impl FnOnce(&mut Shards, &[Token], Availability<'_>) -> Result<(), Error>,
     ) -> Option<Completed<Result<(), Error>>> {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
@@ -161,10 +171,20 @@ impl Core {
         if tokens.len() > 1 {
             self.shards.prefetch(&tokens);
         }
+        let (layout, has_logs) = (self.shards.layout(), self.shards.have_logs());
+        let logged_shard = Cell::new(tokens.first().map(|it| layout.shard_of(*it)));
+        let is_available = |token| {
+            let shard = layout.shard_of(token);
+            logged_shard.set(logged_shard.get().or(Some(shard)));
+            layout.core_of(token) == self.id
+                && !must_wait(&self.disk_queue, &self.locks, token, access)
+                && (!has_logs || logged_shard.get() == Some(shard))
+        };
+        let is_available: Availability<'_> = self.replication.is_none().then_some(&is_available);
         let result = if access == Access::Read {
-            work(&mut self.shards, &tokens)
+            work(&mut self.shards, &tokens, is_available)
         } else {
-            self.shards.in_transaction(|shards| work(shards, &tokens))
+            self.shards.in_transaction(|shards| work(shards, &tokens, is_available))
         };
         self.shards.discard_waits();
         // All keys share one log, so there is at most one hold.
@@ -198,7 +218,11 @@ impl Core {
     }
 
     /// Registers a transaction and sends it to its first core.
-    fn open_transaction(&mut self, execution: Box<Execution>, target: ReplyTarget) {
+    fn open_transaction(&mut self, mut execution: Box<Execution>, target: ReplyTarget) {
+        if execution.transaction.may_find_keys() && self.replication.is_none() {
+            let cores = 0..self.shards.layout().core_count;
+            execution.reachable = cores.filter(|core| !self.links.is_stopped(*core)).collect();
+        }
         let number = execution.id.number;
         let mut open = OpenTransaction {
             target,
@@ -228,6 +252,7 @@ impl Core {
     pub(super) fn send(&mut self, core: usize, message: TxnMessage) {
         match message {
             message if core != self.id => self.links.send_txn_message(core, message),
+            TxnMessage::Visit(execution) if execution.has_run() => self.on_late_visit(execution),
             TxnMessage::Visit(execution) => match self.try_run_forwarded(&execution) {
                 Some(progress) => self.report_done(execution, progress),
                 None => self.on_visit(execution),

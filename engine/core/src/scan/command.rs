@@ -6,9 +6,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use gridkv_cluster::{Slot, Token, ValueType};
+use gridkv_cluster::{Slot, Token};
 
 use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};
+use crate::collections::Kind;
 use crate::commands::failure::Failure;
 use crate::commands::{integer, is_keyword, text};
 use crate::glob;
@@ -43,9 +44,7 @@ enum ScanKind {
 pub struct ScanCommand {
     kind: ScanKind,
     pattern: Pattern,
-    type_filter: Option<ValueType>,
-    /// True if `TYPE` names a Redis type that GridKV does not store.
-    matches_nothing: bool,
+    type_filter: Option<&'static str>,
     slot: Option<Slot>,
     /// The next token, or `None` at the end of the keyspace.
     next: Option<Token>,
@@ -82,7 +81,6 @@ impl ScanCommand {
             kind: ScanKind::Scan,
             pattern: Pattern::new(b"*"),
             type_filter: None,
-            matches_nothing: false,
             slot: None,
             next: Some(Token::MIN),
             budget: DEFAULT_COUNT,
@@ -125,8 +123,7 @@ impl ScanCommand {
             } else if is_keyword(arg, "MATCH") {
                 self.pattern = Pattern::new(value);
             } else if is_keyword(arg, "TYPE") {
-                self.type_filter = parse_type(value)?;
-                self.matches_nothing = self.type_filter.is_none();
+                self.type_filter = Some(parse_type(value)?);
             } else if is_keyword(arg, "SLOT") && self.kind == ScanKind::ClusterScan {
                 let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
                 let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
@@ -141,7 +138,7 @@ impl ScanCommand {
     }
 
     /// Returns the type by which the driver must filter the keys of each step.
-    pub fn type_filter(&self) -> Option<ValueType> {
+    pub fn type_filter(&self) -> Option<&'static str> {
         self.type_filter
     }
 
@@ -183,7 +180,7 @@ impl ScanCommand {
         }
         let chunk = self.chunks.last_mut().expect("there is at least one chunk");
         for key in keys {
-            if !self.matches_nothing && self.slot.is_none_or(|slot| slot == Slot::for_key(&key)) {
+            if self.slot.is_none_or(|slot| slot == Slot::for_key(&key)) {
                 // Bulk strings and arrays are the same in both protocols.
                 Reply::new(chunk, Protocol::Resp2).bulk(&key);
                 self.key_count += 1;
@@ -258,15 +255,11 @@ static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     tags
 });
 
-/// Parses the argument of `TYPE`. Returns `None` for a Redis type that GridKV does not store.
-fn parse_type(arg: &[u8]) -> Result<Option<ValueType>, Failure> {
-    let supported =
-        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_keyword(arg, it.name()));
-    let is_redis_only = ["list", "set", "zset", "stream"].iter().any(|it| is_keyword(arg, it));
-    if supported.is_none() && !is_redis_only {
-        return Err(Failure::text(format!("ERR unknown type name '{}'", text(arg))));
-    }
-    Ok(supported)
+/// Parses the argument of `TYPE`.
+fn parse_type(arg: &[u8]) -> Result<&'static str, Failure> {
+    let name =
+        Kind::ALL.map(Kind::name).into_iter().chain(["string"]).find(|it| is_keyword(arg, it));
+    name.ok_or_else(|| Failure::text(format!("ERR unknown type name '{}'", text(arg))))
 }
 
 /// Returns the first token after a CLUSTERSCAN cursor.

@@ -6,7 +6,7 @@
 //! effects.
 //!
 //! The language is Lua 5.1, as in Redis. A script is limited in CPU time and memory, and may access
-//! only the keys that its caller declares or, in a cluster, any key of their slot.
+//! any key of a standalone node or, in a cluster, any key of the slot of its declared keys.
 //! It has no functions that reach outside the store.
 
 pub mod cache;

@@ -1,20 +1,26 @@
 //! Runs commands for a slot leader. They may access any key of the slot, their writes collect in a
 //! write set, and their reads are tracked. See [`gridkv_cluster::leader`] for the rules.
 
+use std::time::Duration;
+
 use gridkv_cluster::token::hash_tag;
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::codec::Packed;
-use gridkv_cluster::{Mutation, Slot, Token, Version};
+use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
 use gridkv_storage::{Accepted, Record};
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::overlay::WriteSet;
 use super::records::RecordDecoder;
 use super::{KEY_BYTES_MAX, Key, Overlay, Shard};
+use crate::collections::root::Paging;
 use crate::error::{Error, Result};
 
 /// Further missing keys are requested when the command is retried.
 const MISSING_BYTES_MAX: usize = 1 << 20;
+/// A page that is still bad after a fetch is an error for this long.
+const REFETCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The keys for which a store has every acknowledged write.
 #[derive(Debug, Default)]
@@ -51,6 +57,8 @@ pub(crate) struct BatchAccess {
     pub(crate) witnesses: Vec<(Token, SmallVec<[u8; 64]>)>,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.
     pub(crate) absent: Vec<(Token, SmallVec<[u8; 64]>)>,
+    /// The pages that were found missing or outdated, and when they were last fetched.
+    bad_pages: FxHashMap<Token, WallTime>,
 }
 
 impl BatchAccess {
@@ -96,11 +104,15 @@ impl BatchAccess {
         if is_current {
             return Ok(());
         }
+        Err(self.request(key))
+    }
+
+    fn request(&mut self, key: Key<'_>) -> Error {
         self.has_missed = true;
         if self.missing.len() < MISSING_BYTES_MAX {
             key.bytes.pack(&mut self.missing);
         }
-        Err(Error::Busy)
+        Error::Busy
     }
 }
 
@@ -150,6 +162,24 @@ impl Shard {
         result
     }
 
+    /// Makes a leader fetch a missing or outdated page from a quorum, unless that has just failed.
+    pub(super) fn refetch(&mut self, key: Key<'_>) -> Error {
+        if !self.is_in_batch() || matches!(self.batch.current, Current::None) {
+            return Error::Corrupt;
+        }
+        let fetched_at = *self.batch.bad_pages.entry(key.token).or_insert(WallTime::EPOCH);
+        if self.now < fetched_at + REFETCH_DELAY { Error::Corrupt } else { self.batch.request(key) }
+    }
+
+    /// Records that the leader has fetched these keys from a quorum.
+    pub(crate) fn on_fetched<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
+        let pages = &mut self.batch.bad_pages;
+        for key in keys.filter(|key| is_hidden(key)) {
+            pages.entry(self.token_key.token(key)).and_modify(|at| *at = self.now);
+        }
+        pages.retain(|_, at| self.now < *at + REFETCH_DELAY);
+    }
+
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
     /// with a slower clock can return it.
     pub(crate) fn read_in_batch(
@@ -166,7 +196,11 @@ impl Shard {
             batch.check(key, true)?;
             let (version, record) = match self.replica.store_mut().accepted(key.token, key.bytes) {
                 Accepted::Nothing => (Version::ZERO, None),
-                Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= self.now) => {
+                Accepted::Value(record)
+                    if record.expires_at.is_some_and(|at| at <= self.now)
+                        || (Paging::is_flushed(record, self.flushed_at)
+                            && !is_hidden(key.bytes)) =>
+                {
                     writes.put(key.token, &Mutation::new(key.bytes, None, batch.version));
                     (batch.version, None)
                 }

@@ -30,7 +30,16 @@ enum Mode {
 
 impl PageSource for Shard {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
-        Ok(self.peek(self.key(key))?.map(|record| record.value))
+        let page = self.key(key);
+        if !self.range.contains(page.token) && !self.is_in_overlay(page) {
+            self.foreign_pages.push(*key);
+            return Err(Error::Busy);
+        }
+        Ok(self.peek(page)?.map(|record| record.value))
+    }
+
+    fn on_bad_page(&mut self, key: &PageKey) -> Error {
+        self.refetch(self.key(key))
     }
 
     fn may_wait(&self) -> bool {

@@ -151,7 +151,7 @@ impl Shard {
 
     /// Returns true if the record of `key` is in the overlay instead of the store.
     #[inline]
-    pub(super) fn is_in_overlay(&self, key: Key<'_>) -> bool {
+    pub(crate) fn is_in_overlay(&self, key: Key<'_>) -> bool {
         match &self.overlay {
             None => false,
             Some(Overlay::DryRun(_)) => true,

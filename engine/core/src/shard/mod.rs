@@ -22,6 +22,7 @@ pub(crate) mod dry_run;
 mod hashes;
 mod memory_pressure;
 mod once;
+pub(crate) mod orphans;
 pub mod overlay;
 mod records;
 pub(crate) mod replica;
@@ -51,6 +52,8 @@ pub use self::hashes::{FieldMap, ShardHash};
 pub use self::once::RequestId;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
+use crate::collections::owners::Owners;
+use crate::collections::root::PageKey;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
@@ -240,6 +243,9 @@ pub struct Shard {
     budget: WorkBudget,
     scratch: Vec<u8>,
     collection_buffers: Option<Box<collections::Buffers>>,
+    pub(crate) owners: Rc<Owners>,
+    /// The pages of other shards that the running transaction needs.
+    pub(crate) foreign_pages: Vec<PageKey>,
     /// The cut of the cluster's latest flush.
     flushed_at: Timestamp,
     /// An aligned copy of the last value that was requested aligned but is not aligned in the
@@ -347,7 +353,9 @@ impl Shard {
             options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
-        Self {
+        let owners = Rc::<Owners>::default();
+        let observed = Rc::clone(&owners);
+        let mut shard = Self {
             index,
             range: ShardRange::new(index, shard_count),
             shard_count,
@@ -362,6 +370,8 @@ impl Shard {
             budget,
             scratch: Vec::new(),
             collection_buffers: None,
+            owners,
+            foreign_pages: Vec::new(),
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
             has_log: storage.log_stats().is_some(),
@@ -382,7 +392,9 @@ impl Shard {
             is_blocking: false,
             pinned: Vec::new(),
             replica: ReplicaStore::new(storage, durability),
-        }
+        };
+        shard.replica.set_observer(Rc::new(move |event| observed.on_event(&event)));
+        shard
     }
 
     /// Returns the range of tokens that the shard owns.

@@ -130,11 +130,10 @@ const fn index_hash(token: Token) -> u64 {
 }
 
 impl WriteSet {
-    /// Creates the write set of a transaction that has read these records.
-    pub(crate) fn from_records(records: impl IntoIterator<Item = KeyRecord>) -> Self {
-        let mut writes = Self::default();
+    /// Adds records that the transaction has read. No savepoint may be active.
+    pub(crate) fn add_records(&mut self, records: impl IntoIterator<Item = KeyRecord>) {
         for KeyRecord { key, token, record } in records {
-            let position = writes.position(Key { bytes: &key, token });
+            let position = self.position(Key { bytes: &key, token });
             let entry = Entry {
                 is_dirty: false,
                 key: key.into(),
@@ -145,9 +144,9 @@ impl WriteSet {
                 value: record.map(|it| it.value),
                 undo_index: 0,
             };
-            writes.insert(position, entry);
+            self.bytes += entry.bytes();
+            self.bytes -= self.insert(position, entry).as_ref().map_or(0, Entry::bytes);
         }
-        Self { bytes: writes.entries.iter().map(Entry::bytes).sum(), ..writes }
     }
 
     #[inline]
@@ -370,7 +369,7 @@ impl Shard {
     }
 
     /// Adds a write to the open write set.
-    pub(super) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+    pub(crate) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
         if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
             && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES
         {

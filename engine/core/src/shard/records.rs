@@ -1,9 +1,12 @@
 //! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
 
+use std::hash::{BuildHasher, Hash};
+
 use bytes::Bytes;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Lookup, Record};
+use rustc_hash::FxBuildHasher;
 
 use super::{Key, Shard};
 use crate::account::WorkBudget;
@@ -137,6 +140,7 @@ impl Shard {
     }
 
     /// Writes a value of any type with the expiry of its key. Returns true if it replaced a value.
+    /// The root of a collection with pages may be written only to the key that its owner names.
     pub fn write_as(
         &mut self,
         key: Key<'_>,
@@ -153,6 +157,12 @@ impl Shard {
             }
             _ => self.write(key, value, expires_at),
         }
+    }
+
+    /// Makes the next random choices depend only on the identity of a request. When it is restarted,
+    /// it then needs the records that it has waited for, and not others.
+    pub(crate) fn seed_retries(&mut self, request: impl Hash) {
+        self.rng.seed(FxBuildHasher.hash_one((self.token_key.id(), request)));
     }
 
     /// Returns a random number generator for one command.

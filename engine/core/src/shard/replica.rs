@@ -92,7 +92,11 @@ impl Shard {
         budget: usize,
     ) -> Option<Token> {
         let last = last.min(self.range().last());
-        self.replica.purge_range(first, last, budget)
+        let next = self.replica.purge_range(first, last, budget);
+        if first <= last {
+            self.owners.on_cleared(first..=next.unwrap_or(last).max(first));
+        }
+        next
     }
 
     /// Removes tombstones. See [`gridkv_storage::Replicable::purge_tombstones`].
@@ -150,6 +154,10 @@ impl Shard {
 
     /// Permanently removes all records up to `version`. Fails like [`Shard::set`].
     pub(crate) fn clear_through(&mut self, version: Version) -> Result<()> {
+        if version.timestamp > self.flushed_at {
+            self.flushed_at = version.timestamp;
+            self.owners.on_cleared(..);
+        }
         if self.replica.store().cleared() >= version {
             return Ok(());
         }

@@ -390,6 +390,7 @@ impl Shard {
     pub(crate) fn clear(&mut self) -> Result<()> {
         let version = self.clock.tick(self.now);
         self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
+        self.owners.on_cleared(..);
         self.on_write();
         Ok(())
     }
@@ -644,7 +645,7 @@ impl Shard {
 
     /// Returns true if the event loop has work to do after a write.
     pub fn needs_ticks(&self) -> bool {
-        self.has_log || self.has_change_log
+        self.has_log || self.has_change_log || self.owners.has_suspects()
     }
 
     /// Blocks until all writes are durable. Nothing is written afterwards.

@@ -18,15 +18,21 @@ impl Shard {
     /// Starts maintaining views. [`Shard::load_keys`] must be called next. If the store reports no
     /// events, the read index stays empty and the listener is never called.
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
+        let owners = Rc::clone(&self.owners);
         if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
             // Only client-side caches need the events, so reads can skip the views.
             let changed = Rc::clone(&self.changed_keys);
-            return self.replica.set_observer(Rc::new(move |event| changed.on_event(&event)));
+            return self.replica.set_observer(Rc::new(move |event| {
+                owners.on_event(&event);
+                changed.on_event(&event);
+            }));
         }
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);
-        let reporting =
-            self.replica.set_observer(Rc::new(move |event| observed.borrow_mut().on_event(event)));
+        let reporting = self.replica.set_observer(Rc::new(move |event| {
+            owners.on_event(&event);
+            observed.borrow_mut().on_event(event);
+        }));
         let mut views = self.views.insert(shared).borrow_mut();
         views.read_index = options.read_index.filter(|_| reporting != Reporting::Nothing);
         views.sorted_keys = options.is_ordered.then(Default::default);

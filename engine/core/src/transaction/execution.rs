@@ -21,8 +21,9 @@ use smallvec::SmallVec;
 
 use super::commit::Commit;
 use super::{Transaction, TransactionProgress};
+use crate::collections::root::PageKey;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PART_TIME, TxnScope};
+use crate::commands::scope::{Attempts, PART_TIME, TxnScope, Undeclared};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
@@ -33,6 +34,11 @@ use crate::shards::Shards;
 /// Maximum total size in bytes of the values that a transaction copies. The same limit applies to
 /// its replies.
 const VALUE_BYTES_MAX: usize = 1 << 30;
+/// Limits the attempts of a script that keeps finding undeclared keys to about a second of CPU time.
+const SEARCH_WORK_MAX: usize = 1 << 30;
+/// The work charged for each such attempt, and for each of its keys in addition to its bytes.
+const ATTEMPT_WORK: usize = 64 << 10;
+const KEY_WORK: usize = 4 << 10;
 
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
@@ -89,13 +95,24 @@ pub(crate) struct Participant {
     pub(crate) commit: Commit,
     /// The range of this core's keys in [`Execution::keys`].
     keys: Range<usize>,
+    /// True if the transaction has all records that it is known to need from this core.
+    is_copied: bool,
 }
 
 /// A key of the transaction, with the copy of its record.
 struct TransactionKey {
     entry: KeyRecord,
-    needs_value: bool,
+    usage: Usage,
     is_copied: bool,
+}
+
+/// What a transaction needs of a record. The first use of a key in this order covers the others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Usage {
+    Value,
+    Version,
+    /// The value of a hidden record, which the lock of its root protects.
+    Page,
 }
 
 /// A transaction in progress. It moves from core to core until the last one runs it.
@@ -119,46 +136,74 @@ pub(crate) struct Execution {
     overlay: Option<WriteSet>,
     /// The latest time at which a record was copied. All expiries are evaluated against it.
     now: WallTime,
+    /// The cores on which a script may use undeclared keys.
+    pub(crate) reachable: CoreIds,
+    attempts: Attempts,
+    /// A token of the shard that ran the last attempt.
+    last_token: Option<Token>,
+    /// The work spent on attempts that found undeclared keys.
+    search_work: usize,
 }
 
 impl Execution {
     pub(crate) fn new(id: TransactionId, transaction: Transaction, shards: &Shards) -> Box<Self> {
-        let mut keys = Vec::with_capacity(transaction.request_count());
-        // Among the uses of one key, those that need its value sort first and survive
-        // deduplication.
-        for (key, needs_value) in transaction.keys() {
-            keys.push((shards.token_key().token(key), key, !needs_value));
-        }
-        keys.sort_unstable();
-        keys.dedup_by_key(|(token, key, _)| (*token, *key));
-        let mut participants: SmallVec<[Participant; 2]> = SmallVec::new();
-        let core_of = |(token, ..): &(Token, &[u8], bool)| shards.core_of(*token);
-        for on_core in keys.chunk_by(|a, b| core_of(a) == core_of(b)) {
-            let first = participants.last().map_or(0, |participant| participant.keys.end);
-            participants.push(Participant::new(core_of(&on_core[0]), first..first + on_core.len()));
-        }
-        if participants.is_empty() {
-            // Scripts without keys still need a shard to run on.
-            participants.push(Participant::new(shards.core_of(Token::MIN), 0..0));
-        }
-        let transaction_keys = keys.into_iter().map(|(token, key, is_blind)| TransactionKey {
-            entry: KeyRecord { key: key.to_vec(), token, record: None },
-            needs_value: !is_blind,
-            is_copied: false,
-        });
-        Box::new(Self {
+        // A script may read a key that another request only overwrites.
+        let reads_all = transaction.may_find_keys();
+        let usage = |is_read| if is_read || reads_all { Usage::Value } else { Usage::Version };
+        let keys = sorted_keys(transaction.keys().map(|(key, it)| (key, usage(it))), shards);
+        let mut execution = Box::new(Self {
             id,
-            keys: transaction_keys.collect(),
+            keys: Vec::new(),
             access: transaction.access(),
             transaction,
-            participants,
+            participants: SmallVec::new(),
             progress: TransactionProgress::default(),
             report_count: 1,
             concurrent_bytes: 0,
             value_bytes: 0,
             overlay: None,
             now: WallTime::EPOCH,
-        })
+            reachable: CoreIds::new(),
+            attempts: Attempts::default(),
+            last_token: None,
+            search_work: 0,
+        });
+        execution.set_keys(keys, shards);
+        if execution.participants.is_empty() {
+            // Scripts without keys still need a shard to run on.
+            execution.participants.push(Participant::new(shards.core_of(Token::MIN), 0..0));
+        }
+        execution
+    }
+
+    /// Sets the records to copy next, and adds their cores to the participants.
+    fn set_keys(&mut self, keys: Vec<TransactionKey>, shards: &Shards) {
+        let core_of = |key: &TransactionKey| shards.core_of(key.entry.token);
+        let mut range = 0..0;
+        for on_core in keys.chunk_by(|a, b| core_of(a) == core_of(b)) {
+            range = range.end..range.end + on_core.len();
+            let new = Participant::new(core_of(&on_core[0]), range.clone());
+            match self.participants.binary_search_by_key(&new.core, |it| it.core) {
+                Ok(at) => {
+                    self.participants[at] =
+                        Participant { branch: self.participants[at].branch, ..new }
+                }
+                Err(at) => self.participants.insert(at, new),
+            }
+        }
+        self.keys = keys;
+    }
+
+    /// Starts over without locks. The undeclared keys found so far count as declared.
+    pub(crate) fn restart(self, shards: &Shards) -> Box<Self> {
+        let mut new = Self::new(self.id, self.transaction, shards);
+        (new.reachable, new.search_work) = (self.reachable, self.search_work);
+        new
+    }
+
+    /// Returns true if the requests have started to run, and have not completed.
+    pub(crate) const fn has_run(&self) -> bool {
+        self.overlay.is_some()
     }
 
     /// Creates a transaction that removes all keys. It locks entire cores, so every other
@@ -173,7 +218,12 @@ impl Execution {
     }
 
     pub(crate) fn core_ids(&self) -> CoreIds {
-        self.participants.iter().map(|it| it.core).chain([self.id.origin]).collect()
+        self.participants
+            .iter()
+            .map(|it| it.core)
+            .chain([self.id.origin])
+            .chain(self.reachable.iter().copied())
+            .collect()
     }
 
     pub(crate) fn first_core(&self) -> usize {
@@ -183,9 +233,10 @@ impl Execution {
         if starts_at_origin { origin } else { self.participants[0].core }
     }
 
-    /// Returns the lowest core on which the transaction holds no locks yet.
-    pub(crate) fn next_core(&self) -> Option<usize> {
-        self.participants.iter().find(|it| it.branch.is_none()).map(|it| it.core)
+    /// Returns a core from which records must still be copied: `current`, or else the lowest.
+    pub(crate) fn next_core(&self, current: usize) -> Option<usize> {
+        let cores = self.participants.iter().filter(|it| !it.is_copied).map(|it| it.core);
+        cores.min_by_key(|core| *core != current)
     }
 
     pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
@@ -196,7 +247,11 @@ impl Execution {
     /// Returns the distinct tokens of the transaction's keys on `core`.
     pub(crate) fn tokens(&mut self, core: usize) -> SmallVec<[Token; 8]> {
         let range = self.participant(core).keys.clone();
-        let mut tokens: SmallVec<_> = self.keys[range].iter().map(|key| key.entry.token).collect();
+        let mut tokens: SmallVec<_> = self.keys[range]
+            .iter()
+            .filter(|key| key.usage != Usage::Page)
+            .map(|key| key.entry.token)
+            .collect();
         tokens.dedup();
         tokens
     }
@@ -211,6 +266,7 @@ impl Execution {
             self.value_bytes -= key.entry.record.take().map_or(0, |record| record.value.len());
             key.is_copied = false;
         }
+        participant.is_copied = false;
         Some((participant.core, participant.branch.take()?))
     }
 
@@ -222,7 +278,9 @@ impl Execution {
         let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
         for key in &mut uncopied {
             let shard = shards.by_token(key.entry.token);
-            self.now = self.now.max(shard.now());
+            if self.overlay.is_none() {
+                self.now = self.now.max(shard.now());
+            }
             match key.copy(shard, self.access) {
                 Err(Error::Busy) => is_complete = false,
                 copied => self.value_bytes += copied?,
@@ -235,37 +293,58 @@ impl Execution {
         }
         is_complete &= uncopied.next().is_none();
         self.check_size(self.value_bytes)?;
+        self.participant(core).is_copied = is_complete;
         if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
     }
 
     /// Runs the requests on the copied records and distributes the writes to their cores. After
-    /// [`Error::Busy`], call it again.
+    /// [`Error::Busy`], or after the visits of [`Execution::next_core`], call it again.
     pub(crate) fn run(&mut self, shards: &mut Shards) -> Result<(), Failure> {
         if self.access == Access::Any {
             return Ok(());
         }
-        let shard = shards.iter_mut().next().expect("the core of a key has a shard");
-        let mut overlay = self.overlay.take().unwrap_or_else(|| {
+        // The pages of the shard that runs the requests need not be copied.
+        let token = self.keys.iter().map(|key| key.entry.token).find(|it| shards.owns(*it));
+        let token = token
+            .or(self.last_token.filter(|it| shards.owns(*it)))
+            .or_else(|| shards.first_token());
+        self.last_token = token;
+        let shard = shards.by_token(token.expect("the core of a key has a shard"));
+        if !self.has_run() {
             self.now = self.now.max(shard.now());
-            WriteSet::from_records(self.keys.drain(..).map(
-                |TransactionKey { mut entry, .. }| {
-                    entry
-                        .record
-                        .take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
-                    entry
-                },
-            ))
-        });
+        }
+        shard.seed_retries((
+            self.id.origin,
+            self.id.number,
+            self.progress.next,
+            self.now.as_millis(),
+        ));
+        if !self.has_run() && !self.reachable.is_empty() {
+            self.attempts.time = shard.budget().clock().since_epoch();
+        }
+        self.attempts.seed = shard.fork_rng().get_seed();
+        let mut overlay = self.overlay.take().unwrap_or_default();
+        overlay.add_records(self.keys.drain(..).map(|TransactionKey { mut entry, .. }| {
+            entry.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
+            entry
+        }));
         overlay.concurrent_bytes = self.concurrent_bytes;
-        let saved_now = shard.now();
+        let (saved_now, spent_before) = (shard.now(), shard.budget().spent());
         shard.set_now(self.now);
+        shard.foreign_pages.clear();
         let run = |shard: &mut Shard| {
-            self.transaction.resume(TxnScope::for_shard(shard), &mut self.progress)
+            let undeclared = if self.reachable.is_empty() {
+                Undeclared::None
+            } else {
+                Undeclared::Copied(&mut self.attempts)
+            };
+            self.transaction
+                .resume(TxnScope::for_shard(shard).with_undeclared(undeclared), &mut self.progress)
         };
         let result = shard.with_write_set(&mut overlay, run);
         shard.set_now(saved_now);
         self.value_bytes = overlay.bytes();
-        assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
+        let pages = std::mem::take(&mut shard.foreign_pages);
         let reply_bytes = self.progress.out.len();
         self.check_size(reply_bytes)?;
         if self.transaction.fallback_bytes.is_none() && reply_bytes > shard.reply_bytes_max() {
@@ -274,14 +353,43 @@ impl Execution {
         }
         if let Err(error) = result {
             self.overlay = (error == Error::Busy).then_some(overlay);
+            if self.has_run() && !(pages.is_empty() && self.attempts.missing_keys.is_empty()) {
+                return self.request(shards, &pages, shards.budget().spent() - spent_before);
+            }
             return Err(error.into());
         }
         for write in overlay.into_writes() {
             let Participant { commit, keys, .. } = self.participant(shards.core_of(write.token));
-            commit.writes.reserve_exact(keys.len() - commit.writes.len());
+            commit.writes.reserve_exact(keys.len().saturating_sub(commit.writes.len()));
             commit.writes.push(write);
         }
         Ok(())
+    }
+
+    /// Plans the visits for the records that an attempt has missed after spending `work`.
+    fn request(&mut self, shards: &Shards, pages: &[PageKey], work: usize) -> Result<(), Failure> {
+        let keys = std::mem::take(&mut self.attempts.missing_keys);
+        if !keys.is_empty() {
+            let key_work: usize = keys.iter().map(|key| KEY_WORK + 16 * key.len()).sum();
+            self.search_work += work + ATTEMPT_WORK + key_work;
+        }
+        if self.search_work > SEARCH_WORK_MAX {
+            let text =
+                "ERR the script uses too many keys that are not among its KEYS: declare them";
+            return Err(Failure::text(text));
+        }
+        let pages = pages.iter().map(|key| (&key[..], Usage::Page));
+        self.set_keys(
+            sorted_keys(keys.iter().map(|it| (&it[..], Usage::Value)).chain(pages), shards),
+            shards,
+        );
+        self.transaction.inner_keys.extend(keys);
+        let is_stopped =
+            |it: &&Participant| it.branch.is_none() && !self.reachable.contains(&it.core);
+        self.participants
+            .iter()
+            .find(is_stopped)
+            .map_or(Ok(()), |it| Err(Error::CoreStopped { core: it.core }.into()))
     }
 
     /// Returns true if one core could reject its writes after another has applied its own.
@@ -305,9 +413,26 @@ impl Execution {
     }
 }
 
+/// Sorts keys by token, and removes duplicates.
+fn sorted_keys<'k>(
+    keys: impl Iterator<Item = (&'k [u8], Usage)>,
+    shards: &Shards,
+) -> Vec<TransactionKey> {
+    let with_token = |(key, usage)| (shards.token_key().token(key), key, usage);
+    let mut keys: SmallVec<[_; 16]> = keys.map(with_token).collect();
+    keys.sort_unstable();
+    keys.dedup_by_key(|(token, key, _)| (*token, *key));
+    let keys = keys.into_iter().map(|(token, key, usage)| TransactionKey {
+        entry: KeyRecord { key: key.to_vec(), token, record: None },
+        usage,
+        is_copied: false,
+    });
+    keys.collect()
+}
+
 impl Participant {
     fn new(core: usize, keys: Range<usize>) -> Self {
-        Self { core, branch: None, commit: Commit::default(), keys }
+        Self { core, branch: None, commit: Commit::default(), keys, is_copied: false }
     }
 }
 
@@ -316,7 +441,9 @@ impl TransactionKey {
     /// loaded.
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
         let key = Key { bytes: &self.entry.key, token: self.entry.token };
-        self.entry.record = if self.needs_value {
+        self.entry.record = if self.usage == Usage::Page {
+            shard.peek(key)?.map(Versioned::from)
+        } else if self.usage == Usage::Value {
             shard.read_any(key)?.map(Versioned::from)
         } else {
             if access == Access::Read {

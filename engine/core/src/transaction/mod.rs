@@ -8,6 +8,10 @@
 //!   lock and copy, core by core -> run once on the copies -> write and unlock -> reply
 //! ```
 //!
+//! A request that needs a page of a collection, or a key that a script has not declared, is undone.
+//! The transaction keeps its locks, visits the cores of those records, and repeats the request. If
+//! it would have to wait for a lock there, it starts over with all keys that it has found.
+//!
 //! In a cluster, only a transaction on one slot is atomic. See
 //! [`slot_transaction`](super::commands::slot_transaction).
 //!
@@ -71,7 +75,7 @@ pub struct Transaction {
     pub permissions: Option<Arc<dyn PermissionCheck>>,
     /// The transaction is aborted if any of these keys has changed.
     pub watches: Vec<Watch>,
-    /// Further keys to lock and read, for a request that wraps another one.
+    /// Further keys to lock and read, for a request that wraps another one or for a script.
     pub inner_keys: Vec<Vec<u8>>,
     /// The protocol of the replies.
     pub protocol: Protocol,
@@ -157,6 +161,11 @@ impl Transaction {
 
     pub(crate) fn has_scripts(&self) -> bool {
         self.requests.iter().any(|request| request.command.is_script())
+    }
+
+    /// Returns true if a request may use keys that are not among its arguments.
+    pub(crate) fn may_find_keys(&self) -> bool {
+        self.requests.iter().any(|it| it.command.is_script() || it.command.name.starts_with("sort"))
     }
 
     /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.
@@ -293,7 +302,8 @@ impl Transaction {
         shard: &mut Shard,
         copies: Vec<KeyRecord>,
     ) -> Result<(Vec<u8>, Vec<KeyWrite>)> {
-        let mut overlay = WriteSet::from_records(copies);
+        let mut overlay = WriteSet::default();
+        overlay.add_records(copies);
         let mut out = Vec::new();
         shard.with_write_set(&mut overlay, |shard| {
             let scope =

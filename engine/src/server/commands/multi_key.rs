@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use gridkv_cluster::token::hidden::{has_pages, is_hidden};
 use gridkv_cluster::{Token, ValueType, Version};
 use gridkv_core::commands::bits::{BitAccumulator, BitOp};
 use gridkv_core::commands::failure::Failure;
@@ -25,6 +26,7 @@ use gridkv_core::commands::multi_key::{
 };
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{integer, is_keyword};
+use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::resp::{Reply, Value, parse_reply};
 use gridkv_core::shard::overlay::{KeyRecord, KeyWrite};
@@ -69,6 +71,14 @@ async fn move_key(
 ) -> Result<MoveOutcome> {
     let Some(record) = get_any(handle, source).await? else { return Ok(MoveOutcome::NoSource) };
     let Versioned { value, value_type, expires_at, .. } = record;
+    if is_hidden(source) {
+        return Err(Error::ReservedKey.into());
+    }
+    if has_pages(value_type, &value) {
+        let text =
+            "CROSSSLOT a large collection cannot leave its slot: give both keys one hash tag";
+        return Err(Failure::text(text));
+    }
     let is_written = if value_type == ValueType::String {
         let condition = if mode.replaces_target { Condition::Always } else { Condition::Absent };
         let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
@@ -225,7 +235,11 @@ pub(super) async fn lcs(call: TaskCall) -> Result {
 async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let (a, b) = (&call.arguments[1], &call.arguments[2]);
     let handle = &call.handle;
-    if [type_of(handle, a).await?, type_of(handle, b).await?].contains(&Some(ValueType::Hash)) {
+    if [type_of(handle, a).await?, type_of(handle, b).await?]
+        .iter()
+        .flatten()
+        .any(|it| *it != "string")
+    {
         return Err(Failure::text("ERR The specified keys must contain string values"));
     }
     if handle.is_replicated() {

@@ -2,7 +2,7 @@
 
 use std::task::Poll;
 
-use gridkv_cluster::ValueType;
+use gridkv_core::collections::type_name;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Shard, Versioned};
@@ -16,10 +16,10 @@ pub(super) async fn get_any(handle: &Handle, key: &[u8]) -> Result<Option<Versio
     handle.on_owner(Access::Read, key.to_vec(), get).await
 }
 
-/// Returns `None` if the key does not exist.
-pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<ValueType>, Error> {
+/// Returns the Redis name of the type, or `None` if the key does not exist.
+pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<&'static str>, Error> {
     let inspect = |shard: &mut Shard, key: &[u8]| {
-        Ok(shard.peek(shard.key(key))?.map(|record| record.value_type))
+        Ok(shard.peek(shard.key(key))?.map(|it| type_name(it.value_type, it.value)))
     };
     handle.on_owner(Access::Read, key.to_vec(), inspect).await
 }

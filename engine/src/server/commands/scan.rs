@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use gridkv_cluster::token::slot_set::SlotSet;
-use gridkv_cluster::{ShardRange, Token, ValueType};
+use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
@@ -59,7 +59,7 @@ fn slot_scope(call: &TaskCall) -> Option<SlotScope> {
 async fn filter_by_type(
     handle: &Handle,
     keys: Vec<Vec<u8>>,
-    value_type: Option<ValueType>,
+    value_type: Option<&str>,
 ) -> Result<Vec<Vec<u8>>, Error> {
     const READ_CONCURRENCY: usize = 32;
     if value_type.is_none() {

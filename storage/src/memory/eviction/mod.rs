@@ -14,11 +14,16 @@
 //! One call evicts a bounded number of records. A write that needs more memory receives a ticket,
 //! and the store continues evicting in subsequent event loop iterations. A write that would not fit
 //! even into an empty store evicts nothing.
+//!
+//! # Collections
+//!
+//! Only the root of a collection is evicted, and the caller then deletes its pages. Eviction pauses
+//! while that makes progress, or one write could evict every collection for the size of its root.
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
+use gridkv_cluster::token::hidden::{has_pages, is_hidden};
+use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, WallTime};
 
 use super::MemoryStorage;
 use crate::backend::{Error, Eviction, RemovalCause, Reserve, Ticket, Tombstones};
@@ -28,6 +33,8 @@ use crate::table::{STAMP_AGE_MAX, SlotRef, Table, is_expired, stamp_age};
 
 /// Maximum number of keys evicted per call, unless the call has more mutations than this.
 const EVICTIONS_PER_CALL: usize = 1_024;
+/// The length of a pause. A core ticks up to twice per iteration, and starts a sweep within two.
+pub(super) const PAUSE_TICKS: u8 = 6;
 /// Number of keys sampled to choose a victim.
 const SAMPLE_LEN: usize = 8;
 /// Maximum number of buckets examined per sample. Buckets may be empty or hold only records that
@@ -94,6 +101,8 @@ pub(super) struct Waiters {
     queue: VecDeque<Waiter>,
     pub(super) ready: VecDeque<Ticket>,
     last_ticket: u64,
+    /// The number of ticks for which eviction waits for the caller to delete pages.
+    pub(super) pause: u8,
 }
 
 struct Waiter {
@@ -106,7 +115,7 @@ struct Waiter {
 
 impl Waiters {
     pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.ready.is_empty()
+        self.queue.is_empty() && self.ready.is_empty() && self.pause == 0
     }
 }
 
@@ -135,7 +144,7 @@ impl MemoryStorage {
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
     ) -> Result<(), Error> {
-        if self.memory_bytes_max.is_none() {
+        if self.memory_bytes_max.is_none() || self.shrinks_collection(mutations) {
             return Ok(());
         }
         let (mut added, mut freed) = (0_u64, 0);
@@ -156,6 +165,16 @@ impl MemoryStorage {
         let result =
             self.evict_to_fit(added.saturating_sub(freed), self.write_limit(), &protected, now);
         result.map(drop).map_err(|error| self.wait_for_space(error, &protected, now))
+    }
+
+    /// Returns true if a batch changes a collection without adding bytes. Entries may move between
+    /// its records, and the rounding of their sizes must not keep a full store from being drained.
+    fn shrinks_collection(&self, mutations: &[(Token, Mutation<'_>)]) -> bool {
+        let bytes = |it: &Mutation<'_>| it.value.map_or(0, |value| it.key.len() + value.len());
+        let old = mutations.iter().filter_map(|(token, it)| self.table.find(*token, it.key));
+        mutations.iter().any(|(_, it)| it.value_type == ValueType::Collection)
+            && mutations.iter().map(|(_, it)| bytes(it)).sum::<usize>()
+                <= old.map(|slot| bytes(&self.table.item(slot).mutation())).sum()
     }
 
     /// Checks that a tombstone for an unknown key fits into the reserve. Unlike other deletions, it
@@ -227,7 +246,7 @@ impl MemoryStorage {
         };
         self.eviction != Eviction::Refuse
             && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
-            && (count > protected_count || !self.teardowns.is_empty())
+            && (count > protected_count || !self.teardowns.is_empty() || self.waiters.pause > 0)
     }
 
     /// Converts an out-of-memory error into a ticket if later event loop iterations can free enough
@@ -252,6 +271,7 @@ impl MemoryStorage {
 
     /// Evicts a batch of records for the write that has waited longest.
     pub(super) fn evict_for_waiter(&mut self) {
+        self.waiters.pause = self.waiters.pause.saturating_sub(1);
         let Some(waiter) = self.waiters.queue.pop_front() else { return };
         let Waiter { ticket, needed_bytes, ref protected, requested_at } = waiter;
         let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
@@ -275,11 +295,17 @@ impl MemoryStorage {
 
     /// Evicts one record whose token is not in `protected` (sorted). Returns false on failure.
     pub(super) fn evict(&mut self, protected: &[Token], now: WallTime) -> bool {
+        if self.waiters.pause > 0 {
+            return false;
+        }
         let Some(slot) = self.sample_victim(protected, now) else { return false };
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.set_key_count(self.table.totals().key_count);
         }
         let item = self.table.item(slot);
+        if !self.is_cache && has_pages(item.value_type(), item.value().unwrap_or_default()) {
+            self.waiters.pause = PAUSE_TICKS;
+        }
         let cause =
             if is_expired(item, now) { RemovalCause::Expired } else { RemovalCause::Evicted };
         if self.tombstones == Tombstones::Drop {

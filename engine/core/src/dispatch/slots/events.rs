@@ -61,12 +61,13 @@ impl Replication {
 
     /// Returns the number of slots that this core leads. Takes time linear in the number of slots.
     pub fn led_slot_count(&self) -> usize {
-        let Some(view) = self.coordinator.view() else { return 0 };
-        Slot::all()
-            .filter(|slot| {
-                matches!(self.slots.status(view, slot.first()).leadership, Leadership::Serving(..))
-            })
-            .count()
+        Slot::all().filter(|slot| self.leads(slot.first())).count()
+    }
+
+    /// Returns true if this core is the serving leader of the token's slot.
+    pub(crate) fn leads(&self, token: Token) -> bool {
+        let Some(view) = self.coordinator.view() else { return false };
+        matches!(self.slots.status(view, token).leadership, Leadership::Serving(..))
     }
 
     /// Takes the heads from freshly opened stores. Returns false if one of them is invalid.

@@ -58,6 +58,7 @@ impl SlotDriver<'_> {
             let group = &mut self.work.groups[index];
             (group.run_count, group.has_receipt) = (0, group.needs_receipt);
             group.results.clear();
+            self.shards.by_token(self.slot.first()).seed_retries((group.origin, group.id));
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);
             } else {

@@ -325,6 +325,8 @@ impl SlotDriver<'_> {
     /// Marks the fetched keys as current, or all keys if anti-entropy has made them so (C6).
     fn complete_fetch(&mut self, count: usize) {
         let is_corrupt = self.shard().is_corrupt();
+        let keys = List::<&[u8]>::new(&self.work.keys).iter().take(count);
+        self.shards.by_token(self.slot.first()).on_fetched(keys);
         let round = self.work.round.take().expect("a round is in flight");
         let leader = self.state.leader.as_mut().expect("this node has a term");
         let mut merged = leader.voters.clone();

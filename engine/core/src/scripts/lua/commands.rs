@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gridkv_cluster::Slot;
-
 use super::context::MEMORY_BYTES_MAX;
 use crate::commands::failure::{Failure, Result};
-use crate::commands::scope::{TxnScope, run_request};
+use crate::commands::scope::{TxnScope, Undeclared, run_request};
 use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, Run, integer};
 use crate::error::Error;
@@ -65,7 +63,9 @@ impl<'a, 's> CommandRunner<'a, 's> {
         let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
         let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
         let keys = DeclaredKeys { keys, sorted: None };
-        Self { scope, keys, access, time: None, write_set_bytes_max, must_wait: false }
+        let time =
+            if let Undeclared::Copied(it) = &scope.undeclared { Some(it.time) } else { None };
+        Self { scope, keys, access, time, write_set_bytes_max, must_wait: false }
     }
 
     fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
@@ -90,10 +90,11 @@ impl<'a, 's> CommandRunner<'a, 's> {
             _ => command.key_args(args).iter().all(|key| self.keys.contains(key)),
         };
         if !are_declared {
-            let text = "ERR Script attempted to access a key that is not among its KEYS";
-            let slot = self.scope.leader_slot().ok_or_else(|| Failure::text(text))?;
-            if command.key_args(args).iter().any(|key| Slot::for_key(key) != slot) {
-                return Err(Failure::text(format!("{text} and does not hash to their slot")));
+            if let Some(failure) = self.scope.script_denial(command, args) {
+                return Err(failure);
+            }
+            for key in command.key_args(args) {
+                self.must_wait |= !self.keys.contains(key) && !self.scope.claim(key)?;
             }
         }
         Ok(run_request(command, args, self.scope, protocol, out)?)

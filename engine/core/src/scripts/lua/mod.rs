@@ -45,7 +45,7 @@ use super::Result;
 use super::cache::digest;
 use crate::clock::Clock;
 use crate::commands::failure::Failure;
-use crate::commands::scope::TxnScope;
+use crate::commands::scope::{TxnScope, Undeclared};
 use crate::commands::text;
 use crate::error::Error;
 use crate::resp::Reply;
@@ -199,6 +199,9 @@ pub(super) fn run(
         let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
         interpreter.arguments.set(lua, globals, [keys, arguments])?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
+        if let Undeclared::Copied(attempts) = &commands.scope.undeclared {
+            context.random_state.set(Some(fastrand::Rng::with_seed(attempts.seed).u64(..1 << 48)));
+        }
         let writer = ReplyWriter { context, next };
         HOST.set(&mut commands, || match &runner.call(&function) {
             // Writing a table allocates only the names of the fields that it looks up.
@@ -211,5 +214,11 @@ pub(super) fn run(
         })
     });
     commands.scope.script_time_limit = None;
-    if commands.must_wait { Err(Error::Busy.into()) } else { result? }
+    if commands.must_wait {
+        return Err(Error::Busy.into());
+    }
+    if let Undeclared::Copied(attempts) = &mut commands.scope.undeclared {
+        attempts.seed = attempts.seed.wrapping_add(1);
+    }
+    result?
 }

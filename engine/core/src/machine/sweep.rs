@@ -1,0 +1,198 @@
+//! Reclaims the pages of deleted, replaced, expired and evicted collections in the background.
+//!
+//! ```text
+//!   Discover (after a restart) --+                   +--> in use, or gone
+//!                                +--> suspect --> Check <--> Delete, in steps
+//!   a root or an owner changes --+
+//! ```
+//!
+//! Each step is an ordinary job. In a cluster, every replica has the same suspects. The leader of
+//! the slot deletes at once, and another replica only if nothing happens for [`RETRY_DELAY`].
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Token};
+
+use super::Core;
+use crate::collections::root::Id;
+use crate::error::{Error, Result};
+use crate::job::{Access, Job};
+use crate::shard::orphans::{Cursor, Deletion};
+use crate::shards::Shards;
+
+/// Maximum number of steps in flight on one core, and per event loop iteration.
+const STEP_COUNT_MAX: usize = 32;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy)]
+enum Step {
+    Discover(Token),
+    Check(Id),
+    /// A check after the leader has had time to act.
+    Recheck(Id),
+    Delete(Id, Cursor),
+}
+
+/// What follows a step.
+enum Next {
+    Nothing,
+    Now(Step),
+    Later(Step),
+    DeleteIfLeader(Id),
+}
+
+/// The results of finished steps. The lock is never contended, but a job must be `Send`.
+#[derive(Clone, Default)]
+struct Results(Arc<Mutex<Vec<Next>>>);
+
+impl Results {
+    fn lock(&self) -> MutexGuard<'_, Vec<Next>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Sweep {
+    ready: VecDeque<Step>,
+    delayed: VecDeque<(Instant, Step)>,
+    running_count: usize,
+    results: Results,
+    is_stopped: bool,
+}
+
+impl Sweep {
+    pub(super) fn new(shards: &Shards) -> Self {
+        let reopened = shards.iter().filter(|shard| shard.stats().hidden_count > 0);
+        let ready = reopened.map(|shard| Step::Discover(shard.range().first())).collect();
+        Self { ready, ..Self::default() }
+    }
+
+    #[inline]
+    pub(super) fn next_deadline(&self, shards: &Shards) -> Option<Instant> {
+        let has_steps = !self.ready.is_empty() || shards.iter().any(|it| it.owners.has_suspects());
+        let is_due = (has_steps && self.running_count < STEP_COUNT_MAX)
+            || (self.running_count > 0 && !self.results.lock().is_empty());
+        let deadline = if is_due { Instant::ZERO } else { self.delayed.front()?.0 };
+        (!self.is_stopped).then_some(deadline)
+    }
+}
+
+impl Core {
+    /// Starts no further background work, so that the core becomes idle before a shutdown.
+    pub const fn stop_sweep(&mut self) {
+        self.sweep.is_stopped = true;
+    }
+
+    /// Starts the steps that are due.
+    #[inline(never)]
+    pub(super) fn advance_sweep(&mut self, now: Instant) {
+        let Sweep { ready, delayed, running_count, results, .. } = &mut self.sweep;
+        let leads = |id: Id| self.replication.as_ref().is_none_or(|it| it.leads(Token(id.token)));
+        for next in results.lock().drain(..) {
+            *running_count -= 1;
+            match next {
+                Next::Nothing => {}
+                Next::Now(step) => ready.push_back(step),
+                Next::Later(step) => delayed.push_back((now + RETRY_DELAY, step)),
+                Next::DeleteIfLeader(id) if leads(id) => {
+                    ready.push_back(Step::Delete(id, Cursor::default()));
+                }
+                Next::DeleteIfLeader(id) => {
+                    delayed.push_back((now + RETRY_DELAY, Step::Recheck(id)))
+                }
+            }
+        }
+        ready.extend(delayed.drain(..delayed.partition_point(|it| it.0 <= now)).map(|it| it.1));
+        let suspect = |shards: &Shards| shards.iter().find_map(|it| it.owners.pop_suspect());
+        while self.sweep.running_count < STEP_COUNT_MAX
+            && let Some(step) =
+                self.sweep.ready.pop_front().or_else(|| suspect(&self.shards).map(Step::Check))
+        {
+            let root = if let Step::Delete(id, _) = step {
+                let key = self.shards.by_token(Token(id.token)).owners.root_key(id);
+                Some((self.shards.token_key().token(&key), key))
+            } else {
+                None
+            };
+            let results = self.sweep.results.clone();
+            self.sweep.running_count += 1;
+            self.start_job(Box::new(SweepJob { step, root, next: Err(Error::Busy), results }));
+        }
+    }
+}
+
+struct SweepJob {
+    step: Step,
+    /// The key under which a deletion runs.
+    root: Option<(Token, Vec<u8>)>,
+    next: Result<Next>,
+    results: Results,
+}
+
+impl SweepJob {
+    fn run_step(&self, shards: &mut Shards) -> Result<Next> {
+        Ok(match self.step {
+            Step::Discover(from) => {
+                let shard = shards.by_token(from);
+                let next = shard.discover_owners(from)?.filter(|it| shard.range().contains(*it));
+                next.map_or(Next::Nothing, |next| Next::Now(Step::Discover(next)))
+            }
+            Step::Check(id) | Step::Recheck(id) => {
+                let shard = shards.by_token(Token(id.token));
+                if shard.try_resolve(id)? {
+                    Next::Nothing
+                } else if shard.owners.take_progress(id) || matches!(self.step, Step::Check(_)) {
+                    Next::DeleteIfLeader(id)
+                } else {
+                    Next::Now(Step::Delete(id, Cursor::default()))
+                }
+            }
+            Step::Delete(id, cursor) => {
+                let shard = shards.by_token(Token(id.token));
+                match shard.delete_orphans(shard.key(self.key()), id, cursor)? {
+                    Deletion::Partial(cursor) => Next::Now(Step::Delete(id, cursor)),
+                    Deletion::Complete => Next::Now(Step::Check(id)),
+                    Deletion::Unnecessary => Next::Later(Step::Check(id)),
+                }
+            }
+        })
+    }
+}
+
+impl Job for SweepJob {
+    fn access(&self) -> Access {
+        if self.root.is_some() { Access::Write } else { Access::Local }
+    }
+
+    fn key(&self) -> &[u8] {
+        self.root.as_ref().map_or(&[], |(_, key)| key)
+    }
+
+    fn name(&self) -> &'static str {
+        "the sweep of a deleted collection"
+    }
+
+    fn token(&self) -> Option<Token> {
+        self.root.as_ref().map(|(token, _)| *token)
+    }
+
+    fn is_retryable(&self) -> bool {
+        true
+    }
+
+    fn run(&mut self, shards: &mut Shards) {
+        self.next = self.run_step(shards);
+    }
+
+    fn finish(self: Box<Self>, outcome: Result<()>) {
+        let next = match (self.next, outcome, self.step) {
+            (Ok(next @ Next::Nothing), ..) | (Ok(next), Ok(()), _) => next,
+            // The slot may have left this node.
+            (.., Step::Delete(id, _)) => Next::Later(Step::Check(id)),
+            (.., step) => Next::Later(step),
+        };
+        self.results.lock().push(next);
+    }
+}
