@@ -105,7 +105,7 @@ macro_rules! links {
 [commands]: ../../../src/gridkv_core/dispatch/commands.rs.html
 [machine]: ../../../src/gridkv_core/machine/mod.rs.html
 [strings]: ../../../src/gridkv_core/commands/strings.rs.html
-[table]: ../../../src/gridkv_core/commands/table.rs.html
+[table]: ../../../src/gridkv_core/commands/table/mod.rs.html
 [transaction]: ../../../src/gridkv_core/transaction/mod.rs.html
 [rights]: ../../../../../tests/tables/rights.txt
 [mailbox]: ../../../src/gridkv/runtime/mailbox.rs.html

@@ -21,3 +21,9 @@ pub fn check_watch_of_expiring_field(client: &mut Client) {
     client.cmd("WATCH h");
     assert!(client.exec(&[&["HSET", "h", "c", "3"]]).is_some(), "it expired before WATCH");
 }
+
+/// Waits until the node of `observer` has `count` blocked clients.
+pub fn wait_for_blocked(observer: &mut Client, count: usize) {
+    let line = format!("blocked_clients:{count}\r");
+    wait_for(&line, || observer.cmd_text("INFO clients").contains(&line));
+}

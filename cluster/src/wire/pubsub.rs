@@ -17,6 +17,7 @@ const MESSAGE: u8 = 0;
 const SHARD_MESSAGE: u8 = 1;
 const CHANGED: u8 = 2;
 const FLUSHED: u8 = 3;
+const KEY_MESSAGE: u8 = 4;
 
 /// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub enum TopicKind {
     Shard,
     /// All key changes, for client-side caches. The name is empty.
     Changes,
+    /// The changes of one key, for blocked clients. A message holds the name of its new type.
+    Key,
 }
 
 /// The target of a subscription: a channel, a pattern or key changes. Equal names of different
@@ -42,7 +45,7 @@ pub struct Topic {
 /// One item of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
-    /// A message on a channel of [`TopicKind::Channel`] or [`TopicKind::Shard`].
+    /// A message on a topic of [`TopicKind::Channel`], [`TopicKind::Shard`] or [`TopicKind::Key`].
     Message { kind: TopicKind, channel: &'a [u8], payload: &'a [u8] },
     /// Invalidates cached values of a key. `writer` is the local client that changed the key, or 0.
     Changed { key: &'a [u8], writer: u64 },
@@ -60,7 +63,12 @@ impl<'a> Entry<'a> {
         let writer_bytes;
         let (kind, name, payload): (u8, &[u8], &[u8]) = match *self {
             Self::Message { kind, channel, payload } => {
-                (if kind == TopicKind::Shard { SHARD_MESSAGE } else { MESSAGE }, channel, payload)
+                let kind = match kind {
+                    TopicKind::Shard => SHARD_MESSAGE,
+                    TopicKind::Key => KEY_MESSAGE,
+                    _ => MESSAGE,
+                };
+                (kind, channel, payload)
             }
             Self::Changed { key, writer } => {
                 writer_bytes = writer.to_le_bytes();
@@ -87,6 +95,7 @@ impl<'a> Entry<'a> {
         let entry = match *kind {
             MESSAGE => Self::Message { kind: TopicKind::Channel, channel: name, payload },
             SHARD_MESSAGE => Self::Message { kind: TopicKind::Shard, channel: name, payload },
+            KEY_MESSAGE => Self::Message { kind: TopicKind::Key, channel: name, payload },
             // The payload is empty without a writer.
             CHANGED => Self::Changed {
                 key: name,

@@ -21,6 +21,7 @@
 //! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores;
 //!   [`job`]: embedded API calls
 //! - [`transaction`]: atomic multi-key operations; [`scan`]: incremental key scans
+//! - `types`: lists, sets, sorted sets and streams; [`blocking`]: commands that wait for data
 //! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
 //! - [`dispatch`]: dispatch of requests to the replicas in a cluster
 //! - [`resp`]: the client protocol; [`replies`]: per-client reply ordering; [`rdb`], [`aof`]: Redis
@@ -38,6 +39,8 @@ pub mod acl;
 pub mod affinity;
 #[cfg(feature = "commands")]
 pub mod aof;
+#[cfg(feature = "commands")]
+pub mod blocking;
 pub mod clock;
 pub mod collections;
 pub mod commands;
@@ -65,5 +68,7 @@ pub mod shard;
 pub mod shards;
 pub mod simple_batch;
 pub mod transaction;
+#[cfg(feature = "commands")]
+mod types;
 pub mod views;
 pub mod wait;

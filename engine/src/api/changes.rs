@@ -114,6 +114,17 @@ pub enum Change {
         /// The expiry time of the key.
         expires_at: Option<WallTime>,
     },
+    /// A list, set, sorted set, stream or large hash has changed. Its elements are not included.
+    Collection {
+        /// The key.
+        key: Vec<u8>,
+        /// The type, as `TYPE` reports it: `list`, `set`, `zset`, `stream` or `hash`.
+        type_name: &'static str,
+        /// The version of the write.
+        version: Version,
+        /// When the key expires.
+        expires_at: Option<WallTime>,
+    },
     /// A key was deleted.
     Deleted {
         /// The key.
@@ -140,6 +151,10 @@ impl Change {
         let Mutation { key, value, value_type, version, expires_at } = mutation;
         let key = key.to_vec();
         let Some(value) = value else { return Self::Deleted { key, version } };
+        if value_type == ValueType::Collection {
+            let type_name = gridkv_core::collections::type_name(value_type, value);
+            return Self::Collection { key, type_name, version, expires_at };
+        }
         if value_type != ValueType::Hash {
             return Self::Set { key, value: value.to_vec(), version, expires_at };
         }

@@ -21,6 +21,7 @@ use super::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
 use super::moves::MovedClient;
 use super::session::ParsedBatch;
+use super::session::blocked::BlockedClients;
 use super::state::ServerState;
 use crate::config::Idle;
 use crate::error::OpenError;
@@ -77,6 +78,7 @@ impl Driver for ServerCore {
             cluster,
             client_pause: None,
             feed: Feed::new(base.id, directory, base.core.budget().clone()),
+            blocked: BlockedClients::default(),
             scripts: ScriptCache::default(),
             delay_logged_at: None,
             batch: ParsedBatch::new(),
@@ -103,6 +105,7 @@ impl Driver for ServerCore {
         state.base.recorder.requests.begin_iteration(state.base.now);
         state.drain_read_samples();
         let has_served = server.handle_events(state);
+        server.serve_blocked(state);
         server.serve_ready(state) || has_served
     }
 
@@ -179,7 +182,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn has_work(&self) -> bool {
-        self.server.has_work()
+        self.server.has_work() || self.state.blocked.has_work()
     }
 
     #[inline]
@@ -200,9 +203,10 @@ impl Driver for ServerCore {
     #[inline]
     fn poll_timeout(&self) -> Option<Instant> {
         let cluster = self.state.cluster.as_ref().and_then(|it| it.poll_timeout());
-        let uncork_in =
-            self.server.uncork_at().map(|at| at.saturating_duration_since(self.state.now));
-        cluster.into_iter().chain(uncork_in.map(|it| self.state.instant() + it)).min()
+        let deadline =
+            self.server.uncork_at().into_iter().chain(self.state.blocked.next_deadline()).min();
+        let due_in = deadline.map(|at| at.saturating_duration_since(self.state.now));
+        cluster.into_iter().chain(due_in.map(|it| self.state.instant() + it)).min()
     }
 
     fn expected_batch(&mut self, window: Duration) -> Option<u32> {
@@ -254,9 +258,10 @@ impl ServerCore {
 
     fn on_timer(&mut self) {
         let Self { server, state } = self;
-        // All cores share the ACL log, so one of them drives its timer.
+        // All cores share the ACL log and the waiters, so one of them drives their timers.
         if state.id == 0 {
             state.shared.users.acl_log.tick(state.now);
+            state.recheck_waiters();
         }
         server.ring.resume_accepting();
         server.check_timeouts(state);

@@ -341,6 +341,7 @@ impl Server {
     /// Removes a session that was taken from the accounts of this core.
     fn forget(&mut self, state: &mut ServerState, session: &Session) {
         state.feed.remove(session.client.id);
+        session.abandon_blocked(state);
         self.input_bytes -= session.input.len();
         self.pre_auth_bytes -= session.pre_auth_bytes;
         self.unauthenticated.remove(session.connection);
@@ -358,6 +359,10 @@ impl Server {
     ) {
         let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
+        if reply_slot.sequence == session::blocked::ATTEMPT {
+            session.on_attempt_reply(state, PartOutcome::Reply, &chunks.concat());
+            return self.put_back(session);
+        }
         let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
         let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
         if has_failed {

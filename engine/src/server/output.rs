@@ -55,6 +55,7 @@ impl Server {
                 self.begin_move(state, &mut session, core);
             }
             session.await_return_path(state);
+            session.unblock_if_closing(state);
             let output = self.flush_session(state, &mut session);
             let is_direct = may_be_direct && !session.is_paused;
             self.put_back(session);

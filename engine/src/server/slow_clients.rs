@@ -115,6 +115,7 @@ impl Server {
             }
             let is_idle = !idle_timeout.is_zero()
                 && inactive_for > idle_timeout
+                && !session.client.is_blocked
                 && !session.client.is_subscribed();
             let is_stuck = !output_timeout.is_zero()
                 && inactive_for > output_timeout

@@ -9,6 +9,7 @@ mod addresses;
 mod backup;
 mod bad_input;
 mod basics;
+mod blocking;
 mod changes;
 mod clients;
 mod core_ports;

@@ -10,7 +10,8 @@ use gridkv_tests::redis::Redis;
 use gridkv_tests::script::{MatchKind, Scenario, Step, parse, render};
 use gridkv_tests::wait_for;
 
-const TABLES: [(&str, &str); 10] = [
+const TABLES: [(&str, &str); 11] = [
+    ("collections.txt", include_str!("../../tables/collections.txt")),
     ("once.txt", include_str!("../../tables/once.txt")),
     ("hashes.txt", include_str!("../../tables/hashes.txt")),
     ("strings.txt", include_str!("../../tables/strings.txt")),

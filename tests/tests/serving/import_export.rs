@@ -41,9 +41,9 @@ fn import_reports_skipped_keys() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
     let output = run_cli(&["import", file, "--to", &address]);
     output.assert_code(1);
-    let expected = "6 keys were written; skipped: database 3 (1), list (1), set (2), sorted set (1), stream (1)\n";
+    let expected = "11 keys were written; skipped: database 3 (1)\n";
     assert_eq!(output.stdout, expected);
-    assert_eq!(skipped_keys(&output).split(' ').count(), 6, "{output:?}");
+    assert_eq!(skipped_keys(&output).split(' ').count(), 1, "{output:?}");
     let partial = run_cli(&["import", file, "--to", &address, "--partial"]);
     assert!(partial.status.success() && partial.stdout == expected, "{partial:?}");
     let mut client = node.connect();
@@ -52,7 +52,7 @@ fn import_reports_skipped_keys() {
         ["plain", "number", "small", "packed", "later"].map(|key| client.call(&["GET", key]));
     assert_eq!(values, ["hello", "12345", "-7", &packed, "v"].map(bulk));
     assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
-    assert_eq!(client.cmd("DBSIZE"), Value::Integer(6));
+    assert_eq!(client.cmd("DBSIZE"), Value::Integer(11));
     let output = run_cli(&["import", file, "--to", &address, "--database", "3"]);
     assert!(output.status.success() && output.stdout == "1 keys were written\n", "{output:?}");
     run_cli(&["import", "/dev/null", "--to", &address]).assert_code(1);
@@ -79,7 +79,7 @@ fn dump_is_restored_on_another_core() {
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
     let output = import(&node, Path::new(VALKEY_FILE));
-    let expected = "5 keys were written; skipped: database 3 (1), function library (1), list (1)\n";
+    let expected = "6 keys were written; skipped: database 3 (1), function library (1)\n";
     assert_eq!(output.stdout, expected, "{output:?}");
     let mut client = node.connect();
     assert_eq!(client.cmd("GET greeting"), bulk("hello"));
@@ -92,9 +92,9 @@ fn file_of_valkey_9_is_imported() {
 fn dump_of_redis_8_8_is_imported() {
     let node = Node::on_one_core();
     let output = import(&node, &fixture("redis-8.8.rdb"));
-    assert_eq!(skipped_keys(&output), "array set stream vectors", "{output:?}");
+    assert_eq!(skipped_keys(&output), "array stream vectors", "{output:?}");
     let mut client = node.connect();
-    assert_eq!([client.cmd_text("DBSIZE"), client.cmd_text("HLEN large")], ["6", "3"]);
+    assert_eq!([client.cmd_text("DBSIZE"), client.cmd_text("HLEN large")], ["7", "3"]);
     // The output of `DUMP small` on that server.
     let payload = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x17\x17\x00\x00\x00\x03\x00\x81f\x02\x81v\x02\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\xff\x0e\x00\x80\x03\xc5\x0c\xfd\x83\xe5S";
     client.call_ok(&[&b"RESTORE"[..], b"restored", b"0", payload]);
@@ -110,9 +110,9 @@ fn far_expiry() -> Value {
 /// Both directories were produced by the same commands. `counter` is 100 in the base file.
 #[test]
 fn appendonlydir_is_imported_exactly() {
-    for (directory, skipped) in [
-        ("redis-8.8-appendonlydir", "array moved replaced set stream vectors visitors"),
-        ("valkey-9.1-appendonlydir", "moved replaced set stream visitors"),
+    for (directory, skipped, key_count) in [
+        ("redis-8.8-appendonlydir", "array moved stream vectors", "12"),
+        ("valkey-9.1-appendonlydir", "moved", "13"),
     ] {
         let (node, directory) = (Node::on_two_cores(), fixture(directory));
         let mut client = node.connect();
@@ -130,8 +130,9 @@ fn appendonlydir_is_imported_exactly() {
             assert_eq!(client.cmd("HGET restored a"), bulk("2"));
             assert_eq!(client.cmd("HPEXPIRETIME session FIELDS 1 f"), far_expiry());
             assert_eq!(client.cmd("HPEXPIRETIME restored FIELDS 1 b"), far_expiry());
-            assert_eq!(client.cmd_text("EXISTS deleted replaced moved"), "0");
-            assert_eq!(client.cmd_text("DBSIZE"), "9");
+            assert_eq!(client.cmd_text("EXISTS deleted moved"), "0");
+            assert_eq!(client.cmd_text("TYPE replaced"), "set");
+            assert_eq!(client.cmd_text("DBSIZE"), key_count);
         }
     }
 }
@@ -186,8 +187,8 @@ fn commands_after_rdb_preamble_are_imported() {
     let dump = std::fs::read(VALKEY_FILE).unwrap();
     for cut in [&b""[..], b"*2\r\n$3\r\nDE"] {
         std::fs::write(&path, [&dump[..], &tail, cut].concat()).unwrap();
-        let expected = "4 keys were written after replaying 6 commands; \
-                    skipped: database 3 (2), function library (1), list (1), truncated tail (1)\n";
+        let expected = "5 keys were written after replaying 6 commands; \
+                    skipped: database 3 (2), function library (1), truncated tail (1)\n";
         assert_eq!(import(&node, &path).stdout, expected);
         assert_eq!(client.cmd("GET number"), bulk("12346"));
         assert_eq!(client.cmd("EXISTS greeting own"), Value::Integer(1));
@@ -214,9 +215,9 @@ fn oversized_values_are_named_and_skipped() {
     writer.begin(&mut file);
     for number in 0..2_000 {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };
-        let record = gridkv::Versioned::new(vec![b'v'; len], gridkv::Version::ZERO, None);
+        let record = gridkv_core::rdb::Value::String(vec![b'v'; len]);
         let key = format!("key:{number}");
-        writer.entry(&mut file, key.as_bytes(), &record, gridkv::WallTime::EPOCH);
+        writer.entry(&mut file, key.as_bytes(), &record, None, gridkv::WallTime::EPOCH);
     }
     writer.finish(&mut file);
     std::fs::write(&path, file).unwrap();
@@ -266,4 +267,25 @@ fn import_into_an_evicting_node_fails() {
     let output = import(&node, &file);
     output.assert_code(1);
     assert!(output.stdout.contains("evicted by the node"), "{output:?}");
+}
+
+/// Each collection exceeds `max_value`, so it is imported in parts.
+#[test]
+fn collections_survive_export_and_import() {
+    let node = Node::start_with(SHAPES[1], &[("max_value", "100KiB")]);
+    let mut client = node.connect();
+    for form in ["RPUSH l", "SADD s", "ZADD z 1.5", "XADD x * f"] {
+        client.pipeline((0..600).map(|number| format!("{form} {number:0200}")));
+    }
+    client.cmd_ok("XGROUP CREATE x g 0");
+    client.cmd("XREADGROUP GROUP g c COUNT 150 STREAMS x >");
+    assert_eq!(client.cmd_text("XTRIM x MAXLEN ~ 450"), "100");
+    assert_eq!(client.cmd_text("EXPIRE l 9999"), "1");
+    let reads = "LRANGE l 0 -1; PEXPIRETIME l; SMEMBERS s; ZRANGE z 0 -1 WITHSCORES; XINFO STREAM x FULL COUNT 0";
+    let read = |client: &mut Client| client.pipeline(reads.split("; ").map(str::to_owned));
+    let (before, (_root, path)) = (read(&mut client), temp_path("dump.rdb"));
+    run_cli(&["export", utf8(&path), "--from", &node.address.to_string()]).assert_success();
+    client.cmd("DEL s z x");
+    assert_eq!(import(&node, &path).stdout, "4 keys were written\n");
+    assert!(read(&mut client) == before);
 }

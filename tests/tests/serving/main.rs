@@ -1,9 +1,11 @@
 //! Server tests: a node as its clients see it, with valid and invalid requests.
 
 mod bad_input;
+mod blocking;
 mod client_side_caching;
 mod commands;
 mod core_ports;
+mod data_types;
 mod deep_pipelines;
 mod event_loop;
 mod fuzz;

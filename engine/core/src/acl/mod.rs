@@ -51,6 +51,10 @@ fn to_hex(digest: &PasswordDigest) -> String {
 }
 
 impl PermissionCheck for User {
+    fn may_read_all_keys(&self) -> bool {
+        self.root.keys.iter().any(KeyRule::reads_all)
+    }
+
     fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
         self.check(command, args).err().map(|denied| denied.message(self))
     }
@@ -213,7 +217,7 @@ mod tests {
 
     #[test]
     fn unsupported_rules_change_no_permissions() {
-        let rules = "+get +lpush +@list -swapdb +xinfo|stream +script|kill +json.get";
+        let rules = "+get +geoadd +@geo -swapdb +hotkeys|get +script|kill +json.get";
         let user = user(rules);
         let allowed = all().iter().filter(|it| user.root.commands.allows(it));
         assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);

@@ -41,6 +41,10 @@ impl KeyRule {
         *self == Self::all()
     }
 
+    pub(crate) fn reads_all(&self) -> bool {
+        self.may_read && self.pattern == "*"
+    }
+
     pub(crate) fn allows(&self, key: &[u8], KeyUse { reads, writes, .. }: KeyUse) -> bool {
         let is_access_allowed = (self.may_read || !reads) && (self.may_write || !writes);
         is_access_allowed && glob::matches(self.pattern.as_bytes(), key)
@@ -131,7 +135,7 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
     let speed = if is_fast { "@fast" } else { "@slow" };
     // A container only describes its subcommands.
     if matches!(command.run, Run::Container) {
-        return vec![speed];
+        return if command.group == "stream" { vec!["@stream", speed] } else { vec![speed] };
     }
     let container = command.name.split('|').next().unwrap_or_default();
     let mut categories = vec![match (command.group, container) {
@@ -139,6 +143,11 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
         (_, "flushall" | "flushdb" | "dbsize") | ("generic", _) => "@keyspace",
         ("string", _) => "@string",
         ("hash", _) => "@hash",
+        ("list", _) => "@list",
+        ("set", _) => "@set",
+        ("sorted-set", _) => "@sortedset",
+        ("stream", _) => "@stream",
+        ("hyperloglog", _) => "@hyperloglog",
         ("bitmap", _) => "@bitmap",
         ("connection", _) => "@connection",
         ("pubsub", _) => "@pubsub",
@@ -147,11 +156,15 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
         ("cluster", _) => "@cluster",
         _ => "@server",
     }];
+    if matches!(container, "sort" | "sort_ro") {
+        categories = vec!["@set", "@sortedset", "@list", "@dangerous"];
+    }
     let is_admin = command.has(Flag::Admin) || container == "lastsave";
     categories.extend(is_admin.then_some("@admin"));
     let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&container);
     categories.extend((is_admin || is_dangerous).then_some("@dangerous"));
-    categories.extend(["wait", "waitaof"].contains(&container).then_some("@blocking"));
+    let is_blocking = command.has(Flag::Blocking) || ["wait", "waitaof"].contains(&container);
+    categories.extend(is_blocking.then_some("@blocking"));
     // Whether a script reads or writes depends on the commands that it calls.
     if !command.is_script() {
         categories.extend(command.has(Flag::Write).then_some("@write"));

@@ -26,10 +26,26 @@ pub(super) fn canonicalize(args: &mut Args, now: WallTime) {
             args.insert(3, if name == b"setex" { b"EX" } else { b"PX" }.to_vec());
             args[0] = b"set".to_vec();
         }
+        (b"xadd" | b"xtrim", _) => remove_trim_hints(args),
         (b"restore-asking", _) => args[0] = b"restore".to_vec(),
         _ => {}
     }
     make_expiry_absolute(args, now);
+}
+
+/// Removes `LIMIT`, which stays in the log when approximate trimming is logged as exact, and
+/// `KEEPREF`, which names the default.
+fn remove_trim_hints(args: &mut Args) {
+    let mut at = 2;
+    while let [option, value, ..] = args.get(at..).unwrap_or_default() {
+        match &option.to_ascii_uppercase()[..] {
+            b"LIMIT" => drop(args.drain(at..at + 2)),
+            b"KEEPREF" => drop(args.remove(at)),
+            b"NOMKSTREAM" => at += 1,
+            b"MAXLEN" | b"MINID" => at += 2 + usize::from(value == b"="),
+            _ => return,
+        }
+    }
 }
 
 /// Moves the `FIELDS` clause to the end. Redis accepts options after the field list and logs them

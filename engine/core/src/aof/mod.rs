@@ -11,7 +11,7 @@
 //! - Nothing expires during the replay, as when Redis loads the file: a later command may extend an
 //!   expiry that has passed by now. The caller applies the expiries to the result.
 //! - Redis and Valkey log only commands that changed data. A logged `HSET` therefore proves that an
-//!   earlier list under the same key had become empty, and a logged condition on a skipped key is
+//!   earlier array under the same key had become empty, and a logged condition on a skipped key is
 //!   known to have held.
 
 mod canonical;

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::canonical::{Args, canonicalize};
 use crate::commands::table::lookup;
 use crate::commands::unsupported::{data_type_of, is_module_command};
-use crate::commands::{Command, Flag, is_keyword, parse_number, text};
+use crate::commands::{Command, Flag, is_keyword, option_positions, parse_number, text};
 use crate::rdb::{RestoreError, restore};
 
 /// The effect of a command. Keys are identified by argument position.
@@ -29,8 +29,8 @@ pub(super) enum Operation {
     Execute(&'static Command, Vec<usize>),
     /// Afterwards these keys are absent or have the named type, which GridKV does not store.
     WriteOtherType(&'static str, Vec<usize>),
-    /// Changes a HyperLogLog. That is a string to Redis, but GridKV cannot compute its bytes.
-    WriteHyperLogLog(usize),
+    /// Changes these keys, whose types GridKV stores, in a way that it cannot compute.
+    WriteInexact(Vec<usize>),
     /// A script or an unknown command, which may have written anything. It is assumed to have
     /// written `keys`, and those of `possible_keys` that exist.
     Opaque {
@@ -58,7 +58,7 @@ impl Operation {
             .or_else(|| Self::classify_supported(args))
             .or_else(|| Self::classify_other_type(&text(name), args));
         classified.unwrap_or_else(|| Self::Opaque {
-            keys: (1..args.len()).take(1).collect(),
+            keys: (1..args.len()).skip((name == b"pfdebug").into()).take(1).collect(),
             possible_keys: (2..args.len()).collect(),
         })
     }
@@ -111,8 +111,15 @@ impl Operation {
         if !command.has(Flag::Write) {
             return Some(Self::Noop);
         }
-        let mut keys = command.name_and_key_positions(&args);
-        keys.retain(|at| *at >= command.keys.first);
+        let keys: Vec<_> = command.key_positions(&args).collect();
+        // The keys that the patterns of `SORT` refer to are not loaded.
+        let has_pattern = |name| {
+            option_positions(&args, 2, name)
+                .any(|at| args.get(at + 1).is_some_and(|it| it.contains(&b'*')))
+        };
+        if command.name == "sort" && (has_pattern("BY") || has_pattern("GET")) {
+            return Some(Self::WriteInexact(keys.into_iter().skip(1).collect()));
+        }
         if command.is_script() {
             return Some(Self::Opaque { keys, possible_keys: Vec::new() });
         }
@@ -123,37 +130,32 @@ impl Operation {
     /// Classifies a command on a data type that GridKV does not store.
     fn classify_other_type(name: &str, args: &Args) -> Option<Self> {
         let kind = match data_type_of(name) {
-            Some("HyperLogLogs") => {
-                let key = if name == "pfdebug" { 2 } else { 1 };
-                return (key < args.len()).then_some(Self::WriteHyperLogLog(key));
-            }
-            Some("geospatial indexes") => "sorted set",
             Some(family) => family.trim_end_matches('s'),
-            None if name == "sort" => "list",
             None if is_module_command(name) => "module value",
             None => return None,
         };
         let mut keys = match name {
-            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" | "smove" => vec![1, 2],
-            "xgroup" => vec![2],
-            "sort" => store_target(args, 2),
             "georadius" => store_target(args, 6),
             "georadiusbymember" => store_target(args, 5),
             "json.mset" | "ts.madd" => (1..args.len()).step_by(3).collect(),
             // These commands create no key, and their first argument is not a key.
-            "lmpop" | "blmpop" | "zmpop" | "bzmpop" | "xreadgroup" => Vec::new(),
             _ if name.starts_with("ft.") => Vec::new(),
             _ => vec![1],
         };
         keys.retain(|at| *at < args.len());
-        Some(Self::WriteOtherType(kind, keys))
+        // A geospatial index is a sorted set.
+        Some(if name.starts_with("geo") {
+            Self::WriteInexact(keys)
+        } else {
+            Self::WriteOtherType(kind, keys)
+        })
     }
 
     fn key_positions(self) -> Vec<usize> {
         match self {
             Self::Transfer(transfer) => vec![1, transfer.target],
             Self::Execute(_, keys) | Self::WriteOtherType(_, keys) => keys,
-            Self::WriteHyperLogLog(key) => vec![key],
+            Self::WriteInexact(keys) => keys,
             Self::Opaque { keys, possible_keys } => [keys, possible_keys].concat(),
             _ => Vec::new(),
         }
@@ -168,8 +170,7 @@ fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
         if stores {
             target = vec![at + 1];
         }
-        let has_operand = stores || is_keyword(arg, "BY") || is_keyword(arg, "GET");
-        at += if has_operand { 2 } else { 1 };
+        at += if stores { 2 } else { 1 };
     }
     target
 }

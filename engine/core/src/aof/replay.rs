@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::{Slot, TokenKey, ValueType, WallTime};
+use gridkv_cluster::{Slot, TokenKey, WallTime};
 use gridkv_storage::Storage;
 
 use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
@@ -20,7 +20,7 @@ use crate::commands::failure::Failure;
 use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::{Command, Run, is_keyword, parse_number, text};
 use crate::error::Error;
-use crate::rdb::{Entry, Value, library_name};
+use crate::rdb::{Entry, Value, library_name, read_value, store_value};
 use crate::resp::Protocol;
 use crate::shard::{Shard, ShardOptions};
 
@@ -60,15 +60,19 @@ enum KeyState {
 enum SkipReason {
     /// The key has this type, or is absent because its last element was removed.
     OtherType(&'static str),
-    /// The key may be a string or a hash, with an unknown value.
+    /// The key may have any type, with an unknown value.
     Inexact(String),
 }
 
 impl SkipReason {
-    /// Returns the reason for a value that the dump reader skipped. A skipped hash is inexact,
-    /// because later hash commands build on its unknown fields.
+    /// Returns the reason for a value that the dump reader skipped. A skipped hash or stream is
+    /// inexact, because later commands build on its unknown contents.
     fn from_dump(kind: &'static str) -> Self {
-        if kind.contains("hash") { Self::Inexact(kind.to_owned()) } else { Self::OtherType(kind) }
+        if kind.contains("hash") || kind.contains("stream") {
+            Self::Inexact(kind.to_owned())
+        } else {
+            Self::OtherType(kind)
+        }
     }
 }
 
@@ -143,12 +147,11 @@ impl Replay {
     /// Adds a key of the dump.
     pub fn load(&mut self, Entry { database, key, value, expires_at }: Entry) -> Result {
         let state = match value {
-            Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
-            Value::Hash(value) => self.store(ValueType::Hash, &value, expires_at)?,
             Value::Other(kind) => {
                 let expiry = expires_at.map_or(SkippedExpiry::Never, SkippedExpiry::At);
                 KeyState::Skipped(SkipReason::from_dump(kind), expiry)
             }
+            value => self.store(&value, expires_at)?,
         };
         self.put(database, &key, state);
         Ok(())
@@ -195,9 +198,14 @@ impl Replay {
                 keys.iter()
                     .for_each(|at| self.skip_modified(&args[*at], SkipReason::OtherType(kind)));
             }
-            Operation::WriteHyperLogLog(key) => {
-                let reason = SkipReason::Inexact("changed by a HyperLogLog command".to_owned());
-                self.skip_modified(&args[key], reason);
+            Operation::WriteInexact(keys) => {
+                let reason = format!(
+                    "changed by {}, which cannot be replayed",
+                    text(&args[0]).to_uppercase()
+                );
+                for at in keys {
+                    self.skip_modified(&args[at], SkipReason::Inexact(reason.clone()));
+                }
             }
             Operation::Opaque { mut keys, possible_keys } => {
                 let name = text(&args[0][..args[0].len().min(64)]).to_uppercase();
@@ -263,25 +271,31 @@ impl Replay {
         self.last_id.to_le_bytes()
     }
 
-    /// Returns the type, value and expiry in milliseconds stored under `id`.
-    fn record(&mut self, id: &ValueId) -> Option<(ValueType, &[u8], Option<u64>)> {
+    /// Returns the expiry in milliseconds of the value under `id`, or `None` if there is no value.
+    fn expiry(&mut self, id: &ValueId) -> Option<Option<u64>> {
         let record = self.shard.peek(self.shard.key(id)).expect("the store is in memory")?;
-        Some((record.value_type, record.value, record.expires_at.map(WallTime::as_millis)))
+        Some(record.expires_at.map(WallTime::as_millis))
     }
 
-    fn store(
-        &mut self,
-        value_type: ValueType,
-        value: &[u8],
-        expires_at: Option<u64>,
-    ) -> Result<KeyState> {
+    /// Returns the value under `id`, or the reason why it cannot be copied.
+    fn value(&mut self, id: &ValueId) -> std::result::Result<Value, String> {
+        let key = self.shard.key(id);
+        let found = read_value(&mut self.shard, key).map_err(|failure| failure.to_string())?;
+        let (mut value, _) = found.ok_or("expired")?;
+        if let Value::Collection(contents) = &mut value {
+            contents.touch_consumers(self.now);
+        }
+        Ok(value)
+    }
+
+    fn store(&mut self, value: &Value, expires_at: Option<u64>) -> Result<KeyState> {
         let id = self.new_id();
-        let time = expires_at.map(WallTime::from_millis);
-        match self.shard.write_as(self.shard.key(&id), value_type, value, time) {
-            Ok(_) => Ok(KeyState::Exact(id)),
-            Err(Error::OutOfMemory { .. }) => Err(OutOfMemory),
-            Err(error) => {
-                let reason = SkipReason::Inexact(Failure::Store(error).to_string());
+        let key = self.shard.key(&id);
+        match store_value(&mut self.shard, key, value, expires_at.map(WallTime::from_millis)) {
+            Ok(()) => Ok(KeyState::Exact(id)),
+            Err(Failure::Store(Error::OutOfMemory { .. })) => Err(OutOfMemory),
+            Err(failure) => {
+                let reason = SkipReason::Inexact(failure.to_string());
                 Ok(KeyState::Skipped(
                     reason,
                     expires_at.map_or(SkippedExpiry::Never, SkippedExpiry::At),
@@ -300,7 +314,7 @@ impl Replay {
     /// the command may have deleted or replaced the key.
     fn skip_modified(&mut self, key: &[u8], reason: SkipReason) {
         let may_expire = match self.state(key).cloned() {
-            Some(KeyState::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
+            Some(KeyState::Exact(id)) => self.expiry(&id).flatten().is_some(),
             Some(KeyState::Skipped(_, expiry)) => expiry != SkippedExpiry::Never,
             None => false,
         };
@@ -319,9 +333,13 @@ impl Replay {
             if transfer.keeps_source { self.state(source).cloned() } else { self.take(source) };
         let state = match state {
             Some(KeyState::Exact(id)) if transfer.keeps_source => {
-                let Some((value_type, value, expires_at)) = self.record(&id) else { return Ok(()) };
-                let value = value.to_vec();
-                self.store(value_type, &value, expires_at)?
+                let Some(expires_at) = self.expiry(&id) else { return Ok(()) };
+                match self.value(&id) {
+                    Ok(value) => self.store(&value, expires_at)?,
+                    Err(reason) => {
+                        KeyState::Skipped(SkipReason::Inexact(reason), SkippedExpiry::Unknown)
+                    }
+                }
             }
             Some(state) => state,
             None => {
@@ -363,7 +381,7 @@ impl Replay {
         for (key, id) in &ids {
             if matches!(self.state(key), Some(KeyState::Skipped(..))) {
                 self.release(&KeyState::Exact(*id));
-            } else if self.record(id).is_some() {
+            } else if self.expiry(id).is_some() {
                 self.database(self.selected).keys.insert(slot_key(key), KeyState::Exact(*id));
             } else {
                 self.take(key);
@@ -383,13 +401,14 @@ impl Replay {
         let request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let uses: Vec<_> = command.key_uses(&request).collect();
         let reads_inexact = uses.iter().any(|(key, key_use)| {
-            !key_use.writes
+            (!key_use.writes || (key_use.reads && uses.len() > 1))
                 && matches!(self.state(key), Some(KeyState::Skipped(SkipReason::Inexact(_), _)))
         });
         let keeps_expiry = keeps_expiry(args);
         let mut must_execute = false;
         for (key, key_use) in uses.into_iter().filter(|(_, key_use)| key_use.writes) {
-            let is_deleted = key_use.flags.contains(&"delete") && command.group != "hash";
+            let is_deleted =
+                key_use.flags.contains(&"delete") && matches!(command.group, "generic" | "string");
             let is_replaced = is_deleted || key_use.flags.contains(&"OW");
             let changes_only_expiry = command.group == "generic" && !is_replaced;
             match self.state(key).cloned() {
@@ -494,10 +513,7 @@ impl ReplayResult {
         let keys = databases.flat_map(|(number, db)| std::iter::repeat(number).zip(db.keys));
         keys.filter_map(move |(database, ((_, key), state))| {
             let (value, expires_at) = match state {
-                KeyState::Exact(id) => match replay.record(&id)? {
-                    (ValueType::Hash, value, at) => (Ok(Value::Hash(value.to_vec())), at),
-                    (_, value, at) => (Ok(Value::String(value.to_vec())), at),
-                },
+                KeyState::Exact(id) => (replay.value(&id), replay.expiry(&id)?),
                 KeyState::Skipped(reason, expiry) => {
                     let value = match reason {
                         SkipReason::OtherType(kind) => Ok(Value::Other(kind)),

@@ -1,5 +1,5 @@
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ShardRange, Slot, ValueType, WallTime};
+use gridkv_cluster::{ShardRange, Slot, WallTime};
 use gridkv_storage::{MemoryStorage, Options};
 use proptest::prelude::*;
 
@@ -34,6 +34,7 @@ fn format_key(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -
             });
             format!("={{{}}}", fields.collect::<Vec<_>>().join(","))
         }
+        Ok(Value::Collection(it)) => format!(":{}({})", it.kind().name(), it.count()),
         Ok(Value::Other(kind)) => format!(":{kind}"),
         Err(_) => "?".to_owned(),
     };
@@ -77,7 +78,10 @@ fn every_write_command_of_the_table_is_replayed() {
     let writes = table::all().iter().filter(|it| it.has(Flag::Write) && it.keys.first > 0);
     for command in writes.filter(|command| !command.is_script() && !command.has(Flag::Internal)) {
         let mut request = vec![b"1".to_vec(); command.arity.unsigned_abs() as usize];
-        request[0] = command.name.into();
+        request.iter_mut().zip(command.name.split('|')).for_each(|(arg, it)| *arg = it.into());
+        if command.name == "xreadgroup" {
+            request[4] = b"STREAMS".to_vec();
+        }
         let operation = Operation::classify(&request);
         let is_replayed = matches!(operation, Operation::Execute(..) | Operation::Transfer(_));
         assert!(is_replayed, "{}", command.name);
@@ -121,24 +125,32 @@ fn relative_expiry_counts_from_the_import() {
 }
 
 #[test]
+fn collection_commands_are_replayed() {
+    check(&[
+        ("SET s 1; SADD a x y; ZUNIONSTORE s 1 a; SREM a x", "a:set(1) s:zset(2)"),
+        (
+            "RPUSH l x y; PEXPIREAT l 9; COPY l m; LMOVE l n LEFT LEFT",
+            "l:list(1)@9 m:list(2)@9 n:list(1)",
+        ),
+        ("XADD x 1 f v; XADD x MAXLEN = 1 LIMIT 5 2 LIMIT v; XGROUP CREATE x g 0", "x:stream(1)"),
+        (
+            "RPUSH l 1; SORT l STORE a; SORT l BY w* STORE b; LMOVE b c LEFT LEFT",
+            "a:list(1) b? c? l:list(1)",
+        ),
+        ("GEOADD g 1 1 a 2 2 b; ZREM g a; ZADD g 1 c", "g?"),
+    ]);
+}
+
+#[test]
 fn other_types_replace_and_release_keys() {
     check(&[
-        ("SET s 1; SADD a x; SUNIONSTORE s a", "a:set s:set"),
-        ("SET s 1; RPUSH l x; RENAME l s", "s:list"),
-        ("MSET s 1 STORE 2; SORT l BY STORE STORE s GET STORE", "STORE=2 s:list"),
-        ("MSET s 1 STORE 2; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "STORE=2 s:sorted set"),
-        (
-            "LMOVE a b LEFT LEFT; XGROUP CREATE x g 0 MKSTREAM; ARSET r 0 v",
-            "a:list b:list r:array x:stream",
-        ),
-        ("RPUSH l x; LPOP l; INCR l; RPUSH m x; LPOP m; HSETNX m f v", "l=1 m={f=v}"),
-        (
-            "RPUSH l x; SET l 1 XX; SADD s x; MSETEX 1 s 2 XX KEEPTTL; ZADD z 1 x; DELEX z",
-            "l=1 s=2",
-        ),
-        ("RPUSH l x; PEXPIREAT l 9", "l:list@9"),
-        ("RPUSH l x; PEXPIREAT l 9; LPOP l; RPUSH l x", "l:list"),
-        ("RPUSH l x; PEXPIREAT l 9; SET l 1 KEEPTTL", "l?"),
+        ("SET s 1; ARSET l 0 x; RENAME l s", "s:array"),
+        ("MSET s 1 STORE 2; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "STORE=2 s?"),
+        ("ARSET l 0 x; ARDEL l 0; INCR l; ARSET m 0 x; ARDEL m 0; HSETNX m f v", "l=1 m={f=v}"),
+        ("ARSET l 0 x; SET l 1 XX; ARSET s 0 x; MSETEX 1 s 2 XX KEEPTTL", "l=1 s=2"),
+        ("ARSET z 0 x; DELEX z; ARSET l 0 x; PEXPIREAT l 9", "l:array@9"),
+        ("ARSET l 0 x; PEXPIREAT l 9; ARDEL l 0; ARSET l 0 x", "l:array"),
+        ("ARSET l 0 x; PEXPIREAT l 9; SET l 1 KEEPTTL", "l?"),
         ("SET user 1; BF.ADD filter user", "filter:module value user=1"),
     ]);
 }
@@ -146,8 +158,8 @@ fn other_types_replace_and_release_keys() {
 #[test]
 fn inexact_value_taints_what_depends_on_it() {
     check(&[
-        ("PFADD p a; APPEND p x; SET s 1; BITOP OR d s p; COPY p c", "c? d? p? s=1"),
-        ("SET p x; PFCOUNT p; SET q x; PFMERGE q p; SET q 1; PFADD r a; DEL r", "p? q=1"),
+        ("NEW p; APPEND p x; SET s 1; BITOP OR d s p; COPY p c", "c? d? p? s=1"),
+        ("PFDEBUG TODENSE p; PFMERGE q p; SET q 1; NEW r; DEL r", "p? q=1"),
         ("SET a 1; SETRANGE a 100 x; APPEND a y; SET b x; INCR b", "a? b?"),
         ("MSET a 1 b 2; EVAL script 1 a b", "a? b=2"),
         ("MSET a 1 b 2; NEW.COMMAND c b d", "a=1 b? c?"),
@@ -182,12 +194,12 @@ fn restore_is_replayed_by_type() {
         command[3] = payload.to_vec();
         recover(&[], vec![split_args("SET k old"), command])
     };
-    let string = dump(ValueType::String, b"new", NOW);
+    let string = dump(&Value::String(b"new".to_vec()), NOW);
     assert_eq!(restore("RESTORE", &string), "k=new@5000000");
     assert_eq!(restore("RESTORE-ASKING", &string), "k=new@5000000");
     let set = b"\x02\x01\x01x\x0e\x00";
     let checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(set).to_le_bytes();
-    assert_eq!(restore("RESTORE", &[&set[..], &checksum].concat()), "k:set@5000000");
+    assert_eq!(restore("RESTORE", &[&set[..], &checksum].concat()), "k:set(1)@5000000");
     assert_eq!(restore("RESTORE", b"corrupt"), "k?");
 }
 

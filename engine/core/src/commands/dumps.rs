@@ -1,7 +1,7 @@
 //! `DUMP` and `RESTORE`: values in the Redis serialization format, for copying keys between
 //! servers.
 
-use gridkv_cluster::{ValueType, WallTime};
+use gridkv_cluster::WallTime;
 
 use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
@@ -11,22 +11,27 @@ use crate::rdb;
 /// `DUMP key`
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    match call.shard.read_any(call.key)? {
-        Some(record) => call.reply.bulk(&rdb::dump(record.value_type, record.value, now)),
+    match rdb::read_value(call.shard, call.key)? {
+        Some((value, _)) => call.reply.bulk(&rdb::dump(&value, now)),
         None => call.reply.null(),
     }
     Ok(())
 }
 
-/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency] [APPEND offset]`
+///
+/// `APPEND` lets `gridkv import` send a large collection in parts. It adds the payload to a
+/// collection of exactly `offset` elements. Repeating the last part has no effect.
 pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
-    let (mut replaces, mut is_absolute) = (false, false);
+    let (mut replaces, mut is_absolute, mut offset) = (false, false, None);
     let mut rest = call.args[4..].iter();
     while let Some(arg) = rest.next() {
         if is_keyword(arg, "REPLACE") {
             replaces = true;
         } else if is_keyword(arg, "ABSTTL") {
             is_absolute = true;
+        } else if is_keyword(arg, "APPEND") {
+            offset = Some(integer(rest.next().ok_or(Failure::Syntax)?)?);
         } else if is_keyword(arg, "IDLETIME") || is_keyword(arg, "FREQ") {
             // Access statistics from the source server are ignored.
             integer(rest.next().ok_or(Failure::Syntax)?)?;
@@ -39,12 +44,23 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let expires_at = parse_expiry(call.args[2], is_absolute, call.shard.now())?;
     let bytes_max = call.shard.value_bytes_max();
-    let (value_type, value) = rdb::restore(call.args[3], bytes_max)
+    let value = rdb::restore(call.args[3], bytes_max)
         .map_err(|error| Failure::text(format!("ERR {error}")))?;
-    match value_type {
-        ValueType::String => call.shard.write_or_remove(call.key, &value, expires_at)?,
-        _ => call.shard.write_as(call.key, value_type, &value, expires_at)?,
-    };
+    match (offset, value) {
+        (None, value) => rdb::store_value(call.shard, call.key, &value, expires_at)?,
+        (Some(offset), rdb::Value::Collection(part)) => {
+            call.shard.update_collection(call.key, part.kind(), |collection| {
+                match collection.len(0).cast_signed().checked_sub(offset) {
+                    Some(0) => part.add_to(collection, expires_at),
+                    Some(added) if added == part.count() as i64 => Ok(()),
+                    _ => {
+                        Err(Failure::text("ERR the collection has changed since its previous part"))
+                    }
+                }
+            })?
+        }
+        _ => return Err(Failure::Syntax),
+    }
     call.reply.ok();
     Ok(())
 }

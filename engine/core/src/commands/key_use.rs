@@ -2,7 +2,7 @@
 //!
 //! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
-use super::{Command, KeySpec};
+use super::{Command, Flag, KeySearch, KeySpec};
 use crate::replies::Gather;
 
 /// How a command accesses one key.
@@ -55,6 +55,8 @@ pub(crate) const REMOVES: KeyUses = &[REMOVE];
 pub(crate) const TAKES: KeyUses = &[TAKE];
 pub(crate) const COPIES: KeyUses = &[READ, SET];
 pub(crate) const COMBINES: KeyUses = &[SET, READ];
+pub(crate) const MOVES: KeyUses = &[TAKE, APPEND];
+pub(crate) const MERGES: KeyUses = &[KeyUse { flags: &["RW", "access", "insert"], ..UPDATE }, READ];
 pub(crate) const RENAMES: KeyUses = &[TAKE, SET];
 pub(crate) const RENAMES_NEW: KeyUses = &[TAKE, ADD];
 
@@ -80,6 +82,8 @@ pub struct KeySeries {
     /// The position of the last key relative to the first. Negative numbers count from the end of
     /// the request.
     pub last: isize,
+    /// Replaces `first` and `last` if the positions depend on the arguments.
+    pub search: KeySearch,
 }
 
 impl Command {
@@ -103,19 +107,31 @@ impl Command {
     /// one such request in flight.
     #[inline]
     pub fn may_outgrow_values(&self, args: &[&[u8]]) -> bool {
-        self.name == "hrandfield" && args.get(2).is_some_and(|count| count.starts_with(b"-"))
+        !self.has(Flag::Fast)
+            && matches!(self.name, "hrandfield" | "srandmember" | "zrandmember")
+            && args.get(2).is_some_and(|count| count.starts_with(b"-"))
+    }
+
+    /// Returns true if the reply can hold a whole collection. A client may have only a few such
+    /// requests in flight.
+    #[inline]
+    pub fn may_return_collection(&self) -> bool {
+        !self.has(Flag::Fast)
+            && self.has(Flag::ReadOnly)
+            && !matches!(self.group, "string" | "bitmap")
     }
 
     /// Returns the key specifications, for clients that locate the keys themselves.
     pub fn key_series(&self) -> Vec<KeySeries> {
-        let KeySpec { first, last, step } = self.keys;
+        let KeySpec { first, last, step, search } = self.keys;
         let uses = self.uses.broadest;
         let series = |(index, key_use): (usize, &KeyUse)| {
             let is_last = index + 1 == uses.len();
             let start = first + index * step;
             // Convert an absolute position into one relative to the first key.
             let distance = if last < 0 { last } else { (last - start.cast_signed()).max(0) };
-            KeySeries { key_use: *key_use, first: start, last: if is_last { distance } else { 0 } }
+            let (last, search) = if is_last { (distance, search) } else { (0, KeySearch::None) };
+            KeySeries { key_use: *key_use, first: start, last, search }
         };
         uses.iter().enumerate().map(series).collect()
     }
@@ -144,6 +160,9 @@ mod tests {
             ("BITFIELD a GET u8 0 GET u8 8", &["a RO access"]),
             ("BITFIELD a OVERFLOW SAT GET u8 0 SET u8 0 1", &["a RW access update"]),
             ("BITFIELD a GET u8", &["a RW access update"]),
+            ("ZUNIONSTORE a 1 b WEIGHTS 2", &["a OW update", "b RO access"]),
+            ("XREADGROUP GROUP streams c STREAMS a b > >", &["a RO access", "b RO access"]),
+            ("SORT a STORE b STORE c BY store ALPHA", &["a RO access", "c OW update"]),
             ("EVAL x 1 a b", &["a RW access update"]),
         ] {
             assert_eq!(uses(request), expected, "{request}");

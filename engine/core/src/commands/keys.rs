@@ -169,6 +169,17 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
                 && fields.stored().all(is_short);
             call.reply.bulk(if is_packed { b"listpack" } else { b"hashtable" });
         }
+        Some(record) if record.value_type == ValueType::Collection => {
+            call.reply.bulk(match type_name(record.value_type, record.value) {
+                "stream" => b"stream",
+                _ if !gridkv_cluster::token::hidden::has_pages(record.value_type, record.value) => {
+                    b"listpack"
+                }
+                "list" => b"quicklist",
+                "zset" => b"skiplist",
+                _ => b"hashtable",
+            });
+        }
         Some(record) if parse_integer(record.value).is_some() => call.reply.bulk(b"int"),
         Some(record) if record.value.len() <= EMBSTR_BYTES_MAX => call.reply.bulk(b"embstr"),
         Some(_) => call.reply.bulk(b"raw"),

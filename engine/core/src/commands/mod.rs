@@ -17,6 +17,8 @@
 #[cfg(feature = "commands")]
 pub mod bits;
 #[cfg(feature = "commands")]
+pub(crate) mod collections;
+#[cfg(feature = "commands")]
 pub(crate) mod conditional;
 #[cfg(feature = "commands")]
 pub(crate) mod dumps;
@@ -62,18 +64,27 @@ pub const REDIS_VERSION: &str = "7.4.0";
 /// The positions of a command's keys among its arguments. The command's name has position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeySpec {
-    /// The position of the first key; 0 for none.
+    /// The lowest position that a key can have; 0 for a command without keys.
     pub first: usize,
-    /// The position of the last key; negative numbers count from the end.
+    /// The last fixed position of a key; 0 for none. Negative numbers count from the end.
     pub last: isize,
     /// The distance between two keys.
     pub step: usize,
+    /// How to find the keys that have no fixed position.
+    pub search: KeySearch,
 }
 
-impl KeySpec {
-    /// A value for `last` which means that the argument before the first key gives the number of
-    /// keys.
-    pub const COUNTED: isize = isize::MIN;
+/// The location of keys whose positions depend on the arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeySearch {
+    /// There are no such keys.
+    None,
+    /// The argument at this position is the number of keys that follow it.
+    Counted(usize),
+    /// The first half of the arguments after `STREAMS`.
+    Streams,
+    /// The argument after the last `STORE`.
+    Store,
 }
 
 /// The handler of a single-key command.
@@ -128,6 +139,7 @@ pub enum KeyOp {
 }
 
 /// A row of the [`table`].
+#[derive(Clone, Copy)]
 pub struct Command {
     /// The name in lowercase.
     pub name: &'static str,
@@ -164,6 +176,7 @@ pub enum Flag {
     Stale,
     NoAuth,
     NoScript,
+    Blocking,
     /// The arguments may contain passwords and are never logged.
     Secret,
     /// Sent only between nodes. Clients cannot use it.
@@ -183,6 +196,7 @@ impl Flag {
             Self::Stale => "stale",
             Self::NoAuth => "no_auth",
             Self::NoScript => "noscript",
+            Self::Blocking => "blocking",
             Self::Secret | Self::Internal => return None,
         })
     }
@@ -314,35 +328,43 @@ impl Command {
 
     /// Returns the keys of a request.
     pub fn key_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
-        if self.keys.last != KeySpec::COUNTED {
-            return self.key_indexes(args.len()).map(|at| args[at]).collect();
-        }
-        let count = args.get(self.keys.first - 1).and_then(|arg| parse_number(arg)).unwrap_or(0);
-        let keys = args.iter().skip(self.keys.first).step_by(self.keys.step);
-        keys.take(count).copied().collect()
+        self.key_positions(args).map(|at| args[at]).collect()
+    }
+
+    /// Returns the positions of all keys of a request.
+    pub fn key_positions(&self, args: &[&[u8]]) -> impl Iterator<Item = usize> + use<> {
+        let (first, count) = match self.keys.search {
+            KeySearch::None => (0, 0),
+            KeySearch::Counted(at) => {
+                (at + 1, args.get(at).and_then(|arg| parse_number(arg)).unwrap_or(0))
+            }
+            KeySearch::Streams => option_positions(args, 1, "STREAMS")
+                .next()
+                .map_or((0, 0), |at| (at + 1, (args.len() - at - 1) / 2)),
+            KeySearch::Store => {
+                option_positions(args, 2, "STORE").last().map_or((0, 0), |at| (at + 1, 1))
+            }
+        };
+        let found = (first..args.len()).step_by(self.keys.step.max(1)).take(count);
+        self.key_indexes(args.len()).chain(found)
     }
 
     /// Returns the positions of the command name, the key count and the keys in a request.
     pub fn name_and_key_positions(&self, args: &[&[u8]]) -> Vec<usize> {
         let name_count = 1 + self.name.matches('|').count();
-        let mut positions: Vec<usize> = (0..name_count.min(args.len())).collect();
-        if self.keys.last == KeySpec::COUNTED {
-            let count = self.key_args(args).len();
-            let keys = (self.keys.first..args.len()).step_by(self.keys.step).take(count);
-            positions.extend(std::iter::once(self.keys.first - 1).chain(keys));
-        } else {
-            positions.extend(self.key_indexes(args.len()));
+        let mut positions: Vec<usize> = (0..name_count).chain(self.key_positions(args)).collect();
+        if let KeySearch::Counted(at) = self.keys.search {
+            positions.insert(positions.partition_point(|it| *it < at), at);
         }
         positions.retain(|position| *position < args.len());
         positions
     }
 
-    /// Returns the positions of the keys among `arg_count` arguments. Yields nothing if an argument
-    /// gives the key count.
+    /// Returns the fixed positions of keys among `arg_count` arguments.
     pub fn key_indexes(&self, arg_count: usize) -> impl Iterator<Item = usize> + use<> {
-        let KeySpec { first, last, step } = self.keys;
+        let KeySpec { first, last, step, .. } = self.keys;
         let end = match last {
-            _ if first == 0 || last == KeySpec::COUNTED => 0,
+            0 => 0,
             ..0 => arg_count.saturating_sub(last.unsigned_abs()) + 1,
             _ => last.unsigned_abs() + 1,
         };
@@ -411,6 +433,23 @@ impl Command {
             _ => unreachable!("the command has no single-key parts"),
         }
     }
+}
+
+/// Returns the positions of the option `name` of `SORT`, `XREAD` or `XREADGROUP`, whose options begin
+/// at `start`. The values of options are skipped, because they may look like options.
+pub(crate) fn option_positions(
+    args: &[&[u8]],
+    start: usize,
+    name: &str,
+) -> impl Iterator<Item = usize> {
+    let next = |at: &usize| {
+        let arg = args.get(*at)?;
+        let is_among = |names: &[&str]| names.iter().any(|name| is_keyword(arg, name));
+        let has_one_value = is_among(&["BLOCK", "BY", "COUNT", "GET", "STORE"]);
+        Some(at + 1 + if is_among(&["GROUP", "LIMIT"]) { 2 } else { usize::from(has_one_value) })
+    };
+    std::iter::successors(Some(start), next)
+        .filter(move |at| args.get(*at).is_some_and(|arg| is_keyword(arg, name)))
 }
 
 /// Replaces the partial reply after `start_len` with the text of `failure`.

@@ -32,6 +32,9 @@ pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     /// Returns the reason why the user may not send this request, if any.
     fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
+
+    /// Returns true if the user may read any key, as the patterns of `SORT` do.
+    fn may_read_all_keys(&self) -> bool;
 }
 
 /// The shards on which a transaction runs.
@@ -190,6 +193,14 @@ impl<'s> TxnScope<'s> {
         };
         let message = || format!("ERR the reply to {subject} exceeds the limit of {max} bytes");
         (reply_bytes > max).then(message).map(Failure::Text)
+    }
+
+    pub(super) fn may_read_all_keys(&self) -> bool {
+        self.permissions.is_none_or(PermissionCheck::may_read_all_keys)
+    }
+
+    pub(super) fn now(&self) -> gridkv_cluster::WallTime {
+        self.shards().first().map_or(gridkv_cluster::WallTime::EPOCH, Shard::now)
     }
 
     /// Returns true if the user may send this request.

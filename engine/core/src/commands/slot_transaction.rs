@@ -66,7 +66,10 @@ pub fn encode<'t>(
     for watch in &transaction.watches {
         args.extend([WATCH.into(), watch.key[..].into(), owned(format_watch(watch))]);
     }
-    if transaction.has_scripts() && !user.has_all_permissions() {
+    let is_sort = |index| transaction.command(index).name.starts_with("sort");
+    if !user.has_all_permissions()
+        && (transaction.has_scripts() || (0..transaction.request_count()).any(is_sort))
+    {
         args.extend([PERMISSIONS.into(), owned(user.name.clone()), owned(user.permissions())]);
     }
     for index in 0..transaction.request_count() {

@@ -4,35 +4,12 @@
 use super::table::all;
 
 /// Unsupported data types and their commands.
-const DATA_TYPES: [(&str, &str); 8] = [
-    (
-        "lists",
-        "BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH LINDEX LINSERT LLEN LMOVE LMPOP LPOP LPOS LPUSH \
-         LPUSHX LRANGE LREM LSET LTRIM RPOP RPOPLPUSH RPUSH RPUSHX",
-    ),
-    (
-        "sets",
-        "SADD SCARD SDIFF SDIFFSTORE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER \
-         SMOVE SPOP SRANDMEMBER SREM SSCAN SUNION SUNIONSTORE",
-    ),
-    (
-        "sorted sets",
-        "BZMPOP BZPOPMAX BZPOPMIN ZADD ZCARD ZCOUNT ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD \
-         ZINTERSTORE ZLEXCOUNT ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER ZRANGE ZRANGEBYLEX \
-         ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE \
-         ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION ZUNIONSTORE",
-    ),
-    (
-        "streams",
-        "XACK XACKDEL XADD XAUTOCLAIM XCFGSET XCLAIM XDEL XDELEX XGROUP XIDMPRECORD XINFO XLEN \
-         XNACK XPENDING XRANGE XREAD XREADGROUP XREVRANGE XSETID XTRIM",
-    ),
+const DATA_TYPES: [(&str, &str); 3] = [
     (
         "geospatial indexes",
         "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO \
          GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE",
     ),
-    ("HyperLogLogs", "PFADD PFCOUNT PFDEBUG PFMERGE"),
     (
         "arrays",
         "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET \
@@ -63,8 +40,8 @@ const OTHER_NAMES: &str = "\
     function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
     memory|purge memory|stats migrate module|load module|loadex module|unload monitor move \
     pfselftest psync replicaof restore-asking role script|debug script|kill script|show slaveof \
-    sort sort_ro swapdb trimslots @array @bloom @cms @cuckoo @geo @hyperloglog @json @list @search \
-    @set @sortedset @stream @tdigest @timeseries @topk";
+    pfdebug swapdb trimslots xackdel xcfgset xdelex xidmprecord xnack @array @bloom @cms @cuckoo \
+    @geo @json @search @tdigest @timeseries @topk";
 
 /// The command prefixes (before the dot) of the modules bundled with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
@@ -93,8 +70,8 @@ mod tests {
 
     #[test]
     fn families_contain_only_unsupported_commands() {
-        assert_eq!(data_type_of("lpush"), Some("lists"));
-        assert_eq!(data_type_of("XINFO"), Some("streams"));
+        assert_eq!(data_type_of("vadd"), Some("vector sets"));
+        assert_eq!(data_type_of("ARGET"), Some("arrays"));
         assert_eq!(data_type_of("FOO"), None);
         let supported = all().iter().map(|command| command.name);
         let misclassified: Vec<&str> = supported.filter(|name| is_unsupported(name)).collect();

@@ -161,7 +161,13 @@ impl Announcer {
 impl PeerState {
     fn new(series: u64, now: Instant, directory: &Directory) -> Self {
         let mut unsent = BTreeSet::new();
-        for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
+        for kind in [
+            TopicKind::Channel,
+            TopicKind::Pattern,
+            TopicKind::Shard,
+            TopicKind::Changes,
+            TopicKind::Key,
+        ] {
             directory.for_each_topic(kind, |name| {
                 unsent.insert(Topic { kind, name: name.to_vec() });
             });

@@ -1,4 +1,5 @@
-//! Collects the keys that change or expire on one core while any client uses client-side caching.
+//! Collects the keys that change or expire on one core while any client uses client-side caching
+//! or is blocked.
 //!
 //! A store removes expired values lazily and is unaware of hash fields. A read of a value with an
 //! expiry therefore sets a timer on the node that executes the read.
@@ -11,10 +12,11 @@ use std::sync::Arc;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::pubsub::Entry;
-use gridkv_cluster::{ValueType, WallTime};
+use gridkv_cluster::{Token, ValueType, WallTime};
 use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
+use crate::collections::type_name;
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
 /// early.
@@ -58,6 +60,8 @@ pub struct ChangedKeys {
     /// Encoded entries for store changes and fired timers.
     pending: RefCell<Vec<u8>>,
     timers: RefCell<Timers>,
+    /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
+    pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
 }
 
 impl ChangedKeys {
@@ -81,13 +85,32 @@ impl ChangedKeys {
 
     #[inline]
     pub(crate) fn on_event(&self, event: &StoreEvent<'_>) {
-        if self.directory.is_tracked() {
+        if self.directory.is_observed() {
             self.record_event(event);
         }
     }
 
+    fn record_for_waiters(&self, event: &StoreEvent<'_>) {
+        let is_watched = |token: Token, key| self.directory.is_watched(token.slot(), key);
+        let (key, name) = match *event {
+            StoreEvent::Applied(token, it) if is_watched(token, it.key) => {
+                (Some(it.key), it.value.map(|value| type_name(it.value_type, value)))
+            }
+            StoreEvent::Removed { token, key: Some(key), .. } if is_watched(token, key) => {
+                (Some(key), None)
+            }
+            StoreEvent::Cleared => (None, None),
+            _ => return,
+        };
+        self.awaited.borrow_mut().insert(key.map(<[u8]>::to_vec), name.unwrap_or("none"));
+    }
+
     #[cold]
     fn record_event(&self, event: &StoreEvent<'_>) {
+        self.record_for_waiters(event);
+        if !self.directory.is_tracked() {
+            return;
+        }
         let (key, writer) = match *event {
             StoreEvent::Applied(_, mutation) if is_hidden(mutation.key) => return,
             StoreEvent::Applied(_, mutation) => (mutation.key, self.noloop_client.get()),
@@ -144,7 +167,9 @@ impl ChangedKeys {
     /// Returns true if there are entries to take.
     #[inline]
     pub fn has_pending(&self, now: WallTime) -> bool {
-        !self.pending.borrow().is_empty() || self.timers.borrow().is_due(now)
+        !self.pending.borrow().is_empty()
+            || !self.awaited.borrow().is_empty()
+            || self.timers.borrow().is_due(now)
     }
 
     pub(super) fn take(&self, now: WallTime) -> Vec<u8> {

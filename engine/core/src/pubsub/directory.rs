@@ -15,13 +15,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
-use gridkv_cluster::NodeId;
 use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
+use gridkv_cluster::{NodeId, Slot};
 use smallvec::SmallVec;
 
+use super::waiters::{Interest, Ticket, Waiter, Waiters};
 use crate::glob;
 
 /// Step budget for matching one channel against all patterns: about a millisecond. The remaining
@@ -33,7 +34,7 @@ pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
 /// The size of a topic in an update, excluding its name. All nodes must use the same value.
 const TOPIC_OVERHEAD_BYTES: usize = 32;
 /// The number of variants of [`TopicKind`].
-pub(super) const KIND_COUNT: usize = 4;
+pub(super) const KIND_COUNT: usize = 5;
 /// The name of the only topic of [`TopicKind::Changes`].
 pub(super) const CHANGES_NAME: &[u8] = b"";
 
@@ -108,6 +109,18 @@ struct PeerInterest {
     is_synced: bool,
 }
 
+/// Counts the keys for which clients of any node wait, by groups of slots. It lets most writes skip
+/// the lookup of their key.
+#[derive(Debug, Default)]
+struct KeyFilter([[AtomicU32; 32]; 32]);
+
+impl KeyFilter {
+    fn counter(&self, slot: Slot) -> &AtomicU32 {
+        let counters = self.0.as_flattened();
+        &counters[usize::from(slot.number()) % counters.len()]
+    }
+}
+
 #[derive(Debug, Default)]
 struct Table {
     /// Indexed by topic kind.
@@ -122,6 +135,8 @@ struct Table {
     /// In a cluster, the topics that gained their first or lost their last local subscriber since
     /// the announcer last took them.
     unannounced: BTreeSet<Topic>,
+    /// The changes to the [`KeyFilter`] that the current update has caused: 1 or -1 each.
+    filter_changes: Vec<(Slot, i32)>,
 }
 
 impl Table {
@@ -129,12 +144,17 @@ impl Table {
     /// subscriber.
     fn update(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
         let topics = &mut self.topics[topic.kind as usize];
+        let old_len = topics.len();
         let audience = topics.entry(topic.name.clone()).or_default();
         let was_subscribed = audience.count > 0;
         change(audience);
         let is_subscribed = audience.count > 0;
         if !is_subscribed && audience.nodes.is_empty() {
             topics.remove(&topic.name);
+        }
+        if topic.kind == TopicKind::Key && topics.len() != old_len {
+            self.filter_changes
+                .push((Slot::for_key(&topic.name), topics.len().cmp(&old_len) as i32));
         }
         was_subscribed != is_subscribed
     }
@@ -174,6 +194,11 @@ pub struct Directory {
     /// all nodes.
     is_tracked_locally: AtomicBool,
     is_tracked: AtomicBool,
+    /// True if a client of any node uses client-side caching or waits for a key.
+    is_observed: AtomicBool,
+    watched_keys: KeyFilter,
+    /// Locked before `table`.
+    waiters: Mutex<Waiters>,
 }
 
 impl Directory {
@@ -190,9 +215,14 @@ impl Directory {
     fn write<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut table);
+        for (slot, change) in std::mem::take(&mut table.filter_changes) {
+            self.watched_keys.counter(slot).fetch_add(change.cast_unsigned(), Ordering::SeqCst);
+        }
         let tracking = table.topics[TopicKind::Changes as usize].get(CHANGES_NAME);
         self.is_tracked.store(tracking.is_some(), Ordering::SeqCst);
         self.is_tracked_locally.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
+        let has_waiters = !table.topics[TopicKind::Key as usize].is_empty();
+        self.is_observed.store(tracking.is_some() || has_waiters, Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
         result
     }
@@ -235,6 +265,47 @@ impl Directory {
         });
     }
 
+    /// Locks the queues of this node's blocked clients.
+    pub fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a blocked client and subscribes this node to its keys. Also returns true if the
+    /// client must retry at once.
+    pub fn add_waiter(
+        &self,
+        waiter: Waiter,
+        keys: &[&[u8]],
+        interest: &Interest,
+    ) -> (Ticket, bool) {
+        self.waiters().join(waiter, keys, interest, |key| {
+            self.update_local(&Topic { kind: TopicKind::Key, name: key.to_vec() }, |it| {
+                it.count = 1
+            });
+        })
+    }
+
+    /// Unsubscribes from the keys that no client has waited for lately. Returns how many remain.
+    pub fn unwatch_unused_keys(&self) -> usize {
+        let mut waiters = self.waiters();
+        for name in waiters.take_unused() {
+            self.update_local(&Topic { kind: TopicKind::Key, name }, |it| it.count = 0);
+        }
+        waiters.key_count()
+    }
+
+    /// Returns true if any client needs to know about changed keys.
+    #[inline]
+    pub fn is_observed(&self) -> bool {
+        self.is_observed.load(Ordering::Acquire)
+    }
+
+    /// Returns true if a client of any node waits for `key`, which is in `slot`.
+    pub(super) fn is_watched(&self, slot: Slot, key: &[u8]) -> bool {
+        self.watched_keys.counter(slot).load(Ordering::Acquire) > 0
+            && self.read().topics[TopicKind::Key as usize].contains_key(key)
+    }
+
     /// Returns a number that changes whenever the table changes.
     #[inline]
     pub fn version(&self) -> u64 {
@@ -269,7 +340,7 @@ impl Directory {
                 }
             }
         }
-        if kind != TopicKind::Changes && self.is_clustered {
+        if !matches!(kind, TopicKind::Changes | TopicKind::Key) && self.is_clustered {
             audience.is_joining = table.members.is_none();
             let is_synced = |node: &NodeId| table.peers.get(node).is_some_and(|it| it.is_synced);
             for node in table.members.iter().flatten().filter(|node| !is_synced(node)) {

@@ -15,6 +15,7 @@
 //!   their connections
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
 //!   [`gaps`]: detects gaps in the invalidations from other nodes
+//! - [`waiters`]: blocked clients, which are woken by messages about their keys
 //!
 //! # Invariants
 //!
@@ -34,5 +35,6 @@ pub mod subscriptions;
 #[cfg(test)]
 mod tests;
 pub mod tracking;
+pub mod waiters;
 
 pub use gridkv_cluster::wire::pubsub::{Entry, PeerMessage, Topic, TopicKind};

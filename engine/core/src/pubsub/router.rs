@@ -25,6 +25,7 @@ use super::changed::ChangedKeys;
 use super::directory::{Audience, CHANGES_NAME, Directory, KIND_COUNT};
 use super::gaps::HEARTBEAT_INTERVAL;
 use super::reserve::Reserve;
+use super::waiters::Waiter;
 use crate::account::WorkBudget;
 use crate::replies::shared::REFERENCE_BYTES;
 
@@ -167,6 +168,8 @@ pub struct Delivery {
     pub redirects: Vec<Redirect>,
     /// The channels for which a message to this core was dropped.
     pub lossy_topics: BTreeSet<Topic>,
+    /// The connections whose blocking commands must be retried.
+    pub woken: BTreeSet<u64>,
     /// True if any key may have changed.
     pub invalidates_all: bool,
     work: usize,
@@ -183,6 +186,7 @@ impl Delivery {
         self.messages.is_empty()
             && self.invalidation_bytes() == 0
             && self.lossy_topics.is_empty()
+            && self.woken.is_empty()
             && !self.invalidates_all
     }
 }
@@ -404,6 +408,9 @@ impl Router {
         payload: &[u8],
     ) -> Rc<Audience> {
         let audience = self.audience(kind, channel);
+        if kind == TopicKind::Key {
+            self.wake_waiters(Some(channel), Some(payload));
+        }
         if publisher.congestion_id != self.congestion_id {
             *publisher = Publisher { congestion_id: self.congestion_id, work: 0 };
         }
@@ -419,6 +426,21 @@ impl Router {
         audience.listeners.iter().for_each(|listener| listener.on_message(channel, payload));
         self.budget.add(payload.len() * (audience.cores.len() + audience.listeners.len()));
         audience
+    }
+
+    /// Wakes the clients of this node that [`Waiters::on_change`](super::waiters::Waiters::on_change)
+    /// selects.
+    pub fn wake_waiters(&mut self, key: Option<&[u8]>, type_name: Option<&[u8]>) {
+        let woken = self.directory().waiters().on_change(key, type_name);
+        self.wake(woken);
+    }
+
+    /// Makes blocked clients of this node retry. These wake-ups are never dropped.
+    pub fn wake(&mut self, waiters: Vec<Waiter>) {
+        for Waiter { core, connection } in waiters {
+            self.outboxes[core].batch.woken.insert(connection);
+            self.has_mail = true;
+        }
     }
 
     /// Passes invalidation entries to the cores with tracking clients. `None` invalidates all keys.
@@ -497,6 +519,13 @@ impl Router {
     /// Collects the keys that have changed or expired on this core.
     pub fn collect_changes(&mut self, now: Now) {
         self.send_pre_join();
+        for (key, type_name) in self.changed_keys.awaited.take() {
+            let (publisher, type_name) = (&mut Publisher::default(), type_name.as_bytes());
+            match key {
+                Some(key) => _ = self.publish(publisher, TopicKind::Key, &key, type_name),
+                None => self.wake_waiters(None, Some(type_name)),
+            }
+        }
         let changes = self.changed_keys.take(now.wall);
         if !changes.is_empty() {
             self.invalidate(Some(&changes));

@@ -1,5 +1,5 @@
-//! The RDB format that Redis and Valkey use for dump files and for `DUMP`. Strings and hashes are
-//! read with their expiries. Keys of other types are skipped and reported by type.
+//! The RDB format that Redis and Valkey use for dump files and for `DUMP`. Keys are read with
+//! their expiries. Those of types that GridKV does not store are skipped and reported by type.
 //!
 //! ```text
 //!   REDIS0011 | items, each preceded by a type or opcode byte | 255 | CRC-64, 8 bytes; 0 for none
@@ -15,10 +15,12 @@
 //! Both servers allocate a new type or opcode when a layout changes. Any version is therefore
 //! accepted, and reading fails at the first unknown type or opcode.
 
+mod collections;
 mod commands;
 mod hashes;
 mod packed;
 mod skip;
+mod streams;
 mod writer;
 
 use std::fmt;
@@ -26,16 +28,23 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
+use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ValueType, WallTime};
 
 use self::writer::{type_byte, write_value};
+use crate::collections::Kind;
 
+pub(crate) use self::collections::store_value;
+pub use self::collections::{Contents, read_value};
 pub use self::commands::Commands;
 pub use self::writer::Writer;
 
 /// The version that `DUMP` writes. Redis 5.0 and later and all versions of Valkey accept it.
 const DUMP_VERSION: u16 = 9;
+/// The version of a stream's payload, which is that of Redis 7.2.
+const STREAM_VERSION: u16 = 11;
+/// The decoded elements of a payload may take this many times the limit of a value.
+const EXPANSION_MAX: usize = 16;
 /// The first version of Valkey's own numbering. Valkey 8 and earlier use the numbers of Redis.
 const VALKEY_VERSION: u16 = 80;
 /// Files of earlier versions have no checksum.
@@ -108,15 +117,16 @@ pub struct Entry {
     pub expires_at: Option<u64>,
 }
 
-/// The value of a key in an RDB file. Only strings and hashes are read. For other values, only the
-/// type is reported.
+/// The value of a key in an RDB file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// A string.
     String(Vec<u8>),
     /// A hash, in the encoding of [`gridkv_cluster::hash`].
     Hash(Vec<u8>),
-    /// A value of another type, identified by its name: `list`, `set`, ...
+    /// A list, set, sorted set or stream.
+    Collection(Contents),
+    /// A value of another type, identified by its name, such as `array`.
     Other(&'static str),
 }
 
@@ -259,6 +269,7 @@ struct Decoder<R> {
     offset: u64,
     checksum: Digest<'static, u64, Table<16>>,
     string_bytes_max: u64,
+    element_bytes_left: usize,
     /// See [`FIELD_EXPIRIES`].
     field_expiries: Vec<u8>,
 }
@@ -277,6 +288,7 @@ impl<R: BufRead> Decoder<R> {
             offset: 0,
             checksum: CHECKSUM.digest(),
             string_bytes_max: STRING_BYTES_MAX,
+            element_bytes_left: usize::MAX,
             field_expiries: Vec::new(),
         }
     }
@@ -352,6 +364,10 @@ impl<R: BufRead> Decoder<R> {
         match self.dialect.type_name(kind) {
             Some("string") => self.string().map(Value::String),
             Some("hash") => self.hash(kind),
+            Some("list") => self.collection(Kind::List, kind),
+            Some("set") => self.collection(Kind::Set, kind),
+            Some("sorted set") => self.collection(Kind::SortedSet, kind),
+            Some("stream") => self.stream(kind),
             Some(name) => self.skip_value(kind).map(|()| Value::Other(name)),
             None => Err(invalid(format!("unsupported type {kind}"))),
         }
@@ -401,13 +417,21 @@ fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
 }
 
 /// Encodes a value like `DUMP`. Restoring a hash with field expiries requires Valkey 9.
-pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
-    let mut out = Vec::with_capacity(value.len() + 32);
+///
+/// # Panics
+///
+/// Panics for [`Value::Other`].
+pub fn dump(value: &Value, now: WallTime) -> Vec<u8> {
     let has_expiries =
-        value_type == ValueType::Hash && Fields::new(value).next_expiry(now).is_some();
-    out.push(if has_expiries { TYPE_EXPIRING_HASH } else { type_byte(value_type) });
-    write_value(&mut out, value_type, value, now, has_expiries);
-    out.extend(if has_expiries { VALKEY_VERSION } else { DUMP_VERSION }.to_le_bytes());
+        matches!(value, Value::Hash(hash) if Fields::new(hash).next_expiry(now).is_some());
+    let (kind, version) = match type_byte(value) {
+        _ if has_expiries => (TYPE_EXPIRING_HASH, VALKEY_VERSION),
+        streams::TYPE_STREAM => (streams::TYPE_STREAM, STREAM_VERSION),
+        kind => (kind, DUMP_VERSION),
+    };
+    let mut out = vec![kind];
+    write_value(&mut out, value, now, has_expiries);
+    out.extend(version.to_le_bytes());
     out.extend(CHECKSUM.checksum(&out).to_le_bytes());
     out
 }
@@ -424,13 +448,13 @@ pub enum RestoreError {
     /// The value exceeds the size limit.
     #[error("string exceeds maximum allowed size (max_value)")]
     TooLong,
-    /// A value of an unsupported type, identified by its name: `list`, `set`, ...
-    #[error("Bad data format: unsupported type {0}; GridKV stores strings and hashes")]
+    /// A value of an unsupported type, identified by its name, such as `array`.
+    #[error("Bad data format: unsupported type {0}")]
     UnsupportedType(&'static str),
 }
 
-/// Decodes a `DUMP` payload, which must be a string or hash of at most `bytes_max` bytes.
-pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), RestoreError> {
+/// Decodes a `DUMP` payload. A string, a hash or an element may have at most `bytes_max` bytes.
+pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> {
     let (body, checksum) = payload.split_last_chunk::<8>().ok_or(RestoreError::Corrupt)?;
     let (mut value, version) = body.split_last_chunk::<2>().ok_or(RestoreError::Corrupt)?;
     let dialect = Dialect::from_version(u16::from_le_bytes(*version));
@@ -439,6 +463,7 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
     }
     let mut input = Decoder::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
+    input.element_bytes_left = bytes_max.saturating_mul(EXPANSION_MAX);
     let result = input.byte().and_then(|mut kind| {
         if kind == OPCODE_METADATA && dialect == Dialect::Redis {
             input.skip_metadata()?;
@@ -451,13 +476,13 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
         _ => RestoreError::Malformed,
     };
     match result.map_err(to_error)? {
-        Value::String(decoded) if value.is_empty() => Ok((ValueType::String, decoded)),
-        Value::Hash(decoded) if value.is_empty() && Fields::new(&decoded).stored_count() > 0 => {
-            Ok((ValueType::Hash, decoded))
-        }
-        Value::String(_) | Value::Hash(_) => Err(RestoreError::Malformed),
         Value::Other(hashes::TOO_LONG) => Err(RestoreError::TooLong),
         Value::Other(name) => Err(RestoreError::UnsupportedType(name)),
+        Value::Hash(hash) if Fields::new(&hash).stored_count() == 0 => Err(RestoreError::Malformed),
+        Value::Collection(it) if it.count() == 0 && it.kind != Kind::Stream => {
+            Err(RestoreError::Malformed)
+        }
+        decoded => value.is_empty().then_some(decoded).ok_or(RestoreError::Malformed),
     }
 }
 
@@ -474,9 +499,12 @@ mod tests {
     fn string_is_encoded_as_in_redis() {
         let mut redis_payload = HELLO.to_vec();
         redis_payload.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
-        assert_eq!(restore(&redis_payload, 9), Ok((ValueType::String, b"hello".to_vec())));
+        assert_eq!(restore(&redis_payload, 9), Ok(Value::String(b"hello".to_vec())));
         assert_eq!(restore(&redis_payload, 4), Err(RestoreError::TooLong));
-        assert_eq!(dump(ValueType::String, b"hello", WallTime::EPOCH)[..7], redis_payload[..7]);
+        assert_eq!(
+            dump(&Value::String(b"hello".to_vec()), WallTime::EPOCH)[..7],
+            redis_payload[..7]
+        );
         redis_payload[3] ^= 1;
         assert_eq!(restore(&redis_payload, 9), Err(RestoreError::Corrupt));
         assert_eq!(restore(b"short", 9), Err(RestoreError::Corrupt));
@@ -489,7 +517,7 @@ mod tests {
             payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
             restore(&payload, 9)
         };
-        let hello = Ok((ValueType::String, b"hello".to_vec()));
+        let hello = Ok(Value::String(b"hello".to_vec()));
         for version in [14, 15, 80, 81] {
             assert_eq!(restored(b"\x00\x05hello", version), hello);
             assert_eq!(restored(b"\x40\x05hello", version), Err(RestoreError::Malformed));
@@ -580,8 +608,8 @@ mod tests {
     proptest! {
         #[test]
         fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            let payload = dump(ValueType::String, &value, WallTime::EPOCH);
-            prop_assert_eq!(restore(&payload, 20_000), Ok((ValueType::String, value)));
+            let payload = dump(&Value::String(value.clone()), WallTime::EPOCH);
+            prop_assert_eq!(restore(&payload, 20_000), Ok(Value::String(value)));
         }
 
         #[test]

@@ -1,5 +1,5 @@
-//! Decodes listpacks and ziplists, in which Redis stores small hashes. Integers are converted to
-//! decimal strings.
+//! Decodes listpacks and ziplists, in which Redis stores small collections, and encodes listpacks.
+//! Integers are decoded to decimal strings.
 //!
 //! Based on the format descriptions in `listpack.md` and `ziplist.c` of Redis. The headers only
 //! repeat lengths that follow from the elements, so they are skipped.
@@ -27,6 +27,49 @@ impl PackedFormat {
     }
 }
 
+/// Builds a listpack.
+#[derive(Default)]
+pub(super) struct Listpack {
+    body: Vec<u8>,
+    count: u16,
+}
+
+impl Listpack {
+    /// Appends integers, which a reader interprets as signed.
+    pub(super) fn numbers(&mut self, numbers: &[u64]) {
+        for number in numbers {
+            match number {
+                0..0x80 => self.push(&[*number as u8], &[]),
+                _ => self.push(&[0xf4], &number.to_le_bytes()),
+            }
+        }
+    }
+
+    pub(super) fn string(&mut self, bytes: &[u8]) {
+        let [a, b, c, d] = (bytes.len() as u32).to_le_bytes();
+        match bytes.len() {
+            0..0x40 => self.push(&[0x80 | a], bytes),
+            0x40..0x1000 => self.push(&[0xe0 | b, a], bytes),
+            _ => self.push(&[0xf0, a, b, c, d], bytes),
+        }
+    }
+
+    fn push(&mut self, tag: &[u8], data: &[u8]) {
+        self.body.extend(tag.iter().chain(data));
+        let len = tag.len() + data.len();
+        let top = len.ilog2() / 7;
+        let group = |at: u32| (len >> (7 * at)) as u8 & 0x7f | if at == top { 0 } else { 0x80 };
+        self.body.extend((0..=top).rev().map(group));
+        // The highest count means "unknown".
+        self.count = self.count.saturating_add(1);
+    }
+
+    pub(super) fn finish(self) -> Vec<u8> {
+        let len = (PackedFormat::Listpack as usize + self.body.len() + 1) as u32;
+        [&len.to_le_bytes()[..], &self.count.to_le_bytes(), &self.body, &[END]].concat()
+    }
+}
+
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
     rest.split_off(..len)
 }
@@ -36,7 +79,7 @@ fn byte(rest: &mut &[u8]) -> Option<u8> {
 }
 
 /// Reads a signed little-endian integer of `len` bytes.
-fn integer(rest: &mut &[u8], len: usize) -> Option<Vec<u8>> {
+pub(super) fn integer(rest: &mut &[u8], len: usize) -> Option<Vec<u8>> {
     let mut bytes = [0; 8];
     bytes[8 - len..].copy_from_slice(take(rest, len)?);
     Some(digits(i64::from_le_bytes(bytes) >> (8 * (8 - len))))

@@ -1,15 +1,14 @@
-//! Writes RDB files that Redis 5.0 and later and Valkey can load.
+//! Writes RDB files that Redis 5.0 and later and Valkey can load. Streams need Redis 7.2.
 
 use crc::{Digest, Table};
 
+use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Field, Fields};
-use gridkv_cluster::{ValueType, WallTime};
 
 use super::{
     CHECKSUM, FIELD_EXPIRIES, OPCODE_AUX, OPCODE_EOF, OPCODE_EXPIRY_MS, OPCODE_SELECT_DB,
-    TYPE_HASH, TYPE_STRING,
+    TYPE_HASH, TYPE_STRING, Value,
 };
-use crate::shard::Versioned;
 
 /// The file signature, with the version that all supported servers can load.
 const MAGIC: &[u8] = b"REDIS0009";
@@ -45,9 +44,15 @@ impl Writer {
     }
 
     /// Appends a key. Field expiries go into an auxiliary field that only GridKV reads.
-    pub fn entry(&mut self, out: &mut Vec<u8>, key: &[u8], record: &Versioned, now: WallTime) {
-        let fields =
-            Fields::new(if record.value_type == ValueType::Hash { &record.value } else { &[] });
+    pub fn entry(
+        &mut self,
+        out: &mut Vec<u8>,
+        key: &[u8],
+        value: &Value,
+        expires_at: Option<WallTime>,
+        now: WallTime,
+    ) {
+        let fields = Fields::new(if let Value::Hash(hash) = value { hash } else { &[] });
         if fields.has_expiries() && fields.live_count(now) == 0 {
             return;
         }
@@ -57,13 +62,13 @@ impl Writer {
                 write_string(out, FIELD_EXPIRIES);
                 write_string(out, &fields.live(now).flat_map(encode_expiry).collect::<Vec<_>>());
             }
-            if let Some(at) = record.expires_at {
+            if let Some(at) = expires_at {
                 out.push(OPCODE_EXPIRY_MS);
                 out.extend(at.as_millis().to_le_bytes());
             }
-            out.push(type_byte(record.value_type));
+            out.push(type_byte(value));
             write_string(out, key);
-            write_value(out, record.value_type, &record.value, now, false);
+            write_value(out, value, now, false);
         });
     }
 
@@ -80,27 +85,27 @@ impl Writer {
     }
 }
 
-pub(super) fn type_byte(value_type: ValueType) -> u8 {
-    if value_type == ValueType::Hash { TYPE_HASH } else { TYPE_STRING }
+pub(super) const fn type_byte(value: &Value) -> u8 {
+    match value {
+        Value::Hash(_) => TYPE_HASH,
+        Value::Collection(contents) => contents.type_byte(),
+        _ => TYPE_STRING,
+    }
 }
 
 fn encode_expiry(field: Field<'_>) -> [u8; 8] {
     field.expires_at.map_or(u64::MAX, WallTime::as_millis).to_le_bytes()
 }
 
-/// Appends a string or the live fields of a hash. If `has_expiries` is set, each field is followed
+/// Appends a value without its expired fields. If `has_expiries` is set, each field is followed
 /// by its expiry in Valkey's format.
-pub(super) fn write_value(
-    out: &mut Vec<u8>,
-    value_type: ValueType,
-    value: &[u8],
-    now: WallTime,
-    has_expiries: bool,
-) {
-    if value_type != ValueType::Hash {
-        return write_string(out, value);
-    }
-    let fields = Fields::new(value);
+pub(super) fn write_value(out: &mut Vec<u8>, value: &Value, now: WallTime, has_expiries: bool) {
+    let fields = match value {
+        Value::String(value) => return write_string(out, value),
+        Value::Hash(hash) => Fields::new(hash),
+        Value::Collection(contents) => return contents.encode(out),
+        Value::Other(name) => unreachable!("a {name} is never stored"),
+    };
     write_len(out, fields.live_count(now));
     for field in fields.live(now) {
         write_string(out, field.name);
@@ -111,26 +116,28 @@ pub(super) fn write_value(
     }
 }
 
-fn write_string(out: &mut Vec<u8>, string: &[u8]) {
+pub(super) fn write_string(out: &mut Vec<u8>, string: &[u8]) {
     write_len(out, string.len());
     out.extend_from_slice(string);
 }
 
-fn write_len(out: &mut Vec<u8>, len: usize) {
-    let low_byte = |number: usize| number.to_le_bytes()[0];
-    match len {
-        len @ 0..0x40 => out.push(low_byte(len)),
-        len @ 0x40..0x4000 => out.extend([0x40 | low_byte(len >> 8), low_byte(len)]),
-        len => {
-            out.push(0x80);
-            out.extend(u32::try_from(len).expect("a string is below 4 GiB").to_be_bytes());
-        }
+pub(super) fn write_len(out: &mut Vec<u8>, len: usize) {
+    write_number(out, len as u64);
+}
+
+pub(super) fn write_number(out: &mut Vec<u8>, number: u64) {
+    let bytes = number.to_be_bytes();
+    match number {
+        0..0x40 => out.push(bytes[7]),
+        0x40..0x4000 => out.extend([0x40 | bytes[6], bytes[7]]),
+        0x4000..0x1_0000_0000 => out.extend([0x80].iter().chain(&bytes[4..])),
+        _ => out.extend([0x81].iter().chain(&bytes)),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Entries, Entry, Value};
+    use super::super::{Entries, Entry};
     use super::*;
 
     #[test]
@@ -141,9 +148,8 @@ mod tests {
         let (mut writer, mut file) = (Writer::default(), Vec::new());
         writer.begin(&mut file);
         for (key, value, at) in keys {
-            let record =
-                Versioned::new(value.to_vec(), Default::default(), at.map(WallTime::from_millis));
-            writer.entry(&mut file, key, &record, WallTime::EPOCH);
+            let (value, at) = (Value::String(value.to_vec()), at.map(WallTime::from_millis));
+            writer.entry(&mut file, key, &value, at, WallTime::EPOCH);
         }
         writer.finish(&mut file);
         let read: Vec<Entry> = Entries::new(&file[..]).unwrap().map(Result::unwrap).collect();

@@ -84,6 +84,12 @@ impl<'a> Reply<'a> {
         }
     }
 
+    /// Writes a count or a position as an integer.
+    #[inline]
+    pub fn count(&mut self, count: u64) {
+        self.integer(count.cast_signed());
+    }
+
     /// Writes a binary-safe bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {

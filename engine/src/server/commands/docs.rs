@@ -4,7 +4,7 @@ use gridkv_core::acl::rules::categories;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_use::KeySeries;
 use gridkv_core::commands::table::{ALL, find, resolve};
-use gridkv_core::commands::{Command, Flag, KeySpec, Run, is_keyword, text};
+use gridkv_core::commands::{Command, Flag, KeySearch, Run, is_keyword, text};
 use gridkv_core::glob;
 use gridkv_core::resp::Reply;
 
@@ -120,8 +120,8 @@ fn tips(name: &str) -> &'static [&'static str] {
 
 /// Writes the ten-element `COMMAND INFO` entry of a command.
 fn write_info(reply: &mut Reply<'_>, command: &Command) {
-    let has_numkeys = command.keys.last == KeySpec::COUNTED;
-    let (first, last, step) = if command.keys.first == 0 || has_numkeys {
+    let has_movable_keys = command.keys.search != KeySearch::None;
+    let (first, last, step) = if command.keys.last == 0 {
         (0, 0, 0)
     } else {
         let last = i64::try_from(command.keys.last).unwrap_or(0);
@@ -132,7 +132,7 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
     reply.integer(i64::from(command.arity));
     let flags = command.flags.iter().filter_map(|flag| flag.name());
     // For these commands, clients find the keys with `COMMAND GETKEYS`.
-    let flags: Vec<_> = flags.chain(has_numkeys.then_some("movablekeys")).collect();
+    let flags: Vec<_> = flags.chain(has_movable_keys.then_some("movablekeys")).collect();
     reply.simple_set(&flags);
     reply.integer(first);
     reply.integer(last);
@@ -159,13 +159,31 @@ fn write_key_spec(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) 
     let flags: Vec<&str> = series.key_use.flags.iter().chain(variable_flag).copied().collect();
     reply.simple_set(&flags);
     let step = ("keystep", to_i64(command.keys.step));
-    if command.keys.last == KeySpec::COUNTED {
-        write_search(reply, "begin_search", "index", &[("index", to_i64(series.first) - 1)]);
-        write_search(reply, "find_keys", "keynum", &[("keynumidx", 0), ("firstkey", 1), step]);
-    } else {
-        let last = i64::try_from(series.last).unwrap_or(0);
-        write_search(reply, "begin_search", "index", &[("index", to_i64(series.first))]);
-        write_search(reply, "find_keys", "range", &[("lastkey", last), step, ("limit", 0)]);
+    match series.search {
+        KeySearch::None => {
+            let last = i64::try_from(series.last).unwrap_or(0);
+            write_search(reply, "begin_search", "index", &[("index", to_i64(series.first))]);
+            write_search(reply, "find_keys", "range", &[("lastkey", last), step, ("limit", 0)]);
+        }
+        KeySearch::Counted(at) => {
+            write_search(reply, "begin_search", "index", &[("index", to_i64(at))]);
+            write_search(reply, "find_keys", "keynum", &[("keynumidx", 0), ("firstkey", 1), step]);
+        }
+        KeySearch::Streams => {
+            reply.bulk(b"begin_search");
+            reply.map(2);
+            reply.bulk_entry("type", "keyword");
+            reply.bulk(b"spec");
+            reply.map(2);
+            reply.bulk_entry("keyword", "STREAMS");
+            // The shortest request ends with the keyword, a key and an ID.
+            reply.number_entry("startfrom", command.arity.abs() - 3);
+            write_search(reply, "find_keys", "range", &[("lastkey", -1), step, ("limit", 2)]);
+        }
+        KeySearch::Store => {
+            write_search(reply, "begin_search", "unknown", &[]);
+            write_search(reply, "find_keys", "unknown", &[]);
+        }
     }
 }
 

@@ -21,7 +21,7 @@ macro_rules! task {
     };
 }
 
-/// Multi-key commands are listed with the task that runs them in a cluster.
+/// A multi-key command is listed if a task can run it on keys of several slots of a cluster.
 const BY_NAME: &[(&str, Handler)] = &[
     ("acl|cat", Session(acl::categories)),
     ("acl|deluser", Session(acl::delete_user)),
@@ -54,7 +54,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("client|setname", Session(session::set_client_name)),
     ("client|tracking", task!(pubsub::tracking)),
     ("client|trackinginfo", Session(pubsub::tracking_info)),
-    ("client|unblock", Session(session::client_unblock)),
+    ("client|unblock", task!(node::client_unblock)),
     ("client|unpause", task!(client_pause::unpause)),
     ("clusterscan", task!(scan::list_keys, Background)),
     ("cluster|countkeysinslot", task!(cluster::count_keys_in_slot, Background)),
@@ -160,7 +160,8 @@ mod tests {
         for (command, handler) in table::all().iter().zip(by_table_index()) {
             let is_expected = match command.run {
                 Run::Container | Run::Session => matches!(handler, Some(Session(_))),
-                Run::Task | Run::MultiKey(_) => matches!(handler, Some(Handler::Task(..))),
+                Run::Task => matches!(handler, Some(Handler::Task(..))),
+                Run::MultiKey(_) => !matches!(handler, Some(Session(_))),
                 _ => handler.is_none(),
             };
             assert!(is_expected, "{command:?}");

@@ -140,10 +140,10 @@ fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
     field(report, "storage", &node.config.storage);
 }
 
-fn info_clients(report: &mut String, _: &TaskCall, data: &InfoData) {
+fn info_clients(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "connected_clients", data.totals.all.client_count);
     field(report, "maxclients", data.setting("maxclients"));
-    field(report, "blocked_clients", 0);
+    field(report, "blocked_clients", call.handle.node().pubsub.directory.waiters().count());
     field(report, "tracking_clients", data.totals.all.tracking_client_count);
     field(report, "pubsub_clients", data.totals.all.subscriber_count);
 }

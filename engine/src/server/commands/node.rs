@@ -46,7 +46,7 @@ pub(super) fn redis_settings(
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", settings.max_memory.unwrap_or(0).to_string()),
         ("maxmemory-policy", settings.eviction.name().to_owned()),
-        ("notify-keyspace-events", if has_changes { "KEg$h" } else { "" }.to_owned()),
+        ("notify-keyspace-events", if has_changes { "KEg$lshzt" } else { "" }.to_owned()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
         ("proto-max-bulk-len", settings.max_value.to_string()),
         ("protected-mode", yes_no(settings.is_protected)),
@@ -171,6 +171,23 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     })?;
     call.handle.node().server().config_overrides.record(&changes);
     call.reply_ok();
+    Ok(())
+}
+
+/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
+pub(super) async fn client_unblock(call: TaskCall) -> Result {
+    let error = match &call.arguments[3..] {
+        [] => None,
+        [reason] if is_keyword(reason, "TIMEOUT") => None,
+        [reason] if is_keyword(reason, "ERROR") => {
+            Some("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+        }
+        _ => return Err(Failure::text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+    };
+    let id = integer(&call.arguments[2])?.cast_unsigned();
+    let unblock = move |host: &mut ServerCore| host.server.unblock(&mut host.state, id, error);
+    let was_blocked = call.handle.on_all_cores(unblock).await?.contains(&true);
+    call.reply(|reply| reply.integer(was_blocked.into()));
     Ok(())
 }
 

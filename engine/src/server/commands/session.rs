@@ -200,6 +200,7 @@ pub(super) fn describe_client(
         client.local_address.as_ref().map_or_else(String::new, ClientAddress::to_redis_format);
     let [sub, psub, ssub] = client.subscription_counts;
     let mut flags = String::new();
+    flags.extend(client.is_blocked.then_some('b'));
     flags.extend(client.no_evict.then_some('e'));
     flags.extend(client.no_touch.then_some('T'));
     flags.extend(client.is_subscribed().then_some('P'));
@@ -345,11 +346,5 @@ pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
 /// Replies OK to a command that is a no-op in GridKV.
 pub(super) fn reply_ok(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
-    Ok(())
-}
-
-/// `CLIENT UNBLOCK id`: replies 0, because no client ever blocks.
-pub(super) fn client_unblock(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(0);
     Ok(())
 }

@@ -11,16 +11,17 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::Token;
+use gridkv_cluster::{Token, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_keyword, text};
 use gridkv_core::error::Error;
-use gridkv_core::rdb::Writer;
+use gridkv_core::job::Access;
+use gridkv_core::rdb::{Value, Writer, read_value};
 use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Key, Versioned};
+use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, try_map_all};
 
-use super::reads::{get_any, join_all};
+use super::reads::join_all;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
 use crate::runtime::clock::wall_time;
@@ -38,6 +39,15 @@ const MARK_LEN: usize = 40;
 
 /// `SYNC`
 pub(super) async fn sync(call: TaskCall) -> Result {
+    let result = send_file(&call).await;
+    // Within the file, a client can recognize a failure only by the end of the connection.
+    let client_id = call.client_id;
+    let close = move |host: &mut ServerCore| host.server.close_after_replies(client_id);
+    call.handle.on_core(call.core, close).await?;
+    result.inspect_err(|error| tracing::warn!(%error, "an export has failed"))
+}
+
+async fn send_file(call: &TaskCall) -> Result {
     let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(MARK_LEN).collect();
     let mut out = format!("$EOF:{mark}\r\n").into_bytes();
     let mut writer = Writer::default();
@@ -48,31 +58,42 @@ pub(super) async fn sync(call: TaskCall) -> Result {
         let mut keys = page.keys;
         while !keys.is_empty() {
             for (key, record) in read_batch(&call.handle, &mut keys).await? {
-                if let Some(record) = record {
-                    writer.entry(&mut out, &key, &record, wall_time());
+                if let Some((value, expires_at)) = record? {
+                    writer.entry(&mut out, &key, &value, expires_at, wall_time());
                 }
             }
-            send_chunk(&call, std::mem::take(&mut out)).await?;
+            send_chunk(call, std::mem::take(&mut out)).await?;
         }
         next = page.next;
     }
     writer.finish(&mut out);
     out.extend_from_slice(mark.as_bytes());
-    send_chunk(&call, out).await?;
-    let client_id = call.client_id;
-    let close = move |host: &mut ServerCore| host.server.close_after_replies(client_id);
-    call.handle.on_core(call.core, close).await?;
-    Ok(())
+    send_chunk(call, out).await
+}
+
+/// The value and expiry of a key, or the reason why it is too large to export.
+type Exported = Result<Option<(Value, Option<WallTime>)>>;
+
+fn export(shard: &mut Shard, key: &[u8]) -> Result<Exported, Error> {
+    match read_value(shard, shard.key(key)) {
+        Err(Failure::Store(error)) => Err(error),
+        result => Ok(result.map_err(|_| {
+            Failure::Text(format!("ERR the collection '{}' exceeds 256 MiB", text(key)))
+        })),
+    }
 }
 
 /// Removes at least one key from the end of `keys`, which must not be empty, and reads them.
 async fn read_batch(
     handle: &Handle,
     keys: &mut Vec<Vec<u8>>,
-) -> Result<Vec<(Vec<u8>, Option<Versioned>)>, Error> {
+) -> Result<Vec<(Vec<u8>, Exported)>, Error> {
     if handle.is_replicated() {
         let keys = keys.split_off(keys.len().saturating_sub(READ_CONCURRENCY));
-        let records = join_all(keys.iter().map(|key| get_any(handle, key)).collect()).await;
+        let records = join_all(
+            keys.iter().map(|key| handle.on_owner(Access::Read, key.clone(), export)).collect(),
+        )
+        .await;
         let records: Result<Vec<_>, Error> = records.into_iter().collect();
         return Ok(keys.into_iter().zip(records?).collect());
     }
@@ -88,7 +109,7 @@ async fn read_batch(
         let within_budget = numbered.take_while(|(index, _)| *index == 0 || !budget.is_spent());
         let records = try_map_all(within_budget, |(_, key)| {
             let key = Key::new(shards.token_key(), key);
-            Ok(shards.by_token(key.token).peek(key)?.map(Versioned::from))
+            export(shards.by_token(key.token), key.bytes)
         })?;
         Ok((std::mem::take(&mut local_keys), records))
     };

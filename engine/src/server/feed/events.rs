@@ -1,7 +1,7 @@
 //! Redis keyspace notifications for the changes that this node applies.
 //!
 //! ```text
-//!   PSUBSCRIBE __keyspace@0__:app:*   <--- the event: set, hset or del
+//!   PSUBSCRIBE __keyspace@0__:app:*   <--- the event: del, or one name for each type
 //!   PSUBSCRIBE __keyevent@0__:*       <--- the affected key
 //! ```
 //!
@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::ValueType;
+use gridkv_core::collections::type_name;
 
 use super::messages::fanout_limits;
 use super::{Feed, FlushList};
@@ -43,10 +43,15 @@ impl Server {
         for _ in (0..CHANGE_COUNT_MAX).take_while(|_| started_at.elapsed() < TIME_BUDGET) {
             let item = changes.try_next_with(|item| match item {
                 ChangeItem::Changed(change) => {
-                    let name: &[u8] = match (change.value, change.value_type) {
-                        (None, _) => b"del",
-                        (_, ValueType::Hash) => b"hset",
-                        _ => b"set",
+                    let name: &[u8] = match change.value.map(|it| type_name(change.value_type, it))
+                    {
+                        None => b"del",
+                        Some("hash") => b"hset",
+                        Some("list") => b"lset",
+                        Some("set") => b"sadd",
+                        Some("zset") => b"zadd",
+                        Some("stream") => b"xadd",
+                        Some(_) => b"set",
                     };
                     KeyspaceEvent::Changed { key: change.key.to_vec(), name }
                 }

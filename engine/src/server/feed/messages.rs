@@ -130,8 +130,10 @@ impl Server {
         for redirect in delivery.redirects.drain(..) {
             self.on_redirect(state, redirect, &mut notified);
         }
+        let woken = std::mem::take(&mut delivery.woken);
         state.feed.fanout.on_delivery(delivery);
         self.flush_notified(state, notified);
+        self.wake_blocked(state, woken);
     }
 
     /// Delivers queued messages to subscribers. Wakes all cores if publishers may have been

@@ -59,6 +59,8 @@ pub(crate) struct ClientProfile {
     pub(crate) last_command: &'static str,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
+    /// True while a blocking command waits for its keys.
+    pub(crate) is_blocked: bool,
     pub(crate) consistency: Level,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: Scope,
@@ -141,6 +143,7 @@ impl Client {
             active_at: now,
             last_command: "NULL",
             wants_close: false,
+            is_blocked: false,
             consistency: Level::Quorum,
             scope: Scope::Auto,
         })

@@ -7,6 +7,7 @@ use gridkv_core::machine::QueueLengths;
 use gridkv_core::replies::CompletedReply;
 use gridkv_core::reply_to::PartOutcome;
 
+use super::blocked::ATTEMPT;
 use super::{Phase, Session, WINDOW_BYTES, WINDOW_MAX};
 use crate::server::state::ServerState;
 use crate::telemetry::requests::RequestStart;
@@ -21,6 +22,9 @@ impl Session {
         part: PartOutcome,
         bytes: &[u8],
     ) {
+        if sequence == ATTEMPT {
+            return self.on_attempt_reply(state, part, bytes);
+        }
         if let Some(sent) = self.reclaim_path(state, sequence) {
             return self.deliver_remainder(
                 state,

@@ -12,6 +12,7 @@
 //! - A malformed request closes the connection, after an error that gives the reason.
 
 mod admission;
+pub(super) mod blocked;
 mod client;
 mod deferred;
 mod once;
@@ -31,7 +32,7 @@ use gridkv_core::account::WorkBudget;
 use gridkv_core::affinity::Affinity;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Command, Flag};
+use gridkv_core::commands::{Command, Flag, KeySearch};
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::ReplyQueue;
 use gridkv_core::replies::shared::DeferredPushes;
@@ -195,6 +196,7 @@ pub(crate) struct Session {
     replay: Option<Replay>,
     is_replaying: bool,
     reads: ReadBatch,
+    blocked: Option<Box<blocked::Blocked>>,
     /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.
@@ -248,6 +250,7 @@ impl Session {
             replay: None,
             is_replaying: false,
             reads: ReadBatch::Empty,
+            blocked: None,
             barrier: None,
             awaits_all: false,
             pipelined_slot: None,
@@ -361,7 +364,11 @@ impl Session {
         let waiting_count = self.replies.waiting_count();
         let must_wait = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
         if must_wait || self.is_full(state) {
-            return Some(Pause::AwaitsReplies);
+            return Some(if self.client.is_blocked {
+                Pause::NeedsInput
+            } else {
+                Pause::AwaitsReplies
+            });
         }
         let limit = state.settings.waiting_limit;
         let exceeds_share = state.unread.must_pause(self.private_bytes(), limit);
@@ -499,6 +506,7 @@ impl Session {
             let sizes = RequestSizes { request_bytes: request.len(), reply_bytes };
             state.log_if_large(sizes, &arguments, &self.client);
             if command.keys.first > 0
+                && command.keys.search != KeySearch::Streams
                 && let Some(key) = arguments.get(command.keys.first)
             {
                 let bytes = reply_bytes.max(request.len());
@@ -647,7 +655,8 @@ impl Session {
 
     /// Returns true if no request is running and all output has been sent.
     pub(super) fn is_drained(&self) -> bool {
-        self.incremental.is_none() && self.replay.is_none() && self.replies.is_drained()
+        let is_running = self.incremental.is_some() || self.blocked.is_some();
+        !is_running && self.replay.is_none() && self.replies.is_drained()
     }
 
     /// Returns the time since which the client has neither read nor sent anything. Sending counts

@@ -17,6 +17,7 @@ use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
+use super::slot_transaction::PIPELINE_DEPTH_MAX;
 use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
@@ -92,6 +93,9 @@ impl Session {
             Run::Unsubscribe(kind) => self.unsubscribe(state, command, kind, args),
             Run::Publish(kind) => self.publish(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
+            Run::MultiKey(_) if command.has(Flag::Blocking) => {
+                self.run_blocking(state, command, args)
+            }
             Run::MultiKey(_) => self.run_atomic(state, command, args),
         }
     }
@@ -148,8 +152,11 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
-        let handler = state.shared.handlers[index_of(command)];
-        let (run, priority) = match handler.expect("every session or task command has a handler") {
+        let Some(handler) = state.shared.handlers[index_of(command)] else {
+            let text = "CROSSSLOT Keys in request don't hash to the same slot";
+            return self.reject(state, &Failure::text(text));
+        };
+        let (run, priority) = match handler {
             Handler::Session(run) => return self.run_session(state, args, run),
             Handler::Task(run, priority) => (run, priority),
         };
@@ -242,7 +249,10 @@ impl Session {
             self.replies.reserve(gather, header.protocol, 1, self.is_muted(), request_start);
         state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_slot(sequence)));
         self.record_owner(state, header.token, sequence);
-        if header.command.may_outgrow_values(args) {
+        if header.command.may_outgrow_values(args)
+            || (header.command.may_return_collection()
+                && self.replies.waiting_count() >= PIPELINE_DEPTH_MAX)
+        {
             self.barrier = Some(sequence);
         }
     }

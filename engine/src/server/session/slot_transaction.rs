@@ -4,11 +4,13 @@
 //! with them. Messages are published when the reply arrives, and must not overtake earlier requests.
 //! A transaction that may publish is therefore pipelined only behind transactions of its own slot.
 
+use std::borrow::Cow;
+
 use gridkv_cluster::Slot;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::slot_transaction::{encode, routing_key};
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Command, Run};
+use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::transaction::{Args, Transaction};
 
@@ -17,7 +19,7 @@ use crate::server::commands::transactions::bypasses_queue;
 use crate::server::state::ServerState;
 
 /// Maximum transactions of one client in flight. The size of their replies is not known in advance.
-const PIPELINE_DEPTH_MAX: usize = 16;
+pub(super) const PIPELINE_DEPTH_MAX: usize = 16;
 
 /// Returns a key of the transaction if the leader of that key's slot can run all of it.
 pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {
@@ -47,7 +49,7 @@ impl Session {
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
                 (leader_key(queued), commands.any(may_publish))
             }
-            (None, Run::MultiKey(_) | Run::EvalSha) => {
+            (None, Run::MultiKey(_) | Run::EvalSha) if !command.has(Flag::Blocking) => {
                 (routing_key(command.key_args(args)), may_publish(command))
             }
             (None, Run::Once) => {
@@ -66,6 +68,20 @@ impl Session {
             || self.pipelined_slot == Some((slot, self.replies.next_sequence()))
     }
 
+    /// Encodes a transaction as a request on `key`.
+    pub(super) fn leader_request<'t>(
+        &self,
+        state: &ServerState,
+        transaction: &'t Transaction,
+        key: &'t [u8],
+        once: Option<(&'t [u8], u64)>,
+    ) -> (RequestHeader, Vec<Cow<'t, [u8]>>) {
+        let args = encode(transaction, key, &self.client.user, once);
+        let command = resolve(&args[0], || Some(&args[1])).expect("the command is in the table");
+        let token = state.core.shards.token_key().token(key);
+        (RequestHeader { level: Level::Linearizable, ..self.header(command, token) }, args)
+    }
+
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.
     pub(super) fn run_at_leader(
         &mut self,
@@ -74,11 +90,9 @@ impl Session {
         key: &[u8],
         once: Option<(&[u8], u64)>,
     ) {
-        let args = encode(transaction, key, &self.client.user, once);
+        let (header, args) = self.leader_request(state, transaction, key, once);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
-        let command = resolve(args[0], || Some(args[1])).expect("the command is in the table");
-        let token = state.core.shards.token_key().token(key);
-        let header = RequestHeader { level: Level::Linearizable, ..self.header(command, token) };
+        let token = header.token;
         let (sequence, is_only_slot) =
             (self.replies.next_sequence(), self.awaits_only(token.slot()));
         self.defer_key(state, header, &args);

@@ -89,7 +89,9 @@ impl Session {
             Err(failure) => return self.reject(state, &failure),
         };
         let command = resolve(args[3], || args.get(4).copied());
-        if command.is_some_and(|it| bypasses_queue(it) || matches!(it.run, Run::WithLevel)) {
+        if command.is_some_and(|it| {
+            bypasses_queue(it) || it.has(Flag::Blocking) || matches!(it.run, Run::WithLevel)
+        }) {
             let text = "ERR this command cannot be used with GRIDKV WITH";
             return self.reject(state, &Failure::text(text));
         }

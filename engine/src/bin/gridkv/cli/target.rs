@@ -90,6 +90,36 @@ impl Pipeline {
         self.enqueue(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
+    /// Replaces a key with a collection in several `DUMP` payloads, each with its element count.
+    pub(super) fn restore_parts(
+        &mut self,
+        key: &[u8],
+        parts: &[(Vec<u8>, usize)],
+        expires_at: Option<u64>,
+    ) -> Result<(), String> {
+        self.flush_batch()?;
+        let (written_count, mut offset) = (self.written_count, 0);
+        for (index, (payload, count)) in parts.iter().enumerate() {
+            // The key must not expire between two parts.
+            let time = expires_at.filter(|_| index + 1 == parts.len()).unwrap_or(0).to_string();
+            let position = offset.to_string();
+            let mut arguments =
+                vec![b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
+            if index > 0 {
+                arguments.extend([b"APPEND", position.as_bytes()]);
+            }
+            let result = self.enqueue(&arguments, key).and_then(|()| self.flush_batch());
+            result.map_err(|it| format!("{it}; {} is incomplete", key.escape_ascii()))?;
+            if std::mem::replace(&mut self.written_count, written_count) == written_count {
+                // The part was too large, so the key counts as skipped.
+                return if index > 0 { self.call(&[b"DEL", key]).map(drop) } else { Ok(()) };
+            }
+            offset += count;
+        }
+        self.written_count += 1;
+        Ok(())
+    }
+
     /// Returns the number of keys that the node has evicted since it started, or 0 without
     /// permission for `INFO`.
     pub(super) fn evicted_count(&mut self) -> Result<u64, String> {

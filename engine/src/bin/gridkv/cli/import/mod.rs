@@ -1,5 +1,4 @@
-//! `gridkv import`: copies the strings and hashes of a Redis or Valkey dump or append-only log to a
-//! running node.
+//! `gridkv import`: copies the keys of a Redis or Valkey dump or append-only log to a running node.
 //!
 //! 1. Validate all input, so that nothing of a corrupt file is written.
 //! 2. Replay the logged commands in this process ([`gridkv_core::aof`]), on the keys that they
@@ -17,7 +16,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
+use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
@@ -34,14 +33,15 @@ use super::{flag, print_line, random_bytes, required, switch};
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
 /// The reason for skipping a value that exceeds the node's limit.
 const TOO_LARGE: &str = "larger than the node's --max-value";
+/// A larger collection is sent in parts, so that no request occupies a core for long.
+const PART_BYTES_MAX: usize = 256 << 10;
 /// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
 pub(super) fn command() -> Command {
     let path = Arg::new("file").value_name("PATH").required(true);
     let database = flag("database", "N", "imports database N and ignores the others [default: 0]");
-    let about = "copies the strings and hashes of a Redis or Valkey dump or append-only log to a \
-                 running node";
+    let about = "copies the keys of a Redis or Valkey dump or append-only log to a running node";
     Command::new("import")
         .about(about)
         .arg(path.help("a dump.rdb, an appendonlydir, its manifest, or a single append-only file"))
@@ -210,8 +210,22 @@ impl Importer {
                 self.skip_key(&key, "too large", TOO_LARGE);
             }
             Ok(Value::String(value)) => self.target.set(&key, &value, expires_at)?,
-            Ok(Value::Hash(value)) => {
-                self.target.restore(&key, &dump(ValueType::Hash, &value, self.now), expires_at)?;
+            Ok(hash @ Value::Hash(_)) => {
+                self.target.restore(&key, &dump(&hash, self.now), expires_at)?
+            }
+            Ok(Value::Collection(contents)) => {
+                let bytes_max = self.target.value_bytes_max;
+                let parts = contents.into_parts(PART_BYTES_MAX.min(bytes_max / 2)).into_iter();
+                let counted = parts.map(|part| (part.count(), Value::Collection(part)));
+                let parts: Vec<_> =
+                    counted.map(|(count, it)| (dump(&it, self.now), count)).collect();
+                match &parts[..] {
+                    _ if parts.iter().any(|it| it.0.len() > bytes_max) => {
+                        self.skip_key(&key, "too large", TOO_LARGE)
+                    }
+                    [(payload, _)] => self.target.restore(&key, payload, expires_at)?,
+                    parts => self.target.restore_parts(&key, parts, expires_at)?,
+                }
             }
         }
         Ok(())

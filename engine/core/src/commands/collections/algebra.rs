@@ -1,0 +1,281 @@
+//! Union, intersection and difference of sets and sorted sets.
+//!
+//! A union reads all inputs. An intersection reads its smallest input, and a difference its first,
+//! and they look up those members in the others. The result is built in memory, within a [`Quota`].
+
+use super::sets::Scores;
+use super::*;
+use crate::collections::Kind;
+use crate::types::{Members, Set, SortedSet};
+
+/// The operation, as a parameter of a handler.
+pub(crate) const UNION: u8 = 0;
+pub(crate) const INTERSECTION: u8 = 1;
+pub(crate) const DIFFERENCE: u8 = 2;
+
+/// The number of members that a count with a limit examines at a time.
+const COUNT_STEP: u64 = 1_024;
+
+/// A member and its score.
+type Scored = (Vec<u8>, f64);
+
+/// Returns a visitor that copies members to `out`.
+pub(super) fn collector(
+    out: &mut Vec<Scored>,
+    quota: &mut Quota,
+) -> impl FnMut(&[u8], f64) -> Result {
+    |member, score| quota.charge(member).map(|()| out.push((member.to_vec(), score)))
+}
+
+/// The sum of opposite infinities, and the product of zero and infinity, count as zero.
+const fn or_zero(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+#[derive(Clone, Copy)]
+struct Input<'a> {
+    key: Key<'a>,
+    kind: Kind,
+    len: u64,
+    weight: f64,
+}
+
+struct Operation<'a> {
+    operator: u8,
+    inputs: Vec<Input<'a>>,
+    aggregate: fn(f64, f64) -> f64,
+    quota: Quota,
+}
+
+impl<'a> Operation<'a> {
+    /// Checks that each key is absent, a set, or of `kind`.
+    fn new(scope: &mut TxnScope<'_>, operator: u8, keys: &[&'a [u8]], kind: Kind) -> Result<Self> {
+        let inputs = keys.iter().map(|key| {
+            let (shard, key) = locate(scope, key);
+            let kind = shard.collection_kind(key)?.filter(|it| *it == Kind::Set).unwrap_or(kind);
+            Members::read(shard, key, kind, |it| {
+                Ok(Input { key, kind, len: it.len(), weight: 1.0 })
+            })
+        });
+        let inputs = inputs.collect::<Result<_>>()?;
+        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: Quota::default() })
+    }
+
+    /// Parses `numkeys key [key ...]` at position `at` of a sorted set command.
+    fn parse(
+        scope: &mut TxnScope<'_>,
+        operator: u8,
+        args: &'a [&'a [u8]],
+        at: usize,
+    ) -> Result<(Self, Options<'a>)> {
+        let key_count = clamped(args[at])? as usize;
+        if key_count == 0 {
+            let name = command_name(args);
+            return Err(error(format!("at least 1 input key is needed for '{name}' command")));
+        }
+        let (keys, rest) = args[at + 1..].split_at_checked(key_count).ok_or(Failure::Syntax)?;
+        Ok((Self::new(scope, operator, keys, Kind::SortedSet)?, Options(rest)))
+    }
+
+    /// Parses the values of `WEIGHTS` or `AGGREGATE`.
+    fn parse_option(&mut self, option: &str, options: &mut Options<'_>) -> Result {
+        ensure(self.operator != DIFFERENCE, "syntax error")?;
+        if option == "WEIGHTS" && options.0.len() >= self.inputs.len() {
+            for input in &mut self.inputs {
+                let weight = parse_score(options.value()?);
+                input.weight = weight.ok_or_else(|| error("weight value is not a float"))?;
+            }
+            return Ok(());
+        }
+        self.aggregate = match (option, &*keyword(options.value()?)) {
+            ("AGGREGATE", "SUM") => |a, b| or_zero(a + b),
+            ("AGGREGATE", "MIN") => f64::min,
+            ("AGGREGATE", "MAX") => f64::max,
+            _ => return Err(Failure::Syntax),
+        };
+        Ok(())
+    }
+
+    fn load(
+        &mut self,
+        scope: &mut TxnScope<'_>,
+        index: usize,
+        positions: Range<u64>,
+        out: &mut Vec<Scored>,
+    ) -> Result {
+        let Input { key, kind, weight, .. } = self.inputs[index];
+        let mut collect = collector(out, &mut self.quota);
+        Members::read(scope.shard_mut(key.token), key, kind, |members| {
+            members.for_each(positions, |member, score| collect(member, or_zero(score * weight)))
+        })
+    }
+
+    /// Returns the members at `positions` of the first input that are in the intersection or difference.
+    fn filter(&mut self, scope: &mut TxnScope<'_>, positions: Range<u64>) -> Result<Vec<Scored>> {
+        let mut result = Vec::new();
+        self.load(scope, 0, positions, &mut result)?;
+        for &Input { key, kind, weight, .. } in &self.inputs[1..] {
+            Members::read(scope.shard_mut(key.token), key, kind, |members| -> Result {
+                members.preload(result.iter().map(|(member, _)| member))?;
+                for (member, score) in std::mem::take(&mut result) {
+                    self.quota.charge(&member)?;
+                    match (self.operator, members.score(&member)?) {
+                        (INTERSECTION, Some(other)) => {
+                            result.push((member, (self.aggregate)(score, other * weight)))
+                        }
+                        (DIFFERENCE, None) => result.push((member, score)),
+                        _ => {}
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        Ok(result)
+    }
+
+    /// Returns the result, ordered by score and name.
+    fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
+        if self.operator != DIFFERENCE {
+            self.inputs.sort_by_key(|input| input.len);
+        }
+        let mut result = Vec::new();
+        if self.operator == UNION {
+            (0..self.inputs.len())
+                .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;
+            result.sort_by(|a, b| a.0.cmp(&b.0));
+            result.dedup_by(|next, kept| {
+                let is_same = next.0 == kept.0;
+                if is_same {
+                    kept.1 = (self.aggregate)(kept.1, next.1);
+                }
+                is_same
+            });
+        } else {
+            result = self.filter(scope, 0..u64::MAX)?;
+        }
+        result.iter_mut().for_each(|(_, score)| *score += 0.0);
+        result.sort_unstable_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+        Ok(result)
+    }
+
+    /// Returns the size of the intersection, up to `limit`.
+    fn count(mut self, scope: &mut TxnScope<'_>, limit: u64) -> Result<u64> {
+        self.inputs.sort_by_key(|input| input.len);
+        let (mut count, mut start) = (0, 0);
+        while count < limit && start < self.inputs[0].len {
+            let end = start.saturating_add(limit.max(start).max(COUNT_STEP));
+            count += self.filter(scope, start..end)?.len() as u64;
+            start = end;
+        }
+        Ok(count.min(limit))
+    }
+}
+
+/// `SUNION | SINTER | SDIFF key [key ...]`
+pub(crate) fn sets<const OPERATOR: u8>(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let result = Operation::new(scope, OPERATOR, &args[1..], Kind::Set)?.run(scope)?;
+    reply.set(result.len());
+    result.iter().for_each(|(member, _)| reply.bulk(member));
+    Ok(())
+}
+
+/// `SUNIONSTORE | SINTERSTORE | SDIFFSTORE destination key [key ...]`
+pub(crate) fn store_sets<const OPERATOR: u8>(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let result = Operation::new(scope, OPERATOR, &args[2..], Kind::Set)?.run(scope)?;
+    let (shard, key) = locate(scope, args[1]);
+    Set::replace(shard, key, |set| result.iter().try_for_each(|it| set.insert(&it.0).map(drop)))?;
+    reply.count(result.len() as u64);
+    Ok(())
+}
+
+/// `ZUNION | ZINTER | ZDIFF numkeys key [key ...] [WEIGHTS ...] [AGGREGATE ...] [WITHSCORES]`
+pub(crate) fn sorted_sets<const OPERATOR: u8>(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (mut operation, mut options) = Operation::parse(scope, OPERATOR, args, 1)?;
+    let mut scores = Scores::Omitted;
+    while let Some(option) = options.keyword() {
+        match &*option {
+            "WITHSCORES" => scores = Scores::included(reply),
+            option => operation.parse_option(option, &mut options)?,
+        }
+    }
+    let result = operation.run(scope)?;
+    scores.write_header(reply, result.len() as u64);
+    let mut write = scores.writer(reply);
+    result.iter().try_for_each(|(member, score)| write(member, *score))
+}
+
+/// `ZUNIONSTORE | ZINTERSTORE | ZDIFFSTORE destination numkeys key [key ...] [WEIGHTS ...]
+/// [AGGREGATE ...]`
+pub(crate) fn store_sorted_sets<const OPERATOR: u8>(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (mut operation, mut options) = Operation::parse(scope, OPERATOR, args, 2)?;
+    while let Some(option) = options.keyword() {
+        operation.parse_option(&option, &mut options)?;
+    }
+    let result = operation.run(scope)?;
+    store_scored(scope, args[1], &result, reply)
+}
+
+/// Replaces a key by a sorted set of distinct members, and replies with their number.
+pub(super) fn store_scored(
+    scope: &mut TxnScope<'_>,
+    key: &[u8],
+    members: &[Scored],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (shard, key) = locate(scope, key);
+    SortedSet::replace(shard, key, |set| {
+        members.iter().try_for_each(|it| set.set(&it.0, None, it.1))
+    })?;
+    reply.count(members.len() as u64);
+    Ok(())
+}
+
+fn parse_limit(mut options: Options<'_>) -> Result<u64> {
+    let mut limit = 0;
+    while let Some(option) = options.keyword() {
+        ensure(&option == "LIMIT", "syntax error")?;
+        limit = at_least(0, options.value()?, "LIMIT can't be negative")?;
+    }
+    Ok(or_unlimited(limit))
+}
+
+/// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
+pub(crate) fn count_sets(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let key_count = at_least(1, args[1], "numkeys should be greater than 0")? as usize;
+    let too_many = || error("Number of keys can't be greater than number of args");
+    let (keys, rest) = args[2..].split_at_checked(key_count).ok_or_else(too_many)?;
+    let limit = parse_limit(Options(rest))?;
+    reply.count(Operation::new(scope, INTERSECTION, keys, Kind::Set)?.count(scope, limit)?);
+    Ok(())
+}
+
+/// `ZINTERCARD numkeys key [key ...] [LIMIT limit]`
+pub(crate) fn count_sorted_sets(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (operation, options) = Operation::parse(scope, INTERSECTION, args, 1)?;
+    reply.count(operation.count(scope, parse_limit(options)?)?);
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! HyperLogLog commands.
+
+use super::*;
+use crate::commands::KeyCall;
+use crate::types::{HyperLogLog, InvalidSketch};
+
+/// The quota charged for merging one sketch, in elements. It allows 8,192 keys.
+const SKETCH_COST: u64 = 1_024;
+
+/// Returns the sketch under a key, with the key's expiry.
+fn load(shard: &mut Shard, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<WallTime>)>> {
+    let Some(record) = shard.read(key)? else { return Ok(None) };
+    let sketch = HyperLogLog::decode(record.value).map_err(|invalid| match invalid {
+        InvalidSketch::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
+        InvalidSketch::Registers => "INVALIDOBJ Corrupted HLL object detected",
+    });
+    Ok(Some((sketch.map_err(Failure::text)?, record.expires_at)))
+}
+
+/// Returns the union of the sketches under `keys`, with the expiry of the first key.
+fn union(scope: &mut TxnScope<'_>, keys: &[&[u8]]) -> Result<(HyperLogLog, Option<WallTime>)> {
+    Quota::default().charge_count(SKETCH_COST * keys.len() as u64)?;
+    let (shard, first) = locate(scope, keys[0]);
+    let (mut union, expires_at) = load(shard, first)?.unwrap_or((HyperLogLog::EMPTY, None));
+    for key in &keys[1..] {
+        let (shard, key) = locate(scope, key);
+        if let Some((sketch, _)) = load(shard, key)? {
+            union.merge(&sketch);
+        }
+    }
+    Ok((union, expires_at))
+}
+
+/// `PFADD key [element ...]`
+pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
+    let existing = load(call.shard, call.key)?;
+    let mut has_changed = existing.is_none();
+    let (mut sketch, expires_at) = existing.unwrap_or((HyperLogLog::EMPTY, None));
+    call.args[2..].iter().for_each(|element| has_changed |= sketch.insert(element));
+    if has_changed {
+        call.shard.write(call.key, &sketch.encode(), expires_at)?;
+    }
+    call.reply.integer(has_changed.into());
+    Ok(())
+}
+
+/// `PFCOUNT key [key ...]`
+pub(crate) fn count(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    union(scope, &args[1..]).map(|(sketch, _)| reply.integer(sketch.count()))
+}
+
+/// `PFMERGE destination [source ...]`
+pub(crate) fn merge(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let (sketch, expires_at) = union(scope, &args[1..])?;
+    let (shard, key) = locate(scope, args[1]);
+    shard.write(key, &sketch.encode(), expires_at)?;
+    reply.ok();
+    Ok(())
+}

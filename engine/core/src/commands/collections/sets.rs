@@ -1,0 +1,235 @@
+//! Commands on one set, and the sampling and scanning that sorted sets share with them.
+
+use super::*;
+use crate::collections::Kind;
+use crate::commands::KeyCall;
+use crate::glob;
+use crate::resp::Protocol;
+use crate::resp::reply::write_double;
+use crate::types::{Members, Set};
+
+/// Maximum size of a sample that may repeat members.
+const REPEAT_COUNT_MAX: u64 = 1_000_000;
+/// A scan returns a collection of up to this many members in one call, as Redis does.
+const SINGLE_SCAN_COUNT_MAX: u64 = 128;
+/// Maximum number of members that one call of a scan examines.
+const SCAN_COUNT_MAX: u64 = 100_000;
+/// Step budget for matching a pattern: a few milliseconds, plus some steps per byte of a member.
+const MATCH_STEPS_MAX: u64 = 5_000_000;
+const MATCH_STEPS_PER_BYTE: u64 = 8;
+
+/// The way in which an array of members includes their scores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scores {
+    Omitted,
+    Flat,
+    Paired,
+}
+
+impl Scores {
+    /// Returns the layout of `WITHSCORES`.
+    pub(super) fn included(reply: &Reply<'_>) -> Self {
+        if reply.protocol() == Protocol::Resp3 { Self::Paired } else { Self::Flat }
+    }
+
+    pub(super) fn write_header(self, reply: &mut Reply<'_>, count: u64) {
+        reply.array(count as usize * if self == Self::Flat { 2 } else { 1 });
+    }
+
+    /// Returns a function that writes one member.
+    pub(super) fn writer(self, reply: &mut Reply<'_>) -> impl FnMut(&[u8], f64) -> Result {
+        let mut quota = Quota::default();
+        move |member, score| {
+            if self == Self::Paired {
+                reply.array(2);
+            }
+            quota.write(reply, member)?;
+            if self != Self::Omitted {
+                reply.double(score);
+            }
+            Ok(())
+        }
+    }
+}
+
+/// `SADD key member [member ...]`
+pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
+    Set::update(call.shard, call.key, |set| {
+        set.members().preload(&call.args[2..])?;
+        count_changes(&call.args[2..], |it| set.insert(it)).map(|count| call.reply.count(count))
+    })
+}
+
+/// `SREM key member [member ...]`
+pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
+    Set::update(call.shard, call.key, |set| {
+        set.members().preload(&call.args[2..])?;
+        count_changes(&call.args[2..], |it| set.remove(it)).map(|count| call.reply.count(count))
+    })
+}
+
+/// `SCARD key`
+pub(crate) fn len(call: &mut KeyCall<'_, '_>) -> Result {
+    Set::read(call.shard, call.key, |set| Ok(set.members().len())).map(|len| call.reply.count(len))
+}
+
+/// `SISMEMBER key member`
+pub(crate) fn contains(call: &mut KeyCall<'_, '_>) -> Result {
+    look_up(call, Kind::Set, |reply, score| reply.integer(score.is_some().into()))
+}
+
+/// `SMISMEMBER key member [member ...]`
+pub(crate) fn contains_many(call: &mut KeyCall<'_, '_>) -> Result {
+    call.reply.array(call.args.len() - 2);
+    contains(call)
+}
+
+/// Calls `write` with the score of each member that the request names.
+pub(super) fn look_up(
+    call: &mut KeyCall<'_, '_>,
+    kind: Kind,
+    write: impl Fn(&mut Reply<'_>, Option<f64>),
+) -> Result {
+    Members::read(call.shard, call.key, kind, |members| {
+        members.preload(&call.args[2..])?;
+        for member in &call.args[2..] {
+            write(&mut call.reply, members.score(member)?);
+        }
+        Ok(())
+    })
+}
+
+/// `SMEMBERS key`
+pub(crate) fn members(call: &mut KeyCall<'_, '_>) -> Result {
+    Members::read(call.shard, call.key, Kind::Set, |members| {
+        call.reply.set(members.len() as usize);
+        members.for_each(0..members.len(), Scores::Omitted.writer(&mut call.reply))
+    })
+}
+
+/// `SMOVE source destination member`
+pub(crate) fn move_member(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    scope.atomically(|scope| {
+        let (shard, source) = locate(scope, args[1]);
+        let exists = shard.contains(source)?;
+        let is_member = Set::update(shard, source, |set| match args[1] == args[2] {
+            true => set.members().score(args[3]).map(|score| score.is_some()),
+            false => set.remove(args[3]),
+        })?;
+        if exists {
+            let (shard, target) = locate(scope, args[2]);
+            Set::update(
+                shard,
+                target,
+                |set| if is_member { set.insert(args[3]) } else { Ok(false) },
+            )?;
+        }
+        reply.integer(is_member.into());
+        Ok(())
+    })
+}
+
+/// `SPOP key [count]`
+pub(crate) fn pop(call: &mut KeyCall<'_, '_>) -> Result {
+    let count = pop_count(&call.args[2..])?;
+    let rng = &mut call.shard.fork_rng();
+    Set::update(call.shard, call.key, |set| {
+        Quota::default().charge_count(count.unwrap_or(1).min(set.members().len()))?;
+        let positions = set.members().sample(rng, count.unwrap_or(1));
+        match count {
+            Some(_) => call.reply.set(positions.len()),
+            None if positions.is_empty() => call.reply.null(),
+            None => {}
+        }
+        set.members().for_each_at(&positions, Scores::Omitted.writer(&mut call.reply))?;
+        Ok(set.remove_at(&positions)?)
+    })
+}
+
+/// `SRANDMEMBER key [count]`
+pub(crate) fn random(call: &mut KeyCall<'_, '_>) -> Result {
+    if call.args.len() > 3 {
+        return Err(Failure::Syntax);
+    }
+    let count = call.args.get(2).map(|count| symmetric_integer(count)).transpose()?;
+    write_sample(call, Kind::Set, count, Scores::Omitted)
+}
+
+/// Replies with one random member, or with an array of `count`. A negative count allows repeats.
+pub(super) fn write_sample(
+    call: &mut KeyCall<'_, '_>,
+    kind: Kind,
+    count: Option<i64>,
+    scores: Scores,
+) -> Result {
+    let rng = &mut call.shard.fork_rng();
+    Members::read(call.shard, call.key, kind, |members| {
+        let (size, len) = (count.map_or(1, i64::unsigned_abs), members.len());
+        let positions = if len > 0 && count.is_none_or(i64::is_negative) {
+            ensure(size <= REPEAT_COUNT_MAX, "value is out of range, must be at least -1000000")?;
+            (0..size).map(|_| rng.u64(..len)).collect()
+        } else {
+            Quota::default().charge_count(size.min(len))?;
+            members.sample(rng, size)
+        };
+        match count {
+            Some(_) => scores.write_header(&mut call.reply, positions.len() as u64),
+            None if len == 0 => call.reply.null(),
+            None => {}
+        }
+        members.for_each_at(&positions, scores.writer(&mut call.reply))
+    })
+}
+
+/// `SSCAN key cursor [MATCH pattern] [COUNT count]`
+pub(crate) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
+    scan_members(call, Kind::Set)
+}
+
+/// Runs one call of a scan. A member that exists throughout the scan is returned exactly once.
+pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
+    let cursor: u64 = text(call.args[2]).parse().map_err(|_| error("invalid cursor"))?;
+    let reply = &mut call.reply;
+    Members::read(call.shard, call.key, kind, |members| {
+        let (mut pattern, mut count, mut has_scores) = (None, 10, kind == Kind::SortedSet);
+        let mut options = Options(if members.len() == 0 { &[] } else { &call.args[3..] });
+        while let Some(option) = options.keyword() {
+            match &*option {
+                "MATCH" => pattern = Some(options.value()?),
+                "COUNT" => count = clamped(options.value()?)?,
+                "NOSCORES" if kind == Kind::SortedSet => has_scores = false,
+                "NOSCORES" => return Err(error("NOSCORES option can only be used in ZSCAN")),
+                "NOVALUES" => return Err(error("NOVALUES option can only be used in HSCAN")),
+                _ => return Err(Failure::Syntax),
+            }
+            ensure(count > 0, "syntax error")?;
+        }
+        let count = if members.len() <= SINGLE_SCAN_COUNT_MAX { u64::MAX } else { count };
+        let (positions, next) = members.scan(cursor, count.min(SCAN_COUNT_MAX))?;
+        reply.array(2);
+        reply.bulk(itoa::Buffer::new().format(next).as_bytes());
+        let (start, mut len, mut steps) = (reply.buffer().len(), 0, MATCH_STEPS_MAX);
+        let (mut quota, mut digits) = (Quota::default(), Vec::new());
+        members.for_each(positions, |member, score| -> Result {
+            steps += MATCH_STEPS_PER_BYTE * member.len() as u64;
+            let is_match =
+                pattern.map_or(Some(true), |it| glob::matches_within(it, member, &mut steps));
+            if is_match.ok_or_else(|| error("matching this pattern takes too long"))? {
+                len += 1 + usize::from(has_scores);
+                quota.write(reply, member)?;
+                if has_scores {
+                    digits.clear();
+                    write_double(&mut digits, score);
+                    reply.bulk(&digits);
+                }
+            }
+            Ok(())
+        })?;
+        insert_header(reply, start, |reply| reply.array(len));
+        Ok(())
+    })
+}

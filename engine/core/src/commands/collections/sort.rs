@@ -1,0 +1,177 @@
+//! `SORT` and `SORT_RO`. Strings compare by their bytes, and ties are ordered by element.
+
+use super::algebra::collector;
+use super::*;
+use crate::collections::Kind;
+use crate::error::Error;
+use crate::types::{List, Members, SortedSet, window};
+
+struct Sort<'a> {
+    by: Option<&'a [u8]>,
+    gets: Vec<&'a [u8]>,
+    target: Option<&'a [u8]>,
+    direction: Direction,
+    limit: (i64, i64),
+    is_alphabetic: bool,
+    /// False if a `BY` pattern is a constant, which keeps the order of the collection.
+    is_sorted: bool,
+}
+
+impl<'a> Sort<'a> {
+    fn parse(scope: &TxnScope<'_>, args: &'a [&'a [u8]]) -> Result<Self> {
+        let mut sort = Self {
+            by: None,
+            gets: Vec::new(),
+            target: None,
+            direction: Direction::Forward,
+            limit: (0, -1),
+            is_alphabetic: false,
+            is_sorted: true,
+        };
+        let mut options = Options(&args[2..]);
+        while let Some(option) = options.keyword() {
+            let mut pattern = || match options.value()? {
+                pattern if !pattern.contains(&b'*') || scope.may_read_all_keys() => Ok(pattern),
+                _ => Err(error(format!(
+                    "{option} option of SORT denied due to insufficient ACL permissions."
+                ))),
+            };
+            match &*option {
+                "ASC" => sort.direction = Direction::Forward,
+                "DESC" => sort.direction = Direction::Backward,
+                "ALPHA" => sort.is_alphabetic = true,
+                "LIMIT" => sort.limit = options.limit()?,
+                "STORE" if is_keyword(args[0], "SORT") => sort.target = Some(options.value()?),
+                "BY" => sort.is_sorted &= sort.by.insert(pattern()?).contains(&b'*'),
+                "GET" => sort.gets.push(pattern()?),
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        Ok(sort)
+    }
+
+    fn window(&self, len: u64, direction: Direction) -> Range<u64> {
+        window(0..len, direction, self.limit.0.max(0).cast_unsigned(), self.limit.1.cast_unsigned())
+    }
+
+    /// Returns the elements to sort, or the final selection if there is nothing to sort.
+    fn load(&mut self, shard: &mut Shard, key: Key<'_>, quota: &mut Quota) -> Result<Vec<Vec<u8>>> {
+        let (kind, mut elements) = (shard.collection_kind(key)?, Vec::new());
+        if kind == Some(Kind::Set) && !self.is_sorted {
+            // A set has no order to keep.
+            (self.is_sorted, self.is_alphabetic, self.by) = (true, true, None);
+        }
+        let ranks = |len| if self.is_sorted { 0..len } else { self.window(len, self.direction) };
+        let mut collect = collector(&mut elements, quota);
+        match kind {
+            Some(Kind::Set) => {
+                Members::read(shard, key, Kind::Set, |set| set.for_each(0..set.len(), collect))
+            }
+            Some(Kind::SortedSet) => SortedSet::read(shard, key, |set| {
+                set.for_each(ranks(set.len()), self.direction, collect)
+            }),
+            _ => List::read(shard, key, |list| {
+                list.for_each(ranks(list.len()), self.direction, move |it| collect(it, 0.0))
+            }),
+        }?;
+        Ok(elements.into_iter().map(|(element, _)| element).collect())
+    }
+
+    fn order(
+        &self,
+        scope: &mut TxnScope<'_>,
+        elements: Vec<Vec<u8>>,
+        quota: &mut Quota,
+    ) -> Result<Vec<Vec<u8>>> {
+        let weights = look_up(scope, &elements, &[self.by.unwrap_or(b"#")], quota)?;
+        let mut rows = Vec::with_capacity(elements.len());
+        for (mut weight, element) in weights.into_iter().zip(elements) {
+            let digits = weight.take_if(|_| !self.is_alphabetic).filter(|it| !it.is_empty());
+            let number = digits.map_or(Some(0.0), |it| parse_score(it.trim_ascii_start()));
+            let invalid = || error("One or more scores can't be converted into double");
+            rows.push((number.ok_or_else(invalid)? + 0.0, (weight, element)));
+        }
+        rows.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
+        if self.direction == Direction::Backward {
+            rows.reverse();
+        }
+        let Range { start, end } = self.window(rows.len() as u64, Direction::Forward);
+        Ok(rows.drain(start as usize..end as usize).map(|(_, (_, element))| element).collect())
+    }
+}
+
+/// Returns the value of each pattern for each element. All missing records are requested at once.
+fn look_up(
+    scope: &mut TxnScope<'_>,
+    elements: &[Vec<u8>],
+    patterns: &[&[u8]],
+    quota: &mut Quota,
+) -> Result<Vec<Option<Vec<u8>>>> {
+    let (mut values, mut must_wait) = (Vec::new(), false);
+    for element in elements {
+        for pattern in patterns {
+            quota.charge(if pattern.len() > element.len() { pattern } else { element })?;
+            match substitute(scope, pattern, element) {
+                Err(Failure::Store(Error::Busy)) => must_wait = true,
+                Err(Failure::Store(Error::WrongType)) | Ok(None) => values.push(None),
+                Ok(Some(value)) => quota.charge(&value).map(|()| values.push(Some(value)))?,
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+    if must_wait { Err(Error::Busy.into()) } else { Ok(values) }
+}
+
+/// Evaluates `#`, `prefix*suffix` or `prefix*suffix->field` for one element.
+fn substitute(scope: &mut TxnScope<'_>, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>> {
+    let Some(star) = memchr::memchr(b'*', pattern) else {
+        return Ok((pattern == b"#").then(|| element.to_vec()));
+    };
+    let rest = &pattern[star + 1..];
+    let arrow = memchr::memmem::find(rest, b"->").filter(|at| at + 2 < rest.len());
+    let name = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+    let is_ready = scope.claim(&name).map_err(|failure| match failure {
+        Failure::Text(_) => error("the patterns of SORT need the hash tag of its key here"),
+        other => other,
+    })?;
+    if !is_ready {
+        return Err(Error::Busy.into());
+    }
+    let (shard, key) = locate(scope, &name);
+    let now = shard.now();
+    Ok(match arrow {
+        Some(at) => shard.read_hash(key)?.get(&rest[at + 2..], now).map(|it| it.value.to_vec()),
+        None => shard.read(key)?.map(|record| record.value.to_vec()),
+    })
+}
+
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE key]`,
+/// and `SORT_RO`, which has no `STORE`.
+pub(crate) fn sort(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    // This discards the placeholders for keys that are not locked yet.
+    scope.atomically(|scope| run(scope, args, reply))
+}
+
+fn run(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let (mut sort, quota) = (Sort::parse(scope, args)?, &mut Quota::default());
+    let (shard, key) = locate(scope, args[1]);
+    let mut elements = sort.load(shard, key, quota)?;
+    if sort.is_sorted {
+        elements = sort.order(scope, elements, quota)?;
+    }
+    let values = match &sort.gets[..] {
+        [] => elements.into_iter().map(Some).collect(),
+        patterns => look_up(scope, &elements, patterns, quota)?,
+    };
+    let mut values = values.iter().map(Option::as_deref);
+    let Some(target) = sort.target else {
+        reply.array(values.len());
+        values.for_each(|value| reply.bulk_or_null(value));
+        return Ok(());
+    };
+    reply.count(values.len() as u64);
+    let (shard, key) = locate(scope, target);
+    List::replace(shard, key, |list| {
+        values.try_for_each(|it| Ok(list.push(Direction::Backward, it.unwrap_or_default())?))
+    })
+}

@@ -1,0 +1,214 @@
+//! The queues of a node's blocked clients. They decide which client retries when a key changes.
+//!
+//! # Invariants
+//!
+//! - Clients that compete for the same elements share a queue, in order of arrival. A change wakes
+//!   only the first. Readers of a stream consume nothing, so all of them are woken.
+//! - A client that reaches the front of a queue is woken, so a wake-up is never lost with a client
+//!   that leaves. A client that finds nothing keeps its place.
+//! - A new client queues behind the others without an attempt, unless the key has a backlog. Serving
+//!   a backlog through the queue would allow only one pop per round trip.
+//! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::blocking`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A key has a backlog once this many clients in a row have left the front of its queues.
+const BACKLOG_STREAK_MIN: u32 = 8;
+
+/// The change that a client waits for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Interest {
+    /// An element in a list.
+    List,
+    /// A member in a sorted set.
+    SortedSet,
+    /// An entry in a stream.
+    Stream,
+    /// An entry for the consumer group with this name, or the removal of that group.
+    Group(Arc<[u8]>),
+}
+
+impl Interest {
+    /// `type_name` is the new type of the key, or `None` if it is unknown.
+    fn matches(&self, type_name: Option<&[u8]>) -> bool {
+        matches!(
+            (self, type_name),
+            (_, None)
+                | (Self::Group(_), _)
+                | (Self::List, Some(b"list"))
+                | (Self::SortedSet, Some(b"zset"))
+                | (Self::Stream, Some(b"stream"))
+        )
+    }
+}
+
+/// The location of a blocked client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Waiter {
+    /// The index of its core.
+    pub core: usize,
+    /// The driver's ID for its connection.
+    pub connection: u64,
+}
+
+/// A client's place in the queues of its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+#[derive(Debug, Default)]
+struct WatchedKey {
+    queues: BTreeMap<Interest, BTreeMap<Ticket, Waiter>>,
+    /// True if a client has joined since the last [`Waiters::take_unused`].
+    is_recent: bool,
+    /// The number of clients that have left the front of a queue since the key was found empty.
+    streak: u32,
+}
+
+impl WatchedKey {
+    fn woken(&self, type_name: Option<&[u8]>) -> impl Iterator<Item = Waiter> {
+        let queues = self.queues.iter().filter(move |(interest, _)| interest.matches(type_name));
+        queues.flat_map(|(interest, queue)| {
+            queue.values().copied().take(if *interest == Interest::Stream { usize::MAX } else { 1 })
+        })
+    }
+}
+
+/// The blocked clients of a node. Operations cost O(log n) per key and per woken client.
+#[derive(Debug, Default)]
+pub struct Waiters {
+    keys: BTreeMap<Vec<u8>, WatchedKey>,
+    joined_count: u64,
+    left_count: u64,
+}
+
+impl Waiters {
+    /// Returns the number of blocked clients.
+    pub const fn count(&self) -> u64 {
+        self.joined_count - self.left_count
+    }
+
+    /// Returns the number of watched keys.
+    pub fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns true if a new client must let others go first on all of its keys.
+    pub fn must_queue(&self, keys: &[&[u8]], interest: &Interest) -> bool {
+        let is_taken =
+            |it: &WatchedKey| it.streak < BACKLOG_STREAK_MIN && it.queues.contains_key(interest);
+        // A stream read has effects even if it finds nothing.
+        matches!(interest, Interest::List | Interest::SortedSet)
+            && keys.iter().all(|key| self.keys.get(*key).is_some_and(is_taken))
+    }
+
+    /// Records that an attempt has found nothing in these keys.
+    pub fn on_empty(&mut self, keys: &[&[u8]]) {
+        for key in keys {
+            self.keys.get_mut(*key).into_iter().for_each(|it| it.streak = 0);
+        }
+    }
+
+    /// Queues a client, and calls `watch` for each key that was not watched. Also returns true if
+    /// the client must retry, because it may have missed a change and no other client precedes it.
+    pub(super) fn join(
+        &mut self,
+        waiter: Waiter,
+        keys: &[&[u8]],
+        interest: &Interest,
+        mut watch: impl FnMut(&[u8]),
+    ) -> (Ticket, bool) {
+        self.joined_count += 1;
+        let (ticket, mut must_retry) = (Ticket(self.joined_count), *interest == Interest::Stream);
+        for key in keys {
+            let watched = self.keys.entry(key.to_vec()).or_insert_with(|| {
+                watch(key);
+                WatchedKey::default()
+            });
+            watched.is_recent = true;
+            let queue = watched.queues.entry(interest.clone()).or_default();
+            must_retry |= queue.is_empty();
+            queue.insert(ticket, waiter);
+        }
+        (ticket, must_retry)
+    }
+
+    /// Removes a client that joined with these arguments. Returns the clients to wake.
+    pub fn leave(&mut self, ticket: Ticket, keys: &[&[u8]], interest: &Interest) -> Vec<Waiter> {
+        self.left_count += 1;
+        let leave_queue = |key: &&[u8]| {
+            let WatchedKey { queues, streak, .. } = self.keys.get_mut(*key)?;
+            let queue = queues.get_mut(interest)?;
+            queue.remove(&ticket)?;
+            let Some((first, waiter)) = queue.first_key_value() else {
+                queues.remove(interest);
+                return None;
+            };
+            *streak = streak.saturating_add((*first > ticket).into());
+            (*first > ticket && *interest != Interest::Stream).then_some(*waiter)
+        };
+        keys.iter().filter_map(leave_queue).collect()
+    }
+
+    /// Returns the clients to wake after `key`, or any key, has changed to a value of `type_name`,
+    /// or of any type.
+    pub fn on_change(&self, key: Option<&[u8]>, type_name: Option<&[u8]>) -> Vec<Waiter> {
+        match key {
+            Some(key) => self.keys.get(key).iter().flat_map(|it| it.woken(type_name)).collect(),
+            None => self.keys.values().flat_map(|it| it.woken(type_name)).collect(),
+        }
+    }
+
+    /// Removes the keys that have no waiter and gained none since the last call. The delay saves
+    /// announcing a busy key to other nodes for each command.
+    pub(super) fn take_unused(&mut self) -> impl Iterator<Item = Vec<u8>> {
+        let unused = self
+            .keys
+            .extract_if(.., |_, it| !std::mem::take(&mut it.is_recent) && it.queues.is_empty());
+        unused.map(|(key, _)| key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYS: &[&[u8]] = &[b"a"];
+    const CLIENTS: [Waiter; 3] = [
+        Waiter { core: 1, connection: 9 },
+        Waiter { core: 0, connection: 8 },
+        Waiter { core: 1, connection: 7 },
+    ];
+
+    #[test]
+    fn consumers_are_woken_in_order_of_arrival() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        let joined = CLIENTS.map(|it| waiters.join(it, KEYS, list, |_| {}));
+        assert_eq!(joined.map(|it| it.1), [true, false, false]);
+        assert_eq!(waiters.on_change(Some(b"a"), Some(b"list")), CLIENTS[..1]);
+        assert_eq!(waiters.on_change(Some(b"a"), Some(b"zset")), []);
+        assert_eq!(waiters.leave(joined[1].0, KEYS, list), []);
+        assert_eq!(waiters.leave(joined[0].0, KEYS, list), CLIENTS[2..]);
+    }
+
+    #[test]
+    fn backlog_lets_new_clients_skip_the_queue() {
+        let (mut waiters, list) = (Waiters::default(), &Interest::List);
+        let tickets = [CLIENTS[0]; 10].map(|it| waiters.join(it, KEYS, list, |_| {}).0);
+        assert!(waiters.must_queue(KEYS, list) && !waiters.must_queue(&[b"a", b"b"], list));
+        tickets[..9].iter().for_each(|it| drop(waiters.leave(*it, KEYS, list)));
+        assert!(!waiters.must_queue(KEYS, list));
+        waiters.on_empty(KEYS);
+        assert!(waiters.must_queue(KEYS, list));
+    }
+
+    #[test]
+    fn readers_are_all_woken_until_they_leave() {
+        let mut waiters = Waiters::default();
+        let joined = CLIENTS.map(|it| waiters.join(it, KEYS, &Interest::Stream, |_| {}));
+        assert_eq!(waiters.take_unused().count() + waiters.take_unused().count(), 0);
+        assert_eq!(waiters.on_change(None, None), CLIENTS);
+        assert!(joined.iter().all(|it| waiters.leave(it.0, KEYS, &Interest::Stream).is_empty()));
+        assert_eq!((waiters.take_unused().count(), waiters.count()), (1, 0));
+    }
+}

@@ -1,0 +1,104 @@
+//! The data types, independent of any client protocol. [`List`], [`Set`], [`SortedSet`] and
+//! [`Stream`] are typed views of a [`Collection`]; a [`HyperLogLog`] is a string.
+//!
+//! Any method of a view that returns a `Result` can fail with [`Error::Busy`] if a page is on disk,
+//! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.
+
+mod groups;
+mod hyperloglog;
+mod list;
+mod set;
+mod sorted_set;
+mod stream;
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+pub(crate) use self::groups::{Consumer, Group, Pending};
+pub(crate) use self::hyperloglog::{HyperLogLog, InvalidSketch};
+pub(crate) use self::list::List;
+pub(crate) use self::set::{Members, Set};
+pub(crate) use self::sorted_set::{Cut, SortedSet};
+pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
+use crate::collections::{Collection, Direction, Kind};
+use crate::error::Error;
+use crate::shard::{Key, Shard};
+
+/// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another
+/// type, and show an absent key as empty.
+macro_rules! open_as {
+    ($view:ident: $($name:ident = $open:ident),*) => {
+        impl $view<'_, '_> {$(
+            #[doc = concat!("See [`Shard::", stringify!($open), "`].")]
+            #[inline]
+            pub(crate) fn $name<T, E: From<Error>>(
+                shard: &mut Shard,
+                key: Key<'_>,
+                work: impl FnOnce(&mut $view<'_, '_>) -> Result<T, E>,
+            ) -> Result<T, E> {
+                shard.$open(key, Kind::$view, |collection| work(&mut $view(collection)))
+            }
+        )*}
+    };
+}
+
+open_as!(List: read = read_collection, update = update_collection, replace = replace_collection);
+open_as!(Set: read = read_collection, update = update_collection, replace = replace_collection);
+open_as!(SortedSet: read = read_collection, update = update_collection, replace = replace_collection);
+open_as!(Stream: read = read_collection, update = update_collection);
+
+/// An encoded key or value. Those of typical size need no allocation.
+type Buffer = SmallVec<[u8; 256]>;
+
+#[inline]
+fn concat(parts: &[&[u8]]) -> Buffer {
+    let mut buffer = Buffer::new();
+    parts.iter().for_each(|part| buffer.extend_from_slice(part));
+    buffer
+}
+
+/// Removes the first `N` bytes of a stored key or value.
+#[inline]
+fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], Error> {
+    let (first, rest) = bytes.split_first_chunk().ok_or(Error::Corrupt)?;
+    *bytes = rest;
+    Ok(*first)
+}
+
+/// Like [`Collection::visit`], but stops at the first error of `visit`.
+#[inline]
+fn try_visit<E: From<Error>>(
+    collection: &mut Collection<'_>,
+    tree: usize,
+    ranks: Range<u64>,
+    direction: Direction,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut result = Ok(());
+    collection.visit(tree, ranks, direction, |key, value| {
+        result = visit(key, value);
+        result.is_ok()
+    })?;
+    result
+}
+
+/// Returns the part of `ranks` that a traversal covers if it skips `offset` and takes `count`.
+pub(crate) fn window(
+    ranks: Range<u64>,
+    direction: Direction,
+    offset: u64,
+    count: u64,
+) -> Range<u64> {
+    let offset = offset.min(span(&ranks));
+    let count = count.min(span(&ranks) - offset);
+    match direction {
+        Direction::Forward => ranks.start + offset..ranks.start + offset + count,
+        Direction::Backward => ranks.end - offset - count..ranks.end - offset,
+    }
+}
+
+/// Returns the number of ranks in a range.
+pub(crate) const fn span(ranks: &Range<u64>) -> u64 {
+    ranks.end.saturating_sub(ranks.start)
+}

@@ -1,0 +1,150 @@
+//! A set, and the member index that it shares with a sorted set.
+//!
+//! ```text
+//!   key:    | high 32 bits of the member's XXH3, big-endian | member |
+//!   value:  empty in a set; otherwise the score, big-endian, without trailing zero bytes
+//! ```
+//!
+//! A scan cursor is a hash, not a position, so it stays valid when members are added or removed.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Buffer, concat, take, try_visit};
+use crate::collections::{Collection, Direction, Kind};
+use crate::error::{Error, Result};
+use crate::shard::{Key, Shard};
+
+pub(super) const MEMBERS: usize = 0;
+
+#[inline]
+pub(super) fn member_key(member: &[u8]) -> Buffer {
+    concat(&[&xxh3_64(member).to_be_bytes()[..4], member])
+}
+
+fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
+    if kind == Kind::Set {
+        return Ok(1.0);
+    }
+    let mut bytes = [0; 8];
+    bytes.get_mut(..value.len()).ok_or(Error::Corrupt)?.copy_from_slice(value);
+    Ok(f64::from_be_bytes(bytes))
+}
+
+/// An unordered set of byte strings.
+pub(crate) struct Set<'c, 's>(pub(crate) &'c mut Collection<'s>);
+
+impl<'s> Set<'_, 's> {
+    pub(crate) const fn members(&mut self) -> Members<'_, 's> {
+        Members(self.0, Kind::Set)
+    }
+
+    /// Returns true if the member is new.
+    pub(crate) fn insert(&mut self, member: &[u8]) -> Result<bool> {
+        self.0.insert(MEMBERS, &member_key(member), &[])
+    }
+
+    /// Returns true if the member existed.
+    pub(crate) fn remove(&mut self, member: &[u8]) -> Result<bool> {
+        self.0.remove(MEMBERS, &member_key(member))
+    }
+
+    /// Removes the members at these ascending positions.
+    pub(crate) fn remove_at(&mut self, positions: &[u64]) -> Result<()> {
+        runs(positions).rev().try_for_each(|run| self.0.remove_range(MEMBERS, run))
+    }
+}
+
+/// Joins consecutive positions into ranges.
+fn runs(positions: &[u64]) -> impl DoubleEndedIterator<Item = Range<u64>> {
+    positions.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len() as u64)
+}
+
+/// The members of a set or sorted set with their scores, in hash order. In a set all scores are 1.
+pub(crate) struct Members<'c, 's>(pub(super) &'c mut Collection<'s>, pub(super) Kind);
+
+impl Members<'_, '_> {
+    /// Opens a key of `kind`, which is a set or a sorted set.
+    pub(crate) fn read<T, E: From<Error>>(
+        shard: &mut Shard,
+        key: Key<'_>,
+        kind: Kind,
+        work: impl FnOnce(&mut Members<'_, '_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        shard.read_collection(key, kind, |collection| work(&mut Members(collection, kind)))
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.0.len(MEMBERS)
+    }
+
+    /// Requests the pages of several members from disk at once.
+    pub(crate) fn preload(&mut self, members: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
+        self.0.preload(MEMBERS, members.into_iter().map(|member| member_key(member.as_ref())))
+    }
+
+    pub(crate) fn score(&mut self, member: &[u8]) -> Result<Option<f64>> {
+        self.0.get(MEMBERS, &member_key(member))?.map(|it| decode_score(self.1, it)).transpose()
+    }
+
+    pub(crate) fn for_each<E: From<Error>>(
+        &mut self,
+        positions: Range<u64>,
+        mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        try_visit(self.0, MEMBERS, positions, Direction::Forward, |mut key, value| {
+            take::<4>(&mut key)?;
+            visit(key, decode_score(self.1, value)?)
+        })
+    }
+
+    /// Visits the members at `positions`. Their pages are requested from disk at once.
+    pub(crate) fn for_each_at<E: From<Error> + PartialEq>(
+        &mut self,
+        positions: &[u64],
+        mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut result = Ok(());
+        for run in runs(positions) {
+            match self.for_each(run, &mut visit) {
+                Err(error) if error == Error::Busy.into() => result = Err(error),
+                other => other?,
+            }
+        }
+        result
+    }
+
+    /// Returns up to `count` distinct random positions in ascending order. This is Floyd's algorithm
+    /// (Bentley, "A sample of brilliance", 1987).
+    pub(crate) fn sample(&self, rng: &mut fastrand::Rng, count: u64) -> Vec<u64> {
+        if count >= self.len() {
+            return (0..self.len()).collect();
+        }
+        let mut chosen = BTreeSet::new();
+        for last in self.len() - count..self.len() {
+            if !chosen.insert(rng.u64(..=last)) {
+                chosen.insert(last);
+            }
+        }
+        chosen.into_iter().collect()
+    }
+
+    /// Returns the positions of about `count` (at least 1) members from `cursor` on, and the next
+    /// cursor, which is 0 at the end. Members with equal hashes are never separated.
+    pub(crate) fn scan(&mut self, cursor: u64, count: u64) -> Result<(Range<u64>, u64)> {
+        let start = self.position_of(cursor)?;
+        let next = match self.0.at(MEMBERS, start.saturating_add(count - 1))? {
+            Some((mut key, _)) => u64::from(u32::from_be_bytes(take(&mut key)?)) + 1,
+            None => u64::MAX,
+        };
+        let end = self.position_of(next)?;
+        Ok((start..end, if end == self.len() { 0 } else { next }))
+    }
+
+    fn position_of(&mut self, cursor: u64) -> Result<u64> {
+        let Ok(hash) = u32::try_from(cursor) else { return Ok(self.len()) };
+        Ok(self.0.rank(MEMBERS, &hash.to_be_bytes())?.0)
+    }
+}

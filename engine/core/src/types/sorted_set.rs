@@ -1,0 +1,147 @@
+//! A sorted set: the [member index](super::set), and a second tree in score order.
+//!
+//! ```text
+//!   key:  | score (8 bytes, ordered like the numbers) | member |       value: empty
+//! ```
+//!
+//! Both trees hold the same members. A stored score is never NaN or negative zero.
+
+use std::ops::Range;
+
+use super::set::{MEMBERS, Members, member_key};
+use super::{Buffer, concat, span, take, try_visit};
+use crate::collections::{Collection, Direction, Kind};
+use crate::error::{Error, Result};
+
+const ORDER: usize = 1;
+const SIGN: u64 = 1 << 63;
+
+/// Maps a score to an integer with the same order. Adding zero turns negative zero into zero.
+fn to_ordered(score: f64) -> u64 {
+    let bits = (score + 0.0).to_bits();
+    if bits & SIGN == 0 { bits | SIGN } else { !bits }
+}
+
+const fn from_ordered(bits: u64) -> f64 {
+    f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
+}
+
+#[inline]
+fn order_key(member: &[u8], score: f64) -> Buffer {
+    concat(&[&to_ordered(score).to_be_bytes(), member])
+}
+
+/// A point between two members of a sorted set. Names are meaningful only if all scores are equal.
+#[derive(Clone, Copy)]
+pub(crate) enum Cut<'a> {
+    Start,
+    BeforeScore(f64),
+    AfterScore(f64),
+    BeforeName(&'a [u8]),
+    AfterName(&'a [u8]),
+    End,
+}
+
+/// A set of byte strings, ordered by score and then by name.
+pub(crate) struct SortedSet<'c, 's>(pub(crate) &'c mut Collection<'s>);
+
+impl<'s> SortedSet<'_, 's> {
+    pub(crate) const fn members(&mut self) -> Members<'_, 's> {
+        Members(self.0, Kind::SortedSet)
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.0.len(ORDER)
+    }
+
+    /// Requests from disk at once the pages needed to give members these scores, or to remove them.
+    pub(crate) fn preload<'m>(
+        &mut self,
+        changes: impl ExactSizeIterator<Item = (&'m [u8], Option<f64>)> + Clone,
+    ) -> Result<()> {
+        let mut may_be_on_disk = false;
+        if changes.len() > 1 {
+            let members = changes.clone().map(|(member, _)| member);
+            self.members().preload(members.inspect(|_| may_be_on_disk = true))?;
+        }
+        if !may_be_on_disk {
+            return Ok(());
+        }
+        let mut entries = Vec::new();
+        for (member, new) in changes {
+            entries.extend(
+                self.members().score(member)?.into_iter().chain(new).map(|it| (member, it)),
+            );
+        }
+        self.0.preload(ORDER, entries.into_iter().map(|(member, score)| order_key(member, score)))
+    }
+
+    /// Sets the score of a member whose current score is `old`. `score` must not be NaN.
+    pub(crate) fn set(&mut self, member: &[u8], old: Option<f64>, score: f64) -> Result<()> {
+        if let Some(old) = old {
+            self.0.remove(ORDER, &order_key(member, old))?;
+        }
+        let bits = (score + 0.0).to_bits();
+        let value = &bits.to_be_bytes()[..8 - bits.trailing_zeros() as usize / 8];
+        self.0.insert(MEMBERS, &member_key(member), value)?;
+        self.0.insert(ORDER, &order_key(member, score), &[]).map(drop)
+    }
+
+    /// Returns true if the member existed.
+    pub(crate) fn remove(&mut self, member: &[u8]) -> Result<bool> {
+        let Some(score) = self.members().score(member)? else { return Ok(false) };
+        self.0.remove(ORDER, &order_key(member, score))?;
+        self.0.remove(MEMBERS, &member_key(member))
+    }
+
+    pub(crate) fn remove_range(&mut self, ranks: Range<u64>) -> Result<()> {
+        if span(&ranks) == self.len() {
+            self.0.remove_range(MEMBERS, ranks.clone())?;
+        } else {
+            let mut keys = Vec::new();
+            self.for_each(ranks.clone(), Direction::Forward, |member, _| -> Result<()> {
+                keys.push(member_key(member).to_vec());
+                Ok(())
+            })?;
+            keys.sort_unstable();
+            self.0.preload(MEMBERS, &keys)?;
+            keys.iter().try_for_each(|key| self.0.remove(MEMBERS, key).map(drop))?;
+        }
+        self.0.remove_range(ORDER, ranks)
+    }
+
+    /// Returns the rank and the score of a member.
+    pub(crate) fn rank(&mut self, member: &[u8]) -> Result<Option<(u64, f64)>> {
+        let Some(score) = self.members().score(member)? else { return Ok(None) };
+        let (rank, is_present) = self.0.rank(ORDER, &order_key(member, score))?;
+        if is_present { Ok(Some((rank, score))) } else { Err(Error::Corrupt) }
+    }
+
+    /// Returns the number of members before `cut`.
+    pub(crate) fn count_before(&mut self, cut: Cut<'_>) -> Result<u64> {
+        let key = match cut {
+            Cut::Start => return Ok(0),
+            Cut::End => return Ok(self.len()),
+            Cut::BeforeScore(score) => order_key(&[], score),
+            Cut::AfterScore(score) => concat(&[&(to_ordered(score) + 1).to_be_bytes()]),
+            Cut::BeforeName(name) | Cut::AfterName(name) => {
+                let Some((mut first, _)) = self.0.at(ORDER, 0)? else { return Ok(0) };
+                concat(&[&take::<8>(&mut first)?, name])
+            }
+        };
+        let (rank, is_present) = self.0.rank(ORDER, &key)?;
+        Ok(rank + u64::from(is_present && matches!(cut, Cut::AfterName(_))))
+    }
+
+    pub(crate) fn for_each<E: From<Error>>(
+        &mut self,
+        ranks: Range<u64>,
+        direction: Direction,
+        mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        try_visit(self.0, ORDER, ranks, direction, |mut key, _| {
+            let score = from_ordered(u64::from_be_bytes(take(&mut key)?));
+            visit(key, score)
+        })
+    }
+}

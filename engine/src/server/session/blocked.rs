@@ -1,0 +1,282 @@
+//! Drives the [`BlockingCommand`] of a session.
+//!
+//! The command starts when all earlier replies are complete, and later requests wait for it. It has
+//! no slot in the reply queue, so that messages and invalidations still reach the client. The socket
+//! is read while the client waits, because a client that has disconnected must not take an element.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
+use gridkv_core::blocking::{Action, BlockingCommand};
+use gridkv_core::commands::{Command, text};
+use gridkv_core::pubsub::waiters::{Ticket, Waiter};
+use gridkv_core::reply_to::{PartOutcome, ReplyTo};
+use gridkv_core::resp::Reply;
+use gridkv_core::transaction::{Args, Transaction};
+use gridkv_core::wait::Completed;
+use gridkv_net::ring::ConnectionId;
+
+use super::slot_transaction::leader_key;
+use super::{Phase, Session};
+use crate::runtime::state::CoreState;
+use crate::server::Server;
+use crate::server::state::ServerState;
+
+/// The sequence number under which the replies to attempts arrive.
+pub(in crate::server) const ATTEMPT: u64 = u64::MAX;
+
+/// Wake-ups between nodes can be lost, so in a cluster the first waiter of each key also retries at
+/// this interval. The interval grows with the number of keys, which bounds the load.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL_PER_KEY: Duration = Duration::from_millis(2);
+/// A longer timeout counts as none.
+const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// The blocked clients of one core.
+#[derive(Debug, Default)]
+pub(crate) struct BlockedClients {
+    /// The connections whose commands have new input.
+    ready: Vec<ConnectionId>,
+    deadlines: BTreeSet<(Instant, u64)>,
+    recheck_at: Option<Instant>,
+}
+
+impl BlockedClients {
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(at, _)| *at)
+    }
+}
+
+pub(super) struct Blocked {
+    command: BlockingCommand,
+    deadline: Option<Instant>,
+    ticket: Option<Ticket>,
+    is_muted: bool,
+    /// Accounts for the memory of a command that waits.
+    charge: ClientCharge,
+}
+
+impl Session {
+    /// Starts a command that may block.
+    pub(super) fn run_blocking(
+        &mut self,
+        state: &mut ServerState,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) {
+        let (protocol, now) = (self.client.protocol, state.routing.wall);
+        let Some(mut command) =
+            BlockingCommand::new(command, args, protocol, now, state.is_replicated())
+        else {
+            return self.run_atomic(state, command, args);
+        };
+        let directory = state.routing.router.directory();
+        if self.is_replaying {
+            // The command is part of a transaction.
+            command.interrupt(None);
+        } else if directory.is_observed()
+            && directory.waiters().must_queue(&command.keys(), command.interest())
+        {
+            command.queue_first();
+        }
+        let deadline = command.timeout().filter(|it| *it < TIMEOUT_MAX).map(|it| state.now + it);
+        let (is_muted, charge) = (self.is_muted(), state.accounts_for(&self.client.user).charge());
+        self.blocked =
+            Some(Box::new(Blocked { command, deadline, ticket: None, is_muted, charge }));
+        self.barrier = Some(ATTEMPT);
+        self.advance_blocked(state);
+    }
+
+    /// Executes the actions of the blocking command, if there is one.
+    fn advance_blocked(&mut self, state: &mut ServerState) {
+        let Some(mut blocked) = self.blocked.take() else { return };
+        if self.is_eof || self.phase != Phase::Serving {
+            blocked.command.interrupt(Some("UNBLOCKED the connection is closing"));
+        } else if !self.client.user.is_unrestricted()
+            && let (command, args) = blocked.command.request()
+            && let Err(denial) = self.client.user.check(command, &args)
+        {
+            blocked.command.interrupt(Some(&denial.failure(&self.client.user).to_string()));
+        }
+        let mut hold = None;
+        while let Some(action) = blocked.command.poll() {
+            match action {
+                Action::Send(request) => {
+                    let Some(done) = self.send_attempt(state, request) else { break };
+                    state.counters.errors.count_reply(&done.result);
+                    blocked.command.on_reply(&done.result);
+                    hold = done.hold;
+                }
+                Action::Empty => {
+                    state.routing.router.directory().waiters().on_empty(&blocked.command.keys())
+                }
+                Action::Join => self.join_queues(state, &mut blocked),
+                Action::Reply(reply) => {
+                    self.leave_queues(state, &blocked);
+                    (self.barrier, self.client.is_blocked) = (None, false);
+                    self.client.active_at = state.now;
+                    let start = self.replies.buffer().len();
+                    if !blocked.is_muted {
+                        self.replies.buffer().extend(reply);
+                    }
+                    return self.complete_local(state, start, PartOutcome::Reply, hold);
+                }
+            }
+        }
+        self.blocked = Some(blocked);
+    }
+
+    /// Returns the reply, unless it will arrive through [`Session::on_attempt_reply`].
+    fn send_attempt(
+        &self,
+        state: &mut ServerState,
+        request: Transaction,
+    ) -> Option<Completed<Vec<u8>>> {
+        let reply_slot = self.reply_slot(ATTEMPT);
+        if !state.is_replicated() {
+            return state.core.transact(request, reply_slot);
+        }
+        let key = leader_key(&request).expect("an attempt uses keys of one slot");
+        let (header, args) = self.leader_request(state, &request, key, None);
+        let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
+        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_slot));
+        None
+    }
+
+    #[cold]
+    pub(in crate::server) fn on_attempt_reply(
+        &mut self,
+        state: &mut ServerState,
+        part: PartOutcome,
+        bytes: &[u8],
+    ) {
+        let mut error = Vec::new();
+        if part == PartOutcome::Failed {
+            Reply::new(&mut error, self.client.protocol).error(text(bytes));
+        }
+        self.notify_blocked(state, |it| it.on_reply(if error.is_empty() { bytes } else { &error }));
+    }
+
+    /// Gives an input to the blocking command, if there is one, and schedules its next actions.
+    pub(in crate::server) fn notify_blocked(
+        &mut self,
+        state: &mut ServerState,
+        input: impl FnOnce(&mut BlockingCommand),
+    ) {
+        if let Some(blocked) = &mut self.blocked {
+            input(&mut blocked.command);
+            state.blocked.ready.push(self.connection);
+        }
+    }
+
+    /// Ends the wait of a connection that is closing.
+    #[inline]
+    pub(in crate::server) fn unblock_if_closing(&mut self, state: &mut ServerState) {
+        if self.client.is_blocked && (self.is_eof || self.phase != Phase::Serving) {
+            self.advance_blocked(state);
+        }
+    }
+
+    fn join_queues(&mut self, state: &mut ServerState, blocked: &mut Blocked) {
+        // A key is also stored in the queues and in the directory.
+        let bytes = blocked.command.request().1.iter().map(|it| 3 * (it.len() + ENTRY_BYTES)).sum();
+        if let Err(holder) = blocked.charge.add(bytes) {
+            let error = format!("ERR too many bytes are held for {holder} (input_limit)");
+            return blocked.command.interrupt(Some(&error));
+        }
+        let waiter = Waiter { core: state.id, connection: self.connection.into() };
+        let (directory, keys) = (state.routing.router.directory(), blocked.command.keys());
+        let version = directory.interest_version();
+        let (ticket, must_retry) = directory.add_waiter(waiter, &keys, blocked.command.interest());
+        if directory.interest_version() != version {
+            // Other nodes report no changes until they know of the keys.
+            let keys: Vec<_> = keys.into_iter().map(<[u8]>::to_vec).collect();
+            state.when_confirmed(Box::new(move |state: &mut CoreState| {
+                keys.iter().for_each(|key| state.routing.router.wake_waiters(Some(key), None));
+            }));
+        }
+        if must_retry {
+            blocked.command.wake();
+        }
+        (blocked.ticket, self.client.is_blocked) = (Some(ticket), true);
+        state.blocked.deadlines.extend(blocked.deadline.map(|at| (at, waiter.connection)));
+    }
+
+    fn leave_queues(&self, state: &mut ServerState, blocked: &Blocked) {
+        let Blocked { command, ticket: Some(ticket), deadline, .. } = blocked else { return };
+        let router = &mut state.routing.router;
+        let next = router.directory().waiters().leave(*ticket, &command.keys(), command.interest());
+        router.wake(next);
+        if let Some(at) = deadline {
+            state.blocked.deadlines.remove(&(*at, self.connection.into()));
+        }
+    }
+
+    /// Removes a closed connection from the queues.
+    pub(in crate::server) fn abandon_blocked(&self, state: &mut ServerState) {
+        self.blocked.iter().for_each(|blocked| self.leave_queues(state, blocked));
+    }
+}
+
+impl Server {
+    /// Advances the blocking commands that have new input or have timed out.
+    #[inline]
+    pub(crate) fn serve_blocked(&mut self, state: &mut ServerState) {
+        while state.blocked.next_deadline().is_some_and(|at| at <= state.now)
+            && let Some((_, connection)) = state.blocked.deadlines.pop_first()
+            && let Some(session) = self.session_mut(connection.into())
+        {
+            session.notify_blocked(state, |it| it.interrupt(None));
+        }
+        for id in std::mem::take(&mut state.blocked.ready) {
+            let Some(session) = self.session_mut(id) else { continue };
+            session.advance_blocked(state);
+            self.serve(state, id);
+        }
+    }
+
+    /// Makes these connections retry their blocking commands.
+    pub(crate) fn wake_blocked(&mut self, state: &mut ServerState, connections: BTreeSet<u64>) {
+        for connection in connections {
+            if let Some(session) = self.session_mut(connection.into()) {
+                session.notify_blocked(state, BlockingCommand::wake);
+            }
+        }
+        self.serve_blocked(state);
+    }
+
+    /// Ends the wait of a client. Returns true if it is blocked on this core.
+    pub(crate) fn unblock(
+        &mut self,
+        state: &mut ServerState,
+        client: u64,
+        error: Option<&str>,
+    ) -> bool {
+        let mut sessions = self.sessions.iter_mut().flatten();
+        let session = sessions.find(|it| it.client.id == client && it.client.is_blocked);
+        session.map(|session| session.notify_blocked(state, |it| it.interrupt(error))).is_some()
+    }
+}
+
+impl ServerState {
+    /// Performs the periodic work for the blocked clients of the node. One core calls this.
+    pub(crate) fn recheck_waiters(&mut self) {
+        if self.blocked.recheck_at.is_some_and(|at| self.now < at) {
+            return;
+        }
+        let key_count = self.routing.router.directory().unwatch_unused_keys();
+        let mut interval = RECHECK_INTERVAL;
+        if self.is_replicated() {
+            self.routing.router.wake_waiters(None, None);
+            interval += RECHECK_INTERVAL_PER_KEY * key_count.min(15_000) as u32;
+        }
+        self.blocked.recheck_at = Some(self.now + interval);
+    }
+}

@@ -1,0 +1,81 @@
+//! Blocking commands on one node.
+
+use gridkv_tests::checks::wait_for_blocked;
+use gridkv_tests::client::{Client, encode_line, error_text};
+use gridkv_tests::node::Node;
+
+/// Sends each request on its own connection, once the previous one has blocked.
+fn block<const N: usize>(node: &Node, requests: [&str; N]) -> [Client; N] {
+    std::array::from_fn(|index| {
+        let mut client = node.connect();
+        client.send_raw(&encode_line(requests[index]));
+        wait_for_blocked(&mut node.connect(), index + 1);
+        client
+    })
+}
+
+#[test]
+fn waiters_are_served_in_order_of_arrival() {
+    for node in Node::of_each_shape() {
+        for key in node.key_per_shard() {
+            let (pop, forward) =
+                (format!("BLPOP a {key} 0"), format!("BLMOVE {key} b LEFT LEFT 0"));
+            let mut waiters = block(&node, [&pop, &forward, &pop, "BRPOP b 0"]);
+            waiters[0].send(&["PING"]);
+            node.connect().cmd(&format!("RPUSH {key} 1 2 3"));
+            let replies = waiters.each_mut().map(Client::reply_text);
+            assert_eq!(replies, [&format!("{key} 1"), "2", &format!("{key} 3"), "b 2"]);
+            assert_eq!(waiters[0].reply_text(), "PONG");
+        }
+    }
+}
+
+#[test]
+fn disconnected_waiter_takes_nothing() {
+    let node = Node::on_two_cores();
+    let [mut first, mut second] = block(&node, ["BZPOPMIN z 0"; 2]);
+    first.send(&["PING"]);
+    drop(first);
+    let mut client = node.connect();
+    wait_for_blocked(&mut client, 1);
+    for line in ["RPUSH z other-type", "ZADD y 1 a", "RENAME y z"] {
+        client.cmd(line);
+    }
+    assert_eq!(second.reply_text(), "z a 1");
+}
+
+#[test]
+fn stream_entry_reaches_readers_and_one_consumer() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.cmd("XADD x 1 f old");
+    client.cmd_ok("XGROUP CREATE x g $");
+    let (read, consume) = ("XREAD BLOCK 0 STREAMS x $", "XREADGROUP GROUP g c BLOCK 0 STREAMS x >");
+    let [served @ .., mut last] = block(&node, [read, read, consume, consume]);
+    client.cmd("XADD x 2 f new");
+    assert_eq!(served.map(|mut it| it.reply_text()), ["x 2-0 f new"; 3]);
+    client.cmd_ok("FLUSHALL");
+    assert!(error_text(&last.reply()).starts_with("NOGROUP"));
+}
+
+#[test]
+fn unblock_and_shutdown_end_a_wait() {
+    let node = Node::on_two_cores();
+    let (mut admin, mut waiter) = (node.connect(), node.connect());
+    let unblock = format!("CLIENT UNBLOCK {}", waiter.cmd_text("CLIENT ID"));
+    assert_eq!(admin.cmd_text(&unblock), "0");
+    waiter.send_raw(&encode_line("BLPOP l 0").repeat(2));
+    wait_for_blocked(&mut admin, 1);
+    assert_eq!([admin.cmd_text(&unblock), waiter.reply_text()], ["1", "-"]);
+    wait_for_blocked(&mut admin, 1);
+    node.stop();
+    assert!(error_text(&waiter.reply()).starts_with("UNBLOCKED"));
+}
+
+#[test]
+fn pipelined_pop_does_not_overtake_a_waiter() {
+    let node = Node::on_one_core();
+    let ([mut waiter], mut writer) = (block(&node, ["BLPOP l 0"]), node.connect());
+    writer.send_raw(&["RPUSH l 1 2", "BLPOP l 0"].map(encode_line).concat());
+    assert_eq!(waiter.reply_text(), "l 1");
+}

@@ -1,0 +1,40 @@
+//! Properties of the commands on collections that a table of replies cannot express.
+
+use gridkv_tests::client::{numbered_keys, scan_with, variadic};
+use gridkv_tests::node::Node;
+
+#[test]
+fn set_scan_survives_page_splits() {
+    let node = Node::on_one_core();
+    let (mut client, mut stable) = (node.connect(), numbered_keys(1_000));
+    client.call(&variadic("SADD s", &stable));
+    let mut found = scan_with(|cursor| {
+        client.call(&variadic("SADD s", (0..40).map(|it| format!("new:{cursor}:{it}"))));
+        client.call(&["SSCAN", "s", cursor, "COUNT", "50"])
+    });
+    found.retain(|member| !member.starts_with("new:"));
+    found.sort();
+    stable.sort();
+    assert_eq!(found, stable);
+}
+
+/// The counts are those of Valkey 9.1, for a sparse and a dense sketch.
+#[test]
+fn hyperloglog_estimates_match_valkey() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    for (count, estimate) in [(1_000, "1001"), (20_000, "19891")] {
+        client.call(&variadic("PFADD p", (1..=count).map(|it| it.to_string())));
+        assert_eq!(client.cmd_text("PFCOUNT p"), estimate);
+    }
+}
+
+#[test]
+fn sort_patterns_need_access_to_all_keys() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.cmd("RPUSH l secret");
+    client.cmd_ok("ACL SETUSER default resetkeys ~l");
+    assert_eq!(client.cmd_text("SORT l BY nosort GET #"), "secret");
+    client.assert_error("SORT l ALPHA GET *", "ERR GET option of SORT denied");
+}
