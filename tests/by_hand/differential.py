@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
 
-    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record]
+    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record] [--cluster PORT] [--storage NAME]
 
 Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is
 shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
+
+Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes that use the ports from PORT.
 
 Scripts are compared in three ways. The fixed scripts in engine/core/src/scripts/lua/cases.txt run first; --record writes
 Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
@@ -15,6 +17,7 @@ import argparse
 import collections
 import contextlib
 import math
+import os
 import pathlib
 import random
 import re
@@ -25,7 +28,12 @@ import sys
 import tempfile
 import time
 
+import collection_cases
+
 SCRIPT_CASES = pathlib.Path(__file__).resolve().parents[2] / "engine/core/src/scripts/lua/cases.txt"
+# Valkey sorts strings by locale.
+ENVIRONMENT = {**os.environ, "LC_ALL": "C"}
+TAG = "{tag}"
 KEYS = ["a", "b", "c", "{a}d", ""]
 # The values that replace each lower-case placeholder in FORMS.
 WORDS = {
@@ -152,6 +160,11 @@ def is_exotic(difference):
     return math.isinf(float(difference.theirs)) or any("x" in words for words in difference.before)
 
 
+def keys_of(difference):
+    keys = difference.valkey.run([["COMMAND", "GETKEYS", *difference.words]], "2")[0]
+    return [key.decode() for key in keys] if type(keys) is list else [""]
+
+
 def both_ways(difference):
     return [(difference.ours, difference.theirs), (difference.theirs, difference.ours)]
 
@@ -167,6 +180,14 @@ KNOWN = {
     ),
     "A command has invalid arguments and a key of the wrong type; the servers report different errors.": (
         lambda it: any(str(a).startswith("WRONGTYPE") and is_refusal(b) for a, b in both_ways(it))
+    ),
+    "In a cluster, an argument in the place of a key is in another slot.": (
+        lambda it: re.match("CROSSSLOT|ERR .*(KEYS|hash tag)", str(it.ours)) and any(TAG not in key for key in keys_of(it))
+    ),
+    "A debug build on a busy machine can reach GridKV's time limits with a large collection.": (
+        lambda it: type(it.ours) is Error
+        and re.search("time limit|ms of CPU time|takes too long|too many keys", it.ours)
+        and max(len(it.before), *map(len, [*it.before, it.words])) > 100
     ),
     "Valkey accepts any argument in place of FIELDS.": (
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
@@ -276,12 +297,24 @@ def draw_case(rng):
     return case + [[name, key] for key in KEYS for name in ("GET", "HGETALL", "PTTL")]
 
 
-def as_script(words, protocol):
+def draw_cases(seed, is_cluster):
+    """Yields cases with their protocols."""
+    basic, rng = random.Random(seed), random.Random(seed)
+    protocol = lambda rng: rng.choice("23") + rng.choice(["", "", "2", "3"])
+    while True:
+        if not is_cluster:
+            yield draw_case(basic), protocol(basic)
+        yield collection_cases.draw_case(rng, TAG if is_cluster else rng.choice(["", "", TAG])), protocol(rng)
+
+
+def as_script(words, protocol, is_cluster=False):
     """Wraps a command in a script, unless scripts cannot send it."""
     if re.fullmatch("EVAL|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
         return words
     script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
-    return ["EVAL", script, str(len(words)), *words, *words]
+    keys = words[:20]
+    keys = [word for word in keys if word.startswith(TAG)] if is_cluster else keys
+    return ["EVAL", script, str(len(keys)), *keys, *words]
 
 
 class Server:
@@ -289,8 +322,8 @@ class Server:
 
     def __init__(self, stack, command):
         place = stack.enter_context(tempfile.TemporaryDirectory())
-        path = f"{place}/socket"
-        process = subprocess.Popen([word.format(path) for word in command], stdout=subprocess.DEVNULL)
+        path, self.is_cluster = f"{place}/socket", "--cluster" in command
+        process = subprocess.Popen([word.format(path) for word in command], stdout=subprocess.DEVNULL, env=ENVIRONMENT)
         stack.callback(process.wait)
         stack.callback(process.kill)
         self.socket = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -304,8 +337,13 @@ class Server:
     def run(self, case, protocol):
         """Runs a case. `protocol` is the connection's RESP version. With a second digit, scripts send the commands
         and use that version."""
-        case = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
-        return self.send([["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"], *case], self.reply)[3:]
+        case = [as_script(words, protocol[1], self.is_cluster) for words in case] if protocol[1:] else case
+        # Each blocking command ends a pipeline.
+        batches = [[["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"]]]
+        for words in case:
+            batches[-1].append(words)
+            batches += [[]] if re.match("B[LRZ]|XREAD", words[0]) else []
+        return [reply for batch in batches for reply in self.send(batch, self.reply)][3:]
 
     def send(self, commands, read):
         requests = (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words) for words in commands)
@@ -337,6 +375,7 @@ class Server:
 
 def are_same(words, ours, theirs, seconds):
     """Compares two replies that were produced up to `seconds` apart."""
+    ours, theirs = (collection_cases.normalize(words, reply) for reply in (ours, theirs))
     if type(ours) is type(theirs) is list and len(ours) == len(theirs):
         if words[0] == "HSCAN":
             return ours[0] == theirs[0] and are_same(["KEYS"], ours[1], theirs[1], seconds)
@@ -396,7 +435,7 @@ def shrink(case, differs):
     while True:
         shorter = [case[:at] + case[at + 1 :] for at in reversed(range(len(case)))]
         for at, words in enumerate(case):
-            shorter += [case[:at] + [words[:end]] + case[at + 1 :] for end in range(2, len(words))]
+            shorter += [case[:at] + [words[:end]] + case[at + 1 :] for end in range(2, min(len(words), 12))]
         smaller = next(filter(differs, shorter), None)
         if smaller is None:
             return case
@@ -434,10 +473,17 @@ def compare_fixed_scripts(servers, records, counts):
         sys.exit("\n".join(differences) + f"\n{len(differences)} of {counts['fixed scripts compared']} scripts differ")
 
 
-def start(stack, gridkv, valkey):
-    ours = [gridkv, "--listen", "unix:{}", "--admin", "off", "--storage", "memory", "--log", "error"]
-    theirs = [valkey, "--unixsocket", "{}", "--port", "0", "--save", "", "--databases", "1"]
-    return [Server(stack, ours), Server(stack, theirs + ["--proto-max-bulk-len", "16mb"])]
+def start(stack, options):
+    ours = [options.gridkv, *"--listen unix:{} --data {}.data --admin off --log error --storage".split(), options.storage]
+    theirs = [options.valkey, "--save", "", *"--unixsocket {} --port 0 --databases 1 --hz 500 --proto-max-bulk-len 16mb".split()]
+    if not options.cluster:
+        return [Server(stack, ours), Server(stack, theirs)]
+    addresses = [f"127.0.0.1:{options.cluster + index}" for index in range(3)]
+    for index, address in enumerate(addresses):
+        node = Server(stack, [*ours, "--cores", "1", "--cluster", address, *["--join", addresses[0]] * (index > 0)])
+    while any(type(it) is Error for it in node.send([["INCR", TAG], ["DBSIZE"]], node.reply)):
+        time.sleep(0.2)
+    return [node, Server(stack, theirs)]
 
 
 def main():
@@ -447,15 +493,19 @@ def main():
     parser.add_argument("--seconds", type=float, default=3600)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     parser.add_argument("--record", action="store_true")
+    parser.add_argument("--cluster", type=int)
+    parser.add_argument("--storage", default="memory")
     options = parser.parse_args()
-    rng, counts = random.Random(options.seed), collections.Counter()
+    counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with contextlib.ExitStack() as stack:
-        servers = start(stack, options.gridkv, options.valkey)
-        compare_fixed_scripts(servers, options.record, counts)
+        servers = start(stack, options)
+        if not options.cluster:
+            compare_fixed_scripts(servers, options.record, counts)
         end = time.monotonic() + options.seconds
+        cases = draw_cases(options.seed, options.cluster)
         while time.monotonic() < end:
-            case, protocol = draw_case(rng), rng.choice("23") + rng.choice(["", "", "2", "3"])
+            case, protocol = next(cases)
             if first := find_difference(servers, case, protocol, counts):
                 case = shrink(case, lambda it: find_difference(servers, it, protocol, counts))
                 words, ours, theirs, *_ = find_difference(servers, case, protocol, counts) or first

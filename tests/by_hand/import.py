@@ -5,7 +5,7 @@
 
 Runs a mixed workload on the server: all data types, three databases, transactions, scripts, expiries that pass during
 the run, and a log rewrite in the middle. Then imports the dump and the appendonlydir, each into a new node with the
-default storage, kills the node with SIGKILL, restarts it, and compares every string and hash with the source,
+default storage, kills the node with SIGKILL, restarts it, and compares every key of a supported type with the source,
 including the expiries of keys and fields. Every other key of the source must be named as skipped, and no key may be
 missing without being named. Runs once with each format of the base file. Exits with status 1 on any difference.
 """
@@ -20,6 +20,8 @@ import subprocess
 import sys
 import tempfile
 import time
+
+import collection_cases
 
 # `(a|b)` is one of the alternatives, `[a|b]` one or none. Lower-case placeholders are replaced; see `fill`. Commands
 # that the server does not know, or that find a key of the wrong type, fail and are not logged.
@@ -63,8 +65,10 @@ OTHER_TYPES = """
     (SUNIONSTORE|SINTERSTORE|RPOPLPUSH|PFMERGE) key key
     (ZADD key 1 value|ZUNIONSTORE key 1 key|SORT key ALPHA STORE key|GEOADD key 1 2 value)
     (XADD key [IDMP p value] * f value|XGROUP CREATE key g 0 MKSTREAM|XREADGROUP GROUP g c STREAMS key >)
+    (XTRIM key MAXLEN ~ 0 LIMIT 500|XAUTOCLAIM key g d 0 0|LMPOP 1 key LEFT|SMOVE key key value|ZINCRBY key number value)
     VADD key VALUES 2 1 2 value
 """
+READS = {"list": "LRANGE key 0 -1", "set": "SMEMBERS key", "zset": "ZRANGE key 0 -1 WITHSCORES", "stream": "XINFO STREAM key FULL COUNT 0"}
 FORMS = [line.strip() for line in (STRINGS_AND_HASHES * 2 + OTHER_TYPES).splitlines() if line.strip()]
 SCRIPT = "redis.pcall('SETNX', KEYS[1], 7) redis.pcall('INCR', KEYS[1]) redis.pcall('HSET', KEYS[2], 'f', ARGV[1])"
 # Short expiries pass during the workload; long ones outlast the comparison.
@@ -112,18 +116,24 @@ class Server:
         return Error(rest) if kind == "-" else int(rest) if kind == ":" else rest
 
     def contents(self):
-        """Returns the type and expiry of each key, and the value of each string and hash."""
+        """Returns the type and expiry of each key, and its value if GridKV supports the type."""
         found = {}
         for key in self.call("KEYS", "*"):
             kind, value = self.call("TYPE", key), None
             if kind == "string":
                 value = self.call("GET", key)
+                # The bytes of equal HyperLogLogs can differ.
+                if value.startswith(b"HYLL") and type(count := self.call("PFCOUNT", key)) is int:
+                    value = count
             elif kind == "hash":
                 pairs = self.call("HGETALL", key)
                 if not pairs:
                     continue
                 times = self.call("HPEXPIRETIME", key, "FIELDS", len(pairs) // 2, *pairs[::2])
                 value = sorted(zip(pairs[::2], pairs[1::2], times))
+            elif kind in READS:
+                words = [key if word == "key" else word for word in READS[kind].split()]
+                value = collection_cases.normalize(words, self.call(*words))
             elif kind == "none":
                 continue
             found[key] = (kind, self.call("PEXPIRETIME", key), value)
@@ -189,13 +199,13 @@ def check_import(gridkv, path, expected, port):
     problems = [] if ended.returncode == int(bool(skipped)) else [f"wrong status: {ended.stderr[-300:]}"]
     for key in sorted({*expected, *found}):
         theirs, ours = expected.get(key), found.get(key)
-        # A string may be skipped only if the log has a HyperLogLog command for it or for a key that it derives from.
+        # Such a key may be skipped only because of an unsupported command on it or on a key that it derives from.
         reason = skipped.get(key, b"")
-        is_excused = re.search(rb"HyperLogLog|skipped key", reason) or reason and theirs and theirs[2] is None
+        is_excused = re.search(rb"GEOADD|IDMP|XADD failed|skipped key", reason) or reason and theirs and theirs[2] is None
         if ours != (None if is_excused else theirs):
             problems.append(f"{key}: source {theirs}, GridKV {ours}, skipped: {reason}")
     kinds = [kind for kind, _, _ in found.values()]
-    print(f"    compared {kinds.count('string')} strings and {kinds.count('hash')} hashes: {len(problems)} differences")
+    print(f"    compared { {kind: kinds.count(kind) for kind in sorted(set(kinds))} }: {len(problems)} differences")
     return problems
 
 

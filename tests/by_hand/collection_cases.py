@@ -1,0 +1,179 @@
+"""The cases of differential.py for lists, sets, sorted sets, streams and HyperLogLogs."""
+
+import re
+
+# A key's letter is its usual type. All members of `n` have the same score, as ranges of names require.
+KEYS = {"list": "l1 l2", "set": "s1 s2 s3", "zset": "z1 z2", "names": "n1", "stream": "x1 x2", "sketch": "h1 h2"}
+# These straddle the limits of Valkey's encodings, and of GridKV's single records, pages and tree levels.
+SIZES = [0, 1, 3, 3, 8, 8, 30, 60, 127, 129, 250, 520]
+PADDINGS = [0, 0, 0, 0, 12, 61, 245, 300]
+WORDS = {
+    "index": "0 0 1 2 5 29 100 128 400 -1 -1 -2 -9 -130 -9999 9999".split(),
+    "count": "0 1 1 2 3 10 70 200".split(),
+    "score": "0 1 1 2 -1 2.5 -0.25 7 30 1e3 inf -inf".split(),
+    "bound": "0 1 (1 2.5 (2.5 7 (30 -1 -inf -inf +inf +inf (inf".split(),
+    "name": "- - + + [1 (1 [25 (3 [7 [".split(),
+    "end": ["LEFT", "RIGHT"],
+    "group": ["g", "g", "g", "h"],
+    "consumer": ["c", "d", ""],
+    "idle": ["0", "0", "9999999"],
+    "pattern": ["*", "1*", "?"],
+}
+STRANGE = ["x", "0", "-1", "1.5", "nan", "COUNT", "LIMIT", "WITHSCORES", str(2**63)]
+LIMIT = "[LIMIT count index]"
+COMBINE = "(1 zset|2 zset zset|2 zset set WEIGHTS score score|3 zset set zset) [AGGREGATE MIN|AGGREGATE MAX|AGGREGATE SUM]"
+# The notation is that of FORMS in differential.py. A form that starts with `!` is never sent with strange arguments,
+# with which it could block, or give a reply that depends on chance or on the time.
+FORMS = {
+    "list": f"""
+        (LPUSH|RPUSH|LPUSHX|RPUSHX) list item [item] [item]
+        (LPOP|RPOP) list [count]
+        (LLEN list|LINDEX list index|LSET list index item)
+        (LRANGE|LRANGE|LTRIM) list index index
+        (LINSERT list BEFORE item|LINSERT list AFTER item|LREM list index) item
+        LPOS list item [RANK index] [COUNT count] [MAXLEN count]
+        (LMOVE list list end end|RPOPLPUSH list list)
+        LMPOP (1|2 list) list end [COUNT count]
+        !(BLPOP list list|BRPOP list|BLMOVE list list end end|BRPOPLPUSH list list) 0.001
+        !BLMPOP 0.001 2 list list end [COUNT count]
+        (SORT|SORT_RO) list [ALPHA] [DESC] [LIMIT index index] [GET #] [STORE list]
+        !SORT list (BY weights|BY fields) [DESC] {LIMIT} [GET weights] [GET fields] [GET #] [STORE list]
+    """,
+    "set": """
+        (SADD|SREM|SMISMEMBER) set item [item] [item]
+        (SCARD set|SMEMBERS set|SISMEMBER set item|SMOVE set set item)
+        (SUNION|SINTER|SDIFF|SUNIONSTORE set|SINTERSTORE set|SDIFFSTORE set) set [set] [set]
+        SINTERCARD (1|2 set) set [LIMIT count]
+        !(SRANDMEMBER set 9999|SRANDMEMBER set 0|SPOP set 0|SPOP set 9999|SORT set ALPHA)
+        !SSCAN set 0 COUNT 9999 [MATCH pattern]
+    """,
+    "zset set": f"""
+        ZADD zset [NX|XX] [GT|LT] [CH] [INCR] score item [score item]
+        (ZADD|ZINCRBY) zset score item
+        (ZREM|ZMSCORE) zset item [item]
+        (ZCARD zset|ZSCORE zset item|ZCOUNT zset bound bound)
+        (ZRANK|ZREVRANK) zset item [WITHSCORE]
+        (ZRANGE|ZREVRANGE|ZRANGESTORE zset) zset index index [REV] [WITHSCORES]
+        (ZRANGE|ZRANGESTORE zset) zset bound bound BYSCORE [REV] {LIMIT} [WITHSCORES]
+        (ZRANGEBYSCORE|ZREVRANGEBYSCORE) zset bound bound [WITHSCORES] {LIMIT}
+        (ZREMRANGEBYRANK zset index index|ZREMRANGEBYSCORE zset bound bound)
+        (ZPOPMIN|ZPOPMAX) zset [count]
+        ZMPOP (1|2 zset) zset (MIN|MAX) [COUNT count]
+        !(BZPOPMIN zset zset 0.001|BZPOPMAX zset 0.001|BZMPOP 0.001 2 zset zset MAX COUNT count)
+        (ZUNION|ZINTER|ZDIFF) {COMBINE} [WITHSCORES]
+        (ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE) zset {COMBINE}
+        ZINTERCARD 2 zset (zset|set) [LIMIT count]
+        !(ZRANDMEMBER zset 9999|ZRANDMEMBER zset 9999 WITHSCORES|ZSCAN zset 0 COUNT 9999 MATCH pattern NOSCORES)
+    """,
+    "names": f"""
+        !(ZADD names 0 item|SORT names BY nosort DESC LIMIT count count)
+        (ZRANGEBYLEX|ZREVRANGEBYLEX) names name name {LIMIT}
+        ZRANGE names name name BYLEX [REV] {LIMIT}
+        (ZLEXCOUNT|ZLEXCOUNT|ZREMRANGEBYLEX) names name name
+    """,
+    "stream": """
+        XADD stream [NOMKSTREAM] [MAXLEN count|MINID = id] (id|600-*|600-*) f item [item item]
+        (XLEN stream|XDEL stream id id|XTRIM stream MAXLEN count|XTRIM stream MINID id)
+        (XRANGE stream from to|XREVRANGE stream to from) [COUNT count]
+        XSETID stream (id|700) [ENTRIESADDED 999] [MAXDELETEDID id]
+        XREAD [COUNT count] STREAMS (stream id|stream stream id $)
+        !(XREAD BLOCK 1 STREAMS stream stream $ id|XREADGROUP GROUP group consumer BLOCK 1 COUNT 2 STREAMS stream >)
+        XGROUP (CREATE|SETID) stream group (0|id|$) [MKSTREAM|ENTRIESREAD 0]
+        XGROUP (DESTROY stream h|CREATECONSUMER stream group consumer|DELCONSUMER stream group consumer)
+        XREADGROUP GROUP group consumer COUNT count [NOACK] STREAMS (stream >|stream id|stream stream > 0)
+        XREADGROUP GROUP g consumer [COUNT count] STREAMS stream >
+        XACK stream group id [id]
+        !XPENDING stream group [from to count|IDLE idle from to count|from to count consumer]
+        !XCLAIM stream group consumer idle id [id] [IDLE 5] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]
+        !XAUTOCLAIM stream group consumer idle from [COUNT count] [JUSTID]
+        XINFO (STREAM stream|STREAM stream FULL COUNT count|GROUPS stream|CONSUMERS stream group)
+    """,
+    "sketch": """
+        PFADD sketch [item] [item]
+        (PFCOUNT|PFMERGE) sketch [sketch] [sketch]
+    """,
+}
+GENERIC = "!(TYPE any|DEL any|RENAME any any|COPY any any REPLACE|PEXPIREAT any 4102444800000|PEXPIREAT any 4102444800000)"
+READS = {"list": "LRANGE 0 -1", "set": "SMEMBERS", "stream": "XRANGE - +", "sketch": "PFCOUNT"}
+# The fields of XINFO that depend on the time or on Valkey's data structures.
+UNCOMPARED = b"radix-tree-keys radix-tree-nodes idle inactive seen-time active-time lag".split()
+# Only Redis has these.
+UNCOMPARED += b"idmp-duration idmp-maxsize pids-tracked iids-tracked iids-added iids-duplicates nacked-count".split()
+
+
+def draw_case(rng, tag):
+    """Generates commands on one family of types. `tag` is the prefix of all keys."""
+    family = rng.choice([*FORMS, "list", "zset set", "stream"])
+    keys = {kind: [tag + key for key in KEYS[kind].split()] for kind in family.split()}
+    size, padding = rng.choice(SIZES), "p" * rng.choice(PADDINGS)
+    words = {**WORDS, **keys, "any": keys[family.split()[0]], "weights": [tag + "w*"], "fields": [tag + "f*->f"]}
+
+    def fill(word):
+        number = str(rng.randint(0, size + 2))
+        if word in keys and rng.random() < 0.04:
+            return tag + rng.choice(["w1", "f2", "none"])
+        drawn = {"item": [number + padding], "id": [number, number, number + "-1"]}
+        drawn |= {"from": ["-", number, "(" + number], "to": ["+", number, "(" + number]}
+        return rng.choice(drawn.get(word) or words.get(word, [word]))
+
+    def draw_command():
+        form = rng.choice([*FORMS[family].strip().splitlines(), GENERIC]).strip()
+        choose = lambda it: "" if it[0][0] == "[" and rng.random() < 0.5 else rng.choice(it[1].split("|"))
+        command = [fill(word) for word in re.sub(r"[(\[](.*?)[)\]]", choose, form.lstrip("!")).split()]
+        if form[0] != "!" and rng.random() < 0.1:
+            at = rng.randint(2, len(command))
+            command[at : at + rng.randint(0, 1)] = rng.sample(STRANGE, rng.randint(0, 1))
+        return command
+
+    case, checks = [["SET", tag + "w1", "5"], ["HSET", tag + "f2", "f", "-3"]], []
+    for kind, key in ((kind, key) for kind in keys for key in keys[kind]):
+        count = rng.choice([size, size, 2])
+        if kind == "stream":
+            case += [["XADD", key, str(it + 1), "f", fill("item")] for it in range(min(count, 130))]
+            case.append(["XGROUP", "CREATE", key, "g", "0"])
+            checks.append(["XINFO", "STREAM", key, "FULL", "COUNT", "0"])
+        elif kind == "sketch":
+            case.append(["PFADD", key, *(str(rng.random()) for _ in range(8 * count))])
+        else:
+            name, *form = {"list": "RPUSH item", "set": "SADD item", "zset": "ZADD score item", "names": "ZADD 0 item"}[kind].split()
+            case.append([name, key, *map(fill, form * count)])
+        name, *rest = READS.get(kind, "ZRANGE 0 -1 WITHSCORES").split()
+        checks += [[name, key, *rest], ["PEXPIRETIME", key]]
+    for _ in range(rng.randint(20, 60)):
+        case += [["MULTI"], draw_command(), draw_command(), ["EXEC"]] if rng.random() < 0.1 else [draw_command()]
+    return case + checks
+
+
+def without_times(reply):
+    """Removes the fields in UNCOMPARED and the delivery times from a reply to XINFO."""
+    if type(reply) is dict:
+        return {name: without_times(value) for name, value in reply.items() if name not in UNCOMPARED}
+    if type(reply) is not list:
+        return None if type(reply) is int and reply > 10**12 else reply
+    if reply[:1] and reply[0] in [*UNCOMPARED, *INFO_FIELDS]:
+        return without_times(dict(zip(reply[::2], reply[1::2])))
+    return [without_times(it) for it in reply]
+
+
+# A map that has passed through a script can start with any of its fields.
+INFO_FIELDS = b"""name length pending consumers groups entries pel-count entries-read entries-added first-entry last-entry
+    last-delivered-id last-generated-id max-deleted-entry-id recorded-first-entry-id""".split()
+
+
+def normalize(words, reply):
+    """Removes from a reply what is unspecified, or what depends on the time."""
+    name = words[0]
+    if name == "XINFO":
+        return without_times(reply)
+    if type(reply) is not list:
+        # GridKV has no negative zero among its scores.
+        return {b"-0": b"0", ",-0": ",0"}.get(reply, reply) if name[0] == "Z" and type(reply) in (bytes, str) else reply
+    if name in ("SSCAN", "ZSCAN"):
+        return [reply[0], sorted(reply[1])]
+    if name == "XPENDING" and len(words) > 3:
+        return [[*it[:2], it[3]] for it in reply]
+    if name.startswith("XREAD") and type(reply[0]) is bytes:
+        return dict(zip(reply[::2], reply[1::2]))
+    if name.startswith(("Z", "BZ")):
+        reply = [normalize(["Z"], it) for it in reply]
+    return sorted(reply, key=repr) if re.fullmatch("S(MEMBERS|UNION|INTER|DIFF|POP)|.RANDMEMBER", name) else reply
