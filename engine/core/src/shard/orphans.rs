@@ -74,7 +74,6 @@ impl Shard {
     /// and in a cluster its batch includes the write that replaced the root (R2).
     pub(crate) fn delete_orphans(&mut self, key: Key<'_>, id: Id, at: Cursor) -> Result<Deletion> {
         let owner_key = id.owner_key();
-        self.load_for_batch([(key.bytes, true), (&owner_key, true)].into_iter())?;
         if self.peek(key)?.and_then(Paging::of).is_some_and(|it| it.id == id) {
             return Ok(Deletion::Unnecessary);
         }

@@ -15,6 +15,7 @@
 //! (Prepare, Vote), which is the first phase of a two-phase commit.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use gridkv_cluster::{Token, WallTime};
 use smallvec::SmallVec;
@@ -329,7 +330,10 @@ impl Execution {
             entry
         }));
         overlay.concurrent_bytes = self.concurrent_bytes;
-        let (saved_now, spent_before) = (shard.now(), shard.budget().spent());
+        let saved_now = shard.now();
+        // Reading this clock is a system call, which the first attempts do without.
+        let started_at =
+            (self.search_work > 2 * ATTEMPT_WORK).then(|| shard.budget().clock().cpu_time());
         shard.set_now(self.now);
         shard.foreign_pages.clear();
         let run = |shard: &mut Shard| {
@@ -354,7 +358,7 @@ impl Execution {
         if let Err(error) = result {
             self.overlay = (error == Error::Busy).then_some(overlay);
             if self.has_run() && !(pages.is_empty() && self.attempts.missing_keys.is_empty()) {
-                return self.request(shards, &pages, shards.budget().spent() - spent_before);
+                return self.request(shards, &pages, started_at);
             }
             return Err(error.into());
         }
@@ -366,11 +370,19 @@ impl Execution {
         Ok(())
     }
 
-    /// Plans the visits for the records that an attempt has missed after spending `work`.
-    fn request(&mut self, shards: &Shards, pages: &[PageKey], work: usize) -> Result<(), Failure> {
+    /// Plans the visits for the records that an attempt has missed. `started_at` is in CPU time.
+    fn request(
+        &mut self,
+        shards: &Shards,
+        pages: &[PageKey],
+        started_at: Option<Duration>,
+    ) -> Result<(), Failure> {
         let keys = std::mem::take(&mut self.attempts.missing_keys);
         if !keys.is_empty() {
             let key_work: usize = keys.iter().map(|key| KEY_WORK + 16 * key.len()).sum();
+            let elapsed =
+                started_at.map(|at| shards.budget().clock().cpu_time().saturating_sub(at));
+            let work = elapsed.unwrap_or_default().as_nanos().try_into().unwrap_or(SEARCH_WORK_MAX);
             self.search_work += work + ATTEMPT_WORK + key_work;
         }
         if self.search_work > SEARCH_WORK_MAX {
