@@ -86,8 +86,8 @@ use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
 use self::log::{Append, AppendError, Priority, Wal};
 pub use self::offline::{
-    OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport, check_shard,
-    has_damaged_records, is_file_backend, read_copies, restore,
+    CollectionCheck, OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport,
+    check_shard, has_damaged_records, is_file_backend, read_copies, restore,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;

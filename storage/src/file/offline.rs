@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{
-    Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
+    Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
+    mutation,
 };
 
 use super::damage::{Damage, DamagedPart};
@@ -54,7 +56,21 @@ pub struct ShardReport {
     pub version_max: Version,
     /// The damage found.
     pub damages: Vec<Damage>,
+    /// The keys of the collections that are incomplete or malformed.
+    pub damaged_keys: Vec<Vec<u8>>,
 }
+
+impl ShardReport {
+    /// Returns the number of damaged regions and collections.
+    #[must_use]
+    pub const fn damage_count(&self) -> usize {
+        self.damages.len() + self.damaged_keys.len()
+    }
+}
+
+/// Returns true if the collection with this root is intact, given a function that reads records.
+pub type CollectionCheck<'a> =
+    &'a dyn Fn(&Mutation<'_>, &mut dyn FnMut(&[u8]) -> Option<Vec<u8>>) -> bool;
 
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -163,7 +179,11 @@ pub fn is_file_backend(directory: &Directory) -> bool {
 ///
 /// [`OfflineError`] if the shard cannot be read at all. Corruption is listed in the report and is
 /// not an error.
-pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, OfflineError> {
+pub fn check_shard(
+    directory: &Directory,
+    index: u16,
+    is_intact: CollectionCheck<'_>,
+) -> Result<ShardReport, OfflineError> {
     let (mut store, recovered) = recover_shard(directory, index, Timestamp(u64::MAX))?;
     let totals = store.index.totals();
     let stats = store.log_stats().unwrap_or_default();
@@ -178,9 +198,21 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
         live_bytes: stats.live_bytes,
         disk_bytes: stats.disk_bytes,
         record_count: 0,
+        damaged_keys: Vec::new(),
     };
     for number in store.segment_files() {
         store.check_file(number, &mut report).map_err(|source| store.open_error(source))?;
+        let mut roots = Vec::new();
+        store.visit_live(number, &mut |record| {
+            let is_root = record.value_type == ValueType::Collection && !is_hidden(record.key);
+            roots.extend(is_root.then(|| mutation::encode(record)));
+            Ok(())
+        })?;
+        for root in roots.iter().filter_map(|root| mutation::access(root).ok()) {
+            if !is_intact(&root, &mut |key| store.read_value(key)) {
+                report.damaged_keys.push(root.key.to_vec());
+            }
+        }
     }
     Ok(report)
 }
@@ -210,6 +242,19 @@ impl<D: Disk> FileStorage<D> {
             self.log.numbered_files().filter(|(_, file)| file.has_records()).collect();
         files.sort_by_key(|(_, file)| file.id);
         files.into_iter().map(|(number, _)| number).collect()
+    }
+
+    fn read_value(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        let token = self.token_key.token(key);
+        if !self.range.contains(token) {
+            return None;
+        }
+        let is_on_disk = self.peek(token, key, WallTime::EPOCH).record().is_err();
+        let ticket = is_on_disk.then(|| self.load_blocking(token, key)).transpose().ok()?;
+        let record = self.peek(token, key, WallTime::EPOCH).record().ok().flatten();
+        let value = record.map(|it| it.value.to_vec());
+        ticket.into_iter().for_each(|ticket| self.release(ticket));
+        value
     }
 
     /// Reads a file up to the end of its last commit.

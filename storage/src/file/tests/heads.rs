@@ -122,7 +122,7 @@ fn heads_are_neither_counted_nor_restored() {
     let mut store = open_shard(&from, 0);
     contract::put_head(&mut store, KEPT, Some(b"head")).unwrap();
     store.close();
-    let report = check_shard(&from, 0).unwrap();
+    let report = check_shard(&from, 0, &|_, _| true).unwrap();
     assert_eq!((report.key_count, report.damages), (0, vec![]));
     let window = RestoreWindow::up_to(Version::MAX.timestamp);
     assert_eq!(restore(&[from], window, &to, SyncMethod::Dsync).unwrap().key_count, 0);

@@ -12,6 +12,8 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
 use gridkv_cluster::topology::consensus::persisted_token_secret;
+use gridkv_cluster::{Mutation, WallTime};
+use gridkv_core::collections;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, is_file_backend};
 use serde_json::{Value, json};
@@ -33,7 +35,7 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let path = Path::new(required(matches, "data"));
-    let reports = match open(path).and_then(|directory| check_directory(&directory)) {
+    let reports = match open(path).and_then(|(directory, role)| check_directory(&directory, role)) {
         Ok(reports) => reports,
         Err(problem) => {
             // If stderr is closed, the error cannot be reported.
@@ -50,18 +52,26 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 fn is_intact(reports: &[ShardReport]) -> bool {
-    reports.iter().all(|report| report.damages.is_empty())
+    reports.iter().all(|report| report.damage_count() == 0)
 }
 
-fn open(path: &Path) -> Result<Directory, String> {
+/// A member may lag behind the other replicas, so an incomplete collection is no damage there.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Standalone,
+    Member,
+}
+
+fn open(path: &Path) -> Result<(Directory, Role), String> {
     if Directory::is_snapshot(path) {
-        let (directory, _) = Directory::open_snapshot(path).map_err(|error| error_chain(&error))?;
-        return Ok(directory);
+        let (directory, info) =
+            Directory::open_snapshot(path).map_err(|error| error_chain(&error))?;
+        return Ok((directory, info.part.map_or(Role::Standalone, |_| Role::Member)));
     }
     let directory = Directory::open(path).map_err(|error| error_chain(&error))?;
     Ok(match read_token_secret(&path.join(TOPOLOGY))? {
-        Some(secret) => directory.with_token_secret(secret),
-        None => directory,
+        Some(secret) => (directory.with_token_secret(secret), Role::Member),
+        None => (directory, Role::Standalone),
     })
 }
 
@@ -75,8 +85,8 @@ fn read_token_secret(topology_file: &Path) -> Result<Option<[u8; 16]>, String> {
 }
 
 /// Rejects a directory written by another backend, which would otherwise appear intact and empty.
-fn check_directory(directory: &Directory) -> Result<Vec<ShardReport>, String> {
-    let reports = check_shards(directory)?;
+fn check_directory(directory: &Directory, role: Role) -> Result<Vec<ShardReport>, String> {
+    let reports = check_shards(directory, role)?;
     let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
     if reports.iter().all(is_empty) && !is_file_backend(directory) {
         let reason = "it was written by a backend other than `--storage file`";
@@ -86,13 +96,23 @@ fn check_directory(directory: &Directory) -> Result<Vec<ShardReport>, String> {
 }
 
 /// Checks all shards in parallel, with one thread per CPU.
-fn check_shards(directory: &Directory) -> Result<Vec<ShardReport>, String> {
+fn check_shards(directory: &Directory, role: Role) -> Result<Vec<ShardReport>, String> {
+    let now = WallTime::EPOCH + std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let is_intact = |root: &Mutation<'_>, read: &mut dyn FnMut(&[u8]) -> _| {
+        // The pages of an expired collection may have been deleted.
+        role == Role::Member
+            || root.expires_at.is_some_and(|at| at <= now)
+            || collections::is_intact(root.value.unwrap_or_default(), read)
+    };
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();
     let shards_per_thread = shards.len().div_ceil(thread_count);
     let reports: Result<Vec<_>, OfflineError> = std::thread::scope(|scope| {
         let check = |shards: &[u16]| {
-            shards.iter().map(|shard| check_shard(directory, *shard)).collect::<Result<Vec<_>, _>>()
+            shards
+                .iter()
+                .map(|shard| check_shard(directory, *shard, &is_intact))
+                .collect::<Result<Vec<_>, _>>()
         };
         let chunks = shards.chunks(shards_per_thread);
         let threads: Vec<_> = chunks.map(|shards| scope.spawn(move || check(shards))).collect();
@@ -107,7 +127,7 @@ fn to_lines(reports: &[ShardReport]) -> Vec<String> {
         lines.push(format!(
             "shard {}: {}; {} keys of {}, {} records in {} segments, {} on disk{}",
             report.shard,
-            if report.damages.is_empty() { "intact" } else { "DAMAGED" },
+            if report.damage_count() == 0 { "intact" } else { "DAMAGED" },
             report.key_count,
             format_bytes(report.payload_bytes),
             report.record_count,
@@ -116,8 +136,12 @@ fn to_lines(reports: &[ShardReport]) -> Vec<String> {
             describe_torn_tail(report),
         ));
         lines.extend(report.damages.iter().map(|damage| describe_damage(report.shard, damage)));
+        let keys = report.damaged_keys.iter().map(|key| key.escape_ascii());
+        lines.extend(
+            keys.map(|key| format!("shard {}: damaged collection \"{key}\"", report.shard)),
+        );
     }
-    let damage_count: usize = reports.iter().map(|report| report.damages.len()).sum();
+    let damage_count: usize = reports.iter().map(ShardReport::damage_count).sum();
     let key_count: u64 = reports.iter().map(|report| report.key_count).sum();
     lines.push(match damage_count {
         0 => format!("intact: {key_count} keys in {} shards", reports.len()),
@@ -152,12 +176,14 @@ fn to_json(reports: &[ShardReport]) -> Value {
         json!({ "file": file, "segment": segment, "offset": offset, "bytes": bytes, "what": what })
     };
     let shard = |report: &ShardReport| {
+        let keys = report.damaged_keys.iter().map(|key| key.escape_ascii().to_string());
         json!({
             "shard": report.shard, "segments": report.segment_count,
             "records": report.record_count, "keys": report.key_count,
             "payload_bytes": report.payload_bytes, "live_bytes": report.live_bytes,
             "disk_bytes": report.disk_bytes, "torn_bytes": report.torn_bytes,
             "version_max": report.version_max.to_string(),
+            "damaged_keys": keys.collect::<Vec<_>>(),
             "damages": report.damages.iter().map(damage).collect::<Vec<_>>(),
         })
     };
