@@ -58,6 +58,12 @@ pub enum Error {
         /// The size of the transaction's log records in that shard, in bytes.
         bytes: usize,
     },
+    /// A call would copy too many fields of a large hash at once. Not applied.
+    #[error("the fields need more than the {max_bytes} bytes allowed: read them in parts")]
+    SelectionTooLarge {
+        /// The limit in bytes.
+        max_bytes: usize,
+    },
     /// The value is not a 64-bit decimal integer. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
@@ -252,6 +258,7 @@ impl Error {
             | Self::Busy
             | Self::Read(_)
             | Self::Corrupt
+            | Self::SelectionTooLarge { .. }
             | Self::DiskFull
             | Self::LogFailed
             | Self::Closed

@@ -19,6 +19,7 @@
 //! - Pages exist only while their owner record does. Deleting a collection deletes only the root,
 //!   and the sweep later finds the pages through the owner.
 
+pub(crate) mod hash;
 mod node;
 pub(crate) mod owners;
 pub(crate) mod pager;

@@ -88,6 +88,8 @@ pub(crate) struct Pager {
     /// The stamp for changed pages.
     pub(crate) stamp: u32,
     pub(crate) is_changed: bool,
+    /// The total length of the pages read.
+    pub(crate) loaded_bytes: usize,
 }
 
 impl Index<usize> for Pager {
@@ -114,7 +116,7 @@ impl Pager {
         }
         self.clear_trees();
         self.meta.clear();
-        self.is_changed = false;
+        (self.is_changed, self.loaded_bytes) = (false, 0);
         root.map_or(Ok(()), |root| intact(self.decode_root(root)))
     }
 
@@ -247,6 +249,7 @@ impl Pager {
         };
         let frame = self.frame_for(link.number, bytes.len());
         self[frame].0.extend_from_slice(bytes);
+        self.loaded_bytes += bytes.len();
         Ok(frame)
     }
 

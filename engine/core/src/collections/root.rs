@@ -10,6 +10,8 @@
 //! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`]. The hidden
 //! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
 
+use std::ops::Range;
+
 use gridkv_cluster::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
 use gridkv_cluster::{Timestamp, Token, ValueType};
 use gridkv_storage::Record;
@@ -139,6 +141,13 @@ impl Paging {
         out[32..].copy_from_slice(&self.trunk.encode());
         out
     }
+}
+
+/// Returns the location of the metadata in a root.
+pub(super) fn meta_range(root: &[u8]) -> Option<Range<usize>> {
+    let counted = |at: usize| Some(at + 1..at + 1 + usize::from(*root.get(at)?));
+    let at = if root.first()? & PAGED == 0 { 1 } else { counted(1 + Paging::BYTES)?.end };
+    counted(at).filter(|meta| meta.end <= root.len())
 }
 
 /// The record through which pages are found after their root is gone.

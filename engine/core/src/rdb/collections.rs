@@ -48,6 +48,11 @@ pub fn read_value(shard: &mut Shard, key: Key<'_>) -> Result<Option<(Value, Opti
     let expires_at = record.expires_at;
     let value = match record.value_type {
         ValueType::Hash => Value::Hash(record.value.to_vec()),
+        ValueType::Collection if Kind::of(record.value) == Some(Kind::Hash) => {
+            let mut hash = Vec::new();
+            shard.copy_fields(key, crate::collections::hash::Selection::All, &mut hash)?;
+            Value::Hash(hash)
+        }
         ValueType::Collection => {
             let kind = Kind::of(record.value).ok_or(crate::error::Error::Corrupt)?;
             Value::Collection(shard.read_collection(key, kind, |it| Contents::read(it, kind))?)

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::{Key, SMALL_VALUE_BYTES, Shard};
 use crate::collections::pager::{PageSource, Pager};
 use crate::collections::root::{Id, Owner, PageKey, Paging};
-use crate::collections::{Collection, Kind};
+use crate::collections::{Collection, Kind, hash};
 use crate::error::{Error, Result};
 use crate::shards::try_map_all;
 
@@ -22,8 +22,10 @@ pub(super) struct Buffers {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+pub(super) enum Mode {
     Read,
+    /// A read that does not count as an access.
+    Peek,
     Update,
     Replace,
 }
@@ -92,7 +94,7 @@ impl Shard {
     }
 
     #[inline]
-    fn with_collection<T, E: From<Error>>(
+    pub(super) fn with_collection<T, E: From<Error>>(
         &mut self,
         key: Key<'_>,
         kind: Kind,
@@ -110,6 +112,11 @@ impl Shard {
             Ok(result)
         };
         let result = run();
+        // Sessions limit their pipelines by the longest value, and a range of entries is like one.
+        if !buffers.pager.is_changed && buffers.pager.loaded_bytes > SMALL_VALUE_BYTES {
+            let bytes = buffers.pager.loaded_bytes.min(self.value_bytes_max);
+            self.longest_value.fetch_max(bytes, Ordering::Relaxed);
+        }
         buffers.pager.close();
         self.collection_buffers = Some(buffers);
         result
@@ -124,7 +131,7 @@ impl Shard {
     ) -> Result<Collection<'a>> {
         let root = match mode {
             Mode::Read => self.read_any(key)?,
-            Mode::Update => self.peek(key)?,
+            Mode::Peek | Mode::Update => self.peek(key)?,
             // The read also keeps this from becoming a plain write in a cluster.
             Mode::Replace => self.contains(key).map(|_| None)?,
         };
@@ -155,13 +162,14 @@ impl Shard {
     ) -> Result<()> {
         self.check_sizes(key, &[])?;
         let has_pages = pager.seal();
-        if expires_at.is_some_and(|at| at <= self.now) || (pager.is_empty() && !has_pages) {
-            return self.remove(key).map(drop);
-        }
         if has_pages && pager.stored_page_count == 0 {
             self.assign_id(key, &mut pager.paging)?;
         }
         pager.encode_root(kind, root);
+        let expires_at = hash::record_expiry(root, expires_at);
+        if expires_at.is_some_and(|at| at <= self.now) || (pager.is_empty() && !has_pages) {
+            return self.remove(key).map(drop);
+        }
         let value = (!pager.is_empty()).then_some(&root[..]);
         let root = mutation(key.bytes, value).with_expiry(value.and(expires_at));
         if !has_pages {

@@ -1,15 +1,22 @@
-//! Hash operations on a shard. The encoding is that of [`gridkv_cluster::hash`].
+//! Hash operations on a shard. A small hash is one value in the encoding of
+//! [`gridkv_cluster::hash`]. It becomes a [collection](hash) when a write makes it large.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use gridkv_cluster::hash::{Edit, Field, Fields, Splice};
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
-use super::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use super::collections::Mode;
+use super::{Key, Shard, Versioned, parse_integer};
+use crate::collections::Kind;
+use crate::collections::hash::{self, Selection, Summary};
+use crate::collections::root::Paging;
 use crate::error::{Error, Result};
+
+/// The size up to which a hash stays a single value.
+const SMALL_HASH_BYTES: usize = 8 << 10;
 
 /// Edits of one hash, in any order. If several apply to one field, the last one wins.
 pub(crate) type Edits<'a> = SmallVec<[Edit<'a>; 4]>;
@@ -31,13 +38,21 @@ impl<'a> ShardHash<'a> {
     /// Returns the value of a field, borrowed from the store.
     pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>> {
         let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
-        Ok(self.shard.read_hash(key)?.get(field, now).map(|field| field.value))
+        Ok(self
+            .shard
+            .borrow_hash(key, Selection::Names(&[field]))?
+            .get(field, now)
+            .map(|field| field.value))
     }
 
     /// Returns the names and values of all fields in name order, borrowed from the store.
     pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>> {
         let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
-        Ok(self.shard.read_hash(key)?.live(now).map(|field| (field.name, field.value)))
+        Ok(self
+            .shard
+            .borrow_hash(key, Selection::All)?
+            .live(now)
+            .map(|field| (field.name, field.value)))
     }
 
     /// Sets a field without an expiry. Returns true if the field is new.
@@ -70,10 +85,17 @@ impl<'a> ShardHash<'a> {
     }
 }
 
-fn hash_fields(record: Option<Record<'_>>) -> Result<Fields<'_>> {
+fn is_large(record: Record<'_>) -> bool {
+    record.value_type == ValueType::Collection && Kind::of(record.value) == Some(Kind::Hash)
+}
+
+/// Returns the fields of a small hash, or `None` for a large one.
+#[inline]
+fn small_fields(record: Option<Record<'_>>) -> Result<Option<Fields<'_>>> {
     match record {
-        None => Ok(Fields::default()),
-        Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Fields::new(value)),
+        None => Ok(Some(Fields::default())),
+        Some(Record { value, value_type: ValueType::Hash, .. }) => Ok(Some(Fields::new(value))),
+        Some(record) if is_large(record) => Ok(None),
         Some(_) => Err(Error::WrongType),
     }
 }
@@ -85,11 +107,87 @@ impl Shard {
         ShardHash { shard: self, key }
     }
 
-    /// Returns the fields of a key, which are empty if it is absent. Counts as an access to the
-    /// key.
+    /// Runs `work` on at least the selected fields of a key, which are empty if it is absent. The
+    /// summary is present if others may be missing. Counts as an access to the key.
     #[inline]
-    pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>> {
-        hash_fields(self.read_any(key)?)
+    pub(crate) fn read_hash<T>(
+        &mut self,
+        key: Key<'_>,
+        selection: Selection<'_>,
+        work: impl FnOnce(Fields<'_>, Option<Summary>) -> T,
+    ) -> Result<T> {
+        if let Some(fields) = small_fields(self.read_any(key)?)? {
+            return Ok(work(fields, None));
+        }
+        self.with_scratch(|shard, scratch| {
+            let summary = shard.copy_fields(key, selection, scratch)?;
+            Ok(work(Fields::new(scratch), Some(summary)))
+        })
+    }
+
+    /// Runs `work` on one field, if it is live.
+    #[inline]
+    pub(crate) fn read_field<T>(
+        &mut self,
+        key: Key<'_>,
+        name: &[u8],
+        work: impl FnOnce(Option<Field<'_>>) -> T,
+    ) -> Result<T> {
+        let now = self.now;
+        self.read_hash(key, Selection::Names(&[name]), |fields, _| work(fields.get(name, now)))
+    }
+
+    /// Like [`Shard::read_hash`], for a caller that keeps the fields. Costs a second lookup.
+    fn borrow_hash(&mut self, key: Key<'_>, selection: Selection<'_>) -> Result<Fields<'_>> {
+        if small_fields(self.read_any(key)?)?.is_some() {
+            return Ok(small_fields(self.peek(key)?)?.unwrap_or_default());
+        }
+        let mut copy = Vec::new();
+        self.copy_fields(key, selection, &mut copy)?;
+        self.scratch = copy;
+        Ok(Fields::new(&self.scratch))
+    }
+
+    /// Appends the selected fields of a large hash to `out`, in the encoding of a small one.
+    pub(crate) fn copy_fields(
+        &mut self,
+        key: Key<'_>,
+        selection: Selection<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Summary> {
+        let summary =
+            self.with_collection(key, Kind::Hash, Mode::Peek, |it| hash::read(it, selection, out))?;
+        self.on_fields_cached(key, summary.next_expiry);
+        Ok(summary)
+    }
+
+    fn on_fields_cached(&self, key: Key<'_>, next_expiry: Option<WallTime>) {
+        if self.changed_keys.directory().is_tracked() {
+            self.changed_keys.on_cached(key.bytes, None, next_expiry, self.now);
+        }
+    }
+
+    /// Like [`Shard::read_any`], but converts a large hash into a single value if it may fit into
+    /// `max_value`.
+    #[doc(hidden)]
+    pub fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>> {
+        let bytes_max = self.value_bytes_max as u64;
+        let Some(record) = self.read_any(key)? else { return Ok(None) };
+        let mut copy = Versioned::from(record);
+        if is_large(record) && Paging::of(record).is_some_and(|it| it.bytes / 4 <= bytes_max) {
+            (copy.value_type, copy.value) = (ValueType::Hash, Vec::new());
+            self.copy_fields(key, Selection::All, &mut copy.value)?;
+        }
+        Ok(Some(copy))
+    }
+
+    /// Returns when the next field expires, if the key holds a hash.
+    pub(crate) fn next_field_expiry(&mut self, key: Key<'_>) -> Result<Option<WallTime>> {
+        let now = self.now;
+        match small_fields(self.peek(key)?) {
+            Ok(None) => self.with_collection(key, Kind::Hash, Mode::Peek, hash::next_expiry),
+            small => Ok(small.ok().flatten().and_then(|fields| fields.next_expiry(now))),
+        }
     }
 
     /// Applies `edits` as one write, or writes nothing if they have no effect. A hash without
@@ -100,7 +198,7 @@ impl Shard {
         let now = self.now;
         if may_patch
             && let [edit] = edits[..]
-            && let Some(splice) = hash_fields(self.peek(key)?)?.splice(edit, now)
+            && let Some(splice) = small_fields(self.peek(key)?)?.and_then(|it| it.splice(edit, now))
         {
             let changes_count = match (edit, splice.field_existed()) {
                 (Edit::Set(_), existed) => !existed,
@@ -117,11 +215,8 @@ impl Shard {
     /// Edits the value in place. Returns false if the store needs a newly written value instead.
     fn edit_in_place(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
         let value_len = splice.value_len();
-        if value_len > self.value_bytes_max {
+        if value_len > SMALL_HASH_BYTES.min(self.value_bytes_max) {
             return false;
-        }
-        if value_len > SMALL_VALUE_BYTES {
-            self.longest_value.fetch_max(value_len, Ordering::Relaxed);
         }
         let version = self.clock.tick(self.now);
         let patch = Patch { version, value_len, apply: &|bytes| splice.apply(bytes) };
@@ -137,8 +232,15 @@ impl Shard {
     ) -> Result<usize> {
         let now = self.now;
         let record = self.peek(key)?;
-        let (fields, expires_at) = (hash_fields(record)?, record.and_then(|it| it.expires_at));
+        let expires_at = record.and_then(|it| it.expires_at);
         Edit::normalize(edits);
+        let Some(fields) = small_fields(record)? else {
+            let (count, next_expiry) = self.update_collection(key, Kind::Hash, |it| {
+                Ok::<_, Error>((hash::edit(it, edits)?, hash::next_expiry(it)?))
+            })?;
+            self.on_fields_cached(key, next_expiry);
+            return Ok(count);
+        };
         edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
         if edits.is_empty() {
             return Ok(0);
@@ -147,19 +249,38 @@ impl Shard {
         let remaining = fields.write(edits, expires_at, Some(now), scratch);
         if remaining == 0 {
             self.remove(key)?;
+        } else if remaining >= old_count && scratch.len() > SMALL_HASH_BYTES {
+            // A removal does not convert, because it must not need more space.
+            match self.write_large_hash(key, Fields::new(scratch), expires_at) {
+                Err(Error::TransactionTooLarge { .. }) if scratch.len() <= self.value_bytes_max => {
+                    self.write_hash(key, scratch, expires_at)?;
+                }
+                written => written?,
+            }
         } else {
-            self.write_as(key, ValueType::Hash, scratch, expires_at)?;
+            self.write_hash(key, scratch, expires_at)?;
         }
         Ok(old_count.abs_diff(remaining))
     }
 
+    fn write_large_hash(
+        &mut self,
+        key: Key<'_>,
+        fields: Fields<'_>,
+        expires_at: Option<WallTime>,
+    ) -> Result<()> {
+        let edits: Vec<_> = fields.live(self.now).map(Edit::Set).collect();
+        self.replace_collection(key, Kind::Hash, |it| {
+            it.set_expiry(expires_at);
+            hash::edit(it, &edits).map(drop)
+        })
+    }
+
     pub(crate) fn increment_field(&mut self, key: Key<'_>, name: &[u8], delta: i64) -> Result<i64> {
-        let now = self.now;
-        let field = self.read_hash(key)?.get(name, now);
-        let current =
-            field.map_or(Some(0), |it| parse_integer(it.value)).ok_or(Error::NotAnInteger)?;
-        let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
-        let expires_at = field.and_then(|it| it.expires_at);
+        let (current, expires_at) = self.read_field(key, name, |field| {
+            field.map_or((Some(0), None), |it| (parse_integer(it.value), it.expires_at))
+        })?;
+        let sum = current.ok_or(Error::NotAnInteger)?.checked_add(delta).ok_or(Error::Overflow)?;
         let mut text = itoa::Buffer::new();
         let value = text.format(sum).as_bytes();
         self.edit_hash(key, &mut smallvec![Edit::Set(Field { name, value, expires_at })])?;
@@ -174,6 +295,10 @@ impl Shard {
         expires_at: Option<WallTime>,
     ) -> Result<bool> {
         let fields = Fields::new(value);
+        if value.len() > self.value_bytes_max {
+            let replaces = self.contains(key)?;
+            return self.write_large_hash(key, fields, expires_at).map(|()| replaces);
+        }
         let record_expires_at = fields.record_expiry(expires_at);
         // In a cluster, the coordinator evaluates the expiry.
         if record_expires_at.is_some_and(|at| at <= self.now) && !self.is_dry_run() {

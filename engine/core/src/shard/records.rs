@@ -10,6 +10,7 @@ use rustc_hash::FxBuildHasher;
 
 use super::{Key, Shard};
 use crate::account::WorkBudget;
+use crate::collections::hash;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 
@@ -55,6 +56,9 @@ impl RecordDecoder<'_> {
         }
         // If the record has no expiry, neither has the key.
         let expires_at = Some(record.expires_at?);
+        if record.value_type == ValueType::Collection {
+            return hash::key_expiry(record.value, expires_at);
+        }
         hash.map_or(expires_at, |hash| Fields::new(hash).key_expiry(expires_at))
     }
 }
@@ -152,7 +156,9 @@ impl Shard {
             ValueType::Hash => self.write_hash(key, value, expires_at),
             ValueType::Collection => {
                 self.check_sizes(key, &[])?;
-                let root = super::collections::mutation(key.bytes, Some(value));
+                let mut value = value.to_vec();
+                let expires_at = hash::record_expiry(&mut value, expires_at);
+                let root = super::collections::mutation(key.bytes, Some(&value));
                 self.apply(key.token, root.with_expiry(expires_at))
             }
             _ => self.write(key, value, expires_at),

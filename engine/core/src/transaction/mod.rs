@@ -30,8 +30,7 @@ pub(crate) mod execution;
 
 use std::sync::Arc;
 
-use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ValueType, Version, WallTime};
+use gridkv_cluster::{Version, WallTime};
 use smallvec::SmallVec;
 
 use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_request};
@@ -103,13 +102,11 @@ impl Watch {
     ///
     /// As [`Shard::peek`].
     pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self> {
-        let now = shard.now();
-        let record = shard.peek(key)?;
-        let hash = record.filter(|record| record.value_type == ValueType::Hash);
+        let version = shard.peek(key)?.map(|record| record.version);
         Ok(Self {
             key: key.bytes.to_vec(),
-            version: record.map(|record| record.version),
-            field_expires_at: hash.and_then(|hash| Fields::new(hash.value).next_expiry(now)),
+            version,
+            field_expires_at: shard.next_field_expiry(key)?,
         })
     }
 

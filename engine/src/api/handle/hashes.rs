@@ -74,7 +74,7 @@ impl HashHandle {
     ///
     /// # Errors
     ///
-    /// As [`HashHandle::get`] and [`Handle::set`]. `max_value` limits the total size of all fields.
+    /// As [`HashHandle::get`] and [`Handle::set`]. `max_value` limits the size of each field.
     pub async fn set(
         &self,
         field: impl Into<Vec<u8>>,

@@ -69,7 +69,10 @@ async fn move_key(
     target: &[u8],
     mode: MoveOptions,
 ) -> Result<MoveOutcome> {
-    let Some(record) = get_any(handle, source).await? else { return Ok(MoveOutcome::NoSource) };
+    let copy = |shard: &mut Shard, key: &[u8]| shard.copy_record(shard.key(key));
+    let Some(record) = handle.on_owner(Access::Read, source.to_vec(), copy).await? else {
+        return Ok(MoveOutcome::NoSource);
+    };
     let Versioned { value, value_type, expires_at, .. } = record;
     if is_hidden(source) {
         return Err(Error::ReservedKey.into());

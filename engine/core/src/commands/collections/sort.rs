@@ -138,9 +138,8 @@ fn substitute(scope: &mut TxnScope<'_>, pattern: &[u8], element: &[u8]) -> Resul
         return Err(Error::Busy.into());
     }
     let (shard, key) = locate(scope, &name);
-    let now = shard.now();
     Ok(match arrow {
-        Some(at) => shard.read_hash(key)?.get(&rest[at + 2..], now).map(|it| it.value.to_vec()),
+        Some(at) => shard.read_field(key, &rest[at + 2..], |it| Some(it?.value.to_vec()))?,
         None => shard.read(key)?.map(|record| record.value.to_vec()),
     })
 }

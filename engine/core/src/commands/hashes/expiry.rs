@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Edit, Field};
+use smallvec::SmallVec;
 
-use super::{ReplyBudget, Result, reply_with_fields};
+use super::{ReplyBudget, Result, live_count, reply_with_fields};
+use crate::collections::hash::Selection;
 use crate::commands::failure::Failure;
 use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
@@ -51,7 +53,7 @@ fn update_each_field(
     mut visit: impl FnMut(&mut Reply<'_>, Option<Field<'_>>) -> Result<Expiry>,
 ) -> Result {
     let mut changed: BTreeMap<&[u8], Option<WallTime>> = BTreeMap::new();
-    reply_with_fields(call, |reply, fields, now| {
+    reply_with_fields(call, Selection::Names(names), |reply, fields, now, _| {
         reply.array(names.len());
         for name in names {
             let mut field = fields.get(name, now);
@@ -150,7 +152,9 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
 
 /// Replies with the values of the named fields, and applies `expiry` to them.
 fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -> Result {
-    let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.args.len());
+    let mut budget = call.shard.read_hash(call.key, Selection::Names(names), |it, _| {
+        ReplyBudget::for_names(&it, call.args.len())
+    })?;
     update_each_field(call, names, |reply, field| budget.write_value(reply, field).map(|()| expiry))
 }
 
@@ -214,23 +218,28 @@ pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, pairs) = split_fields(&call.args[2..], 2)?;
     let SetOptions { key_must_exist, fields_must_exist, expiry } = parse_set_options(options, now)?;
     let (pairs, _) = pairs.as_chunks::<2>();
-    let fields = call.shard.read_hash(call.key)?;
-    let has_field = |name: &[u8]| fields.get(name, now).is_some();
-    let all_fields_are = |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
-    let holds = key_must_exist.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
-        && fields_must_exist.is_none_or(all_fields_are);
-    if holds {
-        let edit = |&[name, value]: &[_; 2]| {
-            let expires_at = match expiry.unwrap_or(Expiry::Never) {
-                Expiry::Keep => fields.get(name, now).and_then(|field| field.expires_at),
-                expiry => expiry.resolve(now, None),
+    let names: SmallVec<[_; 4]> = pairs.iter().map(|[name, _]| *name).collect();
+    let mut edits =
+        call.shard.read_hash(call.key, Selection::Names(&names), |fields, summary| {
+            let has_field = |name: &[u8]| fields.get(name, now).is_some();
+            let all_fields_are =
+                |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
+            let holds = key_must_exist
+                .is_none_or(|must_exist| must_exist == (live_count(fields, now, summary) > 0))
+                && fields_must_exist.is_none_or(all_fields_are);
+            let edit = |&[name, value]: &[_; 2]| {
+                let expires_at = match expiry.unwrap_or(Expiry::Never) {
+                    Expiry::Keep => fields.get(name, now).and_then(|field| field.expires_at),
+                    expiry => expiry.resolve(now, None),
+                };
+                let field = Field { name, value, expires_at };
+                if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
             };
-            let field = Field { name, value, expires_at };
-            if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
-        };
-        let mut edits = pairs.iter().map(edit).collect();
-        call.shard.edit_hash(call.key, &mut edits)?;
+            holds.then(|| pairs.iter().map(edit).collect())
+        })?;
+    if let Some(edits) = &mut edits {
+        call.shard.edit_hash(call.key, edits)?;
     }
-    call.reply.integer(holds.into());
+    call.reply.integer(edits.is_some().into());
     Ok(())
 }

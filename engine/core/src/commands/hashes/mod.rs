@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::smallvec;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::failure::{Failure, Result};
 use super::strings::{add_floats, len_to_i64, parse_float};
 use super::{KeyCall, integer, is_keyword, text};
+use crate::collections::hash::{POSITION_END, Selection, Summary, position};
 use crate::error::Error;
 use crate::glob;
 use crate::resp::{Protocol, Reply};
@@ -21,8 +21,8 @@ const FIELD_WORK: usize = 32;
 /// The work charged for each byte of a reply.
 const REPLY_BYTE_WORK: usize = 4;
 
-/// HSCAN returns a hash in pages of at least this many fields, and in at most `SCAN_PAGE_COUNT_MAX`
-/// pages.
+/// HSCAN returns a single value in pages of at least this many fields, and in at most
+/// `SCAN_PAGE_COUNT_MAX` pages.
 const SCAN_FIELD_COUNT_MIN: usize = 512;
 const SCAN_PAGE_COUNT_MAX: usize = 32;
 /// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_PER_BYTE` for
@@ -34,10 +34,13 @@ const MATCH_STEPS_PER_BYTE: u64 = 8;
 #[inline]
 fn reply_with_fields(
     call: &mut KeyCall<'_, '_>,
-    reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime) -> Result,
+    selection: Selection<'_>,
+    reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime, Option<Summary>) -> Result,
 ) -> Result {
     let (now, start_len) = (call.shard.now(), call.reply.buffer().len());
-    let result = reply(&mut call.reply, call.shard.read_hash(call.key)?, now);
+    let result = call.shard.read_hash(call.key, selection, |fields, summary| {
+        reply(&mut call.reply, fields, now, summary)
+    })?;
     call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     result
 }
@@ -94,8 +97,7 @@ pub(super) fn set_many(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HSETNX key field value`
 pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
-    let now = call.shard.now();
-    if call.shard.read_hash(call.key)?.get(call.args[2], now).is_some() {
+    if call.shard.read_field(call.key, call.args[2], |field| field.is_some())? {
         call.reply.integer(0);
         return Ok(());
     }
@@ -112,51 +114,51 @@ pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HGET key field`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
-    let now = call.shard.now();
-    let field = call.shard.read_hash(call.key)?.get(call.args[2], now);
-    call.reply.bulk_or_null(field.map(|field| field.value));
-    Ok(())
+    let reply = |field: Option<Field<'_>>| call.reply.bulk_or_null(field.map(|it| it.value));
+    Ok(call.shard.read_field(call.key, call.args[2], reply)?)
 }
 
 /// `HMGET key field [field ...]`
 pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
     let names = &call.args[2..];
-    reply_with_fields(call, |reply, fields, now| {
+    reply_with_fields(call, Selection::Names(names), |reply, fields, now, _| {
         let mut budget = ReplyBudget::for_names(&fields, names.len());
         reply.array(names.len());
         names.iter().try_for_each(|name| budget.write_value(reply, fields.get(name, now)))
     })
 }
 
-fn reply_number(
-    call: &mut KeyCall<'_, '_>,
-    number: impl FnOnce(Fields<'_>, WallTime) -> usize,
-) -> Result {
-    let now = call.shard.now();
-    call.reply.integer(len_to_i64(number(call.shard.read_hash(call.key)?, now)));
+fn reply_number(call: &mut KeyCall<'_, '_>, number: impl FnOnce(Field<'_>) -> usize) -> Result {
+    let number = call.shard.read_field(call.key, call.args[2], |field| field.map_or(0, number))?;
+    call.reply.integer(len_to_i64(number));
     Ok(())
+}
+
+fn live_count(fields: Fields<'_>, now: WallTime, summary: Option<Summary>) -> usize {
+    summary.map_or_else(|| fields.live_count(now), |it| it.live_count)
 }
 
 /// `HEXISTS key field`
 pub(super) fn exists(call: &mut KeyCall<'_, '_>) -> Result {
-    let name = call.args[2];
-    reply_number(call, |fields, now| fields.get(name, now).is_some().into())
+    reply_number(call, |_| 1)
 }
 
 /// `HLEN key`
 pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_number(call, |fields, now| fields.live_count(now))
+    reply_with_fields(call, Selection::Names(&[]), |reply, fields, now, summary| {
+        reply.integer(len_to_i64(live_count(fields, now, summary)));
+        Ok(())
+    })
 }
 
 /// `HSTRLEN key field`
 pub(super) fn value_len(call: &mut KeyCall<'_, '_>) -> Result {
-    let name = call.args[2];
-    reply_number(call, |fields, now| fields.get(name, now).map_or(0, |field| field.value.len()))
+    reply_number(call, |field| field.value.len())
 }
 
 /// `HGETALL key`
 pub(super) fn get_all(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_with_fields(call, |reply, fields, now| {
+    reply_with_fields(call, Selection::All, |reply, fields, now, _| {
         reply.map(fields.live_count(now));
         for field in fields.live(now) {
             reply.bulk(field.name);
@@ -167,7 +169,7 @@ pub(super) fn get_all(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn reply_list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
-    reply_with_fields(call, |reply, fields, now| {
+    reply_with_fields(call, Selection::All, |reply, fields, now, _| {
         reply.array(fields.live_count(now));
         fields.live(now).for_each(|field| reply.bulk(part(field)));
         Ok(())
@@ -195,16 +197,16 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HINCRBYFLOAT key field increment`
 pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
-    let (name, delta, now) = (call.args[2], call.args[3], call.shard.now());
+    let (name, delta) = (call.args[2], call.args[3]);
     parse_float(delta).ok_or_else(|| match text(delta).parse().map(f64::is_infinite) {
         Ok(true) => Failure::text("ERR value is NaN or Infinity"),
         _ => Failure::NotAFloat,
     })?;
-    let field = call.shard.read_hash(call.key)?.get(name, now);
-    let current = field.map_or(&b"0"[..], |field| field.value);
-    parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
-    let sum = add_floats(current, delta)?;
-    let expires_at = field.and_then(|field| field.expires_at);
+    let (sum, expires_at) = call.shard.read_field(call.key, name, |field| {
+        let current = field.map_or(&b"0"[..], |field| field.value);
+        parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
+        add_floats(current, delta).map(|sum| (sum, field.and_then(|it| it.expires_at)))
+    })??;
     let edit = Edit::Set(Field { name, value: sum.as_bytes(), expires_at });
     call.shard.edit_hash(call.key, &mut smallvec![edit])?;
     call.reply.bulk(sum.as_bytes());
@@ -249,43 +251,51 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
     let options = parse_random(&call.args[2..])?;
     let mut budget = ReplyBudget::for_call(call);
     let mut rng = call.shard.fork_rng();
-    reply_with_fields(call, |reply, fields, now| {
-        let len = fields.live_count(now);
-        // Fields can be indexed in place unless some have expired.
-        let live: Option<Vec<_>> =
-            (len < fields.stored_count()).then(|| fields.live(now).collect());
-        let field_at =
-            |index| live.as_ref().map_or_else(|| fields.field_at(index), |live| live[index]);
-        let Some(RandomOptions { count, has_values }) = options else {
-            reply.bulk_or_null((len > 0).then(|| field_at(rng.usize(..len)).name));
-            return Ok(());
-        };
-        let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-        let indexes: Vec<usize> = if count < 0 && len > 0 {
-            // Reject an excessive count before allocating its indexes.
-            budget.clone().charge(sample_size.saturating_mul(FIELD_WORK))?;
-            std::iter::repeat_with(|| rng.usize(..len)).take(sample_size).collect()
-        } else if sample_size >= len {
-            (0..len).collect()
-        } else {
-            sample_distinct(&mut rng, len, sample_size)
-        };
-        let is_nested = has_values && reply.protocol() == Protocol::Resp3;
-        reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
-        for field in indexes.into_iter().map(field_at) {
-            if count < 0 {
-                budget.charge(field.name.len() + if has_values { field.value.len() } else { 0 })?;
+    let count = options.as_ref().map_or(1, |it| it.count.unsigned_abs());
+    reply_with_fields(
+        call,
+        Selection::Sample { seed: rng.u64(..), count },
+        |reply, fields, now, summary| {
+            let len = fields.live_count(now);
+            // Fields can be indexed in place unless some have expired.
+            let live: Option<Vec<_>> =
+                (len < fields.stored_count()).then(|| fields.live(now).collect());
+            let field_at =
+                |index| live.as_ref().map_or_else(|| fields.field_at(index), |live| live[index]);
+            let Some(RandomOptions { count, has_values }) = options else {
+                reply.bulk_or_null((len > 0).then(|| field_at(rng.usize(..len)).name));
+                return Ok(());
+            };
+            let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+            let indexes: Vec<usize> =
+                if count < 0 && len > 0 && summary.is_none_or(|it| it.live_count == len) {
+                    // Reject an excessive count before allocating its indexes.
+                    budget.clone().charge(sample_size.saturating_mul(FIELD_WORK))?;
+                    std::iter::repeat_with(|| rng.usize(..len)).take(sample_size).collect()
+                } else if sample_size >= len {
+                    (0..len).collect()
+                } else {
+                    sample_distinct(&mut rng, len, sample_size)
+                };
+            let is_nested = has_values && reply.protocol() == Protocol::Resp3;
+            reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
+            for field in indexes.into_iter().map(field_at) {
+                if count < 0 {
+                    budget.charge(
+                        field.name.len() + if has_values { field.value.len() } else { 0 },
+                    )?;
+                }
+                if is_nested {
+                    reply.array(2);
+                }
+                reply.bulk(field.name);
+                if has_values {
+                    reply.bulk(field.value);
+                }
             }
-            if is_nested {
-                reply.array(2);
-            }
-            reply.bulk(field.name);
-            if has_values {
-                reply.bulk(field.value);
-            }
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
 }
 
 /// The options of HSCAN.
@@ -316,41 +326,53 @@ fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 ///
 /// An index would shift whenever a field is added or removed. The cursor is therefore a position in
-/// the space of 32-bit name hashes, and each call examines all names. A field that exists
-/// throughout the scan is returned exactly once.
+/// the space of 32-bit name hashes. A field that exists throughout the scan is
+/// returned exactly once.
 pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
-    const END: u64 = 1 << 32;
     let cursor = text(call.args[2]).parse::<u64>();
     let cursor = cursor.map_err(|_| Failure::text("ERR invalid cursor"))?;
     let options = &call.args[3..];
     let budget = call.shard.budget().clone();
-    reply_with_fields(call, |reply, fields, now| {
-        let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
-        let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
-        let end =
-            cursor.saturating_add(END.div_ceil(page_count.clamp(1, SCAN_PAGE_COUNT_MAX) as u64));
-        let is_single_page = cursor == 0 && end >= END;
-        let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
-        let is_in_page = |name: &[u8]| (cursor..end).contains(&(xxh3_64(name) >> 32));
-        let too_slow = "ERR matching the fields against this pattern takes too long";
-        for field in fields.live(now).filter(|it| is_single_page || is_in_page(it.name)) {
-            steps += MATCH_STEPS_PER_BYTE * field.name.len() as u64;
-            let matches = |pattern: &[u8]| glob::matches_within(pattern, field.name, &mut steps);
-            if scan.pattern.map_or(Some(true), matches).ok_or_else(|| Failure::text(too_slow))? {
-                matched.push(field);
+    let count = parse_scan(options).map_or(0, |scan| scan.count).clamp(10, 100_000);
+    reply_with_fields(
+        call,
+        Selection::Page { from: cursor, count },
+        |reply, fields, now, summary| {
+            let scan =
+                parse_scan(if live_count(fields, now, summary) == 0 { &[] } else { options })?;
+            let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
+            let width = POSITION_END.div_ceil(page_count.clamp(1, SCAN_PAGE_COUNT_MAX) as u64);
+            let end = summary.map_or(cursor.saturating_add(width), |it| it.page_end);
+            let is_single_page = cursor == 0 && end >= POSITION_END;
+            let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
+            let is_in_page = |name: &[u8]| (cursor..end).contains(&position(name));
+            let too_slow = "ERR matching the fields against this pattern takes too long";
+            for field in fields.live(now).filter(|it| is_single_page || is_in_page(it.name)) {
+                steps += MATCH_STEPS_PER_BYTE * field.name.len() as u64;
+                let matches =
+                    |pattern: &[u8]| glob::matches_within(pattern, field.name, &mut steps);
+                if scan
+                    .pattern
+                    .map_or(Some(true), matches)
+                    .ok_or_else(|| Failure::text(too_slow))?
+                {
+                    matched.push(field);
+                }
             }
-        }
-        let match_work = usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0);
-        budget.add(FIELD_WORK * fields.stored_count() + match_work);
-        reply.array(2);
-        reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
-        reply.array(if scan.has_values { 2 * matched.len() } else { matched.len() });
-        for field in matched {
-            reply.bulk(field.name);
-            if scan.has_values {
-                reply.bulk(field.value);
+            let match_work = usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0);
+            budget.add(FIELD_WORK * fields.stored_count() + match_work);
+            reply.array(2);
+            reply.bulk(
+                itoa::Buffer::new().format(if end >= POSITION_END { 0 } else { end }).as_bytes(),
+            );
+            reply.array(if scan.has_values { 2 * matched.len() } else { matched.len() });
+            for field in matched {
+                reply.bulk(field.name);
+                if scan.has_values {
+                    reply.bulk(field.value);
+                }
             }
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
 }
