@@ -39,6 +39,7 @@ pub mod gated;
 pub mod model;
 pub mod network;
 pub mod node;
+pub mod pages;
 pub mod process;
 pub mod program;
 pub mod redis;

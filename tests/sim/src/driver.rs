@@ -43,6 +43,7 @@ pub(crate) enum Call {
     Delete,
     Transfer([usize; 2]),
     Audit,
+    Collection(u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -407,6 +408,7 @@ impl Job for SimulatedCall {
                 shard.set_with(&self.key, value, &options).map(|_| None)
             }
             Call::Transfer(accounts) => transfers::transfer(shard, *accounts).map(|()| None),
+            Call::Collection(seed) => crate::collections::run(shard, *seed).map(|()| None),
             Call::Audit => transfers::audit(shard).map(Some),
             Call::Delete => shard.delete(&self.key).map(|existed| existed.then(Vec::new)),
         });
@@ -431,7 +433,9 @@ impl Job for SimulatedCall {
         let found = outcome.and_then(|()| found.expect("a successful job has run"));
         let result = found.map(|found| match call {
             Call::Get | Call::Audit => CallResult::Found(version, found),
-            Call::Set { .. } | Call::Transfer(_) => CallResult::Written(version),
+            Call::Set { .. } | Call::Transfer(_) | Call::Collection(_) => {
+                CallResult::Written(version)
+            }
             Call::Delete => CallResult::Deleted(version, found.is_some()),
         });
         completions.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));

@@ -291,7 +291,7 @@ impl Operation {
 /// its own field and the result is the sum of all fields, so dropping another client's field shows
 /// up as a lost increment.
 pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
-    if value_type == ValueType::String {
+    if value_type != ValueType::Hash {
         return value.to_vec();
     }
     let sum: u64 = Fields::new(value).live(WallTime::EPOCH).map(|it| parse_counter(it.value)).sum();

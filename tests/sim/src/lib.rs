@@ -28,6 +28,7 @@
 //! | `majority` | checks that a majority makes progress without the other nodes |
 //! | `membership` | membership changes |
 //! | `cuts`, `failover` | tests of specific faults |
+//! | `collections` | a collection with pages |
 //! | `transfers` | transactions over one hash tag |
 //! | `clients`, `history` | client operations and their results |
 //! | `linear` | the linearizability checker |
@@ -41,6 +42,7 @@
 mod backup;
 mod bit_rot;
 mod clients;
+mod collections;
 #[cfg(test)]
 mod cuts;
 mod driver;

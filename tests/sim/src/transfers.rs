@@ -12,6 +12,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::Shard;
 
+use crate::collections;
 use crate::driver::{Call, CallResult};
 use crate::effect::Completion;
 use crate::event::Event;
@@ -74,6 +75,10 @@ pub(super) struct Bank {
     pending_audits: BTreeMap<u64, Instant>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
     pub(super) audits: Vec<Audit>,
+    has_collection: bool,
+    /// The calls on the collection that succeeded, and those that found it damaged.
+    pub(super) intact_count: u64,
+    pub(super) damaged_count: u64,
 }
 
 impl Bank {
@@ -87,6 +92,9 @@ impl Bank {
             pending_audits: BTreeMap::new(),
             transfers: BTreeMap::new(),
             audits: Vec::new(),
+            has_collection: stream(seed, "collection").u8(..3) == 0,
+            intact_count: 0,
+            damaged_count: 0,
         }
     }
 
@@ -128,6 +136,10 @@ impl Bank {
     pub(super) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
         let Self { transfers, audits, pending_audits, .. } = self;
         match completion {
+            Completion::Call(result) if tag == collections::TAG => {
+                self.intact_count += u64::from(result.is_ok());
+                self.damaged_count += u64::from(result == Err(Error::Corrupt));
+            }
             Completion::Call(Ok(CallResult::Found(_, Some(text)))) => {
                 let balances =
                     text.split(|byte| *byte == b' ').map(Some).map(parse_balance).collect();
@@ -155,6 +167,11 @@ impl World {
             let pause = Duration::from_millis(self.bank.rng.u64(..self.bank.pause_millis_max));
             let (node, call) = (self.bank.rng.usize(..self.nodes.len()), self.bank.draw_call());
             self.schedule(pause, Event::Bank);
+            if self.bank.has_collection && self.nodes[node].is_available() {
+                let (now, call) = (self.node_now(node), Call::Collection(self.bank.rng.u64(..)));
+                let key = collections::KEY.clone();
+                self.process_mut(node).call(now, collections::TAG, key, call, Level::Quorum);
+            }
             self.call_bank(node, call);
         }
     }

@@ -22,6 +22,7 @@ mod leases;
 mod messages;
 mod once;
 mod ordering;
+mod pages;
 mod pre_auth;
 mod readiness;
 mod recovery;

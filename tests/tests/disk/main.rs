@@ -12,6 +12,7 @@ mod idle;
 mod interval;
 mod kill_rounds;
 mod offline;
+mod pages;
 mod persistence;
 mod segments;
 mod snapshots;

@@ -16,6 +16,7 @@ mod memory;
 mod messages;
 mod moves;
 mod observability;
+mod pages;
 mod permissions;
 mod pipelines;
 mod pre_auth;

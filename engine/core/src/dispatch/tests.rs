@@ -249,9 +249,29 @@ fn error_does_not_blame_a_correct_clock() {
     trio.cores[0].with_replication(|it, shards| it.on_state(now, shards, state));
     for peer in &mut trio.cores[1..] {
         peer.with_replication(|it, _| {
-            it.advance_clock(Timestamp::from_wall(now.wall + Duration::from_secs(60)))
+            it.advance_clock(Timestamp::from_wall(now.wall + Duration::from_secs(60)));
         });
     }
     let errors = trio.run(Level::Quorum, &["INCR a", "INCR b", "INCR c", "INCR d"]);
     assert!(errors.contains("no leader") && !errors.contains("this node"), "{errors}");
+}
+
+#[test]
+fn leader_fetches_lost_pages_from_replicas() {
+    let mut trio = Trio::new();
+    trio.run(Level::Quorum, &[format!("HSET h f {}", "v".repeat(9_000))]);
+    let token = token_key().token(b"h");
+    let id = crate::collections::root::Id { token: token.0, serial: 0 };
+    let page = token_key().token(&id.page_key(0));
+    for core in &mut trio.cores {
+        if core.replication.as_ref().unwrap().leads(token) {
+            core.shards.by_token(token).purge_range(page, page, 100);
+        }
+    }
+    let hidden_count = |trio: &Trio| -> u64 {
+        trio.cores.iter().flat_map(|it| it.shards.iter()).map(|it| it.stats().hidden_count).sum()
+    };
+    assert_eq!(hidden_count(&trio), 5);
+    assert_eq!(trio.run(Level::One, &["HSTRLEN h f"]), ":9000\r\n");
+    assert_eq!(hidden_count(&trio), 6);
 }

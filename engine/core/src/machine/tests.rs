@@ -479,3 +479,22 @@ fn only_completely_sent_batches_are_answered() {
         assert!(!pair.cores[0].has_return_paths());
     }
 }
+
+#[test]
+fn busy_queue_rarely_allocates() {
+    let (mut core, mut out) = (core(0, None), Vec::new());
+    let [push, pop] = ["LPUSH b 0123456789abcdef", "RPOP b"].map(parse);
+    let header = header(push.0, b"b");
+    let mut run = |(command, args): &(&'static Command, Vec<&[u8]>)| {
+        out.clear();
+        let reply_to = ReplyTo::Core { core: 1, id: 0 };
+        let done = core.run(RequestHeader { command, ..header }, args, reply_to, &mut out);
+        assert_eq!(done.unwrap().result, PartOutcome::Reply);
+    };
+    (0..1_000).for_each(|_| run(&push));
+    let mut cycle = || [&push, &pop].into_iter().cycle().take(4_000).for_each(&mut run);
+    cycle();
+    // The store occasionally needs a new size class.
+    let count = allocation_counter::measure(cycle).count_total;
+    assert!(count < 100, "{count}");
+}

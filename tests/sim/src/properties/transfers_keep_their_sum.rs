@@ -1,7 +1,9 @@
 //! Every audit and every cluster backup finds balances that add up to zero. Each balance includes
 //! the transfers that were acknowledged earlier exactly once, and none that was rejected.
+//! The collection in the same slot is never damaged.
 
 use gridkv_cluster::{Instant, Version};
+use gridkv_core::collections::is_intact;
 
 use super::{flush_cutoff, majority};
 use crate::transfers::{ACCOUNT_COUNT, Audit, account, parse_balance};
@@ -17,9 +19,16 @@ pub(super) fn check(world: &mut World) {
     {
         return;
     }
+    assert_eq!(world.bank.damaged_count, 0, "a collection is damaged");
+    world.report.add("checked: calls on a collection", world.bank.intact_count);
     let mut audits = std::mem::take(&mut world.bank.audits);
     for backup in &world.backups.completed {
         let restored = backup.restore();
+        let read = |key: &[u8]| restored.get(key).map(|(_, value)| value.clone());
+        let root = read(&crate::collections::KEY).filter(|value| value != b"plain");
+        // A root that has outlasted a flush lacks pages until the sweep deletes it.
+        let is_checked = flush_cutoff(world) == Version::ZERO;
+        assert!(root.is_none_or(|it| !is_checked || is_intact(&it, read)), "a backup is torn");
         let balance = |number| parse_balance(restored.get(&account(number)).map(|(_, it)| &it[..]));
         audits.push(Audit {
             invoked_at: backup.started_at,

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::leader::Message;
-use gridkv_cluster::quorum::ReplicaState;
+use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_cluster::wire::message::{self, PeerRequestKind};
-use gridkv_cluster::{Instant, MemberId, NodeId, Now, mutation};
+use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp, mutation};
 use gridkv_core::dispatch::ReplicationOutput;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::shards::Layout;
@@ -20,13 +20,13 @@ use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::workload::Workload;
-use crate::driver::{Core, Effect};
+use crate::driver::{Call, Core, Effect};
 use crate::effect::Completion;
 use crate::history::wall_at;
 use crate::network::{REPLIES, REQUESTS, first_address, new_member};
 use crate::options::{Backend, Options};
 use crate::stream::stream;
-use crate::{TOKEN_SECRET, eprint_line, scale, store, trace};
+use crate::{TOKEN_SECRET, collections, eprint_line, scale, store, trace};
 
 /// Small, because a node issues no versions for twice this time after a restart.
 const DRIFT_MAX: Duration = Duration::from_millis(40);
@@ -324,6 +324,48 @@ impl Cluster {
 
     pub(super) fn start_operation(&mut self, node: usize) {
         self.drive(node, |core, now, workload| workload.start(now.at, node, core));
+    }
+
+    pub(super) fn use_collection(&mut self, node: usize) {
+        self.call_collection(node, |rng| Call::Collection(rng.u64(..)));
+    }
+
+    fn call_collection(&mut self, node: usize, draw: fn(&mut Rng) -> Call) {
+        let call = draw(&mut self.rng);
+        self.drive(node, |core, _, _| {
+            core.call(collections::TAG, &collections::KEY, call, Level::Quorum)
+        });
+    }
+
+    /// Flushes up to a recent time. Each node applies that when it learns of the topology.
+    pub(super) fn flush(&mut self, _: usize) {
+        if self.topologies.iter().all(|it| it.0.recovering.is_empty()) {
+            let timestamp = Timestamp::last_of(wall_at(self.now)).0;
+            self.change(&Change::Flush { timestamp, node: 1 });
+        }
+    }
+
+    /// Deletes the collection, and checks that no member keeps any page.
+    pub(super) fn reclaim_pages(&mut self, timeout: Duration) {
+        let end = self.now + timeout;
+        self.drops_repairs = false;
+        loop {
+            let members: Vec<_> =
+                self.topology().members.iter().map(|it| usize::from(it.node().0) - 1).collect();
+            self.call_collection(members[0], |_| Call::Delete);
+            self.run_until(self.now + Duration::from_secs(1), |_| false);
+            let mut count = 0;
+            for node in members {
+                self.drive(node, |core, now, _| {
+                    count += core.stores_mut().map(|(_, it)| it.stats().hidden_count).sum::<u64>();
+                    core.start_anti_entropy(now.at);
+                });
+            }
+            if count == 0 {
+                return;
+            }
+            assert!(self.now < end, "{count} pages are never reclaimed");
+        }
     }
 
     pub(super) fn learn_topology(&mut self, node: usize) {

@@ -19,6 +19,8 @@ use crate::stream::stream;
 use crate::{Failure, RunSummary, eprint_line, panic_message};
 
 const STEP_COUNT: usize = 1_500;
+/// One in this many seeds runs the workload of [`crate::collections`] instead, with flushes.
+const COLLECTION_PERIOD: u64 = 5;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An action on a random node, with its greatest frequency per 1,000 steps.
@@ -57,13 +59,18 @@ pub fn run(seed: u64) -> Result<RunSummary, Failure> {
 
 fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
-    let mut actions = ACTIONS;
+    let mut actions = ACTIONS.to_vec();
+    let has_collection = seed % COLLECTION_PERIOD == COLLECTION_PERIOD - 1;
+    if has_collection {
+        actions[0].0 = Cluster::use_collection;
+        actions.push((Cluster::flush, 5));
+    }
     for (index, (_, permille)) in actions.iter_mut().enumerate() {
         let is_enabled = index < REQUIRED_ACTION_COUNT || rng.u8(..3) > 0;
         *permille = if is_enabled { rng.u32(*permille / 4..=*permille) } else { 0 };
     }
     for _ in 0..STEP_COUNT {
-        for (action, permille) in actions {
+        for &(action, permille) in &actions {
             if rng.u32(..1_000) < permille {
                 let node = rng.usize(..cluster.node_count());
                 action(&mut cluster, node);
@@ -73,6 +80,11 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     }
     cluster.recover(RECOVERY_TIMEOUT);
     let mut report = Report::default();
+    if has_collection {
+        assert_eq!(cluster.workload.bank.damaged_count, 0, "a collection is damaged");
+        report.add("checked: calls on a collection", cluster.workload.bank.intact_count);
+        cluster.reclaim_pages(RECOVERY_TIMEOUT);
+    }
     cluster.workload.check(&mut report);
     for (name, count) in probe::take() {
         report.add(&format!("probe: {name}"), count);
@@ -89,6 +101,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     for name in [
         "checked: appends",
         "checked: audits",
+        "checked: calls on a collection",
         "probe: a batch is adopted",
         "probe: a leader fetches keys",
     ] {

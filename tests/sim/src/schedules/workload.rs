@@ -61,7 +61,7 @@ pub(super) struct Workload {
     read_percent: u8,
     pub(super) ignores_results: bool,
     operations: Vec<Operation>,
-    bank: Bank,
+    pub(super) bank: Bank,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }

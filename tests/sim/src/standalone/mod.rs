@@ -95,7 +95,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "pub/sub: subscribers MissedMessages",
     ];
     let errors = ["errors: DISKFULL", "errors: MISCONF", "errors: UNKNOWN"];
-    let checks = ["isolation", "order", "renames", "scans", "snapshots"];
+    let checks = ["isolation", "lists", "order", "renames", "scans", "snapshots"];
     let checks = checks.map(|property| format!("checked: {property}"));
     for name in events.into_iter().chain(errors).chain(checks.iter().map(String::as_str)) {
         assert!(report.get(name) >= seed_count / 100, "too few {name}:\n{report}");

@@ -28,6 +28,9 @@ const FILLER: &str = "filler-";
 // The scripts use tabs, because spaces separate the arguments of a command line.
 const APPEND_ALL: &str =
     "for\t_,key\tin\tipairs(KEYS)do\tredis.call('append',key,ARGV[1])end\treturn\t1";
+const APPEND_UNDECLARED: &str =
+    "for\ti=2,#ARGV\tdo\tredis.call('append',ARGV[i],ARGV[1])end\treturn\t1";
+const READ_UNDECLARED: &str = "return\tredis.call('mget',unpack(ARGV))";
 const READ_ALL: &str = "return\tredis.call('mget',unpack(KEYS))";
 
 /// Returns the keys of a group, of which there are two to four.
@@ -116,6 +119,7 @@ pub(super) async fn run_client(client: Connection) {
             80..83 => drop(
                 client.pipeline(&[format!("SET ballast-{} {:03000}", client.random(8), 0)]).await,
             ),
+            83..91 => client.use_lists().await,
             _ => client.read(keys).await,
         }
     }
@@ -164,7 +168,11 @@ impl Connection {
 
     async fn append(&self, keys: &[String]) {
         let number = self.begin(keys, Action::Append);
-        let reply = match self.random(3) {
+        let reply = match self.random(4) {
+            3 => {
+                let (declared, all) = (&keys[self.random(keys.len())], keys.join(" "));
+                self.command(format!("EVAL {APPEND_UNDECLARED} 1 {declared} {number}, {all}")).await
+            }
             0 => {
                 let line = format!("EVAL {APPEND_ALL} {} {} {number},", keys.len(), keys.join(" "));
                 self.command(line).await
@@ -260,7 +268,8 @@ impl Connection {
 
     async fn read(&self, keys: &[String]) {
         let (number, all) = (self.begin(keys, Action::Read(Vec::new())), keys.join(" "));
-        let reply = match self.random(3) {
+        let reply = match self.random(4) {
+            3 => self.atomic(&format!("EVAL_RO {READ_UNDECLARED} 0 {all}"), None).await,
             0 => self.atomic(&format!("MGET {all}"), Some(self.random(1_000))).await,
             1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
             _ => Some(self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await),
@@ -293,6 +302,29 @@ impl Connection {
             let number = node.history.begin(self.id, &found, Action::Read(Vec::new()));
             node.history.complete_read(number, Action::Read(lists));
         }
+    }
+
+    /// Changes lists with pages on several cores, and checks that they stay readable.
+    async fn use_lists(&self) {
+        let [a, b] = [(); 2].map(|()| ["one", "two", "{two}.", "three"][self.random(4)]);
+        let push = format!("LPUSH {a} {}", [600, 900, 1_100].map(|len| "x".repeat(len)).join(" "));
+        let change = match self.random(6) {
+            0 => format!("RENAME {a} {b}"),
+            1 => format!("COPY {a} {b} REPLACE"),
+            2 => format!("PEXPIRE {a} {}", self.random(5)),
+            3 => format!("EVAL return(redis.call('rpoplpush',unpack(ARGV))) 0 {a} {b}"),
+            _ => format!("LMOVE {a} {b} RIGHT LEFT"),
+        };
+        let reads = [a, b].map(|key| format!("LRANGE {key} 0 -1"));
+        let lines = [push, format!("LTRIM {a} 0 7"), change, reads[1].clone()];
+        let mut replies = vec![self.exec(&lines, Vec::new()).await];
+        replies.extend(self.pipeline(&reads).await);
+        let damaged = Value::Error(Failure::from(Error::Corrupt).to_string().into());
+        for reply in replies {
+            let parts = if let Value::Array(parts) = reply { parts } else { vec![reply] };
+            assert!(!parts.contains(&damaged), "a collection is damaged");
+        }
+        self.node().report.count("checked: lists");
     }
 
     /// Renames one of two keys to the other, then counts how many of them exist.

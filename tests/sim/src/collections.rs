@@ -1,0 +1,69 @@
+//! A collection with pages that clients change, read, expire, delete and overwrite.
+//!
+//! Its metadata is a checksum of its entries, so any read detects a torn change. The key has no
+//! hash tag, which lets plain writes replace it, but shares the slot of [`crate::transfers`].
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::Slot;
+use gridkv_core::collections::{Collection, Direction, Kind};
+use gridkv_core::error::Error;
+use gridkv_core::shard::Shard;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The tag of all calls on the collection.
+pub(super) const TAG: u64 = u64::MAX;
+
+pub(super) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut keys = (0..u32::MAX).map(|number| format!("tree-{number}").into_bytes());
+    keys.find(|key| Slot::for_key(key) == Slot::for_key(b"bank")).expect("every slot has keys")
+});
+
+/// Runs the operation that `seed` selects.
+pub(super) fn run(shard: &mut Shard, seed: u64) -> Result<(), Error> {
+    let (key, rng) = (shard.key(&KEY), &mut Rng::with_seed(seed));
+    match rng.u8(..20) {
+        0 => shard.delete(&KEY).map(drop),
+        1..3 => shard.set(&KEY, b"plain"),
+        _ if shard.collection_kind(key)?.is_none() => {
+            shard.replace_collection(key, Kind::List, |list| change(list, rng))
+        }
+        3..10 => shard.read_collection(key, Kind::List, audit),
+        _ => shard.update_collection(key, Kind::List, |list| change(list, rng)),
+    }
+}
+
+fn checksum(list: &Collection<'_>) -> u64 {
+    list.meta().try_into().map_or(0, u64::from_le_bytes)
+}
+
+fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Error> {
+    let mut sum = checksum(list);
+    for _ in 0..if list.exists() { 2 } else { 6 } {
+        let rank = rng.u64(..=list.len(0));
+        let is_full = rng.u64(..20) < list.len(0);
+        if let Some((_, value)) = list.at(0, rank)?.filter(|_| is_full) {
+            sum ^= xxh3_64(value);
+            list.remove_range(0, rank..rank + 1)?;
+        } else {
+            let value = vec![rng.u8(..); rng.usize(..1_200)];
+            sum ^= xxh3_64(&value);
+            list.insert_at(0, rank, &value)?;
+        }
+    }
+    list.set_meta(&sum.to_le_bytes());
+    list.set_expiry((rng.u8(..8) == 0).then(|| list.now() + Duration::from_millis(rng.u64(..300))));
+    Ok(())
+}
+
+fn audit(list: &mut Collection<'_>) -> Result<(), Error> {
+    let mut sum = checksum(list);
+    list.visit(0, 0..u64::MAX, Direction::Forward, |_, value| {
+        sum ^= xxh3_64(value);
+        true
+    })?;
+    assert_eq!(sum, 0, "a collection returns wrong entries");
+    Ok(())
+}

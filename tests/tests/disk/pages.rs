@@ -1,0 +1,104 @@
+//! Collections with pages in disk-backed stores.
+
+use std::path::Path;
+
+use gridkv_tests::client::{Client, encode_line};
+use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
+use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::pages::{assert_members, element, fill};
+use gridkv_tests::program::{Program, run_cli};
+use gridkv_tests::wait_for;
+use rustix::process::Signal;
+
+fn start(data: &Path, storage: &str) -> (Program, Client) {
+    let options = "--cores 2 --segment 4MiB --cache 1MiB --max-memory 4MiB --durability commit";
+    let arguments =
+        ["--storage", storage, "--data", utf8(data)].into_iter().chain(options.split(' '));
+    let program = Program::start(&arguments.collect::<Vec<_>>());
+    let client = program.connect();
+    (program, client)
+}
+
+fn kill(mut program: Program) {
+    program.signal(Signal::KILL);
+    program.wait();
+}
+
+fn check_kills(storage: &str) {
+    let (_root, data) = temp_path("data");
+    let (program, mut client) = start(&data, storage);
+    fill(&mut client, "ZADD z", 0..3_000, 1_000);
+    assert!(program.metric("gridkv_payload_bytes") > 5 << 20, "the set exceeds the memory limit");
+    let add = |it| encode_line(&format!("ZADD z {it} {}", element(it, 1_000)));
+    client.send_raw(&(3_000..3_300).flat_map(add).collect::<Vec<_>>());
+    (0..20).for_each(|_| assert_eq!(client.reply_text(), "1"));
+    kill(program);
+
+    let (program, mut client) = start(&data, storage);
+    let count = client.cmd_text("ZCARD z").parse().expect("the reply is a number");
+    assert!(count >= 3_020, "{count}");
+    assert_eq!(client.cmd_text(&format!("ZRANK z {}", element(2_999, 1_000))), "2999");
+    assert_members(&mut client, "ZRANGE z 0 -1", 0..count, 1_000);
+    assert_eq!(client.cmd_text("DEL z"), "1");
+    kill(program);
+
+    let (program, _) = start(&data, storage);
+    wait_for("the pages are deleted", || program.metric("gridkv_payload_bytes") == 0);
+}
+
+#[test]
+fn file_survives_kills_during_splits_and_sweeps() {
+    check_kills("file");
+}
+
+#[test]
+fn lsm_survives_kills_during_splits_and_sweeps() {
+    check_kills("lsm");
+}
+
+#[test]
+fn pages_survive_a_snapshot_and_resharding() {
+    let (root, data) = temp_path("data");
+    let copy = root.path().join("copy");
+    let node = Node::open(on_disk(SHAPES[1], &data));
+    fill(&mut node.connect(), "RPUSH l", 0..500, 100);
+    let snapshot = node.blocking().snapshot(None).unwrap().path;
+    assert_eq!(restore(&snapshot, &copy, 5), 1);
+    let node = Node::open(reopened(2, &copy));
+    assert_members(&mut node.connect(), "LRANGE l 0 -1", 0..500, 100);
+    node.connect().cmd("PEXPIRE l 1");
+    wait_for("the pages are deleted", || node.blocking().stats().unwrap().hidden_count == 0);
+}
+
+#[test]
+fn check_names_a_damaged_collection() {
+    let (_root, data) = temp_path("data");
+    let node = Node::open(on_disk(SHAPES[0], &data));
+    fill(&mut node.connect(), "RPUSH l", 0..100, 2_000);
+    fill(&mut node.connect(), "ZADD z", 0..300, 50);
+    node.stop();
+    let check = || run_cli(&["check", "--data", utf8(&data)]);
+    check().assert_success();
+    for path in wal_files(&data) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        let victim = element(57, 2_000);
+        if let Some(at) = bytes.windows(victim.len()).position(|it| it == victim.as_bytes()) {
+            bytes[at] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    let report = check().stdout;
+    assert!(report.contains("damaged collection \"l\"") && !report.contains("\"z\""), "{report}");
+}
+
+#[test]
+fn change_of_a_large_hash_writes_little() {
+    let (_root, data) = temp_path("data");
+    let program = Program::on_disk(&data, "--cores 1 --durability commit");
+    let mut client = program.connect();
+    fill(&mut client, "HSET h", 0..10_000, 100);
+    let before = program.metric("gridkv_log_written_bytes_total");
+    (0..20).for_each(|it| assert_eq!(client.cmd_text(&format!("HINCRBY h new{it} 1")), "1"));
+    let bytes = (program.metric("gridkv_log_written_bytes_total") - before) / 20;
+    assert!(bytes <= 16 << 10, "{bytes}");
+}

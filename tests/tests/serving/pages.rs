@@ -1,0 +1,139 @@
+//! Collections with pages on a standalone node, and scripts with undeclared keys.
+
+use std::collections::BTreeSet;
+
+use gridkv_core::resp::Value;
+use gridkv_tests::checks::check_watch_of_expiring_field;
+use gridkv_tests::client::{flatten, items, scan_with, text};
+use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::pages::{assert_members, element, fill};
+use gridkv_tests::wait_for;
+
+fn wait_for_sweep(node: &Node) {
+    wait_for("the pages are deleted", || {
+        node.blocking().stats().is_ok_and(|it| it.hidden_count == 0)
+    });
+}
+
+#[test]
+fn pages_follow_their_key_and_are_reclaimed() {
+    for node in Node::of_each_shape() {
+        let mut client = node.connect();
+        for removal in ["DEL l", "SET l x", "PEXPIRE l 1", "LTRIM l 1 0", "FLUSHALL"] {
+            client.cmd("DEL l");
+            fill(&mut client, "RPUSH l", 0..400, 600);
+            for key in node.key_per_shard().iter().map(String::as_str).chain(["{l}"]) {
+                client.cmd_ok(&format!("RENAME l {key}"));
+                assert_eq!(client.cmd_text(&format!("COPY {key} l")), "1");
+                assert_members(&mut client, &format!("LPOP {key} 400"), 0..400, 600);
+            }
+            assert_eq!(client.scan("TYPE list"), ["l"]);
+            assert!(client.cmd_text("MEMORY USAGE l").parse::<u64>().unwrap() > 240_000);
+            client.cmd("WATCH l");
+            client.cmd_ok("LSET l 200 changed");
+            assert_eq!(client.exec(&[&["LLEN", "l"]]), None);
+            client.cmd(removal);
+            wait_for_sweep(&node);
+        }
+    }
+}
+
+#[test]
+fn full_store_refuses_pushes_and_allows_pops() {
+    let node = Node::start_with(SHAPES[0], &[("max_memory", "2MiB")]);
+    let mut client = node.connect();
+    fill(&mut client, "RPUSH l", 0..3_500, 400);
+    client.cmd_ok("CONFIG SET maxmemory 1048576");
+    client.assert_error(&format!("RPUSH l a {}", element(0, 2_000)), "OOM");
+    (0..200).for_each(|it| assert_eq!(client.cmd_text("LPOP l"), element(it, 400)));
+    assert_members(&mut client, "LRANGE l 0 -1", 200..3_500, 400);
+}
+
+#[test]
+fn eviction_removes_few_and_whole_collections() {
+    let node = Node::start_with(SHAPES[0], &[("max_memory", "2MiB"), ("eviction", "lru")]);
+    let mut client = node.connect();
+    for number in 0..60 {
+        fill(&mut client, &format!("RPUSH {number}"), 0..100, 900);
+        assert!(client.scan("COUNT 1000").len() > number.min(12));
+    }
+    for key in client.scan("COUNT 1000") {
+        assert_members(&mut client, &format!("LRANGE {key} 0 -1"), 0..100, 900);
+    }
+}
+
+#[test]
+fn scripts_use_undeclared_keys_atomically() {
+    let add = "local id = redis.call('incr', KEYS[1]) redis.call('set', 'job:' .. id, id) \
+               redis.call('set', redis.call('time')[2] .. ':' .. math.random(), 1) \
+               return redis.call('rpush', 'queue', id .. string.rep(' ', 99)) - id";
+    let sum = "local sum = 0 for _, id in ipairs(redis.call('lrange', 'queue', 0, -1)) do \
+               sum = sum + (redis.call('get', 'job:' .. tonumber(id)) or 0) end return sum";
+    for node in Node::of_each_shape() {
+        std::thread::scope(|scope| {
+            for mut client in [(); 4].map(|()| node.connect()) {
+                let mut run = move || flatten(&client.call(&["EVAL", add, "1", "id"]));
+                scope.spawn(move || (0..25).for_each(|_| assert_eq!(run(), "0")));
+            }
+        });
+        assert_eq!(flatten(&node.connect().call(&["EVAL", sum, "0"])), "5050");
+    }
+}
+
+#[test]
+fn large_hash_behaves_like_a_small_one() {
+    let node = Node::on_two_cores();
+    let (mut client, mut rng) = (node.connect(), fastrand::Rng::with_seed(1));
+    fill(&mut client, "HSET h", 100..1_100, 20);
+    client.cmd("HSET small other 1");
+    let requests = [
+        "HSET # ? ? ? ?",
+        "HSETNX # ? ?",
+        "HDEL # ? ?",
+        "HMGET # ? ? ?",
+        "HINCRBY # ? ?",
+        "HSTRLEN # ?",
+        "HINCRBYFLOAT # ? ?.5",
+        "HEXPIREAT # 410244480? FIELDS 2 ? ?",
+        "HPERSIST # FIELDS 1 ?",
+        "HEXPIRETIME # FIELDS 2 ? ?",
+        "HGETDEL # FIELDS 2 ? ?",
+        "HSETEX # XX KEEPTTL FIELDS 1 ? ?",
+    ];
+    for _ in 0..1_000 {
+        let request = rng.choice(requests).unwrap().chars();
+        let request: String =
+            request.map(|it| if it == '?' { rng.digit(10) } else { it }).collect();
+        let [large, small] = ["h", "small"].map(|key| client.cmd(&request.replace('#', key)));
+        assert_eq!(large, small, "{request}");
+    }
+    let names: Vec<_> = items(&client.cmd("HKEYS h")).iter().map(text).collect();
+    let mut scanned = scan_with(|cursor| client.cmd(&format!("HSCAN h {cursor} NOVALUES")));
+    scanned.sort();
+    assert_eq!((&scanned, client.cmd_text("HLEN h")), (&names, names.len().to_string()));
+    let sample: BTreeSet<_> = items(&client.cmd("HRANDFIELD h 20")).iter().map(text).collect();
+    assert_eq!(sample.iter().filter(|it| names.contains(it)).count(), 20);
+    let Value::Bulk(payload) = client.cmd("DUMP h") else { panic!("DUMP has failed") };
+    client.call_ok(&[&b"RESTORE"[..], b"copy", b"0", &payload]);
+    assert_eq!(client.cmd("HGETALL copy"), client.cmd("HGETALL h"));
+    check_watch_of_expiring_field(&mut client);
+}
+
+#[test]
+fn large_hash_expires_with_its_last_field() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    fill(&mut client, "HSET h", 0..3, 5_000);
+    client.cmd("HEXPIREAT h 4102444800 FIELDS 3 0 1 2");
+    assert_eq!([client.cmd_text("TTL h"), client.cmd_text("TYPE h")], ["-1", "hash"]);
+    client.cmd("EXPIREAT h 4102444900");
+    client.cmd("HPEXPIRE h 1 FIELDS 1 0");
+    wait_for("a field expires", || client.cmd_text("HLEN h") == "2");
+    assert_eq!(
+        [client.cmd_text("EXPIRETIME h"), client.cmd_text("HKEYS h")],
+        ["4102444900", "1 2"]
+    );
+    client.cmd("HPEXPIRE h 1 FIELDS 2 1 2");
+    wait_for_sweep(&node);
+    assert_eq!(client.cmd_text("EXISTS h"), "0");
+}
