@@ -21,6 +21,8 @@ macro_rules! links {
 [gossip]: crate::guide::gossip
 [clients]: crate::guide::clients#transactions-scripts-notifications
 [hashes]: crate::guide::hashes
+[collections]: crate::guide::collections
+[hidden records]: crate::guide::backends
 [messages]: crate::guide::messages
 [operate]: crate::guide::operate#monitoring
 [durability]: crate::guide::operate#durability
@@ -142,6 +144,7 @@ chapters! {
     transports "../docs/transports.md"
     clients "../docs/clients.md"
     hashes "../docs/hashes.md"
+    collections "../docs/collections.md"
     messages "../docs/messages.md"
     embedding "../docs/embedding.md"
     benchmarking "../docs/benchmarking.md"
