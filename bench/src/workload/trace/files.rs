@@ -46,6 +46,9 @@ fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
                 builder.intern_key(&entry.key, Some(clamped_len(&value)), true);
             }
             Value::Hash(_) => builder.record_skipped("of type hash"),
+            Value::Collection(it) => {
+                builder.record_skipped(&format!("of type {}", it.kind().name()))
+            }
             Value::Other(kind) => builder.record_skipped(&format!("of type {kind}")),
         }
     }

@@ -1,6 +1,6 @@
 use std::io::Write as _;
 
-use gridkv_core::rdb::Writer;
+use gridkv_core::rdb::{Value, Writer};
 
 use crate::options::parse_measure;
 use crate::workload::{Generator, Partition, Workload};
@@ -84,8 +84,7 @@ fn header_names_operations_and_sizes() {
 fn dump_provides_keys_and_aof_provides_requests() {
     let (mut writer, mut file) = (Writer::default(), Vec::new());
     writer.begin(&mut file);
-    let record = gridkv::Versioned::new(b"12345".to_vec(), gridkv::Version::ZERO, None);
-    writer.entry(&mut file, b"k", &record, gridkv::WallTime::EPOCH);
+    writer.entry(&mut file, b"k", &Value::String(b"12345".to_vec()), None, gridkv::WallTime::EPOCH);
     writer.finish(&mut file);
     assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
     file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");
