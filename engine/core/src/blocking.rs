@@ -71,6 +71,7 @@ pub struct BlockingCommand {
     state: State,
     has_joined: bool,
     is_woken: bool,
+    is_paused: bool,
     /// True until an attempt has found nothing.
     is_untried: bool,
     /// The reply to give instead of waiting any longer.
@@ -115,6 +116,7 @@ impl BlockingCommand {
             state: State::Ready,
             has_joined: false,
             is_woken: false,
+            is_paused: false,
             is_untried: true,
             interruption: None,
         })
@@ -162,6 +164,11 @@ impl BlockingCommand {
         }
     }
 
+    /// Holds back further requests while `is_delayed` returns true for the command.
+    pub fn pause_if(&mut self, is_delayed: impl FnOnce(&Command) -> bool) {
+        self.is_paused = is_delayed(self.command);
+    }
+
     /// Returns the next step, or `None` until the next input.
     pub fn poll(&mut self) -> Option<Action> {
         match &mut self.state {
@@ -178,6 +185,7 @@ impl BlockingCommand {
                 self.has_joined = true;
                 return Some(Action::Join);
             }
+            _ if self.is_paused => return None,
             State::Waiting if !self.is_woken => return None,
             State::Waiting => self.is_woken = false,
             State::Ready => {}
@@ -282,6 +290,7 @@ mod tests {
             match *input {
                 "" => {}
                 "queue" => blocking.queue_first(),
+                "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
                 "wake" => blocking.wake(),
                 "timeout" => blocking.interrupt(None),
                 reply => blocking.on_reply(reply.replace('|', "\r\n").as_bytes()),
@@ -310,6 +319,11 @@ mod tests {
     #[test]
     fn queued_command_tries_once_before_its_timeout() {
         check(POP, &[("queue", "join"), ("", ""), ("timeout", POP), ("*-1|", "*-1|")]);
+    }
+
+    #[test]
+    fn pause_delays_a_retry() {
+        check(POP, &[&RETRYING[..3], &[("pause", ""), ("wake", ""), ("resume", POP)]].concat());
     }
 
     #[test]

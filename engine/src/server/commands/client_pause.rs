@@ -59,6 +59,7 @@ impl ServerCore {
     /// Ends the pause and serves the delayed requests.
     pub(crate) fn unpause(&mut self) {
         self.state.client_pause = None;
+        self.server.resume_blocked(&mut self.state);
         self.server.wake_stalled(&mut self.state);
     }
 }

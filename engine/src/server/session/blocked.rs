@@ -13,6 +13,7 @@ use gridkv_core::commands::{Command, text};
 use gridkv_core::pubsub::waiters::{Ticket, Waiter};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::resp::Reply;
+use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 use gridkv_net::ring::ConnectionId;
@@ -97,7 +98,10 @@ impl Session {
     /// Executes the actions of the blocking command, if there is one.
     fn advance_blocked(&mut self, state: &mut ServerState) {
         let Some(mut blocked) = self.blocked.take() else { return };
-        if self.is_eof || self.phase != Phase::Serving {
+        let is_closing = self.is_eof || self.phase != Phase::Serving;
+        let pause = state.client_pause.filter(|_| !is_closing);
+        blocked.command.pause_if(|command| pause.is_some_and(|it| it.delays(command)));
+        if is_closing {
             blocked.command.interrupt(Some("UNBLOCKED the connection is closing"));
         } else if !self.client.user.is_unrestricted()
             && let (command, args) = blocked.command.request()
@@ -179,12 +183,18 @@ impl Session {
     /// Ends the wait of a connection that is closing.
     #[inline]
     pub(in crate::server) fn unblock_if_closing(&mut self, state: &mut ServerState) {
-        if self.client.is_blocked && (self.is_eof || self.phase != Phase::Serving) {
+        if self.blocked.is_some() && (self.is_eof || self.phase != Phase::Serving) {
             self.advance_blocked(state);
+            // Pipelined requests may remain.
+            state.blocked.ready.extend(self.blocked.is_none().then_some(self.connection));
         }
     }
 
     fn join_queues(&mut self, state: &mut ServerState, blocked: &mut Blocked) {
+        if blocked.command.keys().iter().any(|key| key.len() > KEY_BYTES_MAX) {
+            let error = format!("ERR a key has at most {KEY_BYTES_MAX} bytes");
+            return blocked.command.interrupt(Some(&error));
+        }
         // A key is also stored in the queues and in the directory.
         let bytes = blocked.command.request().1.iter().map(|it| 3 * (it.len() + ENTRY_BYTES)).sum();
         if let Err(holder) = blocked.charge.add(bytes) {
@@ -250,6 +260,11 @@ impl Server {
             }
         }
         self.serve_blocked(state);
+    }
+
+    /// Continues the blocking commands after `CLIENT PAUSE`.
+    pub(crate) fn resume_blocked(&mut self, state: &mut ServerState) {
+        self.sessions.iter_mut().flatten().for_each(|it| it.notify_blocked(state, |_| {}));
     }
 
     /// Ends the wait of a client. Returns true if it is blocked on this core.
