@@ -65,7 +65,10 @@ OTHER_TYPES = """
     (SUNIONSTORE|SINTERSTORE|RPOPLPUSH|PFMERGE) key key
     (ZADD key 1 value|ZUNIONSTORE key 1 key|SORT key ALPHA STORE key|GEOADD key 1 2 value)
     (XADD key [IDMP p value] * f value|XGROUP CREATE key g 0 MKSTREAM|XREADGROUP GROUP g c STREAMS key >)
-    (XTRIM key MAXLEN ~ 0 LIMIT 500|XAUTOCLAIM key g d 0 0|LMPOP 1 key LEFT|SMOVE key key value|ZINCRBY key number value)
+    (RPUSH list value value|LMPOP 1 list LEFT|LMOVE list list LEFT RIGHT|SORT set ALPHA STORE list)
+    (SADD set value number|SPOP set 1|SMOVE set set value|ZINCRBY zset number value|ZUNIONSTORE zset 2 zset set)
+    XADD stream [MAXLEN ~ 0 LIMIT 500|MAXLEN 3] * field value
+    (XGROUP CREATE stream g 0 MKSTREAM|XREADGROUP GROUP g c [NOACK] STREAMS stream >|XAUTOCLAIM stream g d 0 0)
     VADD key VALUES 2 1 2 value
 """
 READS = {"list": "LRANGE key 0 -1", "set": "SMEMBERS key", "zset": "ZRANGE key 0 -1 WITHSCORES", "stream": "XINFO STREAM key FULL COUNT 0"}
@@ -142,6 +145,8 @@ class Server:
 
 def run_workload(server, rng, count, key_count):
     def fill(word):
+        if word in READS:
+            return f"{word}:{rng.randrange(key_count // 20 + 1)}"
         key = f"key:{rng.randrange(key_count)}"
         millis = rng.choice([rng.randint(1, SHORT_MILLIS_MAX), rng.randint(10**7, 10**9), rng.randint(10**7, 10**9)])
         choices = {
