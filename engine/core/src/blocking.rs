@@ -35,6 +35,8 @@ pub enum Action {
     Send(Transaction),
     /// Join the queues of [`BlockingCommand::keys`]. This happens at most once.
     Join,
+    /// Report to the queues that an attempt starts.
+    Retry,
     /// Report to the queues that an attempt has found nothing.
     Empty,
     /// Leave the queues and send this reply. The command is complete.
@@ -187,7 +189,10 @@ impl BlockingCommand {
             }
             _ if self.is_paused => return None,
             State::Waiting if !self.is_woken => return None,
-            State::Waiting => self.is_woken = false,
+            State::Waiting => {
+                (self.state, self.is_woken) = (State::Ready, false);
+                return Some(Action::Retry);
+            }
             State::Ready => {}
         }
         self.state = State::InFlight;
@@ -295,11 +300,11 @@ mod tests {
                 "timeout" => blocking.interrupt(None),
                 reply => blocking.on_reply(reply.replace('|', "\r\n").as_bytes()),
             }
-            let action =
-                std::iter::from_fn(|| blocking.poll()).find(|it| !matches!(it, Action::Empty));
+            let action = std::iter::from_fn(|| blocking.poll())
+                .find(|it| !matches!(it, Action::Empty | Action::Retry));
             let action = action.map(|action| match action {
                 Action::Send(request) => text(&request.args(0).join(&b' ')),
-                Action::Join | Action::Empty => "join".to_owned(),
+                Action::Join | Action::Empty | Action::Retry => "join".to_owned(),
                 Action::Reply(reply) => text(&reply).replace("\r\n", "|"),
             });
             assert_eq!(action.unwrap_or_default(), *expected, "after {input}");

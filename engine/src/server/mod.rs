@@ -15,6 +15,7 @@
 pub(crate) mod accept;
 pub(crate) mod admin;
 mod batch_sizer;
+mod blocked_state;
 pub(crate) mod commands;
 mod core_ports;
 pub(crate) mod driver;
@@ -359,7 +360,7 @@ impl Server {
     ) {
         let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
-        if reply_slot.sequence == session::blocked::ATTEMPT {
+        if reply_slot.sequence == blocked_state::ATTEMPT {
             session.on_attempt_reply(state, PartOutcome::Reply, &chunks.concat());
             return self.put_back(session);
         }

@@ -57,7 +57,7 @@ pub(crate) struct ServerState {
     pub(crate) client_pause: Option<ClientPause>,
     /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
-    pub(crate) blocked: super::session::blocked::BlockedClients,
+    pub(crate) blocked: super::blocked_state::BlockedClients,
     pub(crate) scripts: ScriptCache,
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) delay_logged_at: Option<Instant>,

@@ -20,7 +20,7 @@ fn waiters_are_served_in_order_of_arrival() {
         for key in node.key_per_shard() {
             let (pop, forward) =
                 (format!("BLPOP a {key} 0"), format!("BLMOVE {key} b LEFT LEFT 0"));
-            let mut waiters = block(&node, [&pop, &forward, &pop, "BRPOP b 0"]);
+            let mut waiters = block(&node, [&pop, &forward, &pop, "GRIDKV WITH one BRPOP b 0"]);
             waiters[0].send(&["PING"]);
             node.connect().cmd(&format!("RPUSH {key} 1 2 3"));
             let replies = waiters.each_mut().map(Client::reply_text);

@@ -4,8 +4,8 @@
 //!
 //! - Clients that compete for the same elements share a queue, in order of arrival. A change wakes
 //!   only the first. Readers of a stream consume nothing, so all of them are woken.
-//! - A client that reaches the front of a queue is woken, so a wake-up is never lost with a client
-//!   that leaves. A client that finds nothing keeps its place.
+//! - A client that reaches the front of a queue is woken unless the key is known to be empty, so a
+//!   wake-up is never lost with a client that leaves. A client that finds nothing keeps its place.
 //! - A new client queues behind the others without an attempt, unless the key has a backlog. Serving
 //!   a backlog through the queue would allow only one pop per round trip.
 //! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::blocking`].
@@ -56,20 +56,42 @@ pub struct Waiter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
+/// What a queue knows about its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Supply {
+    #[default]
+    Unknown,
+    /// The key has not changed since this client started an attempt.
+    Checking(Ticket),
+    Empty,
+}
+
 #[derive(Debug, Default)]
-struct WatchedKey {
-    queues: BTreeMap<Interest, BTreeMap<Ticket, Waiter>>,
-    /// True if a client has joined since the last [`Waiters::take_unused`].
-    is_recent: bool,
-    /// The number of clients that have left the front of a queue since the key was found empty.
+struct Queue {
+    waiters: BTreeMap<Ticket, Waiter>,
+    supply: Supply,
+    /// The number of clients that have reached the front since the key was found empty.
     streak: u32,
 }
 
+#[derive(Debug, Default)]
+struct WatchedKey {
+    queues: BTreeMap<Interest, Queue>,
+    /// True if a client has joined since the last [`Waiters::take_unused`].
+    is_recent: bool,
+}
+
 impl WatchedKey {
-    fn woken(&self, type_name: Option<&[u8]>) -> impl Iterator<Item = Waiter> {
-        let queues = self.queues.iter().filter(move |(interest, _)| interest.matches(type_name));
+    fn wake(&mut self, type_name: Option<&[u8]>) -> impl Iterator<Item = Waiter> {
+        let queues =
+            self.queues.iter_mut().filter(move |(interest, _)| interest.matches(type_name));
         queues.flat_map(|(interest, queue)| {
-            queue.values().copied().take(if *interest == Interest::Stream { usize::MAX } else { 1 })
+            queue.supply = Supply::Unknown;
+            queue.waiters.values().copied().take(if *interest == Interest::Stream {
+                usize::MAX
+            } else {
+                1
+            })
         })
     }
 }
@@ -95,17 +117,40 @@ impl Waiters {
 
     /// Returns true if a new client must let others go first on all of its keys.
     pub fn must_queue(&self, keys: &[&[u8]], interest: &Interest) -> bool {
-        let is_taken =
-            |it: &WatchedKey| it.streak < BACKLOG_STREAK_MIN && it.queues.contains_key(interest);
+        let is_taken = |key: &WatchedKey| {
+            key.queues.get(interest).is_some_and(|it| it.streak < BACKLOG_STREAK_MIN)
+        };
         // A stream read has effects even if it finds nothing.
         matches!(interest, Interest::List | Interest::SortedSet)
             && keys.iter().all(|key| self.keys.get(*key).is_some_and(is_taken))
     }
 
-    /// Records that an attempt has found nothing in these keys.
-    pub fn on_empty(&mut self, keys: &[&[u8]]) {
+    /// Records that a queued client is about to start an attempt.
+    pub fn on_retry(&mut self, ticket: Ticket, keys: &[&[u8]], interest: &Interest) {
+        self.for_each_queue(keys, interest, |queue| {
+            if queue.supply != Supply::Empty {
+                queue.supply = Supply::Checking(ticket);
+            }
+        });
+    }
+
+    /// Records that an attempt has found nothing. The client has a ticket if it is queued.
+    pub fn on_empty(&mut self, ticket: Option<Ticket>, keys: &[&[u8]], interest: &Interest) {
+        self.for_each_queue(keys, interest, |queue| {
+            queue.streak = 0;
+            if ticket.map(Supply::Checking) == Some(queue.supply) {
+                queue.supply = Supply::Empty;
+            }
+        });
+    }
+
+    fn for_each_queue(&mut self, keys: &[&[u8]], interest: &Interest, visit: impl Fn(&mut Queue)) {
         for key in keys {
-            self.keys.get_mut(*key).into_iter().for_each(|it| it.streak = 0);
+            self.keys
+                .get_mut(*key)
+                .and_then(|it| it.queues.get_mut(interest))
+                .into_iter()
+                .for_each(&visit);
         }
     }
 
@@ -126,7 +171,7 @@ impl Waiters {
                 WatchedKey::default()
             });
             watched.is_recent = true;
-            let queue = watched.queues.entry(interest.clone()).or_default();
+            let queue = &mut watched.queues.entry(interest.clone()).or_default().waiters;
             must_retry |= queue.is_empty();
             queue.insert(ticket, waiter);
         }
@@ -137,25 +182,29 @@ impl Waiters {
     pub fn leave(&mut self, ticket: Ticket, keys: &[&[u8]], interest: &Interest) -> Vec<Waiter> {
         self.left_count += 1;
         let leave_queue = |key: &&[u8]| {
-            let WatchedKey { queues, streak, .. } = self.keys.get_mut(*key)?;
+            let queues = &mut self.keys.get_mut(*key)?.queues;
             let queue = queues.get_mut(interest)?;
-            queue.remove(&ticket)?;
-            let Some((first, waiter)) = queue.first_key_value() else {
+            queue.waiters.remove(&ticket)?;
+            let Some((first, waiter)) = queue.waiters.first_key_value() else {
                 queues.remove(interest);
                 return None;
             };
-            *streak = streak.saturating_add((*first > ticket).into());
-            (*first > ticket && *interest != Interest::Stream).then_some(*waiter)
+            let must_wake =
+                *first > ticket && queue.supply != Supply::Empty && *interest != Interest::Stream;
+            queue.streak = queue.streak.saturating_add(must_wake.into());
+            must_wake.then_some(*waiter)
         };
         keys.iter().filter_map(leave_queue).collect()
     }
 
     /// Returns the clients to wake after `key`, or any key, has changed to a value of `type_name`,
     /// or of any type.
-    pub fn on_change(&self, key: Option<&[u8]>, type_name: Option<&[u8]>) -> Vec<Waiter> {
+    pub fn on_change(&mut self, key: Option<&[u8]>, type_name: Option<&[u8]>) -> Vec<Waiter> {
         match key {
-            Some(key) => self.keys.get(key).iter().flat_map(|it| it.woken(type_name)).collect(),
-            None => self.keys.values().flat_map(|it| it.woken(type_name)).collect(),
+            Some(key) => {
+                self.keys.get_mut(key).into_iter().flat_map(|it| it.wake(type_name)).collect()
+            }
+            None => self.keys.values_mut().flat_map(|it| it.wake(type_name)).collect(),
         }
     }
 
@@ -198,8 +247,20 @@ mod tests {
         assert!(waiters.must_queue(KEYS, list) && !waiters.must_queue(&[b"a", b"b"], list));
         tickets[..9].iter().for_each(|it| drop(waiters.leave(*it, KEYS, list)));
         assert!(!waiters.must_queue(KEYS, list));
-        waiters.on_empty(KEYS);
+        waiters.on_empty(None, KEYS, list);
         assert!(waiters.must_queue(KEYS, list));
+    }
+
+    #[test]
+    fn successor_is_woken_only_after_a_change() {
+        for change_count in 0..2 {
+            let (mut waiters, list) = (Waiters::default(), &Interest::List);
+            let [first, ..] = CLIENTS.map(|it| waiters.join(it, KEYS, list, |_| {}).0);
+            waiters.on_retry(first, KEYS, list);
+            (0..change_count).for_each(|_| drop(waiters.on_change(None, None)));
+            waiters.on_empty(Some(first), KEYS, list);
+            assert_eq!(waiters.leave(first, KEYS, list).len(), change_count);
+        }
     }
 
     #[test]

@@ -5,27 +5,24 @@
 //! is read while the client waits, because a client that has disconnected must not take an element.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
+use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::blocking::{Action, BlockingCommand};
 use gridkv_core::commands::{Command, text};
-use gridkv_core::pubsub::waiters::{Ticket, Waiter};
+use gridkv_core::pubsub::waiters::Waiter;
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::resp::Reply;
 use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
-use gridkv_net::ring::ConnectionId;
 
 use super::slot_transaction::leader_key;
 use super::{Phase, Session};
 use crate::runtime::state::CoreState;
 use crate::server::Server;
+use crate::server::blocked_state::{ATTEMPT, Blocked};
 use crate::server::state::ServerState;
-
-/// The sequence number under which the replies to attempts arrive.
-pub(in crate::server) const ATTEMPT: u64 = u64::MAX;
 
 /// Wake-ups between nodes can be lost, so in a cluster the first waiter of each key also retries at
 /// this interval. The interval grows with the number of keys, which bounds the load.
@@ -33,36 +30,6 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL_PER_KEY: Duration = Duration::from_millis(2);
 /// A longer timeout counts as none.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
-
-/// The blocked clients of one core.
-#[derive(Debug, Default)]
-pub(crate) struct BlockedClients {
-    /// The connections whose commands have new input.
-    ready: Vec<ConnectionId>,
-    deadlines: BTreeSet<(Instant, u64)>,
-    recheck_at: Option<Instant>,
-}
-
-impl BlockedClients {
-    #[inline]
-    pub(crate) fn has_work(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
-    #[inline]
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(at, _)| *at)
-    }
-}
-
-pub(super) struct Blocked {
-    command: BlockingCommand,
-    deadline: Option<Instant>,
-    ticket: Option<Ticket>,
-    is_muted: bool,
-    /// Accounts for the memory of a command that waits.
-    charge: ClientCharge,
-}
 
 impl Session {
     /// Starts a command that may block.
@@ -118,8 +85,13 @@ impl Session {
                     blocked.command.on_reply(&done.result);
                     hold = done.hold;
                 }
-                Action::Empty => {
-                    state.routing.router.directory().waiters().on_empty(&blocked.command.keys())
+                Action::Retry | Action::Empty => {
+                    let (keys, interest) = (blocked.command.keys(), blocked.command.interest());
+                    let mut waiters = state.routing.router.directory().waiters();
+                    match (action, blocked.ticket) {
+                        (Action::Retry, Some(ticket)) => waiters.on_retry(ticket, &keys, interest),
+                        (_, ticket) => waiters.on_empty(ticket, &keys, interest),
+                    }
                 }
                 Action::Join => self.join_queues(state, &mut blocked),
                 Action::Reply(reply) => {

@@ -7,8 +7,8 @@ use gridkv_core::machine::QueueLengths;
 use gridkv_core::replies::CompletedReply;
 use gridkv_core::reply_to::PartOutcome;
 
-use super::blocked::ATTEMPT;
 use super::{Phase, Session, WINDOW_BYTES, WINDOW_MAX};
+use crate::server::blocked_state::ATTEMPT;
 use crate::server::state::ServerState;
 use crate::telemetry::requests::RequestStart;
 

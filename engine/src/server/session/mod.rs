@@ -12,7 +12,7 @@
 //! - A malformed request closes the connection, after an error that gives the reason.
 
 mod admission;
-pub(super) mod blocked;
+mod blocked;
 mod client;
 mod deferred;
 mod once;
@@ -196,7 +196,7 @@ pub(crate) struct Session {
     replay: Option<Replay>,
     is_replaying: bool,
     reads: ReadBatch,
-    blocked: Option<Box<blocked::Blocked>>,
+    blocked: Option<Box<super::blocked_state::Blocked>>,
     /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.

@@ -89,11 +89,23 @@ impl Session {
             Err(failure) => return self.reject(state, &failure),
         };
         let command = resolve(args[3], || args.get(4).copied());
-        if command.is_some_and(|it| {
-            bypasses_queue(it) || it.has(Flag::Blocking) || matches!(it.run, Run::WithLevel)
-        }) {
+        if command.is_some_and(|it| bypasses_queue(it) || matches!(it.run, Run::WithLevel)) {
             let text = "ERR this command cannot be used with GRIDKV WITH";
             return self.reject(state, &Failure::text(text));
+        }
+        // A replayed command cannot wait. These are linearizable at any level.
+        if let Some(command) = command.filter(|it| it.has(Flag::Blocking)) {
+            let (header, args) = (self.header(command, Token::MIN), &args[3..]);
+            if let Some(failure) = self.precheck(command, args.len()) {
+                return self.reject(state, &failure);
+            }
+            return match self.client.user.check(command, args) {
+                Err(denial) => self.deny(state, denial),
+                Ok(()) if self.client.tracking.is_some() => {
+                    self.admit_tracked(state, header, args, 0)
+                }
+                Ok(()) => self.run(state, header, args),
+            };
         }
         let mut bytes = Vec::new();
         encode_command(&mut bytes, &args[3..]);

@@ -1,0 +1,42 @@
+//! The state of blocked clients, which `session::blocked` drives.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use gridkv_core::account::ClientCharge;
+use gridkv_core::blocking::BlockingCommand;
+use gridkv_core::pubsub::waiters::Ticket;
+use gridkv_net::ring::ConnectionId;
+
+/// The sequence number under which the replies to attempts arrive.
+pub(super) const ATTEMPT: u64 = u64::MAX;
+
+/// The blocked clients of one core.
+#[derive(Debug, Default)]
+pub(crate) struct BlockedClients {
+    /// The connections whose commands have new input.
+    pub(super) ready: Vec<ConnectionId>,
+    pub(super) deadlines: BTreeSet<(Instant, u64)>,
+    pub(super) recheck_at: Option<Instant>,
+}
+
+impl BlockedClients {
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(at, _)| *at)
+    }
+}
+
+pub(super) struct Blocked {
+    pub(super) command: BlockingCommand,
+    pub(super) deadline: Option<Instant>,
+    pub(super) ticket: Option<Ticket>,
+    pub(super) is_muted: bool,
+    /// Accounts for the memory of a command that waits.
+    pub(super) charge: ClientCharge,
+}
