@@ -23,6 +23,8 @@ use crate::memory::check_size;
 /// Maximum number of records read for one ticket. The limit is a count because record sizes are
 /// unknown until they are read.
 const LOADED_COUNT_MAX: usize = 64;
+/// The limit for the pages of a collection, whose command restarts after each load.
+const LOADED_PAGE_COUNT_MAX: usize = 4_096;
 /// Maximum number of random samples remembered while their blocks are read.
 const PENDING_SAMPLES_MAX: usize = 255;
 /// Number of consecutive records from which a random one is chosen.
@@ -157,7 +159,9 @@ impl Records for LsmStorage {
     }
 
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
-        let keys = keys.iter().take(LOADED_COUNT_MAX);
+        let are_pages = keys.iter().all(|(_, key)| is_hidden(key));
+        let count = if are_pages { LOADED_PAGE_COUNT_MAX } else { LOADED_COUNT_MAX };
+        let keys = keys.iter().take(count);
         self.read_all(keys.map(|(token, key)| (*token, Box::from(*key))).collect())
     }
 

@@ -11,7 +11,7 @@ use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
 fn start(data: &Path, storage: &str) -> (Program, Client) {
-    let options = "--cores 2 --segment 4MiB --cache 1MiB --max-memory 4MiB --durability commit";
+    let options = "--cores 1 --segment 4MiB --cache 1MiB --max-memory 2MiB --durability commit";
     let arguments =
         ["--storage", storage, "--data", utf8(data)].into_iter().chain(options.split(' '));
     let program = Program::start(&arguments.collect::<Vec<_>>());
@@ -27,17 +27,17 @@ fn kill(mut program: Program) {
 fn check_kills(storage: &str) {
     let (_root, data) = temp_path("data");
     let (program, mut client) = start(&data, storage);
-    fill(&mut client, "ZADD z", 0..3_000, 1_000);
-    assert!(program.metric("gridkv_payload_bytes") > 5 << 20, "the set exceeds the memory limit");
+    fill(&mut client, "ZADD z", 0..1_000, 1_000);
+    assert!(program.metric("gridkv_payload_bytes") > 2 << 20, "the set exceeds the memory limit");
     let add = |it| encode_line(&format!("ZADD z {it} {}", element(it, 1_000)));
-    client.send_raw(&(3_000..3_300).flat_map(add).collect::<Vec<_>>());
+    client.send_raw(&(1_000..1_100).flat_map(add).collect::<Vec<_>>());
     (0..20).for_each(|_| assert_eq!(client.reply_text(), "1"));
     kill(program);
 
     let (program, mut client) = start(&data, storage);
     let count = client.cmd_text("ZCARD z").parse().expect("the reply is a number");
-    assert!(count >= 3_020, "{count}");
-    assert_eq!(client.cmd_text(&format!("ZRANK z {}", element(2_999, 1_000))), "2999");
+    assert!(count >= 1_020, "{count}");
+    assert_eq!(client.cmd_text(&format!("ZRANK z {}", element(999, 1_000))), "999");
     assert_members(&mut client, "ZRANGE z 0 -1", 0..count, 1_000);
     assert_eq!(client.cmd_text("DEL z"), "1");
     kill(program);
