@@ -3,20 +3,25 @@
 
 /// The node's error codes. The last one covers all codes invented by scripts, so they need no
 /// memory.
-const CODES: [&str; 17] = [
+const CODES: [&str; 22] = [
+    "BUSYGROUP",
     "BUSYKEY",
+    "CROSSSLOT",
     "DISKFULL",
     "ERR",
     "EXECABORT",
+    "INVALIDOBJ",
     "LOADING",
     "MISCONF",
     "MOVED",
     "NOAUTH",
+    "NOGROUP",
     "NOPERM",
     "NOPROTO",
     "NOQUORUM",
     "NOSCRIPT",
     "OOM",
+    "UNBLOCKED",
     "UNKNOWN",
     "WRONGPASS",
     "WRONGTYPE",

@@ -31,7 +31,8 @@ fn order_key(member: &[u8], score: f64) -> Buffer {
     concat(&[&to_ordered(score).to_be_bytes(), member])
 }
 
-/// A point between two members of a sorted set. Names are meaningful only if all scores are equal.
+/// A point between two members of a sorted set. Names are meaningful only if they ascend with
+/// the ranks, as they do if all scores are equal.
 #[derive(Clone, Copy)]
 pub(crate) enum Cut<'a> {
     Start,
@@ -126,11 +127,28 @@ impl<'s> SortedSet<'_, 's> {
             Cut::AfterScore(score) => concat(&[&(to_ordered(score) + 1).to_be_bytes()]),
             Cut::BeforeName(name) | Cut::AfterName(name) => {
                 let Some((mut first, _)) = self.0.at(ORDER, 0)? else { return Ok(0) };
-                concat(&[&take::<8>(&mut first)?, name])
+                let score = take::<8>(&mut first)?;
+                if self.0.at(ORDER, self.len() - 1)?.is_some_and(|it| !it.0.starts_with(&score)) {
+                    let includes_name = matches!(cut, Cut::AfterName(_));
+                    return self.partition_point(|it| it < name || (includes_name && it == name));
+                }
+                concat(&[&score, name])
             }
         };
         let (rank, is_present) = self.0.rank(ORDER, &key)?;
         Ok(rank + u64::from(is_present && matches!(cut, Cut::AfterName(_))))
+    }
+
+    /// Finds the first member that is not `is_before`, by binary search. O(log^2 n).
+    fn partition_point(&mut self, is_before: impl Fn(&[u8]) -> bool) -> Result<u64> {
+        let (mut low, mut high) = (0_u64, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            let (mut key, _) = self.0.at(ORDER, middle)?.ok_or(Error::Corrupt)?;
+            take::<8>(&mut key)?;
+            (low, high) = if is_before(key) { (middle + 1, high) } else { (low, middle) };
+        }
+        Ok(low)
     }
 
     pub(crate) fn for_each<E: From<Error>>(

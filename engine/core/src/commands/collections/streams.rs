@@ -150,9 +150,9 @@ impl TrimOptions {
             Some(Threshold::Length(len)) => stream.len().saturating_sub(len),
             Some(Threshold::Id(id)) => stream.ranks(id..=id)?.start,
         };
-        if self.is_approximate {
-            count = count.min(self.limit.map_or(TRIM_COUNT_MAX, or_unlimited));
-            count -= if count < stream.len() { count % TRIM_STEP } else { 0 };
+        let limit = self.limit.map_or(TRIM_COUNT_MAX, or_unlimited);
+        if self.is_approximate && (count < stream.len() || count > limit) {
+            count = limit.min(count - count % TRIM_STEP);
         }
         stream.trim(count)?;
         Ok(count)
