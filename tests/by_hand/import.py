@@ -68,7 +68,7 @@ OTHER_TYPES = """
     (RPUSH list value value|LMPOP 1 list LEFT|LMOVE list list LEFT RIGHT|SORT set ALPHA STORE list)
     (SADD set value number|SPOP set 1|SMOVE set set value|ZINCRBY zset number value|ZUNIONSTORE zset 2 zset set)
     XADD stream [MAXLEN ~ 0 LIMIT 500|MAXLEN 3] * field value
-    (XGROUP CREATE stream g 0 MKSTREAM|XREADGROUP GROUP g c [NOACK] STREAMS stream >|XAUTOCLAIM stream g d 0 0)
+    (XGROUP CREATE stream g 0 MKSTREAM|XREADGROUP GROUP g c STREAMS stream >|XGROUP CREATECONSUMER stream g d)
     VADD key VALUES 2 1 2 value
 """
 READS = {"list": "LRANGE key 0 -1", "set": "SMEMBERS key", "zset": "ZRANGE key 0 -1 WITHSCORES", "stream": "XINFO STREAM key FULL COUNT 0"}
