@@ -226,7 +226,8 @@ impl Core {
     pub(super) fn on_late_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
         let own = execution.participant(self.id).branch;
-        if (own.is_none() && self.locks.is_gate_closed())
+        if execution.is_outdated()
+            || (own.is_none() && self.locks.is_gate_closed())
             || tokens.iter().any(|it| self.is_blocked(*it, access))
         {
             for participant in &execution.participants {

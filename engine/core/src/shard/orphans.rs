@@ -1,7 +1,7 @@
 //! Finds and deletes *orphans*: the pages of a collection whose root no longer refers to them.
 
 use gridkv_cluster::token::hidden::is_owner;
-use gridkv_cluster::{Token, Version};
+use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
 use super::{Key, Shard};
@@ -85,6 +85,13 @@ impl Shard {
             return Ok(Deletion::Unnecessary);
         };
         let first = if at.version == version { at.next_page } else { 0 };
+        if first == 0 && !self.is_in_batch() && !self.contains(key)? {
+            // An expired root would return if the clock went back. Clients see no change.
+            let tombstone = Mutation::new(key.bytes, None, self.clock.tick(self.now));
+            let applied = self.replica.store_mut().apply(key.token, &tombstone, self.now);
+            applied.map_err(|error| self.on_store_error(error))?;
+            self.on_write();
+        }
         let next_page = first.saturating_add(STEP_PAGE_COUNT).min(page_count);
         let is_last = next_page == page_count;
         let keys = (first..next_page).map(|it| id.page_key(it)).chain(is_last.then_some(owner_key));

@@ -139,6 +139,10 @@ pub(crate) struct Execution {
     now: WallTime,
     /// The cores on which a script may use undeclared keys.
     pub(crate) reachable: CoreIds,
+    /// The expiries of the copied records.
+    expiries: SmallVec<[WallTime; 4]>,
+    /// The latest time at which a key was copied, including those found while running.
+    copied_at: WallTime,
     attempts: Attempts,
     /// A token of the shard that ran the last attempt.
     last_token: Option<Token>,
@@ -166,6 +170,8 @@ impl Execution {
             now: WallTime::EPOCH,
             reachable: CoreIds::new(),
             attempts: Attempts::default(),
+            expiries: SmallVec::new(),
+            copied_at: WallTime::EPOCH,
             last_token: None,
             search_work: 0,
         });
@@ -200,6 +206,13 @@ impl Execution {
         let mut new = Self::new(self.id, self.transaction, shards);
         (new.reachable, new.search_work) = (self.reachable, self.search_work);
         new
+    }
+
+    /// Returns true if a copied record had expired when a further key was copied. The copies are
+    /// then of no single point in time, and the transaction must start over.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let mut expiries = self.expiries.iter();
+        self.has_run() && expiries.any(|at| self.now < *at && *at <= self.copied_at)
     }
 
     /// Returns true if the requests have started to run, and have not completed.
@@ -282,10 +295,14 @@ impl Execution {
             if self.overlay.is_none() {
                 self.now = self.now.max(shard.now());
             }
+            if key.usage != Usage::Page {
+                self.copied_at = self.copied_at.max(shard.now());
+            }
             match key.copy(shard, self.access) {
                 Err(Error::Busy) => is_complete = false,
                 copied => self.value_bytes += copied?,
             }
+            self.expiries.extend(key.entry.record.as_ref().and_then(|it| it.expires_at));
             shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
             shard.budget().add_time(PART_TIME);
             if shard.budget().is_spent() || (!is_complete && shard.is_read_batch_full()) {
@@ -294,7 +311,7 @@ impl Execution {
         }
         is_complete &= uncopied.next().is_none();
         self.check_size(self.value_bytes)?;
-        self.participant(core).is_copied = is_complete;
+        self.participant(core).is_copied = is_complete && !self.is_outdated();
         if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
     }
 
