@@ -86,8 +86,8 @@ impl<'a> Sort<'a> {
         let weights = look_up(scope, &elements, &[self.by.unwrap_or(b"#")], quota)?;
         let mut rows = Vec::with_capacity(elements.len());
         for (mut weight, element) in weights.into_iter().zip(elements) {
-            let digits = weight.take_if(|_| !self.is_alphabetic).filter(|it| !it.is_empty());
-            let number = digits.map_or(Some(0.0), |it| parse_score(it.trim_ascii_start()));
+            let digits = weight.take_if(|_| !self.is_alphabetic);
+            let number = digits.map_or(Some(0.0), |it| parse_score(&it));
             let invalid = || error("One or more scores can't be converted into double");
             rows.push((number.ok_or_else(invalid)? + 0.0, (weight, element)));
         }
