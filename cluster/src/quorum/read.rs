@@ -38,7 +38,7 @@ pub(super) struct QuorumRead {
     replies: SmallVec<[(NodeId, Version); 3]>,
     /// The replicas that were asked only for their version, with that version once they have replied.
     /// Such a reply counts when a record that is at least as new has arrived.
-    version_only: SmallVec<[(NodeId, Option<Version>); 2]>,
+    version_only: SmallVec<[(NodeId, Option<Version>); 1]>,
     /// The newest record among the replies, and its rank.
     record: Option<Archive>,
     rank: Rank,

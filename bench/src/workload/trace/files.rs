@@ -47,7 +47,7 @@ fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
             }
             Value::Hash(_) => builder.record_skipped("of type hash"),
             Value::Collection(it) => {
-                builder.record_skipped(&format!("of type {}", it.kind().name()))
+                builder.record_skipped(&format!("of type {}", it.kind().name()));
             }
             Value::Other(kind) => builder.record_skipped(&format!("of type {kind}")),
         }

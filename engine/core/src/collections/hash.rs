@@ -223,7 +223,7 @@ fn sample(
         match hash.at(FIELDS, rank) {
             _ if !ranks.insert(rank) => continue,
             Ok(Some((key, value))) if decode(key, value)?.is_live(now) => {
-                copies.push(key, value)?
+                copies.push(key, value)?;
             }
             Ok(_) => continue,
             Err(error) => result = Err(error),

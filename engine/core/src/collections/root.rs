@@ -48,7 +48,7 @@ impl Kind {
 /// Returns the Redis name of the type of any value.
 pub fn type_name(value_type: ValueType, value: &[u8]) -> &'static str {
     let kind = Kind::of(value).filter(|_| value_type == ValueType::Collection);
-    kind.map_or(value_type.name(), Kind::name)
+    kind.map_or_else(|| value_type.name(), Kind::name)
 }
 
 /// Identifies the pages of a collection. An ID is in use while its owner record exists.

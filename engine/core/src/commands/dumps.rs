@@ -57,7 +57,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
                         Err(Failure::text("ERR the collection has changed since its previous part"))
                     }
                 }
-            })?
+            })?;
         }
         _ => return Err(Failure::Syntax),
     }

@@ -45,7 +45,8 @@ mod replicas;
 mod request;
 mod slot_cleanup;
 mod slots;
-#[cfg(all(test, feature = "commands"))]
+#[cfg(test)]
+#[cfg(feature = "commands")]
 mod tests;
 pub(crate) mod tombstone_gc;
 pub mod traces;

@@ -100,7 +100,7 @@ impl Core {
                     ready.push_back(Step::Delete(id, Cursor::default()));
                 }
                 Next::DeleteIfLeader(id) => {
-                    delayed.push_back((now + RETRY_DELAY, Step::Recheck(id)))
+                    delayed.push_back((now + RETRY_DELAY, Step::Recheck(id)));
                 }
             }
         }

@@ -280,7 +280,7 @@ impl Directory {
     ) -> (Ticket, bool) {
         self.waiters().join(waiter, keys, interest, |key| {
             self.update_local(&Topic { kind: TopicKind::Key, name: key.to_vec() }, |it| {
-                it.count = 1
+                it.count = 1;
             });
         })
     }

@@ -73,7 +73,7 @@ pub(crate) fn store_value(
         Value::String(value) => _ = shard.write_or_remove(key, value, expires_at)?,
         Value::Hash(value) => _ = shard.write_as(key, ValueType::Hash, value, expires_at)?,
         Value::Collection(it) => {
-            shard.replace_collection(key, it.kind, |to| it.add_to(to, expires_at))?
+            shard.replace_collection(key, it.kind, |to| it.add_to(to, expires_at))?;
         }
         Value::Other(name) => return Err(Failure::Text(format!("ERR unsupported type {name}"))),
     }
@@ -146,7 +146,7 @@ impl Contents {
         };
         match kind {
             Kind::List => {
-                List(from).for_each(0..u64::MAX, Direction::Forward, |it| add(it, 0.0))?
+                List(from).for_each(0..u64::MAX, Direction::Forward, |it| add(it, 0.0))?;
             }
             Kind::Set => Set(from).members().for_each(0..u64::MAX, |it, _| add(it, 0.0))?,
             Kind::SortedSet => SortedSet(from).for_each(0..u64::MAX, Direction::Forward, add)?,

@@ -324,7 +324,7 @@ impl Execution {
         // The pages of the shard that runs the requests need not be copied.
         let token = self.keys.iter().map(|key| key.entry.token).find(|it| shards.owns(*it));
         let token = token
-            .or(self.last_token.filter(|it| shards.owns(*it)))
+            .or_else(|| self.last_token.filter(|it| shards.owns(*it)))
             .or_else(|| shards.first_token());
         self.last_token = token;
         let shard = shards.by_token(token.expect("the core of a key has a shard"));

@@ -94,7 +94,7 @@ impl Session {
             Run::Publish(kind) => self.publish(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
             Run::MultiKey(_) if command.has(Flag::Blocking) => {
-                self.run_blocking(state, command, args)
+                self.run_blocking(state, command, args);
             }
             Run::MultiKey(_) => self.run_atomic(state, command, args),
         }

@@ -102,7 +102,7 @@ impl Session {
             return match self.client.user.check(command, args) {
                 Err(denial) => self.deny(state, denial),
                 Ok(()) if self.client.tracking.is_some() => {
-                    self.admit_tracked(state, header, args, 0)
+                    self.admit_tracked(state, header, args, 0);
                 }
                 Ok(()) => self.run(state, header, args),
             };

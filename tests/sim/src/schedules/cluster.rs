@@ -333,7 +333,7 @@ impl Cluster {
     fn call_collection(&mut self, node: usize, draw: fn(&mut Rng) -> Call) {
         let call = draw(&mut self.rng);
         self.drive(node, |core, _, _| {
-            core.call(collections::TAG, &collections::KEY, call, Level::Quorum)
+            core.call(collections::TAG, &collections::KEY, call, Level::Quorum);
         });
     }
 

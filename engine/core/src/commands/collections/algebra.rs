@@ -121,7 +121,7 @@ impl<'a> Operation<'a> {
                     self.quota.charge(&member)?;
                     match (self.operator, members.score(&member)?) {
                         (INTERSECTION, Some(other)) => {
-                            result.push((member, (self.aggregate)(score, other * weight)))
+                            result.push((member, (self.aggregate)(score, other * weight)));
                         }
                         (DIFFERENCE, None) => result.push((member, score)),
                         _ => {}

@@ -152,11 +152,11 @@ impl Claim {
                 "FORCE" => self.is_forced = true,
                 "JUSTID" => self.omits_fields = true,
                 "IDLE" if has_value => {
-                    self.delivered_at = number()?.and_then(|it| now.checked_sub(it))
+                    self.delivered_at = number()?.and_then(|it| now.checked_sub(it));
                 }
                 // The clock stands at zero while an append-only file is replayed.
                 "TIME" if has_value => {
-                    self.delivered_at = number()?.filter(|it| *it <= now || now == 0)
+                    self.delivered_at = number()?.filter(|it| *it <= now || now == 0);
                 }
                 "RETRYCOUNT" if has_value => self.delivery_count = number()?,
                 "LASTID" if has_value => self.last_id = parse_id(options.value()?)?,

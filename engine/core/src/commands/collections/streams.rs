@@ -106,7 +106,7 @@ impl TrimOptions {
                 _ if rest.0.is_empty() => break,
                 "LIMIT" => {
                     parsed.limit =
-                        Some(non_negative(rest.value()?, "The LIMIT argument must be >= 0.")?)
+                        Some(non_negative(rest.value()?, "The LIMIT argument must be >= 0.")?);
                 }
                 name @ ("MAXLEN" | "MINID") => {
                     ensure(
@@ -251,7 +251,7 @@ pub(crate) fn set_id(call: &mut KeyCall<'_, '_>) -> Result {
         match &*option {
             "ENTRIESADDED" => {
                 added_count =
-                    Some(non_negative(options.value()?, "entries_added must be positive")?)
+                    Some(non_negative(options.value()?, "entries_added must be positive")?);
             }
             "MAXDELETEDID" => deleted_id = parse_id(options.value()?)?,
             _ => return Err(Failure::Syntax),

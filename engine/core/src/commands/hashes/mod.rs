@@ -342,7 +342,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
                 parse_scan(if live_count(fields, now, summary) == 0 { &[] } else { options })?;
             let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
             let width = POSITION_END.div_ceil(page_count.clamp(1, SCAN_PAGE_COUNT_MAX) as u64);
-            let end = summary.map_or(cursor.saturating_add(width), |it| it.page_end);
+            let end = summary.map_or_else(|| cursor.saturating_add(width), |it| it.page_end);
             let is_single_page = cursor == 0 && end >= POSITION_END;
             let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
             let is_in_page = |name: &[u8]| (cursor..end).contains(&position(name));

@@ -20,8 +20,9 @@ pub static ALL: &[Command] = &[];
 /// All commands, containers and subcommands (`container|subcommand`), sorted by name.
 #[cfg(feature = "commands")]
 pub static ALL: &[Command] = &{
-    const BASIC: [Command; keys::ROWS.len() + server::ROWS.len()] = merge(keys::ROWS, server::ROWS);
-    merge::<{ BASIC.len() + collections::ROWS.len() }>(&BASIC, collections::ROWS)
+    const BASIC_COUNT: usize = keys::ROWS.len() + server::ROWS.len();
+    let basic = merge::<BASIC_COUNT>(keys::ROWS, server::ROWS);
+    merge::<{ BASIC_COUNT + collections::ROWS.len() }>(&basic, collections::ROWS)
 };
 
 /// Merges two sorted tables with `N` rows in total.

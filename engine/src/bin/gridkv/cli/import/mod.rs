@@ -211,7 +211,7 @@ impl Importer {
             }
             Ok(Value::String(value)) => self.target.set(&key, &value, expires_at)?,
             Ok(hash @ Value::Hash(_)) => {
-                self.target.restore(&key, &dump(&hash, self.now), expires_at)?
+                self.target.restore(&key, &dump(&hash, self.now), expires_at)?;
             }
             Ok(Value::Collection(contents)) => {
                 let bytes_max = self.target.value_bytes_max;
@@ -221,7 +221,7 @@ impl Importer {
                     counted.map(|(count, it)| (dump(&it, self.now), count)).collect();
                 match &parts[..] {
                     _ if parts.iter().any(|it| it.0.len() > bytes_max) => {
-                        self.skip_key(&key, "too large", TOO_LARGE)
+                        self.skip_key(&key, "too large", TOO_LARGE);
                     }
                     [(payload, _)] => self.target.restore(&key, payload, expires_at)?,
                     parts => self.target.restore_parts(&key, parts, expires_at)?,
