@@ -190,6 +190,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
             _ => None,
         };
         let status = SlotStatus {
+            snapshot_cut: Default::default(),
             leadership: leadership(source),
             pending: version(source, wall),
             is_reserved: source.one_in(8),

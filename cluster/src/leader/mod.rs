@@ -55,6 +55,8 @@
 //!   or a higher one is committed. A member does not report in a garbage collection round while a
 //!   head has been unsettled since before the fence. A snapshot waits likewise, for all members.
 //! - **G2.** Replicas reject new batches up to the fence, and ignore records up to the horizon.
+//! - **G3.** While a batch below a snapshot's cut is open, a replica defers records of its keys from
+//!   above the cut. A superseded record is not logged, so the snapshot would lack part of the batch.
 
 mod head;
 mod lease;

@@ -2,7 +2,7 @@
 
 use super::view::View;
 use crate::hlc::HybridClock;
-use crate::model::Version;
+use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::probe;
 use crate::time::WallTime;
@@ -106,6 +106,17 @@ pub struct SlotStatus {
     pub pending: Version,
     /// True if writes must wait, because the leader has reserved the slot for another node.
     pub is_reserved: bool,
+    /// The cut of this node's latest snapshot, or zero.
+    pub snapshot_cut: Timestamp,
+}
+
+impl SlotStatus {
+    /// Returns true if a record with `version` must wait for the open batch (G3).
+    #[inline]
+    fn is_cut_between(&self, version: Version) -> bool {
+        self.pending > Version::ZERO
+            && (self.pending.timestamp..version.timestamp).contains(&self.snapshot_cut)
+    }
 }
 
 impl Context<'_> {
@@ -188,6 +199,9 @@ pub fn serve(
             Ok(Response { reply: preempted.reply.filter(|_| id != NO_REPLY), ..preempted })
         }
         Kind::Write => write(store, clock, context, id, token, mutation),
+        Kind::Repair | Kind::Merge if (context.slot_status)(token).is_cut_between(version) => {
+            Ok(refused(Reason::Frozen))
+        }
         // Only anti-entropy may use the reserve. Catch-up would fill it with writes that have since
         // expired or been overwritten.
         Kind::Repair => store.apply(token, mutation).map(merged),
@@ -242,8 +256,8 @@ fn write(
     if let Some(reason) = lost_write_refusal(context, clock, token, mutation.version) {
         return Err(RecordError::Refused(reason));
     }
-    let SlotStatus { mut leadership, pending, is_reserved } = (context.slot_status)(token);
-    if is_reserved {
+    let status @ SlotStatus { mut leadership, pending, .. } = (context.slot_status)(token);
+    if status.is_reserved || status.is_cut_between(mutation.version) {
         return Err(RecordError::Refused(Reason::Frozen));
     }
     if leadership == Leadership::None && context.state_for(token) != ReplicaState::Serving {

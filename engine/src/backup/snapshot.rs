@@ -567,6 +567,13 @@ impl Coordinator {
     /// records that the shards have written.
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
         let mut pins = PinGuard { handle: &self.handle, cores: Vec::new() };
+        let announce = |cut| {
+            let announce = move |state: &mut CoreState| {
+                state.core.with_replication(|it, _| it.announce_cut(cut))
+            };
+            block_on(self.handle.on_all_cores(announce))
+        };
+        self.cluster_cut.map(|it| announce(it.cut)).transpose()?;
         let latest = pins.pin()?;
         let ownership = self.ownership()?;
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
@@ -574,6 +581,7 @@ impl Coordinator {
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
+        announce(cut)?;
         self.wait_for_cut(cut);
         let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
         block_on(self.handle.on_all_cores(advance_clocks))?;

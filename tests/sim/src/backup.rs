@@ -101,6 +101,7 @@ impl World {
         for node in &mut self.nodes {
             let process = node.process.as_mut().expect("all nodes are running");
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
+            process.announce_cut(cut);
         }
         let flushes =
             self.running().filter_map(|(_, process)| Some(process.topology()?.flush_cutoff()));

@@ -181,6 +181,10 @@ impl Core {
         self.machine.advance_clocks(cut);
     }
 
+    pub(crate) fn announce_cut(&mut self, cut: Timestamp) {
+        self.with_replication(|it, _| it.announce_cut(cut));
+    }
+
     pub(crate) fn owns(&self, token: Token) -> bool {
         self.machine.shards.owns(token)
     }

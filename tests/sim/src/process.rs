@@ -220,6 +220,10 @@ impl Process {
         self.cores.iter_mut().for_each(|core| core.advance_clock_past(cut));
     }
 
+    pub(super) fn announce_cut(&mut self, cut: Timestamp) {
+        self.cores.iter_mut().for_each(|core| core.announce_cut(cut));
+    }
+
     pub(super) fn latest_versions(&self) -> BTreeMap<u16, Version> {
         self.cores.iter().flat_map(Core::latest_versions).collect()
     }

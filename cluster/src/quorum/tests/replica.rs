@@ -278,3 +278,19 @@ fn record_is_omitted_unless_something_is_newer() {
         );
     }
 }
+
+/// Rule G3.
+#[test]
+fn record_above_cut_waits_for_batch_below() {
+    for kind in [Write, Repair, PeerRequestKind::Merge] {
+        for (pending, cut, waits) in
+            [(Some(5), 4, false), (Some(5), 5, true), (Some(5), 7, false), (None, 5, false)]
+        {
+            let mut node = Fixture::new();
+            node.status.pending = pending.map(version).unwrap_or_default();
+            node.status.snapshot_cut = version(cut).timestamp;
+            let reply = node.send(kind, &put(b"a", 7));
+            assert_eq!(matches!(reply, ReplyKind::Refused { reason: Reason::Frozen, .. }), waits);
+        }
+    }
+}

@@ -12,7 +12,7 @@ use gridkv_cluster::wire::comparison::{ComparisonRequest, ReplyWriter, first_tok
 use gridkv_cluster::wire::message::{
     DecodeError, Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, carrier,
 };
-use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Token, mutation, probe};
+use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Timestamp, Token, mutation, probe};
 use gridkv_storage::prefetch;
 use rkyv::util::AlignedVec;
 
@@ -46,6 +46,11 @@ impl Replication {
     /// failure of a leader, and requires a majority of each slot's replicas.
     pub fn is_settled(&self, time: Instant) -> bool {
         self.slots.unsettled().all(|head| head.unsettled_since() > Some(time))
+    }
+
+    /// Keeps later writes from displacing parts of the batches up to the `cut` of a snapshot.
+    pub const fn announce_cut(&mut self, cut: Timestamp) {
+        self.slots.snapshot_cut = cut;
     }
 
     /// Returns the records of the open batches. They may have been acknowledged, although the stores

@@ -10,7 +10,7 @@ use gridkv_cluster::quorum::{Level, OpError, OpId, Round, SlotStatus, View};
 use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::Leadership;
-use gridkv_cluster::{Instant, NodeId, Now, Slot, Token, Version, WallTime};
+use gridkv_cluster::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -61,6 +61,8 @@ pub(in crate::dispatch) struct Slots {
     pub(super) leases_expire_at: Instant,
     /// Plain writes that a quorum is known to hold, and that can thus be read under a lease.
     pub(super) witnessed: FxHashMap<Token, Version>,
+    /// The cut of this node's latest snapshot (G3).
+    pub(super) snapshot_cut: Timestamp,
     pub(super) scratch: Option<Box<Scratch>>,
 }
 
@@ -334,6 +336,7 @@ impl Slots {
             clock_check: None,
             leases_expire_at: Instant::ZERO,
             witnessed: FxHashMap::default(),
+            snapshot_cut: Timestamp::ZERO,
             scratch: None,
         }
     }
@@ -391,6 +394,11 @@ impl Slots {
             Leadership::Promised(term.counter, term.leader.0)
         };
         let is_reserved = work.as_ref().is_some_and(|it| it.reservation.is_some());
-        SlotStatus { leadership, pending: head.pending_version(token), is_reserved }
+        SlotStatus {
+            leadership,
+            pending: head.pending_version(token),
+            is_reserved,
+            snapshot_cut: self.snapshot_cut,
+        }
     }
 }
