@@ -247,6 +247,8 @@ pub enum Message<'a> {
     Done { committed: Ballot, count: usize, results: List<'a, CommandResult<'a>> },
     /// The group did not complete. It is in doubt if it is part of a batch that may yet commit.
     Declined { reason: Decline, is_in_doubt: bool },
+    /// The group is running, or queued behind, a command that takes many steps. A response follows.
+    Working,
 }
 packed!(enum Message<'a> {
     0 => Prepare(term),
@@ -266,6 +268,7 @@ packed!(enum Message<'a> {
     14 => Refused(reason),
     15 => Done { committed, count, results },
     16 => Declined { reason, is_in_doubt },
+    17 => Working,
 });
 
 packed!(Digest { count, sum });

@@ -107,6 +107,7 @@ fn messages() -> Vec<Message<'static>> {
         declined(Decline::Failed(OpError::TooFew { reachable: 1, needed: 2 })),
         declined(Decline::TooLarge(9)),
         declined(Decline::Expired),
+        Message::Working,
     ]
 }
 

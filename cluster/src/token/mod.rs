@@ -200,6 +200,13 @@ impl TokenKey {
         Token(Slot::for_key(key).first().0 | hash >> SLOT_BITS)
     }
 
+    /// Like [`TokenKey::token`], for a key whose slot is already known.
+    #[must_use]
+    #[inline]
+    pub fn token_in_slot(&self, slot: Slot, key: &[u8]) -> Token {
+        Token(slot.first().0 | xxh3_64_with_secret(key, &self.0.hash_secret) >> SLOT_BITS)
+    }
+
     /// Returns a second, independent hash of a database key, which distinguishes keys with the same
     /// token.
     #[must_use]

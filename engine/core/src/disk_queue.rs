@@ -185,6 +185,7 @@ impl DiskQueue {
         self.bytes += entry.work.memory_bytes();
         self.account.add(entry.work.uncharged_bytes());
         entry.pending_ticket_count = waits.len();
+        entry.first_seen_at.take_if(|_| waits.iter().any(Wait::is_pause));
         for wait in waits {
             let previous = self.tickets.insert(wait, id);
             assert!(previous.is_none(), "a ticket is issued only once");

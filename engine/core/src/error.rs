@@ -64,6 +64,9 @@ pub enum Error {
         /// The limit in bytes.
         max_bytes: usize,
     },
+    /// A script, or a transaction with a script, ran out of time within a command. Not applied.
+    #[error("the command exceeded the time limit of its script or transaction")]
+    TimeLimit,
     /// The value is not a 64-bit decimal integer. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
@@ -259,6 +262,7 @@ impl Error {
             | Self::Read(_)
             | Self::Corrupt
             | Self::SelectionTooLarge { .. }
+            | Self::TimeLimit
             | Self::DiskFull
             | Self::LogFailed
             | Self::Closed

@@ -27,7 +27,7 @@
 //! - [`resp`]: the client protocol; [`replies`]: per-client reply ordering; [`rdb`], [`aof`]: Redis
 //!   file formats
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![cfg_attr(
     not(feature = "commands"),
     allow(dead_code, unused_imports, reason = "only commands use these")
@@ -46,6 +46,8 @@ pub mod collections;
 pub mod commands;
 mod commit_queue;
 pub mod core_forwarding;
+#[expect(unsafe_code, reason = "lets any function pause the running coroutine")]
+mod coroutine;
 pub mod disk_queue;
 pub mod dispatch;
 pub mod equivalent;
@@ -67,6 +69,7 @@ pub mod scripts;
 pub mod shard;
 pub mod shards;
 pub mod simple_batch;
+mod time_limit;
 pub mod transaction;
 #[cfg(feature = "commands")]
 mod types;

@@ -104,14 +104,24 @@ impl Request {
         self.arg(self.command.part_key_index())
     }
 
-    /// Runs the command, and appends the reply to `out`.
+    /// Runs the command in one step, and appends the reply to `out`.
     pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
+        self.with_args(|args| self.command.run_part(shard, self.token, args, out, self.protocol))
+    }
+
+    /// See [`Command::run_queued`].
+    pub(crate) fn run_queued(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
+        self.with_args(|args| self.command.run_queued(shard, self.token, args, out, self.protocol))
+    }
+
+    #[inline(always)]
+    fn with_args<T>(&self, work: impl FnOnce(&[&[u8]]) -> T) -> T {
         let (mut args, mut start) = (SmallVec::<[&[u8]; 8]>::new(), 0);
         for &end in &self.ends {
             args.push(&self.bytes[start..end]);
             start = end;
         }
-        self.command.run_timed(shard, self.token, &args, out, self.protocol)
+        work(&args)
     }
 }
 

@@ -253,7 +253,19 @@ impl Shards {
 
     /// Releases the values that were read for a ticket.
     pub(crate) fn release(&mut self, wait: Wait) {
-        self.by_index(wait.shard).release(wait.ticket);
+        if !wait.is_pause() {
+            self.by_index(wait.shard).release(wait.ticket);
+        }
+    }
+
+    /// Like [`Shards::take_waits`], for work that has waited before. If it has paused, this releases
+    /// its `tickets`, so that a long command does not pin everything that it reads.
+    pub(crate) fn take_next_waits(&mut self, tickets: &mut Vec<Wait>) -> Waits {
+        let waits = self.take_waits();
+        if waits.iter().any(Wait::is_pause) {
+            tickets.drain(..).for_each(|ticket| self.release(ticket));
+        }
+        waits
     }
 
     /// Takes the tickets that the last job must wait for before it is retried. They are empty if it

@@ -12,6 +12,17 @@ pub(crate) struct Wait {
     pub(crate) ticket: Ticket,
 }
 
+/// Tickets from this number on come from the shard itself, not from its store.
+pub(crate) const FIRST_PAUSE_TICKET: u64 = 1 << 63;
+
+impl Wait {
+    /// Returns true if the call waits for the next event loop iteration. It then no longer needs the
+    /// records that its earlier tickets have pinned.
+    pub(crate) const fn is_pause(&self) -> bool {
+        self.ticket.0 >= FIRST_PAUSE_TICKET
+    }
+}
+
 /// All tickets that a call must wait for before it is retried.
 pub(crate) type Waits = SmallVec<[Wait; 1]>;
 

@@ -114,7 +114,10 @@ impl<'a> Lookup<'a> {
 
 /// Identifies a pending operation of a store. Unique within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct Ticket(
+    /// Must be below 2^63. The engine uses the other numbers.
+    pub u64,
+);
 
 /// A position in a store's write-ahead log. A mutation has the position of the group commit that
 /// writes it to disk, so many mutations share one position.

@@ -125,6 +125,7 @@ impl Core {
             replication,
         };
         let mut machine = machine::Core::new(setup);
+        crate::store::shorten_steps(&mut machine, seed);
         let shared_reads = SharedReads::open(&mut machine, false);
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }

@@ -249,7 +249,7 @@ fn unsafe_code_needs_a_reason_per_module() {
         ("bench", "forbid"),
         ("cluster", "forbid"),
         ("engine", "deny"),
-        ("engine/core", "forbid"),
+        ("engine/core", "deny"),
         ("net", "deny"),
         ("storage", "deny"),
         ("tests", "forbid"),

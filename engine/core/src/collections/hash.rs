@@ -165,6 +165,30 @@ pub(crate) fn next_expiry(hash: &mut Collection<'_>) -> Result<Option<WallTime>>
     expired_count(hash).and_then(|rank| expiry_at(hash, rank))
 }
 
+/// Returns the number of live fields.
+pub(crate) fn live_count(hash: &mut Collection<'_>) -> Result<u64> {
+    let expired_count = expired_count(hash)?;
+    intact(hash.len(FIELDS).checked_sub(expired_count))
+}
+
+/// Visits the live fields in the order of their positions, without copying them.
+pub(crate) fn for_each<E: From<Error>>(
+    hash: &mut Collection<'_>,
+    mut visit: impl FnMut(Field<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let (now, mut count, mut result) = (hash.now, 0, Ok(()));
+    hash.visit(FIELDS, 0..u64::MAX, Direction::Forward, |key, value| {
+        match decode(key, value) {
+            Ok(field) if field.is_live(now) => (count, result) = (count + 1, visit(field)),
+            Ok(_) => {}
+            Err(error) => result = Err(error.into()),
+        }
+        result.is_ok()
+    })?;
+    result?;
+    Ok(intact((count == live_count(hash)?).then_some(()))?)
+}
+
 /// Appends a small hash with the selected live fields to `out`.
 pub(crate) fn read(
     hash: &mut Collection<'_>,
@@ -201,10 +225,11 @@ pub(crate) fn read(
         }
         Selection::All | Selection::Sample { .. } => copies.push_range(hash, FIELDS, 0..len)?,
     }
-    let fields = copies.iter().map(|(key, value)| decode(key, value).map(Edit::Set));
+    let fields = crate::coroutine::paced(copies.iter())
+        .map(|(key, value)| decode(key, value).map(Edit::Set));
     let mut edits = fields.collect::<Result<SmallVec<[_; 4]>>>()?;
     edits.retain(|edit| matches!(edit, Edit::Set(field) if field.is_live(hash.now)));
-    edits.sort_unstable_by_key(Edit::name);
+    crate::coroutine::sort_by(&mut edits, |a, b| a.name().cmp(b.name()));
     Fields::default().write(&edits, hash.expires_at, None, out);
     let live_count = intact(live_count.try_into().ok())?;
     Ok(Summary { live_count, next_expiry: expiry_at(hash, expired_count)?, page_end })
@@ -218,6 +243,7 @@ fn sample(
     copies: &mut Copies,
 ) -> Result<()> {
     let (len, now, mut ranks, mut result) = (hash.len(FIELDS), hash.now, BTreeSet::new(), Ok(()));
+    hash.source.charge(count as usize * FIELD_OVERHEAD_BYTES)?;
     while count > 0 && (ranks.len() as u64) < len {
         let rank = rng.u64(..len);
         match hash.at(FIELDS, rank) {

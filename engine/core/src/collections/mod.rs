@@ -50,6 +50,9 @@ pub const TREE_COUNT: usize = 3;
 const END_BYTES: usize = 768;
 /// A collection with more pages than this is emptied by leaving them to the sweep.
 const EAGER_PAGE_COUNT_MAX: u32 = 16;
+/// The number of consecutive entries, and of keys, whose pages a long command requests together.
+const PRELOAD_ENTRY_COUNT: u64 = 4_096;
+pub(crate) const PRELOAD_KEY_COUNT: usize = 1_024;
 
 /// An open collection. Changes are buffered until the closure that received it returns.
 ///
@@ -131,6 +134,33 @@ impl Collection<'_> {
         self.insert_entry(tree, key, value).map(|()| true)
     }
 
+    /// Passes the value of `key` to `change`, and sets the value that it returns, if any. This searches
+    /// only once. Not for the first tree of a list or stream.
+    #[inline]
+    pub fn update<V: AsRef<[u8]>, E: From<Error>>(
+        &mut self,
+        tree: usize,
+        key: &[u8],
+        change: impl FnOnce(Option<&[u8]>) -> Result<Option<V>, E>,
+    ) -> Result<(), E> {
+        let old = self.get(tree, key)?;
+        match (old.is_some(), change(old)?) {
+            (_, None) => {}
+            (true, Some(value)) => self.replace_value(value.as_ref())?,
+            (false, Some(value)) => self.insert_entry(tree, key, value.as_ref())?,
+        }
+        Ok(())
+    }
+
+    /// Adds an entry whose key is greater than all others.
+    pub fn append(&mut self, tree: usize, key: &[u8], value: &[u8]) -> Result<()> {
+        if !self.uses_ends(tree) {
+            return self.insert(tree, key, value).map(drop);
+        }
+        self.descend_to_rank(TAIL, self.size(TAIL))?;
+        self.insert_entry(tree, key, value)
+    }
+
     /// Removes `key`. Returns true if it existed.
     pub fn remove(&mut self, tree: usize, key: &[u8]) -> Result<bool> {
         Ok(self.seek_key(tree, key)? && self.remove_entries(1)? > 0)
@@ -183,14 +213,23 @@ impl Collection<'_> {
             self.pager.clear_trees();
             return Ok(());
         }
-        if count > 1 && self.is_paged() && self.source.may_wait() {
-            self.visit_parts(tree, &range, Direction::Forward, None)?;
-        }
+        let may_wait = count > 1 && self.is_paged() && self.source.may_wait();
+        let mut preloaded_count = 0_u64;
         let end = if range.start == 0 { HEAD } else { TAIL };
         let needs_refill = (range.start == 0 || range.end == len) && self.size(end) < count;
         while count > 0 {
+            if may_wait && preloaded_count == 0 {
+                preloaded_count = count.min(PRELOAD_ENTRY_COUNT);
+                self.visit_parts(
+                    tree,
+                    &(range.start..range.start + preloaded_count),
+                    Direction::Forward,
+                    None,
+                )?;
+            }
             self.seek_rank(tree, range.start)?;
-            count -= self.remove_entries(count)?;
+            let removed = self.remove_entries(count)?;
+            (count, preloaded_count) = (count - removed, preloaded_count.saturating_sub(removed));
         }
         if needs_refill && self.uses_ends(tree) { self.refill(end) } else { Ok(()) }
     }
@@ -213,13 +252,37 @@ impl Collection<'_> {
         tree: usize,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<()> {
-        let mut result = Ok(());
-        if self.is_paged() && self.source.may_wait() {
-            for key in keys {
-                match self.get(tree, key.as_ref()) {
-                    Err(Error::Busy) => result = Err(Error::Busy),
-                    found => drop(found?),
+        let mut keys = keys.into_iter();
+        if !self.is_paged() || keys.size_hint().1 == Some(1) || !self.source.may_wait() {
+            return Ok(());
+        }
+        if !self.source.defer_reads() {
+            return self.look_up_all(tree, keys);
+        }
+        self.source.fetch_deferred();
+        loop {
+            let chunk: Vec<K> = keys.by_ref().take(PRELOAD_KEY_COUNT).collect();
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            // A task does not restart, so it repeats the lookups for each level and for overflow pages.
+            for _ in 0..=self.pager[tree].level() {
+                self.source.defer_reads();
+                let result = self.look_up_all(tree, chunk.iter());
+                self.source.fetch_deferred();
+                if result != Err(Error::Busy) {
+                    break;
                 }
+            }
+        }
+    }
+
+    fn look_up_all(&mut self, tree: usize, keys: impl Iterator<Item: AsRef<[u8]>>) -> Result<()> {
+        let mut result = Ok(());
+        for key in keys {
+            match self.get(tree, key.as_ref()) {
+                Err(Error::Busy) => result = Err(Error::Busy),
+                found => drop(found?),
             }
         }
         result

@@ -13,6 +13,7 @@
 //!
 //! Only the header is validated in advance. Every access checks its own offsets.
 
+use std::hint::select_unpredictable;
 use std::ops::Range;
 
 use crate::error::{Error, Result};
@@ -32,6 +33,13 @@ pub(super) const PREFIX_BYTES: usize = 48;
 pub(super) fn intact<T>(checked: Option<T>) -> Result<T> {
     let Some(value) = checked else { return Err(Error::Corrupt) };
     Ok(value)
+}
+
+/// Returns the first eight bytes of a key, padded with zeros. Different prefixes order like their keys.
+#[inline]
+pub(super) fn key_prefix(key: &[u8]) -> u64 {
+    let pad = || std::array::from_fn(|index| key.get(index).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(pad))
 }
 
 /// A reference to a page.
@@ -203,6 +211,36 @@ impl Node {
         let cell = at..at + bytes.len();
         *intact(self.0[cell].last_chunk_mut())? = link.encode();
         Ok(())
+    }
+
+    /// Returns a range of the cells from `first` on. The keys before it have a lower [`key_prefix`]
+    /// than `prefix`, and those after it a higher one. The search has no unpredictable branches.
+    #[inline]
+    pub(super) fn narrow(&self, first: usize, prefix: u64) -> Range<usize> {
+        let (ends, cells) = self.parts();
+        let prefix_of = |index: usize| {
+            let start = ends.get(index.wrapping_sub(1)).map_or(0, |end| offset(*end));
+            match cells.get(start..).and_then(<[u8]>::first_chunk::<9>) {
+                Some([len @ ..MEDIUM_KEY, key @ ..]) => {
+                    u64::from_be_bytes(*key) & !u64::MAX.unbounded_shr(8 * u32::from(*len))
+                }
+                _ => self.decode_prefix(index),
+            }
+        };
+        let (mut low, mut len) = (first, ends.len().saturating_sub(first));
+        while len > 0 {
+            let half = len / 2;
+            low = select_unpredictable(prefix_of(low + half) < prefix, low + len - half, low);
+            len = half;
+        }
+        let mut next = low..ends.len().min(low + 2);
+        low..next.find(|index| prefix_of(*index) > prefix).unwrap_or(ends.len())
+    }
+
+    /// A damaged cell has the prefix 0.
+    #[inline(never)]
+    fn decode_prefix(&self, index: usize) -> u64 {
+        self.cell(index).map_or(0, |cell| key_prefix(cell.key.bytes))
     }
 
     /// Returns the number of entries below each child of an inner node.

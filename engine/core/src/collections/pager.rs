@@ -17,6 +17,7 @@ use rustc_hash::FxHashMap;
 use super::TREE_COUNT;
 use super::node::{Link, Node, intact, short};
 use super::root::{Kind, PageKey, Paging, take};
+use crate::coroutine::paced;
 use crate::error::{Error, Result};
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
@@ -34,15 +35,40 @@ const SPARE_COUNT_MAX: usize = 64;
 const SPARE_BYTES_MAX: usize = 16 << 10;
 /// A command that only reads keeps about this many pages.
 const CLEAN_COUNT_MAX: usize = 1_024;
+/// The approximate time of a search and a change in pages that are loaded, in nanoseconds.
+const SEARCH_WORK: usize = 256;
+const SEARCHES_PER_CHARGE: usize = 64;
 
 /// The store of a collection's pages.
 pub(crate) trait PageSource {
     /// Returns the value of a page. After [`Error::Busy`], further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
 
-    /// Returns the error for a page that is missing or has the wrong stamp.
-    fn on_bad_page(&mut self, _key: &PageKey) -> Error {
-        Error::Corrupt
+    /// Handles a page that is missing or has the wrong stamp. On success, it is read once more.
+    fn on_bad_page(&mut self, _key: &PageKey) -> Result<()> {
+        Err(Error::Corrupt)
+    }
+
+    /// Accounts for work other than reading a small page, in approximate nanoseconds.
+    fn charge(&mut self, _work: usize) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns true if this source would wait within each read. Until [`PageSource::fetch_deferred`],
+    /// it then fails with [`Error::Busy`] instead.
+    fn defer_reads(&mut self) -> bool {
+        false
+    }
+
+    /// Waits for the pages of all deferred reads.
+    fn fetch_deferred(&mut self) {}
+
+    /// Reads pages together that would otherwise be waited for one at a time.
+    fn read_ahead(&mut self, keys: &mut dyn Iterator<Item = PageKey>) {
+        if self.defer_reads() {
+            keys.for_each(|key| _ = self.read_page(&key));
+            self.fetch_deferred();
+        }
     }
 
     /// Returns true if reads can fail with [`Error::Busy`].
@@ -70,6 +96,14 @@ struct Frame {
     stored_bytes: usize,
 }
 
+impl Frame {
+    #[inline]
+    fn clear(&mut self) {
+        self.node.0.clear();
+        self.node.0.shrink_to(SPARE_BYTES_MAX);
+    }
+}
+
 /// The nodes of a collection by frame index. The frame of a part has its top node.
 #[derive(Default)]
 pub(crate) struct Pager {
@@ -90,6 +124,7 @@ pub(crate) struct Pager {
     pub(crate) is_changed: bool,
     /// The total length of the pages read.
     pub(crate) loaded_bytes: usize,
+    search_count: usize,
 }
 
 impl Index<usize> for Pager {
@@ -116,7 +151,7 @@ impl Pager {
         }
         self.clear_trees();
         self.meta.clear();
-        (self.is_changed, self.loaded_bytes) = (false, 0);
+        (self.is_changed, self.loaded_bytes, self.search_count) = (false, 0, 0);
         root.map_or(Ok(()), |root| intact(self.decode_root(root)))
     }
 
@@ -133,8 +168,13 @@ impl Pager {
     #[inline]
     pub(crate) fn close(&mut self) {
         if self.used_count > FIRST_PAGE {
-            self.release_from(FIRST_PAGE);
-            self.frames.truncate(SPARE_COUNT_MAX);
+            self.by_number.clear();
+            if self.frames.len() > SPARE_COUNT_MAX {
+                paced(self.frames.drain(SPARE_COUNT_MAX..)).for_each(drop);
+            }
+            self.frames[FIRST_PAGE..self.used_count.min(SPARE_COUNT_MAX)]
+                .iter_mut()
+                .for_each(Frame::clear);
             self.frames.shrink_to(SPARE_COUNT_MAX);
             self.by_number.shrink_to(SPARE_COUNT_MAX);
         }
@@ -201,7 +241,7 @@ impl Pager {
     pub(crate) fn seal(&mut self) -> bool {
         let mut has_changes = false;
         let frames = self.frames[FIRST_PAGE..self.used_count].iter_mut();
-        for frame in frames.filter(|frame| frame.state != State::Clean) {
+        for frame in paced(frames.filter(|frame| frame.state != State::Clean)) {
             let bytes = if frame.state == State::Changed { frame.node.0.len() } else { 0 };
             let total = self.paging.bytes.saturating_add(bytes as u64);
             self.paging.bytes = total.saturating_sub(frame.stored_bytes as u64);
@@ -243,14 +283,26 @@ impl Pager {
         }
         intact((link.number < self.stored_page_count).then_some(()))?;
         let key = self.paging.id.page_key(link.number);
-        let page = source.read_page(&key)?;
-        let Some(bytes) = page.and_then(|it| it.strip_suffix(&link.stamp.to_le_bytes())) else {
-            return Err(source.on_bad_page(&key));
-        };
+        if let Some(frame) = self.add_page(link, source.read_page(&key)?) {
+            return Ok(frame);
+        }
+        source.on_bad_page(&key)?;
+        intact(self.add_page(link, source.read_page(&key)?))
+    }
+
+    /// Copies a page into a new frame, unless it is missing or has the wrong stamp.
+    #[inline]
+    fn add_page(&mut self, link: Link, page: Option<&[u8]>) -> Option<usize> {
+        let (bytes, stamp) = page?.split_last_chunk()?;
         let frame = self.frame_for(link.number, bytes.len());
+        // Checking the stamp first would wait for one cache miss before starting the others.
         self[frame].0.extend_from_slice(bytes);
+        if *stamp != link.stamp.to_le_bytes() {
+            self.release_from(frame);
+            return None;
+        }
         self.loaded_bytes += bytes.len();
-        Ok(frame)
+        Some(frame)
     }
 
     /// Returns the frame that the next page will get.
@@ -263,19 +315,23 @@ impl Pager {
     pub(super) fn release_from(&mut self, first: usize) {
         for frame in &mut self.frames[first..self.used_count] {
             self.by_number.remove(&frame.number);
-            frame.node.0.clear();
-            frame.node.0.shrink_to(SPARE_BYTES_MAX);
+            frame.clear();
         }
         self.used_count = first;
     }
 
     /// Starts a search. Frames of earlier searches become invalid.
     #[inline]
-    pub(super) fn start_search(&mut self) {
+    pub(super) fn start_search(&mut self, source: &mut dyn PageSource) -> Result<()> {
         self.path.clear();
         if self.used_count > CLEAN_COUNT_MAX && !self.is_changed {
             self.release_from(FIRST_PAGE);
         }
+        self.search_count += 1;
+        if self.search_count.is_multiple_of(SEARCHES_PER_CHARGE) {
+            source.charge(SEARCHES_PER_CHARGE * SEARCH_WORK)?;
+        }
+        Ok(())
     }
 
     /// Marks a page as changed, and returns its new link.
@@ -310,6 +366,9 @@ impl Pager {
     pub(super) fn free(&mut self, frame: usize) {
         let Frame { node: Node(bytes), number, state, .. } = &mut self.frames[frame];
         bytes.clear();
+        if frame >= SPARE_COUNT_MAX {
+            bytes.shrink_to_fit();
+        }
         if self.free.len() < FREE_BYTES_MAX {
             self.free.extend_from_slice(&number.to_le_bytes());
             *state = State::Freed;

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use gridkv_cluster::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
-use gridkv_cluster::{Timestamp, Token, ValueType};
+use gridkv_cluster::{Slot, Timestamp, Token, ValueType};
 use gridkv_storage::Record;
 
 use super::node::Link;
@@ -71,6 +71,15 @@ impl Id {
     pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
         let [b'p' | OWNER, name @ ..] = key.get(11..)? else { return None };
         Self::take(&mut &*name)
+    }
+
+    pub(crate) fn is_page_key(key: &[u8]) -> bool {
+        hidden::is_hidden(key) && key.get(11) == Some(&b'p')
+    }
+
+    #[inline]
+    pub(crate) fn slot_of(key: &PageKey) -> Slot {
+        Token(Self::take(&mut &key[12..]).unwrap_or_default().token).slot()
     }
 
     pub(crate) fn page_key(self, number: u32) -> PageKey {

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::Collection;
-use super::node::{Cell, Cells, Field, Link, PREFIX_BYTES, intact};
+use super::node::{Cell, Cells, Field, Link, PREFIX_BYTES, intact, key_prefix};
 use super::pager::{HEAD, NEW};
 use crate::error::{Error, Result};
 
@@ -37,6 +37,7 @@ impl Collection<'_> {
     }
 
     pub(super) fn load_overflow(&mut self, link: Link) -> Result<usize> {
+        self.source.charge(link.size as usize / 4)?;
         let frame = self.pager.load(self.source, link)?;
         intact((self.pager[frame].0.len() == link.size as usize).then_some(frame))
     }
@@ -68,11 +69,6 @@ impl Collection<'_> {
     #[inline(always)]
     pub(super) fn compare(&mut self, frame: usize, index: usize, key: &[u8]) -> Result<Ordering> {
         let Field { bytes, overflow } = self.pager[frame].cell(index)?.key;
-        if let (Some(a), Some(b)) = (bytes.first_chunk(), key.first_chunk())
-            && a != b
-        {
-            return Ok(u32::from_be_bytes(*a).cmp(&u32::from_be_bytes(*b)));
-        }
         match overflow {
             Some(link) if key.get(..PREFIX_BYTES) == Some(bytes) => {
                 self.load_overflow(link).map(|frame| self.pager[frame].0[..].cmp(key))
@@ -83,11 +79,12 @@ impl Collection<'_> {
 
     /// Finds the cell of `key`, or else the position for it. Returns true if it exists.
     pub(super) fn descend_to_key(&mut self, part: usize, key: &[u8]) -> Result<bool> {
-        self.pager.start_search();
-        let mut frame = part;
+        self.pager.start_search(self.source)?;
+        let (mut frame, prefix) = (part, key_prefix(key));
         loop {
             let is_inner = self.pager[frame].level() > 0;
-            let (mut low, mut high) = (usize::from(is_inner), self.pager[frame].count());
+            let Range { start: mut low, end: mut high } =
+                self.pager[frame].narrow(usize::from(is_inner), prefix);
             let mut is_found = false;
             while low < high {
                 let middle = low.midpoint(high);
@@ -109,7 +106,7 @@ impl Collection<'_> {
     /// Finds the cell with this rank in a part, or the position after the last cell.
     #[inline]
     pub(super) fn descend_to_rank(&mut self, part: usize, mut rank: u64) -> Result<()> {
-        self.pager.start_search();
+        self.pager.start_search(self.source)?;
         let mut frame = part;
         while self.pager[frame].level() > 0 {
             let node = &self.pager[frame];

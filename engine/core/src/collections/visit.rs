@@ -7,11 +7,13 @@
 use std::ops::Range;
 
 use super::Collection;
-use super::node::{Cell, intact};
+use super::node::{Cell, Link, Node, intact};
 use crate::error::{Error, Result};
 
 /// The number of missing pages that a visit may always request.
 const READ_AHEAD_MIN: usize = 8;
+/// A task reads longer overflow pages one at a time.
+const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
 
 /// The order of a visit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +103,7 @@ impl Collection<'_> {
             }
         }
         intact((sum == total).then_some(()))?;
+        self.read_ahead(frame, children.clone(), |node, index| [node.child(index).ok(), None]);
         let first_unused = self.pager.next_frame();
         for index in visit.direction.order(children) {
             let size = self.pager[frame].child(index)?.size.into();
@@ -122,12 +125,36 @@ impl Collection<'_> {
         Ok(())
     }
 
+    /// Lets a task wait for the pages of several cells at once.
+    #[inline]
+    fn read_ahead(
+        &mut self,
+        frame: usize,
+        cells: Range<usize>,
+        links: impl Fn(&Node, usize) -> [Option<Link>; 2],
+    ) {
+        if cells.len() > 1 {
+            let links = cells.flat_map(|index| links(&self.pager[frame], index)).flatten();
+            let stored = links.filter(|link| link.number < self.pager.stored_page_count);
+            self.source
+                .read_ahead(&mut stored.map(|link| self.pager.paging.id.page_key(link.number)));
+        }
+    }
+
     fn visit_leaf(
         &mut self,
         frame: usize,
         range: Range<usize>,
         visit: &mut Visit<'_>,
     ) -> Result<()> {
+        if visit.visitor.is_some() {
+            self.read_ahead(frame, range.clone(), |node, index| {
+                let links = node.cell(index).map(|it| [it.key.overflow, it.value.overflow]);
+                links
+                    .unwrap_or_default()
+                    .map(|link| link.filter(|it| it.size <= READ_AHEAD_PAGE_BYTES_MAX))
+            });
+        }
         let first_unused = self.pager.next_frame();
         for index in visit.direction.order(range) {
             if visit.is_done || visit.visitor.is_none() {

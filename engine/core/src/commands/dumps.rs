@@ -6,7 +6,11 @@ use gridkv_cluster::WallTime;
 use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
 use super::{KeyCall, integer, is_keyword};
+use crate::collections::pager::PageSource;
 use crate::rdb;
+
+/// The approximate time in nanoseconds.
+const DECODING_WORK_PER_BYTE: usize = 16;
 
 /// `DUMP key`
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
@@ -43,6 +47,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
     let expires_at = parse_expiry(call.args[2], is_absolute, call.shard.now())?;
+    call.shard.charge(DECODING_WORK_PER_BYTE * call.args[3].len())?;
     let bytes_max = call.shard.value_bytes_max();
     let value = rdb::restore(call.args[3], bytes_max)
         .map_err(|error| Failure::text(format!("ERR {error}")))?;

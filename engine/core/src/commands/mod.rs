@@ -37,7 +37,6 @@ pub mod slot_transaction;
 #[cfg(feature = "commands")]
 pub mod strings;
 pub mod table;
-pub(crate) mod time_limit;
 #[cfg(feature = "commands")]
 pub mod unsupported;
 
@@ -389,18 +388,26 @@ impl Command {
         self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
     }
 
-    /// Like [`Command::run_part`], and charges the time of a slow command to the work budget.
-    pub(crate) fn run_timed(
-        &self,
+    /// Like [`Command::run_part`], for a queued request that [`Shard::seed_retries`] has identified.
+    /// A long command runs [in steps](crate::shard::steps). Time is charged to the work budget.
+    pub(crate) fn run_queued(
+        &'static self,
         shard: &mut Shard,
         token: Token,
         args: &[&[u8]],
         out: &mut Vec<u8>,
         protocol: Protocol,
     ) -> PartOutcome {
-        let started_at = (shard.is_in_batch() && !self.has(Flag::Fast))
-            .then(|| shard.budget().clock().monotonic());
-        let part = self.run_part(shard, token, args, out, protocol);
+        let handler = move |shard: &mut Shard, args: &[&[u8]], out: &mut Vec<u8>| {
+            self.run_part(shard, token, args, out, protocol)
+        };
+        if let Some(result) = shard.resume_task(args, out, handler) {
+            return result.unwrap_or_else(|error| fail_part(&error.into(), out, out.len()));
+        }
+        let started_at = (!self.has(Flag::Fast)).then(|| shard.budget().clock().monotonic());
+        shard.steps.start_limit();
+        let part = handler(shard, args, out);
+        shard.steps.end_attempt(args);
         if let Some(started_at) = started_at {
             shard.budget().add_since(started_at);
         }

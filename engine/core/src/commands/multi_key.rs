@@ -12,6 +12,9 @@ use crate::resp::Reply;
 use crate::shard::{Key, Versioned};
 use crate::shards::try_map_all;
 
+/// The number of pages that a long copy requests together.
+const READ_AHEAD_COUNT: u32 = 128;
+
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum MoveOutcome {
@@ -147,7 +150,17 @@ fn move_pages(
         scope.shard_mut(to.token).check_transaction_bytes(bytes, 0)?;
         scope.shard_mut(to.token).assign_id(to, paging)?;
         let shard = scope.shard_mut(from.token);
-        let copy = |number| Ok(shard.read_page(&id.page_key(number))?.map(<[u8]>::to_vec));
+        let copy = |number: u32| {
+            if number.is_multiple_of(READ_AHEAD_COUNT) {
+                shard.read_ahead(
+                    &mut (number..page_count)
+                        .take(READ_AHEAD_COUNT as usize)
+                        .map(|it| id.page_key(it)),
+                );
+            }
+            let copy = shard.read_page(&id.page_key(number))?.map(<[u8]>::to_vec);
+            shard.charge(copy.as_ref().map_or(0, Vec::len)).map(|()| copy)
+        };
         copies = try_map_all(0..page_count, copy)?;
     }
     let mut owner = Vec::new();

@@ -9,7 +9,6 @@ use smallvec::SmallVec;
 #[cfg(feature = "commands")]
 use super::bits::BitAccumulator;
 use super::failure::{Failure, Result as CommandResult};
-use super::time_limit::TimeLimit;
 use super::{Command, Flag, KeyOp, Run, text};
 use crate::account::WorkBudget;
 use crate::error::Error;
@@ -19,6 +18,7 @@ use crate::resp::{Protocol, Reply};
 use crate::shard::dry_run::Savepoint;
 use crate::shard::{Key, Shard};
 use crate::shards::Shards;
+use crate::time_limit::TimeLimit;
 
 /// Reply size in bytes beyond which a transaction, or a request from a script, reads no more
 /// values. A short request can name a large value many times.
@@ -74,7 +74,7 @@ pub struct TxnScope<'s> {
     /// The time limit of the running script. It is also checked within a multi-key request.
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
     /// The time limit of a transaction that cannot pause.
-    pub(crate) time_limit: Option<TimeLimit>,
+    pub(crate) time_limit: Option<Rc<TimeLimit>>,
     /// True if work was skipped because of that limit, so that the transaction must not commit.
     pub(crate) has_timed_out: bool,
     pub(crate) reply_bytes_max: usize,
@@ -156,6 +156,15 @@ impl<'s> TxnScope<'s> {
         let limit = self.time_limit.as_ref();
         self.has_timed_out = limit.is_some_and(|it| it.is_reached(&**self.budget().clock()));
         self.has_timed_out
+    }
+
+    /// Keeps the running request from becoming a task. With a limit, long commands fail instead.
+    pub(crate) fn run_in_one_step(&mut self, limit: Option<&Rc<TimeLimit>>) {
+        self.shards_mut().iter_mut().for_each(|shard| shard.steps.set_time_limit(limit));
+    }
+
+    pub(crate) const fn is_in_script(&self) -> bool {
+        self.script.is_some()
     }
 
     /// Prepares a key that the running script has not declared. Returns false if the script has to
@@ -323,6 +332,7 @@ impl<'s> TxnScope<'s> {
                 part(self, progress, progress.done_count)
             };
             self.budget().add_time(PART_TIME);
+            crate::coroutine::pause();
             match outcome {
                 Ok(true) => progress.done_count += 1,
                 Ok(false) => return Ok(()),
@@ -353,6 +363,37 @@ impl<'s> TxnScope<'s> {
             Target::Shard(shard) => shard.key(bytes),
         }
     }
+}
+
+/// Like [`run_request`]. If the transaction may pause, a long command runs
+/// [in steps](crate::shard::steps). That can also fail with [`Error::TransactionOutOfMemory`].
+pub(crate) fn run_in_steps(
+    command: &'static Command,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    if !scope.may_pause {
+        return run_request(command, args, scope, protocol, out);
+    }
+    let handler = move |shard: &mut Shard, args: &[&[u8]], out: &mut Vec<u8>| {
+        let result = run_request(command, args, &mut TxnScope::for_shard(shard), protocol, out);
+        result.map_or(PartOutcome::Wait, |()| PartOutcome::Reply)
+    };
+    if let Target::Shard(shard) = &mut scope.target
+        && let Some(result) = shard.resume_task(args, out, handler)
+    {
+        return result.map(drop);
+    }
+    scope.shards_mut().iter_mut().for_each(|shard| shard.steps.start_limit());
+    let result = run_request(command, args, scope, protocol, out);
+    match &mut scope.target {
+        // The transaction must first take its locks.
+        Target::Core(shards) => shards.iter_mut().for_each(|shard| shard.steps.end_limit()),
+        Target::Shard(shard) => shard.steps.end_attempt(args),
+    }
+    result
 }
 
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.

@@ -9,23 +9,26 @@
 //! already known. `key` selects the slot. `BLOCK_RO` does not write, so its outcome is never unknown.
 
 use std::borrow::Cow;
+use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::{NodeId, Slot, Timestamp, Version, WallTime};
 
+use super::collections::sort::has_patterns;
 use super::failure::{Failure, Result};
 use super::scope::{PermissionCheck, TxnScope, run_request};
 use super::table::lookup;
-use super::time_limit::TimeLimit;
 use super::{Command, Flag, KeyCall, KeyOp, Run, text};
 use crate::acl::User;
+use crate::coroutine;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::Protocol;
 use crate::shard::{RequestId, Shard};
+use crate::time_limit::TimeLimit;
 use crate::transaction::{Transaction, Watch};
 
-/// CPU time limit of a transaction, which runs without yielding.
+/// CPU time limit of a transaction, unless it runs in steps.
 const CPU_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Reply size in bytes beyond which a transaction reads no more values.
@@ -129,7 +132,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         args => (None, args),
     };
-    if !call.shard.is_in_batch() && once.is_none() {
+    if !call.shard.is_replicating() && once.is_none() {
         return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
     }
     let mut watches = Vec::new();
@@ -201,11 +204,12 @@ fn run_requests(
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<Vec<u8>> {
+    let limit = (!shard.is_in_task()).then(|| Rc::new(TimeLimit::new(CPU_TIME_MAX)));
+    let is_one_step = requests.iter().any(Step::needs_one_step);
     let mut scope = TxnScope::for_shard(shard)
         .with_permissions(user.map(|user| -> &dyn PermissionCheck { user }));
-    let limit = TimeLimit::new(CPU_TIME_MAX);
-    limit.start(&**scope.budget().clock());
-    scope.time_limit = Some(limit);
+    limit.iter().for_each(|limit| limit.start(&**scope.budget().clock()));
+    scope.time_limit.clone_from(&limit);
     scope.reply_bytes_max = REPLY_BYTES_MAX;
     for request in requests {
         if scope.is_out_of_time() {
@@ -216,8 +220,15 @@ fn run_requests(
         }
         match request {
             Step::Reply(reply) => out.extend_from_slice(reply),
+            Step::Run(command, args) if is_one_step => {
+                scope.run_in_one_step(limit.as_ref());
+                let result = run_request(command, args, &mut scope, protocol, out);
+                scope.run_in_one_step(None);
+                result?;
+            }
             Step::Run(command, args) => run_request(command, args, &mut scope, protocol, out)?,
         }
+        coroutine::pause();
     }
     if scope.has_timed_out {
         let text =
@@ -231,6 +242,17 @@ fn run_requests(
 enum Step<'w> {
     Reply(&'w [u8]),
     Run(&'static Command, &'w [&'w [u8]]),
+}
+
+impl Step<'_> {
+    /// Returns true if the request cannot be part of a task. A core has one Lua interpreter, and a task
+    /// does not know the versions that its writes will get.
+    fn needs_one_step(&self) -> bool {
+        let Self::Run(command, args) = self else { return false };
+        command.is_script()
+            || command.name.starts_with("gridkv")
+            || (command.name.starts_with("sort") && has_patterns(args))
+    }
 }
 
 /// Parses the requests of a transaction.

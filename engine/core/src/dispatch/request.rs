@@ -111,7 +111,12 @@ impl ReplicatedRequest {
         match self {
             Self::Client { request, part, out } => {
                 out.clear();
-                *part = request.run(shards.by_token(request.token), out);
+                let shard = shards.by_token(request.token);
+                *part = if shard.is_in_batch() {
+                    request.run_queued(shard, out)
+                } else {
+                    request.run(shard, out)
+                };
                 *part == PartOutcome::Failed
             }
             Self::Job(job) => {

@@ -381,7 +381,7 @@ impl Core {
     /// Suspends a branch until its disk waits complete or, if it has none, until the next event
     /// loop iteration.
     fn pause_branch(&mut self, id: BranchId, branch: &mut Branch) {
-        let waits = self.shards.take_waits();
+        let waits = self.shards.take_next_waits(&mut branch.tickets);
         if waits.is_empty() {
             return self.branches.runnable.push_back(id);
         }

@@ -72,7 +72,12 @@ impl Core {
             token,
             command.access(),
             #[inline(always)]
-            |shard| command.run_part_into(shard, token, args, sink),
+            |shard| {
+                shard.steps.start_limit();
+                let part = command.run_part_into(shard, token, args, sink);
+                shard.steps.end_limit();
+                part
+            },
         );
         if !matches!(done, Some(Completed { result: PartOutcome::Reply, hold: None }))
             && let Some(value) = value.and_then(Option::take)
@@ -279,9 +284,17 @@ impl Core {
                     lock_key(&mut self.locks, &mut self.shards, token, access);
                 }
                 self.branches.wake(id, entry.error, entry.tickets);
+            } else if let QueueId::Key(token) = queue
+                && entry.tickets.is_empty()
+                && self.budget().is_spent()
+            {
+                // The rest of a long queue continues in the next iteration.
+                self.shards.by_token(token).pause();
+                return self.disk_queue.requeue(queue, entry, self.shards.take_waits());
             } else if let Some(work) = self.retry_queued(entry.work, entry.error.take()) {
                 entry.work = work;
-                return self.disk_queue.requeue(queue, entry, self.shards.take_waits());
+                let waits = self.shards.take_next_waits(&mut entry.tickets);
+                return self.disk_queue.requeue(queue, entry, waits);
             } else {
                 entry.tickets.into_iter().for_each(|ticket| self.shards.release(ticket));
             }
@@ -296,8 +309,10 @@ impl Core {
             (Work::Request(request), None) => {
                 let mut out = Vec::new();
                 self.shards.by_token(request.token).seed_retries(request.reply_to);
-                let done =
-                    self.shards.by_token(request.token).try_run(|it| request.run(it, &mut out));
+                let done = self
+                    .shards
+                    .by_token(request.token)
+                    .try_run(|it| request.run_queued(it, &mut out));
                 let Some(done) = done else { return Some(Work::Request(request)) };
                 match request.reply_to {
                     ReplyTo::Client(slot) if done.hold.is_none() => {

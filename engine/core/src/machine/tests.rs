@@ -498,3 +498,105 @@ fn busy_queue_rarely_allocates() {
     let count = allocation_counter::measure(cycle).count_total;
     assert!(count < 100, "{count}");
 }
+
+/// Returns cores with large collections on both, whose steps are this long.
+fn with_collections(disk: Option<&SimulatedDisk>, step_work: usize) -> Pair {
+    let mut pair = Pair::new(disk);
+    for core in &mut pair.cores {
+        core.shards.iter_mut().for_each(|shard| shard.set_step_work(step_work));
+    }
+    let words = |range: std::ops::Range<u32>| {
+        range.map(|it| format!("{it} {it:040}")).collect::<Vec<_>>().join(" ")
+    };
+    for (start, range) in
+        [("ZADD a", 0..400), ("ZADD b", 200..600), ("RPUSH c", 0..300), ("HSET {b}h", 0..300)]
+    {
+        pair.send(&format!("{start} {}", words(range)));
+        pair.run_until_replied();
+    }
+    pair.replies.clear();
+    pair
+}
+
+impl Pair {
+    /// Returns the number of iterations.
+    fn run_until_replied(&mut self) -> usize {
+        (0..100_000)
+            .find(|index| {
+                self.run_iteration(index % 2);
+                self.replies.iter().all(|it| !it.is_empty())
+            })
+            .unwrap()
+    }
+}
+
+#[test]
+fn long_commands_match_their_one_step_results() {
+    let single = [
+        "HGETALL {b}h",
+        "LPOS c 299",
+        "LTRIM c 100 -100",
+        "LPOP c 150",
+        "ZREMRANGEBYRANK b 10 200",
+        "ZRANGE a 0 -1",
+    ];
+    let transactions: [&[&str]; 4] = [
+        &["ZADD a 1 new", "ZUNIONSTORE {b}u 2 a b", "ZPOPMIN {b}u 100", "ZPOPMIN {b}u 100"],
+        &["ZINTERSTORE a 2 a {b}u", "COPY a {b}a"],
+        &["SORT c DESC STORE {a}s", "LRANGE {a}s 0 -1"],
+        &["ZDIFF 2 {b}u a", "DUMP {b}a"],
+    ];
+    for has_disk in [false, true] {
+        let [short, long] = [10_000, usize::MAX].map(|step_work| {
+            let disk = has_disk.then(|| SimulatedDisk::new(1, Faults::NONE));
+            let (mut pair, mut counts) = (with_collections(disk.as_ref(), step_work), Vec::new());
+            counts.extend(single.map(|line| {
+                pair.send(line);
+                pair.run_until_replied()
+            }));
+            counts.extend(transactions.map(|lines| {
+                pair.exec(lines);
+                pair.run_until_replied()
+            }));
+            assert!(pair.replies.iter().all(|it| !it.contains("ERR")));
+            (pair.replies, counts)
+        });
+        assert!(short.0 == long.0);
+        assert!(has_disk || short.1.iter().zip(&long.1).all(|(a, b)| *a > b + 4), "{:?}", short.1);
+    }
+}
+
+#[test]
+fn long_command_delays_only_its_key() {
+    let mut pair = with_collections(None, 10_000);
+    pair.send_all(&["LPOS c 299", "LPUSH c x", "ZCARD b"]);
+    assert_eq!(pair.replies, ["", "", ":400"]);
+    pair.run_until_replied();
+    assert_eq!(pair.replies, [":598", ":601", ":400"]);
+}
+
+#[test]
+fn long_command_starts_over_after_a_flush() {
+    for count in 0.. {
+        let mut pair = with_collections(None, 10_000);
+        pair.send_all(&["LTRIM c 0 9", "LLEN c"]);
+        (0..count).for_each(|_| _ = pair.run_iteration(0));
+        if !pair.replies[0].is_empty() {
+            return assert!(count > 10);
+        }
+        pair.cores[0].shards.iter_mut().for_each(|shard| shard.clear().unwrap());
+        pair.run_until_replied();
+        assert_eq!(pair.replies, ["+OK", ":0"]);
+    }
+}
+
+#[test]
+fn copy_may_be_larger_than_a_segment() {
+    let mut pair = Pair::new(Some(&SimulatedDisk::new(1, Faults::NONE)));
+    pair.send_all(&[&format!("RPUSH b {}", "x".repeat(50_000))[..]; 30]);
+    pair.exec(&["COPY b c"]);
+    pair.run_until_replied();
+    pair.send("LPOS c y");
+    pair.run_until_replied();
+    assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
+}

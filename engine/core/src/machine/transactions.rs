@@ -13,7 +13,7 @@ use super::{Core, CoreOutput};
 use crate::account::ChargeGuard;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PermissionCheck, TxnScope, Undeclared, run_request};
+use crate::commands::scope::{PermissionCheck, TxnScope, Undeclared, run_in_steps};
 use crate::core_forwarding::TransactionBatch;
 use crate::error::{Error, Outcome};
 use crate::job::Access;
@@ -130,7 +130,7 @@ impl Core {
             let scope = &mut local_scope(shards, is_available).with_permissions(permissions);
             scope.may_pause = true;
             scope.known_key = keys.first().map(|bytes| Key { bytes, token: tokens[0] });
-            run_request(command, args, scope, protocol, out)
+            run_in_steps(command, args, scope, protocol, out)
                 .map(|()| published::attach(out, &scope.published))
         };
         let done = self.try_run_on_keys(keys.iter().copied(), command.access(), run);

@@ -23,6 +23,7 @@ use super::{Decoder, Value, invalid};
 use crate::collections::{Collection, Direction, Kind};
 use crate::commands::collections::Quota;
 use crate::commands::failure::{Failure, Result};
+use crate::coroutine::{checkpoint, paced};
 use crate::shard::{Key, Shard};
 use crate::types::{List, Set, SortedSet, Stream};
 
@@ -170,8 +171,7 @@ impl Contents {
                 let mut set = SortedSet(to);
                 set.preload(elements.clone().map(|(member, score)| (member, Some(score))))?;
                 elements.try_for_each(|(member, score)| {
-                    require(!score.is_nan() && set.members().score(member)?.is_none())?;
-                    Ok(set.set(member, None, score)?)
+                    require(!score.is_nan() && set.insert(member, score)?)
                 })
             }
             Kind::Stream => self.stream.add_to(&mut Stream(to)),
@@ -193,7 +193,7 @@ impl Contents {
             return self.stream.encode(out);
         }
         write_len(out, self.elements.len());
-        for (element, score) in &self.elements {
+        for (element, score) in paced(&self.elements) {
             write_string(out, element);
             if self.kind == Kind::SortedSet {
                 out.extend(score.to_le_bytes());
@@ -210,6 +210,7 @@ pub(super) fn parse<T: std::str::FromStr>(digits: Option<Vec<u8>>) -> io::Result
 impl<R: BufRead> Decoder<R> {
     /// Accounts for a decoded element, because a short compressed input can expand to many.
     pub(super) fn charge(&mut self, element: Vec<u8>) -> io::Result<Vec<u8>> {
+        checkpoint();
         let left = self.element_bytes_left.checked_sub(element.len() + ELEMENT_BYTES);
         self.element_bytes_left = left.ok_or(ErrorKind::FileTooLarge)?;
         Ok(element)

@@ -432,8 +432,14 @@ pub fn dump(value: &Value, now: WallTime) -> Vec<u8> {
     let mut out = vec![kind];
     write_value(&mut out, value, now, has_expiries);
     out.extend(version.to_le_bytes());
-    out.extend(CHECKSUM.checksum(&out).to_le_bytes());
+    out.extend(payload_checksum(&out).to_le_bytes());
     out
+}
+
+fn payload_checksum(bytes: &[u8]) -> u64 {
+    let mut digest = CHECKSUM.digest();
+    crate::coroutine::paced(bytes.chunks(1_024)).for_each(|chunk| digest.update(chunk));
+    digest.finalize()
 }
 
 /// The reason why a payload cannot be restored.
@@ -458,7 +464,7 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> 
     let (body, checksum) = payload.split_last_chunk::<8>().ok_or(RestoreError::Corrupt)?;
     let (mut value, version) = body.split_last_chunk::<2>().ok_or(RestoreError::Corrupt)?;
     let dialect = Dialect::from_version(u16::from_le_bytes(*version));
-    if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
+    if u64::from_le_bytes(*checksum) != payload_checksum(body) {
         return Err(RestoreError::Corrupt);
     }
     let mut input = Decoder::new(&mut value, dialect);

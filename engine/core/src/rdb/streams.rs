@@ -122,6 +122,7 @@ impl StreamContents {
         };
         write_len(out, self.entries.len().div_ceil(NODE_ENTRY_COUNT));
         for node in self.entries.chunks(NODE_ENTRY_COUNT) {
+            crate::coroutine::pause();
             write_string(out, &node[0].0.to_bytes());
             write_string(out, &encode_node(node));
         }

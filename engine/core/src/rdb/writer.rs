@@ -107,7 +107,7 @@ pub(super) fn write_value(out: &mut Vec<u8>, value: &Value, now: WallTime, has_e
         Value::Other(name) => unreachable!("a {name} is never stored"),
     };
     write_len(out, fields.live_count(now));
-    for field in fields.live(now) {
+    for field in crate::coroutine::paced(fields.live(now)) {
         write_string(out, field.name);
         write_string(out, field.value);
         if has_expiries {

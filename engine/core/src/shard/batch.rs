@@ -137,6 +137,16 @@ impl Shard {
         self.batch.is_active()
     }
 
+    /// Returns true if the running command belongs to a batch, either directly or as its task.
+    pub(crate) fn is_replicating(&self) -> bool {
+        self.is_in_batch() || self.task_reads.as_ref().is_some_and(|it| it.is_replicated)
+    }
+
+    /// Returns true if the running command can pause at any point.
+    pub(crate) const fn is_in_task(&self) -> bool {
+        self.task_reads.is_some()
+    }
+
     /// Requests all missing records of `keys` together, so that a command is not retried for each.
     /// The flag is false for a key that is only overwritten. Does nothing outside a batch.
     pub(crate) fn load_for_batch<'k>(

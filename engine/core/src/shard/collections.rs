@@ -10,6 +10,7 @@ use super::{Key, SMALL_VALUE_BYTES, Shard};
 use crate::collections::pager::{PageSource, Pager};
 use crate::collections::root::{Id, Owner, PageKey, Paging};
 use crate::collections::{Collection, Kind, hash};
+use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::shards::try_map_all;
 
@@ -30,22 +31,60 @@ pub(super) enum Mode {
     Replace,
 }
 
+/// The work of reading a page and using its entries, in the units of the work budget.
+const PAGE_WORK: usize = 8 << 10;
+
 impl PageSource for Shard {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
-        let page = self.key(key);
-        if !self.range.contains(page.token) && !self.is_in_overlay(page) {
-            self.foreign_pages.push(*key);
-            return Err(Error::Busy);
+        self.charge_work(PAGE_WORK)?;
+        let page = self.page_key(key);
+        if !self.is_local(page) {
+            return Err(self.need_foreign_page(*key));
         }
         Ok(self.peek(page)?.map(|record| record.value))
     }
 
-    fn on_bad_page(&mut self, key: &PageKey) -> Error {
-        self.refetch(self.key(key))
+    fn on_bad_page(&mut self, key: &PageKey) -> Result<()> {
+        let Some(reads) = &mut self.task_reads else { return Err(self.refetch(self.key(key))) };
+        reads.refetch(key);
+        Ok(())
     }
 
     fn may_wait(&self) -> bool {
-        self.has_log || self.overlay.is_some()
+        self.task_reads
+            .as_ref()
+            .map_or_else(|| self.has_log || self.overlay.is_some(), |it| it.may_wait)
+    }
+
+    fn charge(&mut self, work: usize) -> Result<()> {
+        self.charge_work(work)
+    }
+
+    fn defer_reads(&mut self) -> bool {
+        self.task_reads.as_mut().filter(|it| it.may_wait).map(|it| it.defer()).is_some()
+    }
+
+    fn fetch_deferred(&mut self) {
+        self.task_reads.iter_mut().for_each(|it| it.fetch_deferred());
+    }
+}
+
+impl Shard {
+    /// Like [`Shard::key`], without parsing the hash tag.
+    #[inline]
+    fn page_key<'k>(&self, key: &'k PageKey) -> Key<'k> {
+        Key { bytes: key, token: self.token_key.token_in_slot(Id::slot_of(key), key) }
+    }
+
+    /// Returns true if the record can be read without a visit to another shard.
+    #[inline]
+    pub(super) fn is_local(&self, key: Key<'_>) -> bool {
+        self.range.contains(key.token) || self.is_in_overlay(key)
+    }
+
+    pub(super) fn need_foreign_page(&mut self, key: PageKey) -> Error {
+        self.foreign_pages.push(key);
+        Error::Busy
     }
 }
 
@@ -108,6 +147,9 @@ impl Shard {
             let expires_at = collection.expires_at;
             if mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed) {
                 self.write_collection(key, kind, expires_at, &mut buffers)?;
+                if !self.is_in_batch() {
+                    self.steps.on_write();
+                }
             }
             Ok(result)
         };
@@ -180,7 +222,7 @@ impl Shard {
         let Paging { id, page_count, bytes, .. } = pager.paging;
         if bytes == 0 && !pager.has_trunks() {
             pages.push((id.owner_key(), None));
-        } else if page_count != pager.stored_page_count || self.is_in_batch() {
+        } else if page_count != pager.stored_page_count || self.is_replicating() {
             // A cluster flushes by version, and no page may outlast its owner.
             Owner { root_key: key.bytes, page_count }.encode(owner);
             pages.push((id.owner_key(), Some(owner)));
@@ -217,7 +259,8 @@ impl Shard {
         pages: &[(PageKey, Option<&[u8]>)],
         root: Option<(Token, Mutation<'_>)>,
     ) -> Result<()> {
-        let pages = pages.iter().map(|(key, value)| (self.key(key).token, mutation(key, *value)));
+        let pages =
+            pages.iter().map(|(key, value)| (self.page_key(key).token, mutation(key, *value)));
         let mut writes: SmallVec<[_; 16]> = pages.chain(root).collect();
         for len in writes.iter().filter_map(|(_, write)| write.value).map(<[u8]>::len) {
             self.budget.add(len);
@@ -238,7 +281,7 @@ impl Shard {
         writes.iter_mut().for_each(|(_, write)| write.version = self.clock.tick(self.now));
         if self.overlay.is_some() {
             // A write that is rejected here fails the whole transaction.
-            return writes.iter().try_for_each(|(token, write)| self.stage(*token, write));
+            return paced(&writes).try_for_each(|(token, write)| self.stage(*token, write));
         }
         self.admit(&writes).map(|()| self.apply_all(&writes))
     }

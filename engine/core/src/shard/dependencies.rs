@@ -16,16 +16,26 @@ pub(crate) struct Dependencies {
     pub(super) records: Vec<(Token, Vec<u8>)>,
     /// Store operations that are already in flight.
     pub(super) tickets: Vec<Ticket>,
+    /// True if the call waits for the next event loop iteration.
+    pub(super) is_paused: bool,
+    /// True if any other field is set. Every request checks this.
+    is_waiting: bool,
 }
 
 impl Dependencies {
     pub(super) const fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.tickets.is_empty()
+        !self.is_waiting
+    }
+
+    pub(super) const fn need_pause(&mut self) -> Error {
+        (self.is_paused, self.is_waiting) = (true, true);
+        Error::Busy
     }
 
     /// Records that the call needs the record of `key`. Returns the error for the call.
     #[cold]
     pub(super) fn need_record(&mut self, token: Token, key: &[u8]) -> Error {
+        self.is_waiting = true;
         if self.records.len() < RECORD_COUNT_MAX {
             self.records.push((token, key.to_vec()));
         }
@@ -34,6 +44,7 @@ impl Dependencies {
 
     /// Records that the call waits for a ticket. Returns the error for the call.
     pub(super) fn need_ticket(&mut self, ticket: Ticket) -> Error {
+        self.is_waiting = true;
         self.tickets.push(ticket);
         Error::Busy
     }

@@ -155,7 +155,9 @@ impl Shard {
         match &self.overlay {
             None => false,
             Some(Overlay::DryRun(_)) => true,
-            Some(Overlay::WriteSet(writes)) => self.is_in_batch() || writes.contains(key),
+            Some(Overlay::WriteSet(writes)) => {
+                self.is_in_batch() || self.task_reads.is_some() || writes.contains(key)
+            }
         }
     }
 
@@ -166,7 +168,10 @@ impl Shard {
         }
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
-            Some(Overlay::WriteSet(writes)) => writes.read(key),
+            Some(Overlay::WriteSet(writes)) => match &mut self.task_reads {
+                Some(reads) if !writes.contains(key) => reads.read(key.bytes)?,
+                _ => writes.read(key),
+            },
             None => unreachable!("the shard has an overlay"),
         };
         let decoder =

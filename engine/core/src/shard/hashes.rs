@@ -125,6 +125,30 @@ impl Shard {
         })
     }
 
+    /// Calls `start` with the number of live fields, and then `visit` with each. Counts as an access.
+    #[inline]
+    pub(crate) fn visit_hash<C, E: From<Error>>(
+        &mut self,
+        key: Key<'_>,
+        context: &mut C,
+        start: impl FnOnce(&mut C, usize),
+        mut visit: impl FnMut(&mut C, Field<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let now = self.now;
+        if let Some(fields) = small_fields(self.read_any(key)?)? {
+            start(context, fields.live_count(now));
+            return fields.live(now).try_for_each(|field| visit(context, field));
+        }
+        let next_expiry =
+            self.with_collection(key, Kind::Hash, Mode::Peek, |it| -> Result<_, E> {
+                start(context, hash::live_count(it)? as usize);
+                hash::for_each(it, |field| visit(context, field))?;
+                Ok(hash::next_expiry(it)?)
+            })?;
+        self.on_fields_cached(key, next_expiry);
+        Ok(())
+    }
+
     /// Runs `work` on one field, if it is live.
     #[inline]
     pub(crate) fn read_field<T>(

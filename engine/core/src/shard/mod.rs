@@ -27,7 +27,9 @@ pub mod overlay;
 mod records;
 pub(crate) mod replica;
 mod snapshots;
+pub(crate) mod steps;
 mod store;
+mod task_reads;
 mod update;
 mod views;
 
@@ -246,6 +248,9 @@ pub struct Shard {
     pub(crate) owners: Rc<Owners>,
     /// The pages of other shards that the running transaction needs.
     pub(crate) foreign_pages: Vec<PageKey>,
+    pub(crate) steps: steps::Steps,
+    /// Set for the private shard of a task, which has no records of its own.
+    task_reads: Option<Box<task_reads::TaskReads>>,
     /// The cut of the cluster's latest flush.
     flushed_at: Timestamp,
     /// An aligned copy of the last value that was requested aligned but is not aligned in the
@@ -374,6 +379,8 @@ impl Shard {
             foreign_pages: Vec::new(),
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
+            steps: steps::Steps::default(),
+            task_reads: None,
             has_log: storage.log_stats().is_some(),
             has_change_log: false,
             durability,

@@ -55,6 +55,13 @@ pub struct KeyWrite {
     pub expires_at: Option<WallTime>,
 }
 
+impl KeyWrite {
+    pub(super) fn mutation(&self, version: Version) -> Mutation<'_> {
+        let Self { value_type, expires_at, .. } = *self;
+        Mutation { key: &self.key, value: self.value.as_deref(), value_type, version, expires_at }
+    }
+}
+
 /// The writes of a transaction to one shard. Once it has been [cleared](WriteSet::clear), similar
 /// writes of small records allocate no memory.
 #[derive(Debug, Default)]
@@ -384,6 +391,38 @@ impl Shard {
         staged
     }
 
+    /// Like [`Shard::stage`], without copying the values. No savepoint may be active.
+    pub(super) fn stage_owned(&mut self, writes: Vec<KeyWrite>) -> Result<()> {
+        if writes.is_empty() {
+            return Ok(());
+        }
+        let mut set = self.suspend_write_set();
+        assert!(set.savepoints.is_empty(), "these writes cannot be rolled back");
+        set.entries.reserve(writes.len());
+        for KeyWrite { key, token, value, value_type, expires_at } in writes {
+            let (position, version) =
+                (set.position(Key { bytes: &key, token }), self.clock.tick(self.now));
+            let entry = Entry {
+                is_dirty: true,
+                key: key.into(),
+                token,
+                value,
+                value_type,
+                version,
+                expires_at,
+                undo_index: 0,
+            };
+            set.bytes += entry.bytes();
+            set.bytes -= set.insert(position, entry).as_ref().map_or(0, Entry::bytes);
+        }
+        set.error = set
+            .check()
+            .and_then(|()| self.check_transaction_bytes(set.bytes, set.concurrent_bytes))
+            .err();
+        self.resume_write_set(set);
+        self.check_write_set()
+    }
+
     /// Fails if a write of the open transaction has exceeded the memory bound.
     pub(crate) fn check_write_set(&self) -> Result<()> {
         match &self.overlay {
@@ -431,10 +470,7 @@ impl Shard {
     ) -> Vec<(Token, Mutation<'w>)> {
         let mut mutations = Vec::with_capacity(writes.len());
         for write in writes.iter().filter(|write| self.range.contains(write.token)) {
-            let KeyWrite { token, value_type, expires_at, .. } = *write;
-            let (key, value) = (&write.key[..], write.value.as_deref());
-            let version = self.clock.tick(self.now);
-            mutations.push((token, Mutation { key, value, value_type, version, expires_at }));
+            mutations.push((write.token, write.mutation(self.clock.tick(self.now))));
         }
         mutations
     }

@@ -166,9 +166,10 @@ impl Shard {
     }
 
     /// Makes the next random choices depend only on the identity of a request. When it is restarted,
-    /// it then needs the records that it has waited for, and not others.
+    /// it then needs the records that it has waited for, and not others. It also finds its task.
     pub(crate) fn seed_retries(&mut self, request: impl Hash) {
-        self.rng.seed(FxBuildHasher.hash_one((self.token_key.id(), request)));
+        self.steps.request = FxBuildHasher.hash_one((self.token_key.id(), request));
+        self.rng.seed(self.steps.request);
     }
 
     /// Returns a random number generator for one command.

@@ -504,7 +504,9 @@ impl Shard {
         }
         // The call has not returned any data either.
         self.hold = None;
-        let Dependencies { records, mut tickets } = std::mem::take(&mut self.missing);
+        let Dependencies { records, mut tickets, is_paused, .. } =
+            std::mem::take(&mut self.missing);
+        tickets.extend(is_paused.then(|| self.steps.issue_ticket()));
         let mut seen = BTreeSet::new();
         let mut keys: Vec<(Token, &[u8])> =
             records.iter().map(|(token, key)| (*token, &key[..])).collect();
@@ -523,6 +525,7 @@ impl Shard {
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
     pub fn reset_after_panic(&mut self) {
         self.overlay = None;
+        self.steps.set_time_limit(None);
         self.hash_tag = None;
         self.write_durability = self.durability;
         self.hold = None;
@@ -558,6 +561,7 @@ impl Shard {
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
         self.replica.store_mut().tick(now);
+        self.steps.tick(now);
         if self.has_log {
             let durable = self.replica.store().durable();
             assert!(durable >= self.durable, "the durable position never decreases");
@@ -569,11 +573,11 @@ impl Shard {
     }
 
     pub(crate) fn next_tick_at(&self) -> Option<Instant> {
-        self.replica.store().next_tick_at()
+        self.replica.store().next_tick_at().into_iter().chain(self.steps.next_tick_at()).min()
     }
 
     pub(crate) fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
-        self.replica.store_mut().poll_ready()
+        self.replica.store_mut().poll_ready().or_else(|| Some((self.steps.poll_ready()?, Ok(()))))
     }
 
     pub(crate) fn release(&mut self, ticket: Ticket) {

@@ -1,13 +1,20 @@
 //! Applies a transaction's writes on one core, where it has locked their keys.
 
+use std::collections::BTreeSet;
+
+use gridkv_cluster::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
+use crate::collections::root::Id;
 use crate::error::{Error, Result};
 use crate::shard::overlay::KeyWrite;
 use crate::shard::{Key, Shard};
 use crate::shards::{Shards, try_map_all};
+
+/// The number of new pages whose keys are looked up on disk together.
+const LOOKAHEAD_COUNT: usize = 1_024;
 
 /// The mutations for each shard of a core.
 type ShardMutations<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
@@ -21,6 +28,8 @@ pub(crate) struct Commit {
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
     is_prepared: bool,
+    /// The pages of new collections that remain to be written, once they have been set apart.
+    new_pages: Option<Vec<KeyWrite>>,
 }
 
 impl Commit {
@@ -44,6 +53,7 @@ impl Commit {
             return Ok(());
         }
         if self.done_count == 0 {
+            self.write_new_pages(shards)?;
             self.done_count = self.admit_and_apply(shards)?;
         }
         // Without a log, a crash cannot expose a partial commit, so a large one is spread over
@@ -66,17 +76,56 @@ impl Commit {
 
     /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
     pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<()> {
+        self.write_new_pages(shards)?;
         self.admit(shards)?;
         self.is_prepared = true;
         Ok(())
     }
 
+    /// Writes the pages of large new collections in steps, because a log takes the other writes as one
+    /// record. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
+    /// deletes them if the commit fails.
+    fn write_new_pages(&mut self, shards: &mut Shards) -> Result<()> {
+        if self.new_pages.is_none()
+            && shards.have_logs()
+            && self.writes.iter().map(cost).sum::<usize>()
+                > shards.as_slice()[0].steps.step_work() / 4
+        {
+            let owners = self.writes.iter().filter(|it| is_owner(&it.key) && it.value.is_some());
+            let ids = try_map_all(owners, |it| {
+                Ok(if exists(shards, it)? { None } else { Id::of_key(&it.key) })
+            })?;
+            let ids: BTreeSet<Id> = ids.into_iter().flatten().collect();
+            let is_new = |it: &mut KeyWrite| {
+                is_hidden(&it.key) && Id::of_key(&it.key).is_some_and(|id| ids.contains(&id))
+            };
+            let mut pages: Vec<_> = self.writes.extract_if(.., is_new).collect();
+            // They are written from the end, and no page may exist without its owner.
+            pages.sort_by_key(|it| is_owner(&it.key));
+            self.new_pages = Some(pages);
+        }
+        while let Some(pages) = &mut self.new_pages
+            && let Some(page) = pages.last()
+        {
+            if exists(shards, page) == Err(Error::Busy) {
+                try_map_all(pages.iter().rev().take(LOOKAHEAD_COUNT), |it| exists(shards, it))?;
+            }
+            let shard = shards.by_token(page.token);
+            let mutations = shard.assign_versions(std::slice::from_ref(page));
+            shard.admit(&mutations).map(|()| shard.apply_all(&mutations))?;
+            shard.budget().add(cost(page));
+            gridkv_cluster::probe!(true, "a page is written before its commit");
+            pages.pop();
+            if shard.budget().is_spent() {
+                return Err(shard.pause());
+            }
+        }
+        Ok(())
+    }
+
     fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>> {
         if shards.have_logs() {
-            // Some stores must read from disk to know whether a key exists.
-            try_map_all(&self.writes, |write| {
-                shards.by_token(write.token).contains(Key { bytes: &write.key, token: write.token })
-            })?;
+            try_map_all(&self.writes, |write| exists(shards, write))?;
         }
         let by_shard: ShardMutations<'_> =
             shards.iter_mut().map(|it| it.assign_versions(&self.writes)).collect();
@@ -100,6 +149,11 @@ impl Commit {
         shards.budget().add(self.writes.iter().map(cost).sum());
         Ok(self.writes.len())
     }
+}
+
+/// Some stores must read from disk to know whether a key exists, before they can write it.
+fn exists(shards: &mut Shards, write: &KeyWrite) -> Result<bool> {
+    shards.by_token(write.token).contains(Key { bytes: &write.key, token: write.token })
 }
 
 fn cost(write: &KeyWrite) -> usize {

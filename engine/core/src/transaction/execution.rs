@@ -146,6 +146,8 @@ pub(crate) struct Execution {
     attempts: Attempts,
     /// A token of the shard that ran the last attempt.
     last_token: Option<Token>,
+    /// The core of that shard, if it has a task to which the transaction must return.
+    task_core: Option<usize>,
     /// The work spent on attempts that found undeclared keys.
     search_work: usize,
 }
@@ -173,6 +175,7 @@ impl Execution {
             expiries: SmallVec::new(),
             copied_at: WallTime::EPOCH,
             last_token: None,
+            task_core: None,
             search_work: 0,
         });
         execution.set_keys(keys, shards);
@@ -187,6 +190,7 @@ impl Execution {
     fn set_keys(&mut self, keys: Vec<TransactionKey>, shards: &Shards) {
         let core_of = |key: &TransactionKey| shards.core_of(key.entry.token);
         let mut range = 0..0;
+        self.participants.iter_mut().for_each(|it| it.keys = 0..0);
         for on_core in keys.chunk_by(|a, b| core_of(a) == core_of(b)) {
             range = range.end..range.end + on_core.len();
             let new = Participant::new(core_of(&on_core[0]), range.clone());
@@ -248,9 +252,12 @@ impl Execution {
     }
 
     /// Returns a core from which records must still be copied: `current`, or else the lowest.
+    /// Finally, returns the core of a task.
     pub(crate) fn next_core(&self, current: usize) -> Option<usize> {
         let cores = self.participants.iter().filter(|it| !it.is_copied).map(|it| it.core);
-        cores.min_by_key(|core| *core != current)
+        cores
+            .min_by_key(|core| *core != current)
+            .or_else(|| self.task_core.filter(|core| *core != current))
     }
 
     pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
@@ -321,13 +328,8 @@ impl Execution {
         if self.access == Access::Any {
             return Ok(());
         }
-        // The pages of the shard that runs the requests need not be copied.
-        let token = self.keys.iter().map(|key| key.entry.token).find(|it| shards.owns(*it));
-        let token = token
-            .or_else(|| self.last_token.filter(|it| shards.owns(*it)))
-            .or_else(|| shards.first_token());
-        self.last_token = token;
-        let shard = shards.by_token(token.expect("the core of a key has a shard"));
+        let token = self.choose_shard(shards);
+        let (core, shard) = (shards.core_of(token), shards.by_token(token));
         if !self.has_run() {
             self.now = self.now.max(shard.now());
         }
@@ -364,6 +366,7 @@ impl Execution {
         };
         let result = shard.with_write_set(&mut overlay, run);
         shard.set_now(saved_now);
+        self.task_core = shard.steps.is_long().then_some(core);
         self.value_bytes = overlay.bytes();
         let pages = std::mem::take(&mut shard.foreign_pages);
         let reply_bytes = self.progress.out.len();
@@ -385,6 +388,16 @@ impl Execution {
             commit.writes.push(write);
         }
         Ok(())
+    }
+
+    /// Returns a token of the shard for the next attempt. Its own pages need not be copied.
+    fn choose_shard(&mut self, shards: &Shards) -> Token {
+        let copied =
+            self.keys.iter().map(|key| key.entry.token).filter(|_| self.task_core.is_none());
+        let token = copied.chain(self.last_token).find(|it| shards.owns(*it));
+        *self
+            .last_token
+            .insert(token.or_else(|| shards.first_token()).expect("the core of a key has a shard"))
     }
 
     /// Plans the visits for the records that an attempt has missed. `started_at` is in CPU time.

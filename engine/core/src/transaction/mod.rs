@@ -33,7 +33,7 @@ use std::sync::Arc;
 use gridkv_cluster::{Version, WallTime};
 use smallvec::SmallVec;
 
-use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_request};
+use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_in_steps};
 use crate::commands::{Command, Flag, Run};
 use crate::error::{Error, Result};
 use crate::job::Access;
@@ -317,7 +317,7 @@ impl Transaction {
         }
         let command = self.command(index);
         let started_at = (!command.has(Flag::Fast)).then(|| scope.budget().clock().monotonic());
-        let result = run_request(command, &self.args(index), scope, self.protocol, out);
+        let result = run_in_steps(command, &self.args(index), scope, self.protocol, out);
         match started_at {
             Some(started_at) => scope.budget().add_since(started_at),
             None => scope.budget().add_time(PART_TIME),

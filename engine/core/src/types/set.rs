@@ -14,17 +14,20 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Buffer, concat, take, try_visit};
 use crate::collections::{Collection, Direction, Kind};
+use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::shard::{Key, Shard};
 
 pub(super) const MEMBERS: usize = 0;
+/// The approximate time of a visit without its pages, in nanoseconds.
+const VISIT_WORK: usize = 128;
 
 #[inline]
 pub(super) fn member_key(member: &[u8]) -> Buffer {
     concat(&[&xxh3_64(member).to_be_bytes()[..4], member])
 }
 
-fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
+pub(super) fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
     if kind == Kind::Set {
         return Ok(1.0);
     }
@@ -108,6 +111,7 @@ impl Members<'_, '_> {
     ) -> Result<(), E> {
         let mut result = Ok(());
         for run in runs(positions) {
+            self.0.source.charge(VISIT_WORK)?;
             match self.for_each(run, &mut visit) {
                 Err(error) if error == Error::Busy.into() => result = Err(error),
                 other => other?,
@@ -118,17 +122,18 @@ impl Members<'_, '_> {
 
     /// Returns up to `count` distinct random positions in ascending order. This is Floyd's algorithm
     /// (Bentley, "A sample of brilliance", 1987).
-    pub(crate) fn sample(&self, rng: &mut fastrand::Rng, count: u64) -> Vec<u64> {
+    pub(crate) fn sample(&mut self, rng: &mut fastrand::Rng, count: u64) -> Result<Vec<u64>> {
+        self.0.source.charge(VISIT_WORK * count.min(self.len()) as usize)?;
         if count >= self.len() {
-            return (0..self.len()).collect();
+            return Ok((0..self.len()).collect());
         }
         let mut chosen = BTreeSet::new();
-        for last in self.len() - count..self.len() {
+        for last in paced(self.len() - count..self.len()) {
             if !chosen.insert(rng.u64(..=last)) {
                 chosen.insert(last);
             }
         }
-        chosen.into_iter().collect()
+        Ok(paced(chosen).collect())
     }
 
     /// Returns the positions of about `count` (at least 1) members from `cursor` on, and the next

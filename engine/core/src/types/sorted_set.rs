@@ -8,9 +8,12 @@
 
 use std::ops::Range;
 
-use super::set::{MEMBERS, Members, member_key};
+use arrayvec::ArrayVec;
+
+use super::set::{MEMBERS, Members, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
-use crate::collections::{Collection, Direction, Kind};
+use crate::collections::{Collection, Direction, Kind, PRELOAD_KEY_COUNT};
+use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Result};
 
 const ORDER: usize = 1;
@@ -77,15 +80,37 @@ impl<'s> SortedSet<'_, 's> {
         self.0.preload(ORDER, entries.into_iter().map(|(member, score)| order_key(member, score)))
     }
 
-    /// Sets the score of a member whose current score is `old`. `score` must not be NaN.
-    pub(crate) fn set(&mut self, member: &[u8], old: Option<f64>, score: f64) -> Result<()> {
-        if let Some(old) = old {
-            self.0.remove(ORDER, &order_key(member, old))?;
+    /// Passes the score of a member to `change`, and sets the score that it returns, if any. That
+    /// must not be NaN. Returns both scores.
+    #[inline]
+    pub(crate) fn change<E: From<Error>>(
+        &mut self,
+        member: &[u8],
+        change: impl FnOnce(Option<f64>) -> Result<Option<f64>, E>,
+    ) -> Result<[Option<f64>; 2], E> {
+        let (mut old, mut new) = (None, None);
+        self.0.update(MEMBERS, &member_key(member), |value| -> Result<_, E> {
+            old = value.map(|it| decode_score(Kind::SortedSet, it)).transpose()?;
+            new = change(old)?;
+            Ok(new.filter(|_| new != old).map(|score| {
+                let bits = (score + 0.0).to_bits();
+                let mut value = ArrayVec::from(bits.to_be_bytes());
+                value.truncate(8 - bits.trailing_zeros() as usize / 8);
+                value
+            }))
+        })?;
+        if let Some(score) = new.filter(|_| new != old) {
+            if let Some(old) = old {
+                self.0.remove(ORDER, &order_key(member, old))?;
+            }
+            self.0.insert(ORDER, &order_key(member, score), &[])?;
         }
-        let bits = (score + 0.0).to_bits();
-        let value = &bits.to_be_bytes()[..8 - bits.trailing_zeros() as usize / 8];
-        self.0.insert(MEMBERS, &member_key(member), value)?;
-        self.0.insert(ORDER, &order_key(member, score), &[]).map(drop)
+        Ok([old, new])
+    }
+
+    /// Sets the score of a member, which must not be NaN. Returns true if the member is new.
+    pub(crate) fn insert(&mut self, member: &[u8], score: f64) -> Result<bool> {
+        self.change(member, |_| Ok(Some(score))).map(|[old, _]| old.is_none())
     }
 
     /// Returns true if the member existed.
@@ -104,9 +129,12 @@ impl<'s> SortedSet<'_, 's> {
                 keys.push(member_key(member).to_vec());
                 Ok(())
             })?;
-            keys.sort_unstable();
-            self.0.preload(MEMBERS, &keys)?;
-            keys.iter().try_for_each(|key| self.0.remove(MEMBERS, key).map(drop))?;
+            sort_by(&mut keys, Ord::cmp);
+            for keys in keys.chunks(PRELOAD_KEY_COUNT) {
+                self.0.preload(MEMBERS, keys)?;
+                keys.iter().try_for_each(|key| self.0.remove(MEMBERS, key).map(drop))?;
+            }
+            paced(keys).for_each(drop);
         }
         self.0.remove_range(ORDER, ranks)
     }

@@ -126,12 +126,12 @@ impl Stream<'_, '_> {
 
     /// Stores the counters, which creates the stream if necessary.
     pub(crate) fn set_state(&mut self, state: StreamState) {
-        self.0.set_meta(&concat(&[
-            &state.last_id.to_bytes(),
-            &state.deleted_id_max.to_bytes(),
-            &state.added_count.to_be_bytes(),
-            &state.last_serial.to_be_bytes(),
-        ]));
+        let counters = u128::from(state.added_count) << 64 | u128::from(state.last_serial);
+        self.0.set_meta(
+            [state.last_id.0, state.deleted_id_max.0, counters]
+                .map(u128::to_be_bytes)
+                .as_flattened(),
+        );
     }
 
     /// Appends an entry. `id` must be above the last ID.
@@ -144,7 +144,7 @@ impl Stream<'_, '_> {
             }
             value.extend_from_slice(item);
         }
-        self.0.insert(ENTRIES, &id.to_bytes(), &value)?;
+        self.0.append(ENTRIES, &id.to_bytes(), &value)?;
         let state = self.state()?;
         self.set_state(StreamState {
             last_id: id,

@@ -163,6 +163,10 @@ impl Node {
             }))
         };
         self.cores = (0..layout.core_count).map(core).collect();
+        self.cores
+            .iter_mut()
+            .flatten()
+            .for_each(|core| store::shorten_steps(core, self.rng.u64(..)));
         let open_views = |core| SharedReads::open(core, self.options.is_ordered);
         self.shared_reads = self.cores.iter_mut().flatten().map(open_views).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();

@@ -5,7 +5,7 @@
 
 use super::sets::Scores;
 use super::*;
-use crate::collections::Kind;
+use crate::collections::{Kind, PRELOAD_KEY_COUNT};
 use crate::types::{Members, Set, SortedSet};
 
 /// The operation, as a parameter of a handler.
@@ -13,7 +13,7 @@ pub(crate) const UNION: u8 = 0;
 pub(crate) const INTERSECTION: u8 = 1;
 pub(crate) const DIFFERENCE: u8 = 2;
 
-/// The number of members that a count with a limit examines at a time.
+/// The number of members that a count examines at a time.
 const COUNT_STEP: u64 = 1_024;
 
 /// A member and its score.
@@ -116,8 +116,14 @@ impl<'a> Operation<'a> {
         self.load(scope, 0, positions, &mut result)?;
         for &Input { key, kind, weight, .. } in &self.inputs[1..] {
             Members::read(scope.shard_mut(key.token), key, kind, |members| -> Result {
-                members.preload(result.iter().map(|(member, _)| member))?;
-                for (member, score) in std::mem::take(&mut result) {
+                let mut rest = std::mem::take(&mut result).into_iter();
+                for index in 0.. {
+                    if index % PRELOAD_KEY_COUNT == 0 {
+                        members.preload(
+                            rest.as_slice().iter().take(PRELOAD_KEY_COUNT).map(|it| &it.0),
+                        )?;
+                    }
+                    let Some((member, score)) = rest.next() else { break };
                     self.quota.charge(&member)?;
                     match (self.operator, members.score(&member)?) {
                         (INTERSECTION, Some(other)) => {
@@ -140,10 +146,15 @@ impl<'a> Operation<'a> {
         }
         let mut result = Vec::new();
         if self.operator == UNION {
+            // Growing would copy the whole vector in one step.
+            let len: u64 = self.inputs.iter().map(|input| input.len).sum();
+            Quota::default().charge_count(len)?;
+            result.reserve(len as usize);
             (0..self.inputs.len())
                 .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;
-            result.sort_by(|a, b| a.0.cmp(&b.0));
+            sort_by(&mut result, |a, b| a.0.cmp(&b.0));
             result.dedup_by(|next, kept| {
+                checkpoint();
                 let is_same = next.0 == kept.0;
                 if is_same {
                     kept.1 = (self.aggregate)(kept.1, next.1);
@@ -154,7 +165,7 @@ impl<'a> Operation<'a> {
             result = self.filter(scope, 0..u64::MAX)?;
         }
         result.iter_mut().for_each(|(_, score)| *score += 0.0);
-        result.sort_unstable_by(|a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+        sort_by(&mut result, |a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
         Ok(result)
     }
 
@@ -163,7 +174,7 @@ impl<'a> Operation<'a> {
         self.inputs.sort_by_key(|input| input.len);
         let (mut count, mut start) = (0, 0);
         while count < limit && start < self.inputs[0].len {
-            let end = start.saturating_add(limit.max(start).max(COUNT_STEP));
+            let end = start.saturating_add(COUNT_STEP);
             count += self.filter(scope, start..end)?.len() as u64;
             start = end;
         }
@@ -179,7 +190,7 @@ pub(crate) fn sets<const OPERATOR: u8>(
 ) -> Result {
     let result = Operation::new(scope, OPERATOR, &args[1..], Kind::Set)?.run(scope)?;
     reply.set(result.len());
-    result.iter().for_each(|(member, _)| reply.bulk(member));
+    paced(result).for_each(|(member, _)| reply.bulk(&member));
     Ok(())
 }
 
@@ -191,8 +202,10 @@ pub(crate) fn store_sets<const OPERATOR: u8>(
 ) -> Result {
     let result = Operation::new(scope, OPERATOR, &args[2..], Kind::Set)?.run(scope)?;
     let (shard, key) = locate(scope, args[1]);
-    Set::replace(shard, key, |set| result.iter().try_for_each(|it| set.insert(&it.0).map(drop)))?;
     reply.count(result.len() as u64);
+    Set::replace(shard, key, |set| {
+        result.into_iter().try_for_each(|it| set.insert(&it.0).map(drop))
+    })?;
     Ok(())
 }
 
@@ -213,7 +226,7 @@ pub(crate) fn sorted_sets<const OPERATOR: u8>(
     let result = operation.run(scope)?;
     scores.write_header(reply, result.len() as u64);
     let mut write = scores.writer(reply);
-    result.iter().try_for_each(|(member, score)| write(member, *score))
+    paced(result).try_for_each(|(member, score)| write(&member, score))
 }
 
 /// `ZUNIONSTORE | ZINTERSTORE | ZDIFFSTORE destination numkeys key [key ...] [WEIGHTS ...]
@@ -228,21 +241,21 @@ pub(crate) fn store_sorted_sets<const OPERATOR: u8>(
         operation.parse_option(&option, &mut options)?;
     }
     let result = operation.run(scope)?;
-    store_scored(scope, args[1], &result, reply)
+    store_scored(scope, args[1], result, reply)
 }
 
 /// Replaces a key by a sorted set of distinct members, and replies with their number.
 pub(super) fn store_scored(
     scope: &mut TxnScope<'_>,
     key: &[u8],
-    members: &[Scored],
+    members: Vec<Scored>,
     reply: &mut Reply<'_>,
 ) -> Result {
     let (shard, key) = locate(scope, key);
-    SortedSet::replace(shard, key, |set| {
-        members.iter().try_for_each(|it| set.set(&it.0, None, it.1))
-    })?;
     reply.count(members.len() as u64);
+    SortedSet::replace(shard, key, |set| {
+        members.into_iter().try_for_each(|it| set.insert(&it.0, it.1).map(drop))
+    })?;
     Ok(())
 }
 

@@ -25,6 +25,7 @@ use super::failure::{Failure, Result};
 use super::scope::TxnScope;
 use super::{Command, integer, is_keyword, parse_number, text};
 use crate::collections::Direction;
+use crate::coroutine::{checkpoint, paced, sort_by};
 use crate::resp::Reply;
 use crate::shard::{Key, Shard};
 
@@ -77,7 +78,7 @@ impl Quota {
     }
 
     #[inline]
-    fn write(&mut self, reply: &mut Reply<'_>, element: &[u8]) -> Result {
+    pub(super) fn write(&mut self, reply: &mut Reply<'_>, element: &[u8]) -> Result {
         self.charge(element).map(|()| reply.bulk(element))
     }
 }

@@ -139,7 +139,7 @@ pub(crate) fn store(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
         let ranks = query.ranks(set)?;
         set.for_each(ranks, Direction::Forward, collector(&mut members, &mut Quota::default()))
     })?;
-    store_scored(scope, args[1], &members, reply)
+    store_scored(scope, args[1], members, reply)
 }
 
 /// `ZCOUNT | ZLEXCOUNT key min max`

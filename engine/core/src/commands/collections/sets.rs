@@ -139,7 +139,7 @@ pub(crate) fn pop(call: &mut KeyCall<'_, '_>) -> Result {
     let rng = &mut call.shard.fork_rng();
     Set::update(call.shard, call.key, |set| {
         Quota::default().charge_count(count.unwrap_or(1).min(set.members().len()))?;
-        let positions = set.members().sample(rng, count.unwrap_or(1));
+        let positions = set.members().sample(rng, count.unwrap_or(1))?;
         match count {
             Some(_) => call.reply.set(positions.len()),
             None if positions.is_empty() => call.reply.null(),
@@ -174,7 +174,7 @@ pub(super) fn write_sample(
             (0..size).map(|_| rng.u64(..len)).collect()
         } else {
             Quota::default().charge_count(size.min(len))?;
-            members.sample(rng, size)
+            members.sample(rng, size)?
         };
         match count {
             Some(_) => scores.write_header(&mut call.reply, positions.len() as u64),

@@ -85,18 +85,19 @@ impl<'a> Sort<'a> {
     ) -> Result<Vec<Vec<u8>>> {
         let weights = look_up(scope, &elements, &[self.by.unwrap_or(b"#")], quota)?;
         let mut rows = Vec::with_capacity(elements.len());
-        for (mut weight, element) in weights.into_iter().zip(elements) {
+        for (mut weight, element) in paced(weights).zip(elements) {
             let digits = weight.take_if(|_| !self.is_alphabetic);
             let number = digits.map_or(Some(0.0), |it| parse_score(&it));
             let invalid = || error("One or more scores can't be converted into double");
             rows.push((number.ok_or_else(invalid)? + 0.0, (weight, element)));
         }
-        rows.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
+        sort_by(&mut rows, |a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
         if self.direction == Direction::Backward {
             rows.reverse();
         }
         let Range { start, end } = self.window(rows.len() as u64, Direction::Forward);
-        Ok(rows.drain(start as usize..end as usize).map(|(_, (_, element))| element).collect())
+        let selected = paced(rows).zip(0..).filter(|(_, index)| (start..end).contains(index));
+        Ok(selected.map(|((_, (_, element)), _)| element).collect())
     }
 }
 
@@ -108,7 +109,7 @@ fn look_up(
     quota: &mut Quota,
 ) -> Result<Vec<Option<Vec<u8>>>> {
     let (mut values, mut must_wait) = (Vec::new(), false);
-    for element in elements {
+    for element in paced(elements) {
         for pattern in patterns {
             quota.charge(if pattern.len() > element.len() { pattern } else { element })?;
             match substitute(scope, pattern, element) {
@@ -144,9 +145,17 @@ fn substitute(scope: &mut TxnScope<'_>, pattern: &[u8], element: &[u8]) -> Resul
     })
 }
 
+/// Returns true if the request may read keys that it does not name. A task cannot lock those.
+pub(crate) fn has_patterns(args: &[&[u8]]) -> bool {
+    args[2..].iter().any(|arg| arg.contains(&b'*'))
+}
+
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE key]`,
 /// and `SORT_RO`, which has no `STORE`.
 pub(crate) fn sort(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    if has_patterns(args) && !scope.is_in_script() {
+        scope.run_in_one_step(None);
+    }
     // This discards the placeholders for keys that are not locked yet.
     scope.atomically(|scope| run(scope, args, reply))
 }
@@ -158,19 +167,20 @@ fn run(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Resul
     if sort.is_sorted {
         elements = sort.order(scope, elements, quota)?;
     }
-    let values = match &sort.gets[..] {
+    let values: Vec<_> = match &sort.gets[..] {
         [] => elements.into_iter().map(Some).collect(),
         patterns => look_up(scope, &elements, patterns, quota)?,
     };
-    let mut values = values.iter().map(Option::as_deref);
     let Some(target) = sort.target else {
         reply.array(values.len());
-        values.for_each(|value| reply.bulk_or_null(value));
+        paced(values).for_each(|value| reply.bulk_or_null(value.as_deref()));
         return Ok(());
     };
     reply.count(values.len() as u64);
     let (shard, key) = locate(scope, target);
     List::replace(shard, key, |list| {
-        values.try_for_each(|it| Ok(list.push(Direction::Backward, it.unwrap_or_default())?))
+        values
+            .into_iter()
+            .try_for_each(|it| Ok(list.push(Direction::Backward, &it.unwrap_or_default())?))
     })
 }

@@ -2,7 +2,7 @@
 
 use super::sets::{Scores, look_up, scan_members, write_sample};
 use super::*;
-use crate::collections::Kind;
+use crate::collections::{Kind, PRELOAD_KEY_COUNT};
 use crate::commands::KeyCall;
 use crate::types::{SortedSet, window};
 
@@ -77,14 +77,15 @@ fn add_with(call: &mut KeyCall<'_, '_>, mut options: AddOptions) -> Result {
         pairs.push((*member, parse_score(score).ok_or(Failure::NotAFloat)?));
     }
     SortedSet::update(call.shard, call.key, |set| {
-        set.preload(pairs.iter().map(|(member, score)| (*member, Some(*score))))?;
         let (mut count, mut new) = (0, None);
-        for (member, given) in &pairs {
-            let old = set.members().score(member)?;
-            new = options.new_score(old, *given)?;
-            if let Some(score) = new.filter(|_| new != old) {
-                set.set(member, old, score)?;
-                count += u64::from(old.is_none() || options.counts_changes);
+        for pairs in pairs.chunks(PRELOAD_KEY_COUNT) {
+            set.preload(pairs.iter().map(|(member, score)| (*member, Some(*score))))?;
+            for (member, given) in pairs {
+                let old;
+                [old, new] = set.change(member, |old| options.new_score(old, *given))?;
+                count += u64::from(
+                    new.is_some() && new != old && (old.is_none() || options.counts_changes),
+                );
             }
         }
         match options.increments {

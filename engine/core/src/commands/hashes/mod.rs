@@ -1,4 +1,4 @@
-//! Hash commands, with the replies of Valkey 9.1. Fields are listed in name order.
+//! Hash commands, with the replies of Valkey 9.1.
 
 pub(super) mod expiry;
 
@@ -8,10 +8,12 @@ use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::smallvec;
 
+use super::collections::Quota;
 use super::failure::{Failure, Result};
 use super::strings::{add_floats, len_to_i64, parse_float};
 use super::{KeyCall, integer, is_keyword, text};
 use crate::collections::hash::{POSITION_END, Selection, Summary, position};
+use crate::coroutine::paced;
 use crate::error::Error;
 use crate::glob;
 use crate::resp::{Protocol, Reply};
@@ -158,32 +160,31 @@ pub(super) fn value_len(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HGETALL key`
 pub(super) fn get_all(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_with_fields(call, Selection::All, |reply, fields, now, _| {
-        reply.map(fields.live_count(now));
-        for field in fields.live(now) {
-            reply.bulk(field.name);
-            reply.bulk(field.value);
-        }
-        Ok(())
-    })
+    reply_all(call, |field| [field.name, field.value])
 }
 
-fn reply_list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
-    reply_with_fields(call, Selection::All, |reply, fields, now, _| {
-        reply.array(fields.live_count(now));
-        fields.live(now).for_each(|field| reply.bulk(part(field)));
-        Ok(())
-    })
+/// Replies with an array of one part of each field, or with a map of two.
+fn reply_all<const N: usize>(
+    call: &mut KeyCall<'_, '_>,
+    parts: impl Fn(Field<'_>) -> [&[u8]; N],
+) -> Result {
+    let (start_len, mut quota) = (call.reply.buffer().len(), Quota::default());
+    let start = if N == 1 { Reply::array } else { Reply::map };
+    call.shard.visit_hash(call.key, &mut call.reply, start, |reply, field| {
+        parts(field).iter().try_for_each(|part| quota.write(reply, part))
+    })?;
+    call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
+    Ok(())
 }
 
 /// `HKEYS key`
 pub(super) fn names(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_list(call, |field| field.name)
+    reply_all(call, |field| [field.name])
 }
 
 /// `HVALS key`
 pub(super) fn values(call: &mut KeyCall<'_, '_>) -> Result {
-    reply_list(call, |field| field.value)
+    reply_all(call, |field| [field.value])
 }
 
 /// `HINCRBY key field increment`
@@ -238,7 +239,7 @@ fn parse_random(args: &[&[u8]]) -> Result<Option<RandomOptions>> {
 /// algorithm (Bentley, "A sample of brilliance", 1987).
 fn sample_distinct(rng: &mut fastrand::Rng, len: usize, count: usize) -> Vec<usize> {
     let mut chosen = BTreeSet::new();
-    for last in len - count..len {
+    for last in paced(len - count..len) {
         if !chosen.insert(rng.usize(..=last)) {
             chosen.insert(last);
         }
@@ -279,7 +280,7 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
                 };
             let is_nested = has_values && reply.protocol() == Protocol::Resp3;
             reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
-            for field in indexes.into_iter().map(field_at) {
+            for field in paced(indexes).map(field_at) {
                 if count < 0 {
                     budget.charge(
                         field.name.len() + if has_values { field.value.len() } else { 0 },

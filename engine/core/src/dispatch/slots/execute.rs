@@ -115,7 +115,7 @@ impl SlotDriver<'_> {
         shard.end_savepoint(savepoint, keeps_writes);
         shard.batch.has_written &= keeps_writes;
         execution.is_blocked |= must_wait && execution.count == 0 && self.work.executed_count == 0;
-        execution.is_closed |= must_wait && !execution.is_blocked;
+        execution.is_closed |= must_wait && (!execution.is_blocked || shard.steps.is_long());
         execution.count += 1;
         if must_wait {
             return None;
@@ -218,7 +218,7 @@ fn run_client<'a, 'r>(
         return Err(Error::WrongShard);
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-    Ok(match command.run_timed(shard, token, &args, reply, protocol) {
+    Ok(match command.run_queued(shard, token, &args, reply, protocol) {
         PartOutcome::Reply => CommandOutcome::Reply(reply),
         PartOutcome::Count(counts) => CommandOutcome::Count(counts),
         PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(reply),

@@ -74,6 +74,7 @@ impl SlotDriver<'_> {
             Message::Declined { reason, is_in_doubt } => {
                 return self.on_declined(sender.node, id, reason, is_in_doubt);
             }
+            Message::Working => return self.on_working(sender.node, id),
             _ if self.work.disk.is_waiting() => return self.work.disk.park(sender, id, message),
             Message::Prepare(_)
             | Message::Accept { .. }
@@ -104,7 +105,7 @@ impl SlotDriver<'_> {
             RecordError::Refused(reason) => reason,
             RecordError::Busy if std::mem::take(&mut self.work.disk.has_failed) => Reason::Failed,
             RecordError::Busy => {
-                for wait in self.shard().take_waits() {
+                for wait in self.shards.take_next_waits(&mut self.work.disk.tickets) {
                     if self.node.slots.waits.insert(wait, self.slot).is_none() {
                         self.work.disk.pending_count += 1;
                     }

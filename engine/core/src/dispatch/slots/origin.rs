@@ -219,6 +219,15 @@ impl SlotDriver<'_> {
         }
     }
 
+    /// Restarts the leader timeout. The request timeout still applies.
+    pub(super) fn on_working(&mut self, from: NodeId, id: u64) {
+        if let Some(group) =
+            self.work.origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
+        {
+            group.sent_at = self.now.at;
+        }
+    }
+
     fn remember_leader(&mut self, node: NodeId) {
         let (known, until) = self.state.hint;
         if known != node || until <= self.now.at {

@@ -22,6 +22,8 @@ use crate::shard::overlay::WriteSet;
 pub(super) const RECEIPT_MARGIN: Duration = Duration::from_secs(2);
 /// A deadline that is further ahead than this, plus the request timeout, is from a wrong clock.
 const DEADLINE_LEAD_MAX: Duration = Duration::from_secs(600);
+/// The interval between [`Message::Working`], which is well below any leader timeout.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// A batch must fit into a frame together with the other messages of its envelope.
 const BATCH_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * ENVELOPE_BYTES;
 
@@ -95,6 +97,9 @@ impl SlotDriver<'_> {
         self.shard().begin_batch(slot, current, std::mem::take(&mut scratch.writes));
         let execution = self.execute_groups(version, &mut scratch.reply);
         (self.leader().current, scratch.writes) = self.shard().end_batch();
+        if execution.is_blocked && self.shard().steps.is_long() {
+            self.report_work();
+        }
         let shard = self.shards.by_token(slot.first());
         if execution.is_blocked && shard.batch.missing.is_empty() {
             return Err(RecordError::Busy);
@@ -128,6 +133,22 @@ impl SlotDriver<'_> {
         }
         self.work.witnesses.clear();
         self.propose_writes(execution.version.timestamp, scratch)
+    }
+
+    /// Keeps the waiting origins from replacing a leader that is running a long command.
+    fn report_work(&mut self) {
+        if self.now.at < self.work.next_report_at {
+            return;
+        }
+        self.work.next_report_at = self.now.at + REPORT_INTERVAL;
+        let groups: Vec<_> =
+            self.work.groups.iter().map(|it| (it.sender.reply_to, it.id)).collect();
+        for (to, id) in groups {
+            match to {
+                Address::Local => self.on_working(self.local, id),
+                to => self.send(to, id, &Message::Working),
+            }
+        }
     }
 
     /// Copies the plain writes that were read and not replaced, unless a quorum has them (R2).

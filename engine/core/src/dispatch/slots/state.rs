@@ -164,6 +164,8 @@ pub(super) struct Work {
     pub(super) reservation: Option<(u64, Instant)>,
     /// True if deletions that find nothing must write tombstones in the next batch.
     pub(super) needs_tombstones: bool,
+    /// The earliest time for the next [`Message::Working`].
+    pub(super) next_report_at: Instant,
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
     pub(super) disk: DiskWait,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use mlua::{Error, Lua, Result};
 
 use crate::clock::Clock;
-use crate::commands::time_limit::TimeLimit;
 use crate::resp::Protocol;
+use crate::time_limit::TimeLimit;
 
 /// CPU time after which a script is aborted. The interpreter checks it on every loop iteration, on
 /// every call and during pattern matching. The work between two checks is bounded only by the

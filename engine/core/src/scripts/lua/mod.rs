@@ -199,6 +199,7 @@ pub(super) fn run(
         let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
         interpreter.arguments.set(lua, globals, [keys, arguments])?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
+        commands.scope.run_in_one_step(Some(&context.time_limit));
         if let Undeclared::Copied(attempts) = &commands.scope.undeclared {
             context.random_state.set(Some(fastrand::Rng::with_seed(attempts.seed).u64(..1 << 48)));
         }
@@ -214,6 +215,7 @@ pub(super) fn run(
         })
     });
     commands.scope.script_time_limit = None;
+    commands.scope.run_in_one_step(None);
     if commands.must_wait {
         return Err(Error::Busy.into());
     }

@@ -1,0 +1,118 @@
+//! Stackful coroutines, so that ordinary code can pause at any call depth.
+//!
+//! A coroutine runs on its caller's thread, and only while it is resumed. Outside a coroutine the
+//! functions that pause do nothing, so a command needs only one implementation.
+
+use std::cell::Cell;
+use std::cmp::Ordering;
+use std::ptr::NonNull;
+
+use corosensei::Yielder;
+use corosensei::stack::DefaultStack;
+
+/// Only the pages that are used become resident.
+const STACK_BYTES: usize = 1 << 20;
+/// [`checkpoint`] pauses once in this many calls.
+const CHECKPOINT_INTERVAL: u32 = 256;
+
+thread_local! {
+    /// Set only while this thread runs on the stack of the coroutine that owns the yielder.
+    static CURRENT: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
+    static CHECKPOINT_COUNT: Cell<u32> = const { Cell::new(0) };
+}
+
+/// A function that runs in steps. Dropping it drops its local variables.
+pub(crate) struct Coroutine<T>(corosensei::Coroutine<(), (), T>);
+
+impl<T: 'static> Coroutine<T> {
+    /// Returns `None` if no stack can be allocated.
+    pub(crate) fn new(body: impl FnOnce() -> T + 'static) -> Option<Self> {
+        struct ClearOnExit;
+        impl Drop for ClearOnExit {
+            fn drop(&mut self) {
+                CURRENT.set(None);
+            }
+        }
+        // The library accepts only small closures.
+        let body = Box::new(body);
+        let stack = DefaultStack::new(STACK_BYTES).ok()?;
+        Some(Self(corosensei::Coroutine::with_stack(stack, |yielder: &Yielder<(), ()>, ()| {
+            let _guard = ClearOnExit;
+            CURRENT.set(Some(yielder.into()));
+            body()
+        })))
+    }
+}
+
+impl<T> Coroutine<T> {
+    /// Runs until the next pause, or returns the result. Panics if it has already returned.
+    pub(crate) fn resume(&mut self) -> Option<T> {
+        assert!(CURRENT.get().is_none(), "coroutines are not nested");
+        CHECKPOINT_COUNT.set(0);
+        self.0.resume(()).as_return()
+    }
+}
+
+impl<T> Drop for Coroutine<T> {
+    fn drop(&mut self) {
+        // The stack of this coroutine is about to be used, so no other may appear to be running.
+        CURRENT.set(None);
+        // Without unwinding, the only way to clean up a stack is to return from it.
+        while cfg!(not(panic = "unwind")) && !self.0.done() {
+            self.resume();
+        }
+    }
+}
+
+/// Pauses the running coroutine, if any.
+pub(crate) fn pause() {
+    if let Some(yielder) = CURRENT.take() {
+        // SAFETY: the yielder outlives the body of its coroutine. `CURRENT` is cleared whenever that
+        // body pauses, returns or unwinds, so the body is among the callers of this function.
+        unsafe { yielder.as_ref() }.suspend(());
+        CURRENT.set(Some(yielder));
+    }
+}
+
+/// Marks up to a few microseconds of work, and occasionally pauses.
+#[inline]
+pub(crate) fn checkpoint() {
+    let count = CHECKPOINT_COUNT.get().wrapping_add(1);
+    CHECKPOINT_COUNT.set(count);
+    if count.is_multiple_of(CHECKPOINT_INTERVAL) {
+        pause();
+    }
+}
+
+/// Adds a [`checkpoint`] to each item. Consuming a vector in this way also frees it in steps.
+pub(crate) fn paced<I: IntoIterator>(items: I) -> impl Iterator<Item = I::Item> {
+    items.into_iter().inspect(|_| checkpoint())
+}
+
+/// A stable sort with a [`checkpoint`] in each comparison.
+pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
+    items.sort_by(|a, b| {
+        checkpoint();
+        compare(a, b)
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+
+    #[test]
+    fn coroutines_interleave_and_free_their_variables() {
+        let count = Rc::new(Cell::new(0));
+        let [mut first, mut second] = [Rc::clone(&count), Rc::clone(&count)].map(|count| {
+            Coroutine::new(move || paced(0..300).for_each(|_| count.set(count.get() + 1))).unwrap()
+        });
+        assert_eq!((first.resume(), second.resume(), count.get()), (None, None, 2 * 255));
+        pause();
+        drop(second);
+        assert_eq!((first.resume(), count.get(), Rc::strong_count(&count)), (Some(()), 555, 1));
+        pause();
+    }
+}
