@@ -150,6 +150,7 @@ impl Cluster {
         let Some(core) = &mut self.nodes[node].core else { return };
         core.set_now(now);
         event(core, now, &mut self.workload);
+        self.workload.queue.advance(now.at, node, core);
         core.run_iteration(now);
         self.nodes[node].due_at = core.poll_timeout();
         while let Some(effect) = self.nodes[node].core.as_mut().and_then(Core::poll_effect) {
@@ -241,7 +242,9 @@ impl Cluster {
                 .max(self.now);
         }
         for node in 0..self.nodes.len() {
-            if has_io(&self.nodes[node]) || self.nodes[node].due_at.is_some_and(|at| at <= self.now)
+            if has_io(&self.nodes[node])
+                || self.workload.queue.is_due(self.now, node)
+                || self.nodes[node].due_at.is_some_and(|at| at <= self.now)
             {
                 self.drive(node, |_, _, _| {});
             }
@@ -324,6 +327,38 @@ impl Cluster {
 
     pub(super) fn start_operation(&mut self, node: usize) {
         self.drive(node, |core, now, workload| workload.start(now.at, node, core));
+    }
+
+    pub(super) fn use_queue(&mut self, node: usize) {
+        self.drive(node, |core, now, workload| workload.queue.start(now, node, core));
+    }
+
+    /// Adds consumers until some stay blocked although they have had time to recheck.
+    pub(super) fn drain_queue(&mut self) {
+        for _ in 0..50 {
+            let count = self.workload.queue.consumer_count();
+            self.run_until(self.now + Duration::from_secs(3), |_| false);
+            if count > 0
+                && count == self.workload.queue.consumer_count()
+                && self.has_member_with_consumers()
+            {
+                return;
+            }
+            if !self.has_member_with_consumers() {
+                let node = usize::from(self.topology().members[0].node().0) - 1;
+                self.drive(node, |_, now, it| {
+                    (0..100).for_each(|_| it.queue.start_consumer(now, node))
+                });
+            }
+        }
+        panic!("the queue is never drained");
+    }
+
+    fn has_member_with_consumers(&self) -> bool {
+        self.topology()
+            .members
+            .iter()
+            .any(|it| self.workload.queue.has_consumers(usize::from(it.node().0) - 1))
     }
 
     pub(super) fn use_collection(&mut self, node: usize) {

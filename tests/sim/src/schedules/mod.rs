@@ -5,6 +5,7 @@
 //! drops single messages, so a short run has dozens of overlapping terms.
 
 mod cluster;
+mod queue;
 mod workload;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,6 +22,8 @@ use crate::{Failure, RunSummary, eprint_line, panic_message};
 const STEP_COUNT: usize = 1_500;
 /// One in this many seeds runs the workload of [`crate::collections`] instead, with flushes.
 const COLLECTION_PERIOD: u64 = 5;
+/// One in this many seeds runs a [job queue](queue) instead.
+const QUEUE_PERIOD: u64 = 10;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An action on a random node, with its greatest frequency per 1,000 steps.
@@ -65,6 +68,10 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         actions[0].0 = Cluster::use_collection;
         actions.push((Cluster::flush, 5));
     }
+    let has_queue = seed % QUEUE_PERIOD == QUEUE_PERIOD - 2;
+    if has_queue {
+        actions[0].0 = Cluster::use_queue;
+    }
     for (index, (_, permille)) in actions.iter_mut().enumerate() {
         let is_enabled = index < REQUIRED_ACTION_COUNT || rng.u8(..3) > 0;
         *permille = if is_enabled { rng.u32(*permille / 4..=*permille) } else { 0 };
@@ -85,6 +92,10 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         report.add("checked: calls on a collection", cluster.workload.bank.intact_count);
         cluster.reclaim_pages(RECOVERY_TIMEOUT);
     }
+    if has_queue {
+        cluster.drain_queue();
+        cluster.workload.queue.check(&mut report);
+    }
     cluster.workload.check(&mut report);
     for (name, count) in probe::take() {
         report.add(&format!("probe: {name}"), count);
@@ -101,6 +112,8 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     for name in [
         "checked: appends",
         "checked: audits",
+        "checked: blocking pops",
+        "probe: a long command completes",
         "checked: calls on a collection",
         "probe: a batch is adopted",
         "probe: a leader fetches keys",

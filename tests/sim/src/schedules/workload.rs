@@ -9,6 +9,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Outcome;
 
+use super::queue::{self, Queue};
 use crate::driver::{Call, CallResult, Core};
 use crate::effect::Completion;
 use crate::report::Report;
@@ -62,6 +63,7 @@ pub(super) struct Workload {
     pub(super) ignores_results: bool,
     operations: Vec<Operation>,
     pub(super) bank: Bank,
+    pub(super) queue: Queue,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }
@@ -75,6 +77,7 @@ impl Workload {
             rng,
             operations: Vec::new(),
             bank: Bank::new(seed),
+            queue: Queue::new(seed),
             final_reads: None,
             ignores_results: false,
         }
@@ -152,6 +155,7 @@ impl Workload {
     }
 
     pub(super) fn abandon(&mut self, node: usize) {
+        self.queue.abandon(node);
         let pending =
             self.operations.iter_mut().filter(|it| it.node == node && it.state == State::Pending);
         pending.for_each(|it| it.state = State::Unknown);
@@ -167,6 +171,9 @@ impl Workload {
         let number =
             |text: &[u8]| String::from_utf8_lossy(text).trim().parse::<usize>().expect("a number");
         let state = match completion {
+            Completion::Command(reply) if queue::TAGS.contains(&tag) => {
+                return self.queue.complete(tag, reply);
+            }
             Completion::Call(Ok(CallResult::Found(_, Some(ids)))) => {
                 State::Done(now, ids.chunks(ID_BYTES).map(number).collect())
             }
