@@ -50,7 +50,8 @@ pub struct WorkloadOptions {
     /// --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
-    /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. May be repeated.
+    /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. `{tag}` is a
+    /// constant hash tag. May be repeated.
     #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CustomCommand::parse)]
     pub custom_commands: Vec<CustomCommand>,
     /// Distribution of requests over keys. Default: uniform.

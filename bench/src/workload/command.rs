@@ -58,7 +58,7 @@ impl CustomCommand {
 
 /// Splits one argument into literal text and placeholders.
 fn parse_segments(argument: &str) -> Result<Vec<Segment>, String> {
-    const KNOWN: &str = "{key} or {value}";
+    const KNOWN: &str = "{key}, {value} or {tag}";
     let mut segments = Vec::new();
     let mut rest = argument;
     while let Some((literal, tail)) = rest.split_once('{') {
@@ -70,6 +70,7 @@ fn parse_segments(argument: &str) -> Result<Vec<Segment>, String> {
         segments.push(match name {
             "key" => Segment::Key,
             "value" => Segment::Value,
+            "tag" => Segment::Literal(b"{tag}".into()),
             _ => return Err(format!("unknown placeholder {{{name}}}: expected {KNOWN}")),
         });
         rest = tail;
@@ -86,9 +87,9 @@ mod tests {
 
     #[test]
     fn placeholders_are_substituted() {
-        let command = CustomCommand::parse("h=HSET user:{key}:h  field {value}").unwrap();
+        let command = CustomCommand::parse("h=HSET user:{key}{tag}  field {value}").unwrap();
         let arguments = command.arguments(b"k1", b"v v");
-        assert_eq!(arguments, [&b"HSET"[..], b"user:k1:h", b"field", b"v v"]);
+        assert_eq!(arguments, [&b"HSET"[..], b"user:k1{tag}", b"field", b"v v"]);
         assert_eq!(command.name, "h");
         assert!(command.has_value());
         assert!(!CustomCommand::parse("t=TTL {key}").unwrap().has_value());
