@@ -2,11 +2,13 @@
 """Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
 
     tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record] [--cluster PORT] [--storage NAME]
+                                  [--database N]
 
 Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is
 shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
 
 Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes that use the ports from PORT.
+With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 
 Scripts are compared in three ways. The fixed scripts in engine/core/src/scripts/lua/cases.txt run first; --record writes
 Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
@@ -89,7 +91,8 @@ FORMS = f"""
     MSETEX (1|2 key value) key value [NX|XX] [{EXPIRY}|KEEPTTL]
     (MGET|DEL|UNLINK|EXISTS|TOUCH) key [key] [key]
     (RENAME|RENAMENX) key key
-    COPY key key [DB 0] [REPLACE]
+    COPY key key [DB 0|DB 1] [REPLACE]
+    MOVE key (0|1|16)
     LCS key key [LEN|IDX] [MINMATCHLEN index] [WITHMATCHLEN]
     (EXPIRE|PEXPIRE) key ttl [NX|XX] [GT|LT]
     (EXPIREAT key at|PEXPIREAT key ms) [NX|XX] [GT|LT]
@@ -182,7 +185,13 @@ KNOWN = {
         lambda it: any(str(a).startswith("WRONGTYPE") and is_refusal(b) for a, b in both_ways(it))
     ),
     "In a cluster, an argument in the place of a key is in another slot.": (
-        lambda it: re.match("CROSSSLOT|ERR .*(KEYS|hash tag)", str(it.ours)) and any(TAG not in key for key in keys_of(it))
+        lambda it: re.match("CROSSSLOT|ERR .*(KEYS|hash tag)", str(it.ours))
+        and it.valkey.database == "0"
+        and any(TAG not in key for key in keys_of(it))
+    ),
+    "In a cluster, another database is another slot.": (
+        lambda it: re.search("CROSSSLOT|their slot|same slot", str(it.ours))
+        and any(words[0] == "MOVE" or "DB" in words for words in (it.before if it.words == ["EXEC"] else [it.words]))
     ),
     "A debug build on a busy machine can reach GridKV's time limits with a large collection.": (
         lambda it: type(it.ours) is Error
@@ -322,7 +331,7 @@ class Server:
 
     def __init__(self, stack, command):
         place = stack.enter_context(tempfile.TemporaryDirectory())
-        path, self.is_cluster = f"{place}/socket", "--cluster" in command
+        path, self.is_cluster, self.database = f"{place}/socket", "--cluster" in command, "0"
         process = subprocess.Popen([word.format(path) for word in command], stdout=subprocess.DEVNULL, env=ENVIRONMENT)
         stack.callback(process.wait)
         stack.callback(process.kill)
@@ -339,11 +348,11 @@ class Server:
         and use that version."""
         case = [as_script(words, protocol[1], self.is_cluster) for words in case] if protocol[1:] else case
         # Each blocking command ends a pipeline.
-        batches = [[["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"]]]
+        batches = [[["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"], ["SELECT", self.database]]]
         for words in case:
             batches[-1].append(words)
             batches += [[]] if re.match("B[LRZ]|XREAD", words[0]) else []
-        return [reply for batch in batches for reply in self.send(batch, self.reply)][3:]
+        return [reply for batch in batches for reply in self.send(batch, self.reply)][4:]
 
     def send(self, commands, read):
         requests = (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words) for words in commands)
@@ -446,7 +455,8 @@ def fixed_script_replies(server, line):
     """Returns the reply lines for one script of SCRIPT_CASES, in the notation of that file."""
     replies = []
     for protocol in "23":
-        setup = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], ["SET", "text", "text"], ["HSET", "hash", "a", "1"]]
+        setup = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], ["SELECT", server.database]]
+        setup += [["SET", "text", "text"], ["HSET", "hash", "a", "1"]]
         call = ["EVAL", line.removeprefix("~ "), "3", "none", "text", "hash", "0"]
         raw = server.send([*setup, call], server.raw_reply)[-1]
         if raw.startswith(b"-"):
@@ -475,7 +485,7 @@ def compare_fixed_scripts(servers, records, counts):
 
 def start(stack, options):
     ours = [options.gridkv, *"--listen unix:{} --data {}.data --admin off --log error --storage".split(), options.storage]
-    theirs = [options.valkey, "--save", "", *"--unixsocket {} --port 0 --databases 1 --hz 500 --proto-max-bulk-len 16mb".split()]
+    theirs = [options.valkey, "--save", "", *"--unixsocket {} --port 0 --hz 500 --proto-max-bulk-len 16mb".split()]
     if not options.cluster:
         return [Server(stack, ours), Server(stack, theirs)]
     addresses = [f"127.0.0.1:{options.cluster + index}" for index in range(3)]
@@ -495,15 +505,18 @@ def main():
     parser.add_argument("--record", action="store_true")
     parser.add_argument("--cluster", type=int)
     parser.add_argument("--storage", default="memory")
+    parser.add_argument("--database", type=int, default=0)
     options = parser.parse_args()
     counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with contextlib.ExitStack() as stack:
         servers = start(stack, options)
+        for server in servers:
+            server.database = str(options.database)
         if not options.cluster:
             compare_fixed_scripts(servers, options.record, counts)
         end = time.monotonic() + options.seconds
-        cases = draw_cases(options.seed, options.cluster)
+        cases = draw_cases(options.seed, options.cluster and not options.database)
         while time.monotonic() < end:
             case, protocol = next(cases)
             if first := find_difference(servers, case, protocol, counts):

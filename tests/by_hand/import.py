@@ -118,10 +118,17 @@ class Server:
             return [self.reply() for _ in range(int(rest))]
         return Error(rest) if kind == "-" else int(rest) if kind == ":" else rest
 
+    def keys(self):
+        """Selects each database and yields its keys, each after its name in the report of an import."""
+        for database in range(3):
+            self.call("SELECT", database)
+            place = b" in database %d" % database if database else b""
+            yield from ((b'"%s"%s' % (key, place), key) for key in self.call("KEYS", "*"))
+
     def contents(self):
         """Returns the type and expiry of each key, and its value if GridKV supports the type."""
         found = {}
-        for key in self.call("KEYS", "*"):
+        for name, key in self.keys():
             kind, value = self.call("TYPE", key), None
             if kind == "string":
                 value = self.call("GET", key)
@@ -139,7 +146,7 @@ class Server:
                 value = collection_cases.normalize(words, self.call(*words))
             elif kind == "none":
                 continue
-            found[key] = (kind, self.call("PEXPIRETIME", key), value)
+            found[name] = (kind, self.call("PEXPIRETIME", key), value)
         return found
 
 
@@ -196,10 +203,10 @@ def check_import(gridkv, path, expected, port):
         data = stack.enter_context(tempfile.TemporaryDirectory())
         start = [gridkv, "--data", f"{data}/data", "--listen", f"127.0.0.1:{port}", "--admin", "off", "--log", "error"]
         node = Server(stack, start, port)
-        ended = subprocess.run([gridkv, "import", path, "--to", f"127.0.0.1:{port}", "--database", "0"], capture_output=True)
+        ended = subprocess.run([gridkv, "import", path, "--to", f"127.0.0.1:{port}"], capture_output=True)
         node.kill()
         found = Server(stack, start, port).contents()
-    skipped = dict(re.findall(rb'^skipped key "(.*)": (.*)$', ended.stderr, re.MULTILINE))
+    skipped = dict(re.findall(rb'^skipped key (".*?"[^:]*): (.*)$', ended.stderr, re.MULTILINE))
     print(f"  {path.rpartition('/')[2]}: status {ended.returncode}; {ended.stdout.decode().strip()}")
     problems = [] if ended.returncode == int(bool(skipped)) else [f"wrong status: {ended.stderr[-300:]}"]
     for key in sorted({*expected, *found}):

@@ -1,7 +1,7 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
-use crate::client::Client;
-use crate::wait_for;
+use crate::client::{Client, encode_line, numbered_keys, variadic};
+use crate::{assert_contains, wait_for};
 
 /// Checks that `WATCH` notices the expiry of a hash field, although the hash keeps its version.
 pub fn check_watch_of_expiring_field(client: &mut Client) {
@@ -26,4 +26,51 @@ pub fn check_watch_of_expiring_field(client: &mut Client) {
 pub fn wait_for_blocked(observer: &mut Client, count: usize) {
     let line = format!("blocked_clients:{count}\r");
     wait_for(&line, || observer.cmd_text("INFO clients").contains(&line));
+}
+
+/// Sends the requests of `script`, which has the form `request => reply; ...`, and checks the
+/// [flattened](crate::client::flatten) replies. A request without a reply expects `OK`.
+pub fn check_replies(client: &mut Client, script: &str) {
+    for step in script.split(';').map(str::trim) {
+        let (request, reply) = step.split_once(" => ").unwrap_or((step, "OK"));
+        assert_eq!(client.cmd_text(request), reply, "{request}");
+    }
+}
+
+/// Checks that databases are separate, and that untagged keys of one can be used together. The store
+/// must be empty.
+pub fn check_databases(client: &mut Client, other: &mut Client) {
+    check_replies(client, "SET k zero; SELECT 1; GET k => -; RANDOMKEY => -; SET k one; KEYS k* => k;
+         RANDOMKEY => k; SCAN 0 TYPE string COUNT 9999 => 0 k; GRIDKV WITH all GET k => one;
+         GRIDKV WITH one GRIDKV ONCE id SEQ 1 APPEND k ! => 4; RPUSH a 1 2 3 => 3;
+         LMOVE a b LEFT LEFT => 1; BLPOP none b 0 => b 1; MSET w2 9 w3 8;
+         SORT a BY w* GET w* STORE b => 2; LMPOP 1 b LEFT COUNT 2 => b 8 9; ZADD z 1 m => 1;
+         BZPOPMIN z 0 => z m 1; XADD s 1-1 f v => 1-1; XREAD STREAMS b s 0 0 => s 1-1 f v;
+         EVAL return{KEYS,redis.call('get','k')} 1 a => a one!;
+         EVAL return{#KEYS,ARGV,redis.call('get','k')} 0 x => 0 x one!;
+         WATCH a k; MULTI; DEL w2 w3 => QUEUED; LLEN a => QUEUED; EXEC => 2 2;
+         MOVE k 0 => 0; MOVE a 15 => 1; COPY k c DB 0 => 1; DBSIZE => 2;
+         MULTI; GET k => QUEUED; SELECT 15 => QUEUED; LLEN a => QUEUED; EXEC => one! OK 2;
+         MULTI; SELECT 2 => QUEUED; DISCARD; MULTI; KEYS * => QUEUED; MOVE a 2 => QUEUED; EXEC => a 1;
+         RESET => RESET; MGET k c a => zero one! -; COPY k k DB 2 => 1; DEL c => 1; KEYS * => k;
+         RANDOMKEY => k; SELECT 1");
+    client.assert_error("XPENDING s g", "NOGROUP No such key 's' ");
+    assert_contains(&client.cmd_text("CLIENT INFO"), &[" db=1 "]);
+    // Long requests run in steps.
+    let keys = numbered_keys(600);
+    client.call_ok(&variadic("MSET", keys.iter().flat_map(|key| [key, key])));
+    assert_eq!(client.scan("MATCH key*").len(), 600);
+    wait_for("all replicas count the keys", || {
+        let info = other.cmd_text("INFO keyspace");
+        let lines = ["db0:keys=1,", "db1:keys=602,", "db2:keys=2,"];
+        lines.iter().all(|it| info.contains(it)) && other.cmd_text("DBSIZE") == "1"
+    });
+    client.send_raw(&encode_line("BRPOP jobs more 0"));
+    check_replies(other, "RPUSH more zero => 1; SELECT 1; RPUSH more one => 1; SELECT 0");
+    assert_eq!(client.reply_text(), "more one");
+    check_replies(
+        other,
+        "FLUSHDB; EXISTS k more => 0; RANDOMKEY => -; SET k zero; SELECT 1; DBSIZE => 602; FLUSHDB;
+         DBSIZE => 0; SELECT 0; GET k => zero; SELECT 2; DBSIZE => 2; FLUSHALL; DBSIZE => 0",
+    );
 }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A hidden record is versioned, replicated, expired, flushed and restored like any other. It is
-//! not listed, counted as a key, reported as a change or evicted, and clients cannot write it.
+//! not listed, counted as a key, reported as a change or evicted, and clients cannot name it.
 //!
 //! The tag is an ordinary hash tag that is chosen to hash to the record's slot, so the computation
 //! of slots and tokens has no special case. The first byte of the name identifies the kind of

@@ -13,6 +13,7 @@
 //! within its slot.
 
 mod crc16;
+pub mod database;
 pub mod hidden;
 mod shard;
 pub mod slot_set;
@@ -53,7 +54,12 @@ impl Slot {
     #[must_use]
     #[inline]
     pub fn for_key(key: &[u8]) -> Self {
-        Self(crc16::crc16(hash_tag(key)) & (SLOT_COUNT - 1))
+        Self::for_tag(hash_tag(key))
+    }
+
+    #[inline]
+    fn for_tag(tag: &[u8]) -> Self {
+        Self(crc16::crc16(tag) & (SLOT_COUNT - 1))
     }
 
     /// Returns the slot number, which is below [`SLOT_COUNT`].
@@ -196,8 +202,26 @@ impl TokenKey {
     #[must_use]
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
+        self.token_with_tag(key, hash_tag(key))
+    }
+
+    /// Like [`TokenKey::token`], but returns `None` for a [reserved](database::is_reserved) key.
+    /// The check costs nothing for a key without a brace.
+    #[must_use]
+    #[inline]
+    pub fn unreserved_token(&self, key: &[u8]) -> Option<Token> {
+        let tag = match has_brace(key) {
+            true if database::is_reserved(key) => return None,
+            true => find_hash_tag(key),
+            false => key,
+        };
+        Some(self.token_with_tag(key, tag))
+    }
+
+    #[inline(always)]
+    fn token_with_tag(&self, key: &[u8], tag: &[u8]) -> Token {
         let hash = xxh3_64_with_secret(key, &self.0.hash_secret);
-        Token(Slot::for_key(key).first().0 | hash >> SLOT_BITS)
+        Token(Slot::for_tag(tag).first().0 | hash >> SLOT_BITS)
     }
 
     /// Like [`TokenKey::token`], for a key whose slot is already known.

@@ -28,8 +28,8 @@ pub enum Error {
         /// The maximum key length in bytes.
         max_bytes: usize,
     },
-    /// The key starts with the bytes `\xffgridkv{`, which are reserved. Not applied.
-    #[error("keys that start with \\xffgridkv{{ are reserved and cannot be written")]
+    /// The key starts with the reserved bytes `\xffgridkv{` or `\xfegridkv{`. Not applied.
+    #[error("keys that start with \\xffgridkv{{ or \\xfegridkv{{ are reserved")]
     ReservedKey,
     /// The value exceeds `max_value`. Not applied.
     #[error("value of {bytes} bytes is longer than the {max_bytes} allowed")]

@@ -44,9 +44,13 @@ pub struct SimpleBatch<'i> {
 
 impl<'i> SimpleBatch<'i> {
     /// Replaces the batch with the simple requests at the start of `input`, if any. `token_of` is
-    /// called once for each key.
+    /// called once for each key, and ends the batch before it by returning `None`.
     #[inline(never)]
-    pub fn parse(&mut self, input: &'i [u8], token_of: impl Fn(&[u8]) -> Token) {
+    pub fn parse<T: Into<Option<Token>>>(
+        &mut self,
+        input: &'i [u8],
+        token_of: impl Fn(&[u8]) -> T,
+    ) {
         self.entries.clear();
         self.tokens.clear();
         self.args.clear();
@@ -54,7 +58,11 @@ impl<'i> SimpleBatch<'i> {
     }
 
     #[inline(always)]
-    fn extend(&mut self, mut input: &'i [u8], token_of: impl Fn(&[u8]) -> Token) -> Option<()> {
+    fn extend<T: Into<Option<Token>>>(
+        &mut self,
+        mut input: &'i [u8],
+        token_of: impl Fn(&[u8]) -> T,
+    ) -> Option<()> {
         let mut head = Head::parse(input)?;
         while !self.entries.is_full() && self.args.remaining_capacity() >= head.arg_count {
             let Head { command, name, arg_count, .. } = head;
@@ -66,8 +74,8 @@ impl<'i> SimpleBatch<'i> {
                 (arg, rest) = split_short_bulk(rest)?;
                 self.args.push(arg);
             }
+            self.tokens.push(token_of(key).into()?);
             self.entries.push(Entry { command, arg_count, len: input.len() - rest.len() });
-            self.tokens.push(token_of(key));
             input = rest;
             if !head.recurs_in(input) {
                 head = Head::parse(input)?;

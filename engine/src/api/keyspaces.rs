@@ -9,6 +9,8 @@
 //! single update of the catalog. A background sweep then deletes all keys whose ID is not in the
 //! catalog.
 //!
+//! A numbered [`Database`] is a keyspace with a fixed prefix, which is not in the catalog.
+//!
 //! # Invariants
 //!
 //! - An ID is in the catalog before any key uses it, and is never reused after removal. A key is
@@ -21,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::database::Database;
 use gridkv_core::error::Error;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
 
@@ -142,7 +145,25 @@ impl Handle {
                 format!("a name must be 1 to {NAME_BYTES_MAX} bytes without control characters");
             return Err(keyspace_error(&rule));
         }
-        Ok(Keyspace { handle: self.clone(), name: name.into() })
+        Ok(Keyspace { handle: self.clone(), name: name.into(), database: None })
+    }
+
+    /// Returns the keyspace that Redis clients use after `SELECT number`. Its keys share one slot, so
+    /// a [transaction](Handle::transaction) on its [prefix](Keyspace::prefix) can access all of them.
+    /// It always exists, and its calls do not read the catalog.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Keyspace`] unless `number` is 1 to 15. Database 0 is the handle itself.
+    pub fn database(&self, number: u8) -> Result<Keyspace, Error> {
+        let database = Database::new(number).filter(|it| *it != Database::ZERO);
+        let database =
+            database.ok_or_else(|| keyspace_error("a database number must be 1 to 15"))?;
+        Ok(Keyspace {
+            handle: self.clone(),
+            name: number.to_string().into(),
+            database: Some(database),
+        })
     }
 
     /// Returns the names of all keyspaces, oldest first.
@@ -296,10 +317,11 @@ fn fallback_catalog(fallback: &Mutex<Option<String>>) -> Result<Catalog, Error> 
 pub struct Keyspace {
     handle: Handle,
     name: Arc<str>,
+    database: Option<Database>,
 }
 
 impl Keyspace {
-    /// Returns the name that was passed to [`Handle::keyspace`].
+    /// Returns the name that was passed to [`Handle::keyspace`], or the number of a database.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -309,6 +331,9 @@ impl Keyspace {
     /// batches and transactions. It is valid until the keyspace is dropped. Creates the keyspace if
     /// necessary.
     pub async fn prefix(&self) -> Result<Vec<u8>, Error> {
+        if let Some(database) = self.database {
+            return Ok(database.prefix().to_vec());
+        }
         // Read linearizably: a write under an ID that was dropped before the write started would be
         // lost.
         let stored = self.handle.with_consistency(Level::Linearizable).stored_catalog().await?;
@@ -327,15 +352,20 @@ impl Keyspace {
     }
 
     /// Returns the full key, or `None` if the keyspace does not exist.
-    async fn resolve(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let prefix = self.handle.catalog().await?.prefix_of(&self.name);
+    async fn resolve(&self, key: &[u8], level: Level) -> Result<Option<Vec<u8>>, Error> {
+        if let Some(database) = self.database {
+            return Ok(Some(database.key(key)));
+        }
+        let prefix = self.handle.with_consistency(level).catalog().await?.prefix_of(&self.name);
         Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
     }
 
     /// Returns the value of a key, or `None` if the key or the keyspace does not exist. Does not
     /// create the keyspace.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let Some(key) = self.resolve(key.as_ref()).await? else { return Ok(None) };
+        let Some(key) = self.resolve(key.as_ref(), self.handle.level()).await? else {
+            return Ok(None);
+        };
         self.handle.get(key).await
     }
 
@@ -364,9 +394,10 @@ impl Keyspace {
 
     /// Deletes a key. Returns true if it existed. Does not create the keyspace.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let catalog = self.handle.with_consistency(Level::Linearizable).catalog().await?;
-        let Some(prefix) = catalog.prefix_of(&self.name) else { return Ok(false) };
-        self.handle.delete([&prefix[..], key.as_ref()].concat()).await
+        let Some(key) = self.resolve(key.as_ref(), Level::Linearizable).await? else {
+            return Ok(false);
+        };
+        self.handle.delete(key).await
     }
 
     /// Adds `delta` to the integer at a key and returns the new value. After a drop, it starts from
@@ -388,22 +419,24 @@ impl Keyspace {
     /// Scans the keys that start with `prefix`, with their values. See
     /// [`Keys::entries`](crate::Keys::entries).
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
-        let prefix = self.resolve(prefix.as_ref()).await?;
-        Ok(KeyspaceEntries(prefix.map(|prefix| self.handle.keys().prefix(prefix).entries())))
+        let full = self.resolve(prefix.as_ref(), self.handle.level()).await?;
+        let scan = |full: Vec<u8>| {
+            (full.len() - prefix.as_ref().len(), self.handle.keys().prefix(full).entries())
+        };
+        Ok(KeyspaceEntries(full.map(scan)))
     }
 }
 
 /// A scan over a [`Keyspace`].
 #[derive(Debug)]
-pub struct KeyspaceEntries(Option<Entries>);
+pub struct KeyspaceEntries(Option<(usize, Entries)>);
 
 impl KeyspaceEntries {
     /// Returns the next key, without the keyspace prefix, and its value. A scan that started before
     /// a drop may still return dropped keys.
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
-        let Some(entries) = &mut self.0 else { return Ok(None) };
-        let prefix_len = KEY_PREFIX.len() + ID_DIGITS + 1;
-        Ok(entries.next().await?.map(|(mut key, value)| (key.split_off(prefix_len), value)))
+        let Some((prefix_len, entries)) = &mut self.0 else { return Ok(None) };
+        Ok(entries.next().await?.map(|(mut key, value)| (key.split_off(*prefix_len), value)))
     }
 }
 

@@ -2,6 +2,8 @@
 
 pub(crate) mod batch;
 pub(crate) mod blocking;
+#[cfg(feature = "node")]
+pub(crate) mod census;
 pub(crate) mod changes;
 pub(crate) mod closure;
 pub(crate) mod engine;

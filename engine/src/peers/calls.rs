@@ -29,6 +29,7 @@ use super::control::{self, Control, ControlContext};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::redis_view::leaders::Leaders;
+use crate::api::census;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
 use crate::backup::settle::is_settled;
@@ -268,11 +269,11 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
     result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
 }
 
-/// The reply to [`Call::Count`] from a node that has no keys, but hidden records or open batches.
+/// The reply to [`Call::Count`] from a node that has other records, but no keys in database 0.
 pub(super) const ONLY_HIDDEN_RECORDS: CallReply = CallReply::Bool(true);
 
-/// Returns the number of keys on this node. Zero is reported only once no crash can bring a key
-/// back, because the caller then skips the flush.
+/// Returns the number of keys of database 0 on this node. Zero is reported only once no crash can
+/// bring a key of any database back, because the caller then skips the flush.
 async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
     let has_pending = |host: &mut PeerHost| {
         host.replication().is_some_and(|it| it.pending_records().next().is_some())
@@ -288,8 +289,10 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
                 .on_shards(core, |shards| shards.iter_mut().for_each(Shard::sync_and_hold))
                 .await?;
         }
+        return Ok(CallReply::Count(0));
     }
-    Ok(CallReply::Count(stats.key_count))
+    let count = census::recent(handle).await?.iter().map(|it| it.databases[0].key_count).sum();
+    Ok(if count == 0 { ONLY_HIDDEN_RECORDS } else { CallReply::Count(count) })
 }
 
 /// Returns this node's keys with tokens in `from..=to`, and the token at which to resume if the

@@ -16,8 +16,6 @@ use crate::api::handle::Handle;
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
 /// it from retrying forever.
 const ATTEMPT_COUNT_MAX: usize = 16;
-/// Number of index slots that [`random_key`] visits per step.
-const RANDOM_KEY_BUDGET: usize = 512;
 
 /// Runs one scan step starting at `from`. With `scope`, returns only the keys of those slots.
 pub(crate) async fn step_by_token(
@@ -124,24 +122,4 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     }
     // Compare the slots and not the epoch, which also advances during tombstone garbage collection.
     Ok(handle.cluster_state().await?.topology.slots == topology.slots)
-}
-
-/// Returns a key at or after a random token, wrapping around at the end of the token space.
-pub(crate) async fn random_key(
-    handle: &Handle,
-    scope: Option<&SlotSet>,
-) -> Result<Option<Vec<u8>>, Error> {
-    let seek = |token| scope.map_or(Some(token), |slots| slots.seek(token));
-    let start = Token(fastrand::u64(..));
-    for tokens in [start..=Token::MAX, Token::MIN..=start] {
-        let mut next = Some(*tokens.start());
-        while let Some(from) = next.and_then(seek).filter(|token| tokens.contains(token)) {
-            let (keys, resume_at) = step_by_token(handle, from, RANDOM_KEY_BUDGET, scope).await?;
-            if !keys.is_empty() {
-                return Ok(fastrand::choice(keys));
-            }
-            next = resume_at;
-        }
-    }
-    Ok(None)
 }

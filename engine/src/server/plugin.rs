@@ -68,6 +68,7 @@ impl Plugin for ServerPlugin {
             client_listeners,
             core_listeners: core_ports.listeners,
             slots_cache: SlotsCache::default(),
+            census: Default::default(),
             tls_listener,
             admin_address: OnceLock::new(),
             client_visit_count: 0.into(),

@@ -34,7 +34,8 @@ impl Server {
         let mut tokens: SmallVec<[Token; PREFETCH_COUNT_MAX]> = SmallVec::new();
         for (connection, bytes) in self.ring.peek_received().take(PREFETCH_COUNT_MAX) {
             let Some(key) = peek_key(bytes) else { continue };
-            let (address, token) = (key.as_ptr().addr(), shards.token_key().token(key));
+            let Some(token) = shards.token_key().unreserved_token(key) else { continue };
+            let address = key.as_ptr().addr();
             self.known_tokens.push_back(KnownToken { connection, address, token });
             tokens.push(token);
         }

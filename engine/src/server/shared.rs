@@ -24,6 +24,7 @@ pub(crate) struct ServerNode {
     /// The listeners of each core's own ports, which follow `client_listeners` on its ring.
     pub(crate) core_listeners: Vec<Vec<CoreListener>>,
     pub(crate) slots_cache: SlotsCache,
+    pub(crate) census: crate::api::census::Census,
     pub(crate) tls_listener: Option<TlsListener>,
     /// The address of the admin port, once it is open.
     pub(crate) admin_address: OnceLock<SocketAddr>,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_cluster::token::database::name_of;
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
@@ -113,6 +114,7 @@ impl ServerState {
     fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
         let len = self.settings.slowlog_len;
+        let arguments = &arguments.iter().map(|it| name_of(it)).collect::<Vec<_>>();
         self.recorder.requests.slowlog.record(kind, amount, len, wall_time(), arguments, client);
     }
 

@@ -2,6 +2,7 @@
 //! change in separate steps, and the replies never claim otherwise.
 
 use gridkv_core::resp::Value;
+use gridkv_tests::checks::check_databases;
 use gridkv_tests::client::{
     Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
 };
@@ -242,4 +243,13 @@ fn script_permissions_hold_on_other_nodes() {
         }
         assert_eq!(client.cmd(&format!("GET {key}")), bulk("v"));
     }
+}
+
+#[test]
+fn numbered_database_needs_no_hash_tags() {
+    gridkv_tests::retry_on_stall(|| {
+        let mut cluster = Cluster::start(3, &Spec::memory());
+        let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
+        check_databases(&mut client, &mut other);
+    });
 }

@@ -33,19 +33,13 @@ fn skipped_keys(output: &Finished) -> String {
     names.join(" ")
 }
 
-/// A Redis file is imported, and everything that is skipped is reported.
 #[test]
-fn import_reports_skipped_keys() {
+fn file_of_redis_7_is_imported() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
     let output = run_cli(&["import", file, "--to", &address]);
-    output.assert_code(1);
-    let expected = "11 keys were written; skipped: database 3 (1)\n";
-    assert_eq!(output.stdout, expected);
-    assert_eq!(skipped_keys(&output).split(' ').count(), 1, "{output:?}");
-    let partial = run_cli(&["import", file, "--to", &address, "--partial"]);
-    assert!(partial.status.success() && partial.stdout == expected, "{partial:?}");
+    assert!(output.status.success() && output.stdout == "12 keys were written\n", "{output:?}");
     let mut client = node.connect();
     let packed = "abc".repeat(50);
     let values =
@@ -79,8 +73,11 @@ fn dump_is_restored_on_another_core() {
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
     let output = import(&node, Path::new(VALKEY_FILE));
-    let expected = "6 keys were written; skipped: database 3 (1), function library (1)\n";
+    let expected = "7 keys were written; skipped: function library (1)\n";
     assert_eq!(output.stdout, expected, "{output:?}");
+    output.assert_code(1);
+    run_cli(&["import", VALKEY_FILE, "--to", &node.address.to_string(), "--partial"])
+        .assert_success();
     let mut client = node.connect();
     assert_eq!(client.cmd("GET greeting"), bulk("hello"));
     assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
@@ -111,8 +108,8 @@ fn far_expiry() -> Value {
 #[test]
 fn appendonlydir_is_imported_exactly() {
     for (directory, skipped, key_count) in [
-        ("redis-8.8-appendonlydir", "array moved stream vectors", "12"),
-        ("valkey-9.1-appendonlydir", "moved", "13"),
+        ("redis-8.8-appendonlydir", "array stream vectors", "12"),
+        ("valkey-9.1-appendonlydir", "", "13"),
     ] {
         let (node, directory) = (Node::on_two_cores(), fixture(directory));
         let mut client = node.connect();
@@ -123,7 +120,7 @@ fn appendonlydir_is_imported_exactly() {
         // The second import must not apply an increment twice.
         for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
             let output = import(&node, &path);
-            output.assert_code(1);
+            output.assert_code((!skipped.is_empty()).into());
             assert_eq!(skipped_keys(&output), skipped, "{output:?}");
             let strings = Value::Array(["101", "410", "1", "xy", "v"].map(bulk).into());
             assert_eq!(client.cmd("MGET counter n m scripted untouched"), strings);
@@ -182,13 +179,13 @@ fn commands_after_rdb_preamble_are_imported() {
     client.cmd_ok("SET own value");
     let (_root, path) = temp_path("appendonly.aof");
     let tail = encode_aof(
-        "SELECT 0; INCR number; DEL greeting; SELECT 3; SET x y; SELECT 0; MULTI; INCR number",
+        "SELECT 0; INCR number; DEL greeting; SELECT 16; SET x y; SELECT 0; MULTI; INCR number",
     );
     let dump = std::fs::read(VALKEY_FILE).unwrap();
     for cut in [&b""[..], b"*2\r\n$3\r\nDE"] {
         std::fs::write(&path, [&dump[..], &tail, cut].concat()).unwrap();
-        let expected = "5 keys were written after replaying 6 commands; \
-                    skipped: database 3 (2), function library (1), truncated tail (1)\n";
+        let expected = "6 keys were written after replaying 6 commands; \
+                    skipped: database 16 (1), function library (1), truncated tail (1)\n";
         assert_eq!(import(&node, &path).stdout, expected);
         assert_eq!(client.cmd("GET number"), bulk("12346"));
         assert_eq!(client.cmd("EXISTS greeting own"), Value::Integer(1));

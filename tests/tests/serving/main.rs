@@ -6,6 +6,7 @@ mod client_side_caching;
 mod commands;
 mod core_ports;
 mod data_types;
+mod databases;
 mod deep_pipelines;
 mod event_loop;
 mod fuzz;

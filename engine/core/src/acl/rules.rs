@@ -3,8 +3,11 @@
 
 use std::fmt;
 
+use gridkv_cluster::token::database::name_of;
+
 use super::denied::{Denial, Reason};
 use super::{PasswordDigest, User, password_digest};
+use crate::commands::databases::{is_anchor, parse_database};
 use crate::commands::key_use::KeyUse;
 use crate::commands::table::{all, index_of};
 use crate::commands::unsupported::is_unsupported;
@@ -47,7 +50,7 @@ impl KeyRule {
 
     pub(crate) fn allows(&self, key: &[u8], KeyUse { reads, writes, .. }: KeyUse) -> bool {
         let is_access_allowed = (self.may_read || !reads) && (self.may_write || !writes);
-        is_access_allowed && glob::matches(self.pattern.as_bytes(), key)
+        is_access_allowed && glob::matches(self.pattern.as_bytes(), name_of(key))
     }
 }
 
@@ -89,6 +92,12 @@ impl CommandRules {
         self.allowed[index_of(command)]
     }
 
+    /// Returns true for a `SELECT` that a rule such as `+select|3` allows.
+    fn allows_select(&self, command: &Command, args: &[&[u8]]) -> bool {
+        let mut numbers = self.rules.iter().filter_map(|rule| rule.strip_prefix("+select|"));
+        command.name == "select" && numbers.any(|it| args.get(1) == Some(&it.as_bytes()))
+    }
+
     /// Allows or denies the command or `@category` called `name`.
     fn apply(&mut self, is_allowed: bool, name: &str) -> Result<(), String> {
         let name = name.to_ascii_lowercase();
@@ -96,13 +105,17 @@ impl CommandRules {
             *self = if is_allowed { Self::all() } else { Self::none() };
             return Ok(());
         }
-        // Database 0 is the only database.
-        let selected = matching_commands(if name == "select|0" { "select" } else { &name });
-        if selected.is_empty() && !is_unsupported(&name) {
+        let selected = matching_commands(&name);
+        let number = name.strip_prefix("select|").filter(|_| is_allowed);
+        let is_database = number.is_some_and(|it| parse_database(it.as_bytes()).is_ok());
+        if selected.is_empty() && !is_database && !is_unsupported(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
         }
         for command in selected {
             self.allowed[index_of(command)] = is_allowed;
+            if command.name == "select" {
+                self.rules.retain(|rule| !rule.starts_with("+select|"));
+            }
         }
         // Replaces earlier rules for the same name.
         self.rules.retain(|rule| rule[1..] != name);
@@ -236,12 +249,15 @@ impl Default for Selector {
 
 impl Selector {
     pub(crate) fn check(&self, command: &Command, args: &[&[u8]]) -> Result<(), Denial> {
-        if !self.commands.allows(command) && !command.has(Flag::NoAuth) {
+        if !self.commands.allows(command)
+            && !self.commands.allows_select(command, args)
+            && !command.has(Flag::NoAuth)
+        {
             return Err(Denial::new(Reason::Command, command.name.as_bytes()));
         }
-        for (key, key_use) in command.key_uses(args) {
+        for (key, key_use) in command.key_uses(args).filter(|(key, _)| !is_anchor(key)) {
             if !self.keys.iter().any(|rule| rule.allows(key, key_use)) {
-                return Err(Denial::new(Reason::Key, key));
+                return Err(Denial::new(Reason::Key, name_of(key)));
             }
         }
         let (kind, names) = command.channels(args);
@@ -289,7 +305,7 @@ impl Selector {
             "nocommands" => self.commands = CommandRules::none(),
             "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
             "resetchannels" => self.channels.clear(),
-            // Database 0 is the only database.
+            // There are no rules for single databases.
             "alldbs" => {}
             _ => return self.apply_prefixed(rule),
         }

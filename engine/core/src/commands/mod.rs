@@ -21,6 +21,8 @@ pub(crate) mod collections;
 #[cfg(feature = "commands")]
 pub(crate) mod conditional;
 #[cfg(feature = "commands")]
+pub mod databases;
+#[cfg(feature = "commands")]
 pub(crate) mod dumps;
 pub mod failure;
 #[cfg(feature = "commands")]
@@ -273,6 +275,11 @@ impl Command {
     /// Returns true if the command runs a script with keys.
     pub fn is_script(&self) -> bool {
         self.group == "scripting" && self.keys.first > 0
+    }
+
+    /// Returns true if the command writes to a slot that none of its keys is in.
+    pub fn leaves_slot(&self) -> bool {
+        self.name == "move"
     }
 
     /// Returns the kind of access that the command makes to a replicated key.

@@ -1,10 +1,12 @@
-//! Commands that change several keys atomically: RENAME, RENAMENX, COPY and MSETNX.
+//! Commands that change several keys atomically: RENAME, RENAMENX, COPY, MOVE and MSETNX.
 
 use gridkv_cluster::Token;
+use gridkv_cluster::token::database::name_of;
 
+use super::databases::parse_database;
 use super::failure::{Failure, Result};
+use super::is_keyword;
 use super::scope::TxnScope;
-use super::{integer, is_keyword};
 use crate::collections::pager::PageSource;
 use crate::collections::root::{Owner, Paging};
 use crate::error::Error;
@@ -74,7 +76,7 @@ pub fn reply_renamed_if_absent(outcome: MoveOutcome, reply: &mut Reply<'_>) -> R
     Ok(())
 }
 
-/// `COPY source destination [DB 0] [REPLACE]`
+/// `COPY source destination [DB number] [REPLACE]`
 pub(super) fn copy(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let outcome = move_key(scope, args[1], args[2], parse_copy(args)?)?;
     reply.integer(i64::from(outcome == MoveOutcome::Done));
@@ -89,17 +91,44 @@ pub fn parse_copy(args: &[&[u8]]) -> Result<MoveOptions> {
         if is_keyword(arg, "REPLACE") {
             options.replaces_target = true;
         } else if is_keyword(arg, "DB") {
-            if integer(rest.next().ok_or(Failure::Syntax)?)? != 0 {
-                return Err(Failure::text("ERR DB index is out of range"));
-            }
+            // The target key already has the prefix of this database.
+            parse_database(rest.next().ok_or(Failure::Syntax)?)?;
         } else {
             return Err(Failure::Syntax);
         }
     }
-    if args[1] == args[2] {
+    check_distinct(args[1], args[2]).map(|()| options)
+}
+
+fn check_distinct(source: &[u8], target: &[u8]) -> Result {
+    if source == target {
         return Err(Failure::text("ERR source and destination objects are the same"));
     }
-    Ok(options)
+    Ok(())
+}
+
+/// Returns the target key of `MOVE key database`.
+pub fn move_target(key: &[u8], database: &[u8]) -> Result<Vec<u8>> {
+    let target = parse_database(database)?.key(name_of(key));
+    check_distinct(key, &target).map(|()| target)
+}
+
+/// `MOVE key database`
+pub(super) fn move_to_database(
+    scope: &mut TxnScope<'_>,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let target = move_target(args[1], args[2])?;
+    // This discards the placeholder for a target that is not locked yet.
+    let outcome = scope.atomically(|scope| match scope.claim(&target) {
+        Ok(true) => move_key(scope, args[1], &target, RENAME_IF_ABSENT),
+        Ok(false) => Err(Error::Busy.into()),
+        Err(Failure::Text(_)) => Err(Failure::text("CROSSSLOT MOVE cannot run atomically here")),
+        Err(failure) => Err(failure),
+    })?;
+    reply.integer(i64::from(outcome == MoveOutcome::Done));
+    Ok(())
 }
 
 fn move_key(
@@ -109,7 +138,6 @@ fn move_key(
     options: MoveOptions,
 ) -> Result<MoveOutcome> {
     let (from, to) = (scope.key(source), scope.key(target));
-    from.check_writable()?;
     let Some(record) = scope.shard_mut(from.token).read_any(from)? else {
         return Ok(MoveOutcome::NoSource);
     };

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
+use gridkv_cluster::token::database::name_of;
 use smallvec::SmallVec;
 
 #[cfg(feature = "commands")]
@@ -172,7 +173,7 @@ impl<'s> TxnScope<'s> {
     pub(crate) fn claim(&mut self, bytes: &[u8]) -> CommandResult<bool> {
         let key = self.key(bytes);
         let refusal = |reason| {
-            let name = text(&bytes[..bytes.len().min(128)]);
+            let name = text(name_of(&bytes[..bytes.len().min(128)]));
             Failure::Text(format!(
                 "ERR Script attempted to access the key '{name}', which is not among its KEYS{reason}"
             ))
@@ -180,7 +181,9 @@ impl<'s> TxnScope<'s> {
         let slot = self.shards().first().and_then(|shard| shard.batch.slot());
         match (&mut self.undeclared, &mut self.target) {
             _ if slot == Some(key.token.slot()) => Ok(true),
-            _ if slot.is_some() => Err(refusal(" and does not hash to their slot: use a hash tag")),
+            _ if slot.is_some() => Err(refusal(
+                " and does not hash to their slot: use a hash tag or a numbered database",
+            )),
             (Undeclared::Available(is_available), _) if is_available(key.token) => Ok(true),
             (Undeclared::Available(_), _) => Err(Error::Busy.into()),
             (Undeclared::Copied(_), Target::Shard(shard)) if shard.is_in_overlay(key) => Ok(true),

@@ -38,7 +38,7 @@ const OTHER_NAMES: &str = "\
     cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots \
     failover fcall fcall_ro function|delete function|dump function|kill function|load \
     function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
-    memory|purge memory|stats migrate module|load module|loadex module|unload monitor move \
+    memory|purge memory|stats migrate module|load module|loadex module|unload monitor \
     pfselftest psync replicaof restore-asking role script|debug script|kill script|show slaveof \
     pfdebug swapdb trimslots xackdel xcfgset xdelex xidmprecord xnack @array @bloom @cms @cuckoo \
     @geo @json @search @tdigest @timeseries @topk";

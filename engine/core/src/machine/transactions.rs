@@ -212,6 +212,13 @@ impl Core {
         self.open_transaction(execution, ReplyTarget::Callback(callback));
     }
 
+    /// Like [`Core::flush_all`], but skips the shards that may have keys of numbered databases.
+    pub fn flush_unshared(&mut self, callback: ReplyCallback) {
+        let mut execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
+        execution.participants.iter_mut().for_each(|it| it.commit.spares_databases = true);
+        self.open_transaction(execution, ReplyTarget::Callback(callback));
+    }
+
     fn next_transaction_id(&mut self) -> TransactionId {
         self.transactions.started_count += 1;
         TransactionId { origin: self.id, number: self.transactions.started_count }

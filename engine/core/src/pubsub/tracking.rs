@@ -2,10 +2,12 @@
 //! read, and the prefixes that it subscribes to.
 //!
 //! A key is recorded before its read is dispatched, so no change after the read can be missed. Only
-//! a 64-bit keyed hash is stored, because an invalidation carries its key.
+//! a 64-bit keyed hash is stored, because an invalidation carries its key. As in Valkey, keys are
+//! tracked by name, regardless of their database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gridkv_cluster::token::database::name_of;
 use gridkv_cluster::wire::pubsub::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -95,7 +97,7 @@ impl<C> TrackingTable<C> {
 
     /// Records that a client is about to read a key.
     pub fn on_read(&mut self, client: u64, key: &[u8]) {
-        self.reads.insert((xxh3_64_with_seed(key, self.seed), client));
+        self.reads.insert((xxh3_64_with_seed(name_of(key), self.seed), client));
     }
 
     /// Returns true if the table is over its limit and [`TrackingTable::flush`] must be called.
@@ -126,6 +128,7 @@ impl<C> TrackingTable<C> {
         let mut changed = Vec::new();
         for entry in Entry::decode_all(entries) {
             let Entry::Changed { key, writer } = entry else { continue };
+            let key = name_of(key);
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
             let skips_own = |(options, _): &(Options, C)| options.skips_own_writes;

@@ -1,6 +1,7 @@
 //! Writes RDB files that Redis 5.0 and later and Valkey can load. Streams need Redis 7.2.
 
 use crc::{Digest, Table};
+use gridkv_cluster::token::database::{Database, name_of};
 
 use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Field, Fields};
@@ -17,6 +18,7 @@ const MAGIC: &[u8] = b"REDIS0009";
 /// [`Writer::finish`].
 pub struct Writer {
     checksum: Digest<'static, u64, Table<16>>,
+    database: Database,
 }
 
 impl std::fmt::Debug for Writer {
@@ -27,7 +29,7 @@ impl std::fmt::Debug for Writer {
 
 impl Default for Writer {
     fn default() -> Self {
-        Self { checksum: CHECKSUM.digest() }
+        Self { checksum: CHECKSUM.digest(), database: Database::ZERO }
     }
 }
 
@@ -43,7 +45,7 @@ impl Writer {
         });
     }
 
-    /// Appends a key. Field expiries go into an auxiliary field that only GridKV reads.
+    /// Appends a stored key. Field expiries go into an auxiliary field that only GridKV reads.
     pub fn entry(
         &mut self,
         out: &mut Vec<u8>,
@@ -56,6 +58,13 @@ impl Writer {
         if fields.has_expiries() && fields.live_count(now) == 0 {
             return;
         }
+        let database = Database::of(key);
+        if std::mem::replace(&mut self.database, database) != database {
+            self.write(out, |out| {
+                out.push(OPCODE_SELECT_DB);
+                write_len(out, database.index());
+            });
+        }
         self.write(out, |out| {
             if fields.next_expiry(now).is_some() {
                 out.push(OPCODE_AUX);
@@ -67,7 +76,7 @@ impl Writer {
                 out.extend(at.as_millis().to_le_bytes());
             }
             out.push(type_byte(value));
-            write_string(out, key);
+            write_string(out, name_of(key));
             write_value(out, value, now, false);
         });
     }

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use gridkv_cluster::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
 use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};
@@ -182,7 +183,7 @@ impl ScanCommand {
         for key in keys {
             if self.slot.is_none_or(|slot| slot == Slot::for_key(&key)) {
                 // Bulk strings and arrays are the same in both protocols.
-                Reply::new(chunk, Protocol::Resp2).bulk(&key);
+                Reply::new(chunk, Protocol::Resp2).bulk(name_of(&key));
                 self.key_count += 1;
             }
         }
@@ -228,12 +229,12 @@ impl Pattern {
         Self { text: (text != b"*").then(|| text.into()), steps_left: Arc::default() }
     }
 
-    /// Returns true if `key` matches. No key matches once the budget is exhausted.
+    /// Returns true if the name of `key` matches. None does once the budget is exhausted.
     pub fn matches(&self, key: &[u8]) -> bool {
         let Some(text) = &self.text else { return true };
         // Only one core uses the pattern at a time.
         let mut remaining = self.steps_left.load(Ordering::Relaxed);
-        let is_match = glob::matches_within(text, key, &mut remaining);
+        let is_match = glob::matches_within(text, name_of(key), &mut remaining);
         self.steps_left.store(is_match.map_or(0, |_| remaining), Ordering::Relaxed);
         is_match == Some(true)
     }

@@ -17,6 +17,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod collections;
+mod databases;
 mod dependencies;
 pub(crate) mod dry_run;
 mod hashes;
@@ -246,6 +247,7 @@ pub struct Shard {
     scratch: Vec<u8>,
     collection_buffers: Option<Box<collections::Buffers>>,
     pub(crate) owners: Rc<Owners>,
+    database_use: Rc<databases::DatabaseUse>,
     /// The pages of other shards that the running transaction needs.
     pub(crate) foreign_pages: Vec<PageKey>,
     pub(crate) steps: steps::Steps,
@@ -358,8 +360,6 @@ impl Shard {
             options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
-        let owners = Rc::<Owners>::default();
-        let observed = Rc::clone(&owners);
         let mut shard = Self {
             index,
             range: ShardRange::new(index, shard_count),
@@ -375,7 +375,8 @@ impl Shard {
             budget,
             scratch: Vec::new(),
             collection_buffers: None,
-            owners,
+            owners: Rc::default(),
+            database_use: Rc::new(databases::DatabaseUse::new(storage.stats().key_count)),
             foreign_pages: Vec::new(),
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
@@ -400,7 +401,7 @@ impl Shard {
             pinned: Vec::new(),
             replica: ReplicaStore::new(storage, durability),
         };
-        shard.replica.set_observer(Rc::new(move |event| observed.on_event(&event)));
+        shard.observe(|_| {});
         shard
     }
 

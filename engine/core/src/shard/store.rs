@@ -391,6 +391,7 @@ impl Shard {
         let version = self.clock.tick(self.now);
         self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.owners.on_cleared(..);
+        self.database_use.clear();
         self.on_write();
         Ok(())
     }

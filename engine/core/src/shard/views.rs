@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Token, WallTime};
-use gridkv_storage::{Durability, KeyRange, Lookup, ReadError, Reporting, Step};
+use gridkv_storage::{Durability, KeyRange, Lookup, ReadError, Reporting, Step, StoreEvent};
 
 use super::{Key, Shard};
 use crate::views::{ViewOptions, Views};
@@ -15,24 +15,27 @@ const LOAD_STEP_SLOTS: usize = 4_096;
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
+    /// Passes the events of the store to the shard's own indexes, and then to `observer`.
+    pub(super) fn observe(&mut self, observer: impl Fn(StoreEvent<'_>) + 'static) -> Reporting {
+        let (owners, database_use) = (Rc::clone(&self.owners), Rc::clone(&self.database_use));
+        self.replica.set_observer(Rc::new(move |event| {
+            owners.on_event(&event);
+            database_use.on_event(&event);
+            observer(event);
+        }))
+    }
+
     /// Starts maintaining views. [`Shard::load_keys`] must be called next. If the store reports no
     /// events, the read index stays empty and the listener is never called.
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
-        let owners = Rc::clone(&self.owners);
         if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
             // Only client-side caches need the events, so reads can skip the views.
             let changed = Rc::clone(&self.changed_keys);
-            return self.replica.set_observer(Rc::new(move |event| {
-                owners.on_event(&event);
-                changed.on_event(&event);
-            }));
+            return self.observe(move |event| changed.on_event(&event));
         }
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);
-        let reporting = self.replica.set_observer(Rc::new(move |event| {
-            owners.on_event(&event);
-            observed.borrow_mut().on_event(event);
-        }));
+        let reporting = self.observe(move |event| observed.borrow_mut().on_event(event));
         let mut views = self.views.insert(shared).borrow_mut();
         views.read_index = options.read_index.filter(|_| reporting != Reporting::Nothing);
         views.sorted_keys = options.is_ordered.then(Default::default);

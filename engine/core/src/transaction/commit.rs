@@ -25,6 +25,8 @@ pub(crate) struct Commit {
     pub(super) writes: Vec<KeyWrite>,
     /// True if the commit removes all keys.
     pub(super) is_flush: bool,
+    /// True if a flush skips the shards that have numbered databases.
+    pub(crate) spares_databases: bool,
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
     is_prepared: bool,
@@ -47,7 +49,9 @@ impl Commit {
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
             for shard in shards.iter_mut().skip(self.done_count) {
-                shard.clear()?;
+                if !self.spares_databases || shard.databases().is_empty() {
+                    shard.clear()?;
+                }
                 self.done_count += 1;
             }
             return Ok(());

@@ -162,7 +162,9 @@ impl Transaction {
 
     /// Returns true if a request may use keys that are not among its arguments.
     pub(crate) fn may_find_keys(&self) -> bool {
-        self.requests.iter().any(|it| it.command.is_script() || it.command.name.starts_with("sort"))
+        self.requests.iter().any(|it| {
+            it.command.is_script() || matches!(it.command.name, "sort" | "sort_ro" | "move")
+        })
     }
 
     /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.

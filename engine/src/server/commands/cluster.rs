@@ -8,6 +8,7 @@
 
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::token::database::name_of;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{NodeId, Slot, Token};
 use gridkv_core::commands::failure::Failure;
@@ -19,7 +20,6 @@ use gridkv_core::shards::Shards;
 use super::reply::ReplyExt as _;
 use super::scope::Scope;
 use super::{Result, SessionCall, TaskCall, parse_level};
-use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::peers::host::PeerHost;
 use crate::peers::redis_view::leaders::SlotCounts;
@@ -215,7 +215,7 @@ pub(crate) async fn count_keys_in_slot(call: TaskCall) -> Result {
     let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
     let (mut next, mut count) = (Some(slot.first()), 0_usize);
     while let Some(from) = next {
-        let (visited, resume_at) = scan_step(&call.handle, from, |_| ()).await?;
+        let (visited, resume_at) = scan_step(&call, from, |_| ()).await?;
         next = resume_at;
         count += visited.len();
     }
@@ -234,7 +234,7 @@ pub(crate) async fn keys_in_slot(call: TaskCall) -> Result {
     let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
     let (mut chunks, mut chunk) = (vec![Vec::new()], Vec::new());
     while let Some(from) = next.filter(|_| count < count_max) {
-        let (mut keys, resume_at) = scan_step(&call.handle, from, <[u8]>::to_vec).await?;
+        let (mut keys, resume_at) = scan_step(&call, from, <[u8]>::to_vec).await?;
         next = resume_at;
         keys.truncate(count_max - count);
         bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
@@ -263,16 +263,16 @@ fn to_slot(number: i64) -> Option<Slot> {
 /// Scans one step of this node's live keys in the slot of `from`. Returns the result of `extract`
 /// for each key, and the position at which to resume, or `None` at the end of the slot.
 async fn scan_step<T: Send + 'static>(
-    handle: &Handle,
+    call: &TaskCall,
     from: Token,
     extract: fn(&[u8]) -> T,
 ) -> Result<(Vec<T>, Option<Token>), Error> {
-    let slot = from.slot();
+    let (slot, handle, database) = (from.slot(), &call.handle, call.client.database);
     let work = move |shards: &mut Shards| {
         let mut items = Vec::new();
         let next = shards.by_token(from).scan(from, STEP_POSITIONS, &mut |entry| {
-            if entry.token.slot() == slot {
-                items.push(extract(entry.key));
+            if entry.token.slot() == slot && database.contains(entry.key) {
+                items.push(extract(name_of(entry.key)));
             }
         })?;
         Ok((items, next.filter(|next| *next <= slot.last())))

@@ -3,14 +3,17 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use gridkv_cluster::token::database::Database;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::commands::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
 use gridkv_storage::LogStats;
+use gridkv_storage::Stats;
 
 use super::latency::{request_stats, write_command_stats, write_latency_stats};
 use super::node::redis_settings;
 use super::{Result, TaskCall};
+use crate::api::census::{self, ShardCounts};
 use crate::runtime::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_time, peak_resident_bytes, total_memory_bytes};
@@ -39,7 +42,9 @@ pub(super) async fn info(call: TaskCall) -> Result {
     };
     let is_loading = call.handle.is_replicated()
         && !call.handle.cluster_state().await.is_ok_and(|state| state.local.is_some());
-    let data = InfoData { totals, settings, request_stats, is_loading };
+    let shards =
+        if is_requested("keyspace") { census::recent(&call.handle).await? } else { Vec::new() };
+    let data = InfoData { totals, shards, settings, request_stats, is_loading };
     let mut report = String::new();
     for (title, write) in SECTIONS {
         if is_requested(&title.to_ascii_lowercase()) {
@@ -57,6 +62,8 @@ pub(super) async fn info(call: TaskCall) -> Result {
 /// The inputs of `INFO`: totals over all cores and the current settings.
 struct InfoData {
     totals: Totals,
+    /// Key counts, collected only if a section needs them.
+    shards: Vec<ShardCounts>,
     settings: Vec<(&'static str, String)>,
     /// Command latencies, collected only if a section needs them.
     request_stats: RequestStats,
@@ -311,15 +318,23 @@ fn info_cluster(report: &mut String, call: &TaskCall, _: &InfoData) {
 
 /// A core port reports the keys that its own cores store, because tools add up all masters.
 fn info_keyspace(report: &mut String, call: &TaskCall, data: &InfoData) {
-    let mut store = data.totals.all.store;
-    if let Some(port) = &call.client.core_port {
-        store = Default::default();
-        port.cores.iter().for_each(|core| store.add(&data.totals.cores[*core].store));
-    }
-    if store.key_count > 0 {
+    let is_reported = |shard: &&ShardCounts| {
+        let core = call.handle.node().layout.core_of(shard.range.first());
+        call.client.core_port.as_ref().is_none_or(|port| port.cores.contains(&core))
+    };
+    for index in 0..Database::COUNT {
+        let mut store = Stats::default();
+        data.shards.iter().filter(is_reported).for_each(|it| store.add(&it.databases[index]));
+        if store.key_count == 0 {
+            continue;
+        }
         let (keys, expires) = (store.key_count, store.expiring_key_count);
         let mean_expiry = store.expiry_sum_ms.checked_div(expires.into()).unwrap_or(0);
         let average = mean_expiry.saturating_sub(wall_time().as_millis().into());
-        field(report, "db0", format!("keys={keys},expires={expires},avg_ttl={average}"));
+        field(
+            report,
+            &format!("db{index}"),
+            format!("keys={keys},expires={expires},avg_ttl={average}"),
+        );
     }
 }

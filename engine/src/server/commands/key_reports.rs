@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use gridkv_cluster::token::database::name_of;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
@@ -93,12 +94,14 @@ fn parse_count(call: &TaskCall) -> Result<usize> {
 
 /// `GRIDKV HOTKEYS [COUNT count]`: keys with their requests per second, estimated from samples.
 pub(crate) async fn hot_keys_command(call: TaskCall) -> Result {
-    let keys = hot_keys(&call.handle, parse_count(&call)?).await?;
+    let mut keys = hot_keys(&call.handle, usize::MAX).await?;
+    keys.retain(|it| call.client.database.contains(&it.key));
+    keys.truncate(parse_count(&call)?);
     call.reply(|reply| {
         reply.array(keys.len());
         for HotKey { key, per_second } in &keys {
             reply.array(2);
-            reply.bulk(key);
+            reply.bulk(name_of(key));
             reply.bulk(format!("{per_second:.0}").as_bytes());
         }
     });
@@ -107,12 +110,14 @@ pub(crate) async fn hot_keys_command(call: TaskCall) -> Result {
 
 /// `GRIDKV BIGKEYS [COUNT count]`: keys with the sizes of their records in bytes.
 pub(crate) async fn big_keys_command(call: TaskCall) -> Result {
-    let keys = big_keys(&call.handle, parse_count(&call)?).await?;
+    let mut keys = big_keys(&call.handle, usize::MAX).await?;
+    keys.retain(|(key, _)| call.client.database.contains(key));
+    keys.truncate(parse_count(&call)?);
     call.reply(|reply| {
         reply.array(keys.len());
         for (key, bytes) in &keys {
             reply.array(2);
-            reply.bulk(key);
+            reply.bulk(name_of(key));
             reply.number(*bytes);
         }
     });

@@ -1,4 +1,4 @@
-//! Multi-key commands: `RENAME`, `RENAMENX`, `COPY`, `MSETNX`, `MSETEX`, `BITOP` and `LCS`.
+//! Multi-key commands: `RENAME`, `RENAMENX`, `COPY`, `MOVE`, `MSETNX`, `MSETEX`, `BITOP` and `LCS`.
 //!
 //! On a standalone node the writes are atomic, regardless of which shards own their keys
 //! ([`gridkv_core::transaction`]). In a cluster they are atomic within a slot. This module serves
@@ -6,7 +6,7 @@
 //!
 //! - `RENAME`, `RENAMENX`, `COPY`: the new key is written atomically. `RENAME` then deletes the old
 //!   key unless it has been written in the meantime. A reader may briefly see both keys, but never
-//!   neither.
+//!   neither. `MOVE` works like `RENAMENX`.
 //! - `MSETNX`: the keys are set one by one, in order. If a key exists, the keys that this command
 //!   has written are deleted again, unless they have been overwritten. Eventually all keys are set
 //!   or none, but another client may briefly see keys that are later rolled back, and a concurrent
@@ -16,17 +16,16 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::token::hidden::{has_pages, is_hidden};
+use gridkv_cluster::token::hidden::has_pages;
 use gridkv_cluster::{Token, ValueType, Version};
 use gridkv_core::commands::bits::{BitAccumulator, BitOp};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::multi_key::{
-    MoveOptions, MoveOutcome, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed,
+    MoveOptions, MoveOutcome, RENAME, RENAME_IF_ABSENT, move_target, parse_copy, reply_renamed,
     reply_renamed_if_absent,
 };
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{integer, is_keyword};
-use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::resp::{Reply, Value, parse_reply};
 use gridkv_core::shard::overlay::{KeyRecord, KeyWrite};
@@ -53,11 +52,20 @@ pub(super) async fn renamenx(call: TaskCall) -> Result {
     reply_renamed_if_absent(outcome, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
-/// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
+/// `COPY source destination [DB number] [REPLACE]`, in a cluster.
 pub(super) async fn copy(call: TaskCall) -> Result {
     let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
     let mode = parse_copy(&args)?;
     let outcome = move_key(&call.handle, args[1], args[2], mode).await?;
+    call.reply(|reply| reply.integer(i64::from(outcome == MoveOutcome::Done)));
+    Ok(())
+}
+
+/// `MOVE key database`, in a cluster.
+pub(super) async fn move_to_database(call: TaskCall) -> Result {
+    let source = &call.arguments[1];
+    let target = move_target(source, &call.arguments[2])?;
+    let outcome = move_key(&call.handle, source, &target, RENAME_IF_ABSENT).await?;
     call.reply(|reply| reply.integer(i64::from(outcome == MoveOutcome::Done)));
     Ok(())
 }
@@ -74,9 +82,6 @@ async fn move_key(
         return Ok(MoveOutcome::NoSource);
     };
     let Versioned { value, value_type, expires_at, .. } = record;
-    if is_hidden(source) {
-        return Err(Error::ReservedKey.into());
-    }
     if has_pages(value_type, &value) {
         let text =
             "CROSSSLOT a large collection cannot leave its slot: give both keys one hash tag";

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gridkv_cluster::token::database::Database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword, text};
 use gridkv_storage::Durability;
@@ -41,7 +42,7 @@ pub(super) fn redis_settings(
         ("bind", listen.map_or_else(String::new, |address| address.ip().to_string())),
         ("cluster-enabled", yes_no(settings.cluster.address.is_some())),
         ("cluster-secret", masked(&settings.cluster.secret)),
-        ("databases", "1".to_owned()),
+        ("databases", Database::COUNT.to_string()),
         ("dir", settings.data.display().to_string()),
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", settings.max_memory.unwrap_or(0).to_string()),

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::token::database::Database;
 use gridkv_core::account::ClientAccounts;
 
 use super::transactions::Watches;
@@ -74,6 +75,7 @@ pub(crate) struct TaskClient {
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) core_port: Option<Arc<CorePort>>,
     pub(crate) is_tls: bool,
+    pub(crate) database: Database,
     pub(crate) scope: Scope,
     pub(crate) watches: Watches,
     pub(crate) liveness: Liveness,

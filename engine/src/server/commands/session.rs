@@ -1,7 +1,9 @@
 //! Connection commands, and others that the client's own core can serve immediately.
 
+use gridkv_cluster::token::database::Database;
 use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;
@@ -43,13 +45,10 @@ pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `SELECT index`. Only database 0 exists.
+/// `SELECT index`
 pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
-    match integer(call.arguments[1]) {
-        Ok(0) => call.reply.ok(),
-        Ok(_) => return Err(Failure::text("ERR DB index is out of range")),
-        Err(_) => return Err(Failure::text("ERR value is not an integer or out of range")),
-    }
+    call.client.database = parse_database(call.arguments[1])?;
+    call.reply.ok();
     Ok(())
 }
 
@@ -70,6 +69,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.user = certificate_user.or_else(|| users.get(DEFAULT_USER)).unwrap_or_default();
     call.client.reply_mode = ReplyMode::On;
     call.client.name.clear();
+    call.client.database = Database::ZERO;
     call.client.no_evict = false;
     call.client.no_touch = false;
     call.client.consistency = crate::Consistency::Quorum;
@@ -213,7 +213,7 @@ pub(super) fn describe_client(
         flags.push('N');
     }
     format!(
-        "id={} addr={} laddr={local} fd=-1 name={} age={} idle={} flags={flags} db=0 sub={sub} \
+        "id={} addr={} laddr={local} fd=-1 name={} age={} idle={} flags={flags} db={} sub={sub} \
          psub={psub} ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 \
          obl=0 oll=0 omem={unread_bytes} tot-mem={memory_bytes} events=r cmd={} user={} redir={} \
          resp={} lib-name={} lib-ver={}\n",
@@ -222,6 +222,7 @@ pub(super) fn describe_client(
         text(&client.name),
         seconds(client.connected_at),
         seconds(client.active_at),
+        client.database.index(),
         client.last_command,
         client.user.name,
         client.redirect_id(),

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::token::database::name_of;
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_keyword, text};
@@ -78,7 +79,7 @@ fn export(shard: &mut Shard, key: &[u8]) -> Result<Exported, Error> {
     match read_value(shard, shard.key(key)) {
         Err(Failure::Store(error)) => Err(error),
         result => Ok(result.map_err(|_| {
-            Failure::Text(format!("ERR the collection '{}' exceeds 256 MiB", text(key)))
+            Failure::Text(format!("ERR the collection '{}' exceeds 256 MiB", text(name_of(key))))
         })),
     }
 }

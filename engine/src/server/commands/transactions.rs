@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::database::Database;
 use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Run};
@@ -28,6 +29,8 @@ pub(crate) struct Multi {
     pub(crate) memory: ClientCharge,
     /// Number of keys in the queued requests. A request without keys counts as one.
     pub(crate) key_count: usize,
+    /// The database after the queued requests.
+    pub(crate) database: Database,
 }
 
 /// Maximum [`Multi::key_count`]. `EXEC` sorts the keys without yielding, and likewise writes them
@@ -82,8 +85,13 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
     let memory = call.state.accounts_for(&call.client.user).charge();
-    let multi =
-        Multi { transaction: Transaction::multi(), is_aborted: false, memory, key_count: 0 };
+    let multi = Multi {
+        transaction: Transaction::multi(),
+        is_aborted: false,
+        memory,
+        key_count: 0,
+        database: call.client.database,
+    };
     call.client.multi = Some(Box::new(multi));
     call.reply.ok();
     Ok(())

@@ -1,6 +1,7 @@
 //! Admission control: delays or rejects requests before they run.
 
 use gridkv_cluster::Token;
+use gridkv_cluster::token::database::Database;
 use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::unsupported::data_type_of;
@@ -40,6 +41,51 @@ impl ServerState {
 }
 
 impl Session {
+    /// Returns the database whose prefix the keys in the current input lack.
+    #[inline]
+    pub(super) fn input_database(&self) -> Database {
+        if self.is_replaying { Database::ZERO } else { self.client.next_database() }
+    }
+
+    /// Returns the token of a key in the current input.
+    #[inline]
+    pub(super) fn token_of(&self, state: &ServerState, name: &[u8]) -> Token {
+        match self.input_database() {
+            Database::ZERO => state.core.shards.token_key().token(name),
+            database => state.core.shards.token_key().token(&database.key(name)),
+        }
+    }
+
+    /// Checks a request's preconditions and permissions, and starts it if they are met.
+    #[inline]
+    pub(super) fn check_and_admit(
+        &mut self,
+        state: &mut ServerState,
+        (command, token): (&'static Command, Token),
+        arguments: &[&[u8]],
+        request_bytes: usize,
+    ) {
+        if let Some(failure) = self.precheck(command, arguments.len()) {
+            self.reject(state, &failure);
+        } else if (!self.client.user.is_unrestricted() || command.has_channels())
+            && let Err(denial) = self.client.user.check(command, arguments)
+        {
+            self.deny(state, denial);
+        } else if !self.is_replaying
+            && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
+        {
+            self.reject(state, &moved);
+        } else {
+            state.recorder.requests.begin(command);
+            let header = self.header(command, token);
+            if self.client.tracking.is_none() {
+                self.admit(state, header, command, arguments, request_bytes);
+            } else {
+                self.admit_tracked(state, header, arguments, request_bytes);
+            }
+        }
+    }
+
     /// Returns the error for a request that this client may not send, independent of its user's
     /// permissions.
     #[inline]
@@ -108,6 +154,8 @@ impl Session {
 
     /// Replies with an error, and marks an open transaction as aborted.
     pub(super) fn reject(&mut self, state: &mut ServerState, failure: &Failure) {
+        // Later reads must not join those that precede this reply.
+        self.flush_reads(state);
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_aborted = true;

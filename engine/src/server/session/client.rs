@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::database::Database;
 use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::{DEFAULT_USER, User};
@@ -62,6 +63,7 @@ pub(crate) struct ClientProfile {
     /// True while a blocking command waits for its keys.
     pub(crate) is_blocked: bool,
     pub(crate) consistency: Level,
+    pub(crate) database: Database,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: Scope,
 }
@@ -145,8 +147,15 @@ impl Client {
             wants_close: false,
             is_blocked: false,
             consistency: Level::Quorum,
+            database: Database::ZERO,
             scope: Scope::Auto,
         })
+    }
+
+    /// Returns the database of the next request, which a queued `SELECT` may have changed.
+    #[inline]
+    pub(super) fn next_database(&self) -> Database {
+        self.multi.as_ref().map_or(self.database, |multi| multi.database)
     }
 
     /// Returns true if the client has not chosen its core, and its profile is all of its state.
@@ -180,6 +189,7 @@ impl Client {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             core_port: self.core_port.clone(),
             is_tls: self.is_tls,
+            database: self.database,
             scope: self.scope,
             watches: self.watches.clone(),
             liveness: self.liveness.clone(),

@@ -30,6 +30,7 @@ use std::time::Instant;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::affinity::Affinity;
+use gridkv_core::commands::databases::qualify;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, KeySearch};
@@ -310,7 +311,7 @@ impl Session {
             }
             if let Some(incremental) = &self.incremental {
                 let (command, key) = incremental.next(&input[consumed..]);
-                let token = state.core.shards.token_key().token(key);
+                let token = self.token_of(state, key);
                 if let Some(pause) = state.admission_pause(command, token) {
                     return (consumed, pause);
                 }
@@ -400,7 +401,6 @@ impl Session {
         batch: &mut ParsedBatch,
     ) -> (usize, usize, ParseEnd) {
         let limits = self.limits(state);
-        let token_key = state.core.shards.token_key();
         let mut count = 0;
         let mut tokens: SmallVec<[Token; BATCH_COUNT_MAX]> = SmallVec::new();
         let stop = loop {
@@ -422,7 +422,8 @@ impl Session {
                         break ParseEnd::BatchFull;
                     };
                     if command.accepts_arity(arguments.len()) {
-                        parsed.token = token_key.token(arguments.get(command.keys.first, request));
+                        parsed.token =
+                            self.token_of(state, arguments.get(command.keys.first, request));
                         tokens.push(parsed.token);
                         if arguments.len() > STEP_KEYS_MAX {
                             break ParseEnd::BatchFull;
@@ -483,7 +484,13 @@ impl Session {
                 return Some(EarlyStop::Pause(parsed.start, pause));
             }
             let request = &input[parsed.start..parsed.end];
-            let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
+            let mut keys = Vec::new();
+            let mut arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
+            // Replayed requests are already qualified.
+            let unqualified = parsed.command.filter(|_| !self.is_replaying);
+            let qualified = unqualified.map_or(Ok(()), |command| {
+                qualify(self.client.next_database(), command, &mut arguments, &mut keys)
+            });
             self.awaits_all =
                 !joins_reads && self.must_await_all(state, parsed.command, &arguments);
             if self.awaits_all {
@@ -499,7 +506,12 @@ impl Session {
             };
             self.client.last_command = command.name;
             let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
-            self.check_and_admit(state, (command, parsed.token), &arguments, request.len());
+            match qualified {
+                Ok(()) => {
+                    self.check_and_admit(state, (command, parsed.token), &arguments, request.len());
+                }
+                Err(failure) => self.reject(state, &failure),
+            }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
             state.recorder.requests.end(request.len(), reply_bytes, has_failed);
@@ -535,36 +547,6 @@ impl Session {
             let is_congested = state.routing.router.is_congested();
             (is_congested && self.is_throttled(state, command)).then_some(Pause::Blocked)
         })
-    }
-
-    /// Checks a request's preconditions and permissions, and starts it if they are met.
-    #[inline]
-    fn check_and_admit(
-        &mut self,
-        state: &mut ServerState,
-        (command, token): (&'static Command, Token),
-        arguments: &[&[u8]],
-        request_bytes: usize,
-    ) {
-        if let Some(failure) = self.precheck(command, arguments.len()) {
-            self.reject(state, &failure);
-        } else if (!self.client.user.is_unrestricted() || command.has_channels())
-            && let Err(denial) = self.client.user.check(command, arguments)
-        {
-            self.deny(state, denial);
-        } else if !self.is_replaying
-            && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
-        {
-            self.reject(state, &moved);
-        } else {
-            state.recorder.requests.begin(command);
-            let header = self.header(command, token);
-            if self.client.tracking.is_none() {
-                self.admit(state, header, command, arguments, request_bytes);
-            } else {
-                self.admit_tracked(state, header, arguments, request_bytes);
-            }
-        }
     }
 
     /// Called when all parts of a request have started.

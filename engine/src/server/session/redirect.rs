@@ -4,10 +4,12 @@
 //! such a slot is still served if the client could not follow the redirect:
 //!
 //! - Its keys are in several slots, or its reply is suppressed.
+//! - Its keys are in a numbered database, so the client computes other slots for them.
 //! - It is part of a transaction. Some libraries report `MOVED` in a transaction as an error.
 //!   However, once the connection was redirected for the slot, its transactions are too, because a
 //!   pipelined transaction must not overtake the redirected request.
 
+use gridkv_cluster::token::database::Database;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::Command;
@@ -51,7 +53,7 @@ impl Client {
         arguments: &[&[u8]],
     ) -> Option<Failure> {
         let keys = command.key_args(arguments);
-        let slot = Slot::for_key(keys.first()?);
+        let slot = Slot::for_key(keys.first().filter(|key| Database::ZERO.contains(key))?);
         let port = self.core_port.as_ref().filter(|port| !port.serves(slot.first()))?;
         let is_transactional =
             self.multi.is_some() || command.name == "watch" || !self.watches.is_empty();

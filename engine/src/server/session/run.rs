@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::OpError;
+use gridkv_cluster::token::database::Database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::index_of;
 use gridkv_core::commands::{Command, Flag, KeyOp, ReplySink, Run, text};
@@ -377,8 +378,12 @@ impl Session {
         let IncrementalCommand { command, next, sequence, len, .. } = *incremental;
         let remaining = incremental.request.len() - next;
         let count = remaining.min(STEP_KEYS_MAX * command.keys.step);
-        let args: Vec<&[u8]> =
+        let mut args: Vec<&[u8]> =
             (next..next + count).map(|index| incremental.request.get(index, input)).collect();
+        let (database, step) = (self.input_database(), command.keys.step);
+        let names = args.iter().step_by(step).take_while(|_| database != Database::ZERO);
+        let keys: Vec<_> = names.map(|name| database.key(name)).collect();
+        args.iter_mut().step_by(step).zip(&keys).for_each(|(arg, key)| *arg = key);
         let processed = self.process_keys(state, command, &args, sequence);
         if processed == remaining {
             return Some(len);

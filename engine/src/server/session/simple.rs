@@ -5,6 +5,7 @@
 //! and waiting work are checked again after each request that is large or has to wait.
 
 use bytes::Bytes;
+use gridkv_cluster::token::database::Database;
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::{Command, ReplySink};
 use gridkv_core::reply_to::PartOutcome;
@@ -28,8 +29,8 @@ impl Session {
         batch.parse(
             &input[..input.len().min(state.settings.input_limit)],
             |key| match known_token {
-                Some((address, token)) if address == key.as_ptr().addr() => token,
-                _ => token_key.token(key),
+                Some((address, token)) if address == key.as_ptr().addr() => Some(token),
+                _ => token_key.unreserved_token(key),
             },
         );
         if batch.tokens().len() > 1 {
@@ -117,6 +118,7 @@ impl Session {
         let client = &self.client;
         client.is_authenticated
             && client.user.is_unrestricted()
+            && client.database == Database::ZERO
             && client.multi.is_none()
             && client.tracking.is_none()
             && client.reply_mode == ReplyMode::On

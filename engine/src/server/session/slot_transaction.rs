@@ -23,7 +23,10 @@ pub(super) const PIPELINE_DEPTH_MAX: usize = 16;
 
 /// Returns a key of the transaction if the leader of that key's slot can run all of it.
 pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {
-    routing_key(transaction.keys().map(|(key, _)| key)).filter(|_| transaction.is_atomic())
+    let leaves_slot =
+        (0..transaction.request_count()).any(|at| transaction.command(at).leaves_slot());
+    routing_key(transaction.keys().map(|(key, _)| key))
+        .filter(|_| transaction.is_atomic() && !leaves_slot)
 }
 
 fn may_publish(command: &Command) -> bool {
@@ -49,7 +52,9 @@ impl Session {
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
                 (leader_key(queued), commands.any(may_publish))
             }
-            (None, Run::MultiKey(_) | Run::EvalSha) if !command.has(Flag::Blocking) => {
+            (None, Run::MultiKey(_) | Run::EvalSha)
+                if !command.has(Flag::Blocking) && !command.leaves_slot() =>
+            {
                 (routing_key(command.key_args(args)), may_publish(command))
             }
             (None, Run::Once) => {

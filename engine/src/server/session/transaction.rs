@@ -6,6 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::ChargeGuard;
+use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::resolve;
@@ -151,6 +152,9 @@ impl Session {
                 return self.reject(state, &Failure::text(text));
             }
             multi.transaction.push(command, original, args);
+            if command.name == "select" {
+                multi.database = parse_database(args[1]).unwrap_or(multi.database);
+            }
         }
         self.reply(|reply| reply.simple("QUEUED"));
     }
@@ -169,9 +173,11 @@ impl Session {
         let mut commands =
             (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
         let is_admin = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
-        if !multi.transaction.watches.is_empty() && commands.any(is_admin) {
+        if !multi.transaction.watches.is_empty()
+            && (multi.database != self.client.database || commands.any(is_admin))
+        {
             let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with \
-                        administrative commands";
+                        administrative commands or a change of database";
             return self.reject(state, &Failure::text(text));
         }
         if !self.client.user.has_all_permissions() {

@@ -9,7 +9,7 @@ use crate::types::{Group, Pending, Stream, StreamId};
 const CLAIM_SCAN_FACTOR: u64 = 10;
 
 pub(super) fn no_key_or_group(key: &[u8], group: &[u8]) -> String {
-    format!("NOGROUP No such key '{}' or consumer group '{}'", text(key), text(group))
+    format!("NOGROUP No such key '{}' or consumer group '{}'", text(name_of(key)), text(group))
 }
 
 /// Returns the group of a request of the form `COMMAND key group`.
@@ -21,7 +21,7 @@ pub(super) fn command_group(stream: &mut Stream<'_, '_>, args: &[&[u8]]) -> Resu
 pub(super) fn subcommand_group(stream: &mut Stream<'_, '_>, args: &[&[u8]]) -> Result<Group> {
     require_stream(stream)?;
     stream.group(args[3])?.ok_or_else(|| {
-        let (key, group) = (text(args[2]), text(args[3]));
+        let (key, group) = (text(name_of(args[2])), text(args[3]));
         Failure::Text(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
     })
 }

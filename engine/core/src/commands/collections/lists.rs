@@ -63,7 +63,7 @@ fn pop_any(
                 return Ok(());
             }
             reply.array(2);
-            reply.bulk(key.bytes);
+            reply.bulk(name_of(key.bytes));
             write_popped(list, end, count, reply)
         })
     })

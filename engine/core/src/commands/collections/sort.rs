@@ -1,5 +1,7 @@
 //! `SORT` and `SORT_RO`. Strings compare by their bytes, and ties are ordered by element.
 
+use gridkv_cluster::token::database::Database;
+
 use super::algebra::collector;
 use super::*;
 use crate::collections::Kind;
@@ -7,6 +9,7 @@ use crate::error::Error;
 use crate::types::{List, Members, SortedSet, window};
 
 struct Sort<'a> {
+    database: Database,
     by: Option<&'a [u8]>,
     gets: Vec<&'a [u8]>,
     target: Option<&'a [u8]>,
@@ -20,6 +23,7 @@ struct Sort<'a> {
 impl<'a> Sort<'a> {
     fn parse(scope: &TxnScope<'_>, args: &'a [&'a [u8]]) -> Result<Self> {
         let mut sort = Self {
+            database: Database::of(args[1]),
             by: None,
             gets: Vec::new(),
             target: None,
@@ -83,7 +87,7 @@ impl<'a> Sort<'a> {
         elements: Vec<Vec<u8>>,
         quota: &mut Quota,
     ) -> Result<Vec<Vec<u8>>> {
-        let weights = look_up(scope, &elements, &[self.by.unwrap_or(b"#")], quota)?;
+        let weights = look_up(scope, self.database, &elements, &[self.by.unwrap_or(b"#")], quota)?;
         let mut rows = Vec::with_capacity(elements.len());
         for (mut weight, element) in paced(weights).zip(elements) {
             let digits = weight.take_if(|_| !self.is_alphabetic);
@@ -104,6 +108,7 @@ impl<'a> Sort<'a> {
 /// Returns the value of each pattern for each element. All missing records are requested at once.
 fn look_up(
     scope: &mut TxnScope<'_>,
+    database: Database,
     elements: &[Vec<u8>],
     patterns: &[&[u8]],
     quota: &mut Quota,
@@ -112,7 +117,7 @@ fn look_up(
     for element in paced(elements) {
         for pattern in patterns {
             quota.charge(if pattern.len() > element.len() { pattern } else { element })?;
-            match substitute(scope, pattern, element) {
+            match substitute(scope, database, pattern, element) {
                 Err(Failure::Store(Error::Busy)) => must_wait = true,
                 Err(Failure::Store(Error::WrongType)) | Ok(None) => values.push(None),
                 Ok(Some(value)) => quota.charge(&value).map(|()| values.push(Some(value)))?,
@@ -124,13 +129,22 @@ fn look_up(
 }
 
 /// Evaluates `#`, `prefix*suffix` or `prefix*suffix->field` for one element.
-fn substitute(scope: &mut TxnScope<'_>, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>> {
+fn substitute(
+    scope: &mut TxnScope<'_>,
+    database: Database,
+    pattern: &[u8],
+    element: &[u8],
+) -> Result<Option<Vec<u8>>> {
     let Some(star) = memchr::memchr(b'*', pattern) else {
         return Ok((pattern == b"#").then(|| element.to_vec()));
     };
     let rest = &pattern[star + 1..];
     let arrow = memchr::memmem::find(rest, b"->").filter(|at| at + 2 < rest.len());
-    let name = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+    let name = [database.prefix(), &pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]]
+        .concat();
+    if !database.contains(&name) {
+        return Ok(None);
+    }
     let is_ready = scope.claim(&name).map_err(|failure| match failure {
         Failure::Text(_) => error("the patterns of SORT need the hash tag of its key here"),
         other => other,
@@ -169,7 +183,7 @@ fn run(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Resul
     }
     let values: Vec<_> = match &sort.gets[..] {
         [] => elements.into_iter().map(Some).collect(),
-        patterns => look_up(scope, &elements, patterns, quota)?,
+        patterns => look_up(scope, sort.database, &elements, patterns, quota)?,
     };
     let Some(target) = sort.target else {
         reply.array(values.len());

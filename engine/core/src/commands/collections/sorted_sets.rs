@@ -189,7 +189,7 @@ fn pop_any(
                 return Ok(());
             }
             reply.array(if count.is_some() { 2 } else { 3 });
-            reply.bulk(key.bytes);
+            reply.bulk(name_of(key.bytes));
             let Some(count) = count else { return write_popped(set, end, 1, Scores::Flat, reply) };
             reply.array(count.min(set.len()) as usize);
             write_popped(set, end, count, Scores::Paired, reply)

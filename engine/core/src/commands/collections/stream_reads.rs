@@ -178,7 +178,7 @@ pub(crate) fn read(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
             if reply.protocol() == Protocol::Resp2 {
                 reply.array(2);
             }
-            reply.bulk(name);
+            reply.bulk(name_of(name));
             let (shard, key) = locate(scope, name);
             let open = if read.group.is_some() { Stream::update } else { Stream::read };
             match open(shard, key, |it: &mut Stream<'_, '_>| {

@@ -127,6 +127,8 @@ pub(super) const ROWS: &[Command] = &[
         "Finds the longest common subsequence of two values.").with_keys(TWO_KEYS, READS),
     command("mget", -2, READ_FAST, "string", "1.0.0", Run::PerKey(KeyOp::Get),
         "Returns the values of keys.").with_keys(KEY_LIST, READS),
+    command("move", 3, WRITE_FAST, "generic", "1.0.0", Run::MultiKey(multi_key::move_to_database),
+        "Moves a key to another database.").with_keys(ONE_KEY, UPDATES),
     command("mset", -3, WRITE_OOM, "string", "1.0.1", Run::PerKey(KeyOp::Set),
         "Sets the values of keys.").with_keys(KEY_VALUE_PAIRS, SETS),
     command("msetex", -4, WRITE_OOM, "string", "8.4.0", Run::MultiKey(conditional::set_all),

@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gridkv_cluster::token::database::Database;
+
 use super::context::MEMORY_BYTES_MAX;
+use crate::commands::databases::{parse_database, qualify};
 use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TxnScope, Undeclared, run_request};
 use crate::commands::table::lookup;
-use crate::commands::{Command, Flag, Run, integer};
+use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply};
+use crate::transaction::Args;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
 const LINEAR_SEARCH_MAX: usize = 8;
@@ -37,6 +41,7 @@ impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
 pub(super) struct CommandRunner<'a, 's> {
     pub(super) scope: &'a mut TxnScope<'s>,
     keys: DeclaredKeys<'a, [u8]>,
+    database: Database,
     access: Access,
     /// The result of `TIME`, which does not change during a script.
     time: Option<Duration>,
@@ -62,10 +67,11 @@ impl<'a, 's> CommandRunner<'a, 's> {
         // A script can always rename or copy a value of the maximum size.
         let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
         let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
+        let database = keys.first().map_or(Database::ZERO, |key| Database::of(key));
         let keys = DeclaredKeys { keys, sorted: None };
         let time =
             if let Undeclared::Copied(it) = &scope.undeclared { Some(it.time) } else { None };
-        Self { scope, keys, access, time, write_set_bytes_max, must_wait: false }
+        Self { scope, keys, database, access, time, write_set_bytes_max, must_wait: false }
     }
 
     fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
@@ -85,6 +91,9 @@ impl<'a, 's> CommandRunner<'a, 's> {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Err(Failure::text(text));
         }
+        let mut buffer = Vec::new();
+        let args = &mut Args::from_slice(args);
+        qualify(self.database, command, args, &mut buffer)?;
         let are_declared = match command.run {
             Run::Key(_) => self.keys.contains(args[command.keys.first]),
             _ => command.key_args(args).iter().all(|key| self.keys.contains(key)),
@@ -111,8 +120,10 @@ impl<'a, 's> CommandRunner<'a, 's> {
         match (command.name, &args[1..]) {
             ("ping", []) => reply.simple("PONG"),
             ("ping" | "echo", [message]) => reply.bulk(message),
-            ("select", [index]) if integer(index)? == 0 => reply.ok(),
-            ("select", _) => return Err(Failure::text("ERR DB index is out of range")),
+            ("select", [index]) => {
+                self.database = parse_database(index)?;
+                reply.ok();
+            }
             ("time", _) => {
                 let time =
                     self.time.get_or_insert_with(|| self.scope.budget().clock().since_epoch());

@@ -31,6 +31,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use gridkv_cluster::token::database::name_of;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, VmState};
 
 use self::arguments::ArgumentTables;
@@ -44,11 +45,13 @@ use self::values::{ReplyWriter, string_field};
 use super::Result;
 use super::cache::digest;
 use crate::clock::Clock;
+use crate::commands::databases::is_anchor;
 use crate::commands::failure::Failure;
 use crate::commands::scope::{TxnScope, Undeclared};
 use crate::commands::text;
 use crate::error::Error;
 use crate::resp::Reply;
+use crate::transaction::Args;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
@@ -194,10 +197,12 @@ pub(super) fn run(
     let (access, source) = split_shebang(script)?;
     let clock = Rc::clone(scope.budget().clock());
     let mut commands = CommandRunner::new(scope, keys, access);
+    let names: Args<'_> =
+        keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result = with_lua(&clock, |interpreter| {
         let function = interpreter.compile(source)?;
         let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
-        interpreter.arguments.set(lua, globals, [keys, arguments])?;
+        interpreter.arguments.set(lua, globals, [&names, arguments])?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
         commands.scope.run_in_one_step(Some(&context.time_limit));
         if let Undeclared::Copied(attempts) = &commands.scope.undeclared {

@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::token::database::Database;
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
 use super::admin::{NodeStream, connect};
@@ -24,6 +25,7 @@ const TRANSIENT_ERRORS: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 /// A connection that pipelines writes to a node and retries those that fail transiently.
 pub(super) struct Pipeline {
     address: String,
+    database: Database,
     stream: Box<dyn NodeStream>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
@@ -32,7 +34,7 @@ pub(super) struct Pipeline {
     pending: Vec<Request>,
     replies: Vec<u8>,
     /// The keys that the node has rejected because their values exceed its limit.
-    pub(super) oversized_keys: Vec<Vec<u8>>,
+    pub(super) oversized_keys: Vec<(Database, Vec<u8>)>,
     /// Number of keys that the node has written.
     pub(super) written_count: u64,
 }
@@ -47,6 +49,7 @@ impl Pipeline {
     pub(super) fn connect(address: &str) -> Result<Self, String> {
         let mut pipeline = Self {
             address: address.to_owned(),
+            database: Database::ZERO,
             stream: open(address)?,
             value_bytes_max: usize::MAX,
             requests: Vec::new(),
@@ -63,6 +66,19 @@ impl Pipeline {
             pipeline.value_bytes_max = bytes;
         }
         Ok(pipeline)
+    }
+
+    /// Sets the database of the following writes.
+    pub(super) fn select(&mut self, database: Database) -> Result<(), String> {
+        if database != self.database {
+            self.flush_batch()?;
+            let number = database.index().to_string();
+            if let Value::Error(text) = self.call(&[b"SELECT", number.as_bytes()])? {
+                return Err(format!("cannot select database {number}: {}", text.escape_ascii()));
+            }
+            self.database = database;
+        }
+        Ok(())
     }
 
     /// Replaces a key with a string. `expires_at` is a Unix time in milliseconds.
@@ -162,8 +178,9 @@ impl Pipeline {
         self.requests.clear();
         self.pending.clear();
         self.replies.clear();
-        self.oversized_keys.push(key);
-        Ok(())
+        let database = std::mem::take(&mut self.database);
+        self.oversized_keys.push((database, key));
+        self.select(database)
     }
 
     /// Sends the remaining requests and reads all replies.
@@ -187,7 +204,7 @@ impl Pipeline {
                     request.end = requests.len();
                     retries.push(request);
                 } else if text.contains("(max_value)") {
-                    self.oversized_keys.push(request.key);
+                    self.oversized_keys.push((self.database, request.key));
                 } else {
                     let name = request.key.escape_ascii();
                     return Err(format!("{} rejected {name}: {text}", self.address));

@@ -18,6 +18,7 @@ use std::time::SystemTime;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
+use gridkv_cluster::token::database::{Database, is_reserved};
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
 use gridkv_core::rdb::{Value, dump};
@@ -40,7 +41,7 @@ const VALUE_BYTES_MAX: usize = 512 << 20;
 
 pub(super) fn command() -> Command {
     let path = Arg::new("file").value_name("PATH").required(true);
-    let database = flag("database", "N", "imports database N and ignores the others [default: 0]");
+    let database = flag("database", "N", "imports only database N, into database 0 [default: all]");
     let about = "copies the keys of a Redis or Valkey dump or append-only log to a running node";
     Command::new("import")
         .about(about)
@@ -95,6 +96,7 @@ fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, S
         // Reconnect, because the node may close a connection that is idle during a long replay.
         target: Pipeline::connect(address)?,
         database,
+        current: 0,
         now: now(),
         report: Report { replayed_count, ..Report::default() },
         log: BufWriter::new(std::io::stderr()),
@@ -148,9 +150,10 @@ fn replay(
 /// Writes keys to the node and reports the skipped ones.
 struct Importer {
     target: Pipeline,
-    /// The database selected with `--database`. If `None`, keys outside database 0 count as
-    /// skipped.
+    /// The database selected with `--database`. If `None`, each database keeps its number.
     database: Option<u64>,
+    /// The database to which the current key is written.
+    current: u64,
     now: WallTime,
     report: Report,
     log: BufWriter<Stderr>,
@@ -168,7 +171,8 @@ impl Importer {
         })?;
         recovered.into_keys().try_for_each(|key| self.write(key))?;
         self.target.flush_batch()?;
-        for key in std::mem::take(&mut self.target.oversized_keys) {
+        for (database, key) in std::mem::take(&mut self.target.oversized_keys) {
+            self.current = database.index() as u64;
             self.skip_key(&key, "too large", TOO_LARGE);
         }
         let evicted_count = self.target.evicted_count()?.saturating_sub(evicted_before);
@@ -191,18 +195,25 @@ impl Importer {
             self.report.expired_count += 1;
             return Ok(());
         }
-        if self.database.is_none() && database != 0 {
-            let category = format!("database {database}");
-            self.skip_key(&key, &category, &format!("in {category}; see --database"));
+        self.current = if self.database.is_some() { 0 } else { database };
+        let Some(target) = Database::new(self.current) else {
+            self.skip_key(
+                &key,
+                &format!("database {database}"),
+                "no such database; see --database",
+            );
             return Ok(());
-        }
+        };
+        self.target.select(target)?;
+        let key_bytes_max = KEY_BYTES_MAX - target.prefix().len();
         match value {
             Err(reason) => self.skip_key(&key, "not reproducible", &reason),
             Ok(Value::Other(kind)) => {
                 self.skip_key(&key, kind, &format!("unsupported type: {kind}"));
             }
-            Ok(_) if key.len() > KEY_BYTES_MAX => {
-                self.skip_key(&key, "too large", &format!("the key exceeds {KEY_BYTES_MAX} bytes"));
+            Ok(_) if is_reserved(&key) => self.skip_key(&key, "reserved", "the name is reserved"),
+            Ok(_) if key.len() > key_bytes_max => {
+                self.skip_key(&key, "too large", &format!("the key exceeds {key_bytes_max} bytes"));
             }
             Ok(Value::String(value) | Value::Hash(value))
                 if value.len() > self.target.value_bytes_max =>
@@ -249,7 +260,9 @@ impl Importer {
     fn skip_key(&mut self, key: &[u8], category: &str, reason: &str) {
         let escaped = key[..key.len().min(PRINTED_KEY_BYTES_MAX)].escape_ascii();
         let ellipsis = if key.len() > PRINTED_KEY_BYTES_MAX { "..." } else { "" };
-        self.skip(category, &format!("key \"{escaped}\"{ellipsis}: {reason}"));
+        let place =
+            if self.current > 0 { format!(" in database {}", self.current) } else { String::new() };
+        self.skip(category, &format!("key \"{escaped}\"{ellipsis}{place}: {reason}"));
     }
 
     fn skip(&mut self, category: &str, description: &str) {

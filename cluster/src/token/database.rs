@@ -1,0 +1,125 @@
+//! Numbered databases. Database 0 stores its keys under their own names. The others add a prefix:
+//!
+//! ```text
+//!  | 0xfe "gridkv{db" | number, one hexadecimal digit | "}" | name |
+//! ```
+//!
+//! The prefix contains the first hash tag of the key, so each of these databases is in one slot.
+//! Storage and replication treat their keys like any other tagged keys.
+//!
+//! # Invariants
+//!
+//! - No name that a client supplies [is reserved](is_reserved). A key therefore has one name in one
+//!   database, and [`name_of`] leaves a name unchanged.
+
+use super::{Slot, hidden};
+
+const PREFIX_BYTES: usize = 12;
+
+/// The bytes before the number. The first differs from that of a hidden key in its lowest bit.
+const STEM: &[u8; 10] = b"\xfegridkv{db";
+
+static PREFIXES: [[u8; PREFIX_BYTES]; Database::COUNT] = {
+    let (mut prefixes, mut number) = ([[b'}'; _]; _], 0);
+    while number < Database::COUNT {
+        let (stem, rest) = <[u8]>::split_at_mut(&mut prefixes[number], STEM.len());
+        stem.copy_from_slice(STEM);
+        rest[0] = b"0123456789abcdef"[number];
+        number += 1;
+    }
+    prefixes
+};
+
+/// The number of a database, as in `SELECT`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Database(u8);
+
+impl Database {
+    /// The number of databases.
+    pub const COUNT: usize = 16;
+
+    /// The database of a new connection, which spans all slots.
+    pub const ZERO: Self = Self(0);
+
+    /// Returns the database with this number, or `None` unless it is below [`Database::COUNT`].
+    #[must_use]
+    pub fn new(number: impl TryInto<u8>) -> Option<Self> {
+        number.try_into().ok().map(Self).filter(|it| it.index() < Self::COUNT)
+    }
+
+    /// Iterates over the databases other than 0.
+    pub fn numbered() -> impl Iterator<Item = Self> {
+        (1..Self::COUNT).filter_map(Self::new)
+    }
+
+    /// Returns the database of a stored key.
+    #[must_use]
+    pub fn of(key: &[u8]) -> Self {
+        match key.strip_prefix(STEM) {
+            Some([digit @ b'1'..=b'9', b'}', ..]) => Self(digit - b'0'),
+            Some([digit @ b'a'..=b'f', b'}', ..]) => Self(digit - b'a' + 10),
+            _ => Self::ZERO,
+        }
+    }
+
+    /// Returns the number.
+    #[must_use]
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    /// Returns the bytes that precede the name in a stored key.
+    #[must_use]
+    pub fn prefix(self) -> &'static [u8] {
+        if self == Self::ZERO { &[] } else { &PREFIXES[self.index()] }
+    }
+
+    /// Returns the stored key for `name`.
+    #[must_use]
+    pub fn key(self, name: &[u8]) -> Vec<u8> {
+        [self.prefix(), name].concat()
+    }
+
+    /// Returns true if a client of this database can refer to the stored `key`.
+    #[must_use]
+    pub fn contains(self, key: &[u8]) -> bool {
+        key.strip_prefix(self.prefix()).is_some_and(|name| !is_reserved(name))
+    }
+
+    /// Returns the slot of all keys, or `None` for database 0.
+    #[must_use]
+    pub fn slot(self) -> Option<Slot> {
+        (self != Self::ZERO).then(|| Slot::for_key(self.prefix()))
+    }
+}
+
+/// Returns the name of a stored key within its database.
+#[must_use]
+pub fn name_of(key: &[u8]) -> &[u8] {
+    &key[Database::of(key).prefix().len()..]
+}
+
+/// Returns true if `name` starts like a hidden key or a key of a numbered database.
+#[must_use]
+#[inline]
+pub fn is_reserved(name: &[u8]) -> bool {
+    name.first_chunk()
+        .is_some_and(|it| u64::from_le_bytes(*it) | 1 == u64::from_le_bytes(*hidden::PREFIX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_has_one_database_and_slot() {
+        for database in Database::numbered() {
+            let key = database.key(b"{tag}name");
+            assert_eq!((Database::of(&key), name_of(&key)), (database, &b"{tag}name"[..]));
+            assert_eq!(Some(Slot::for_key(&key)), database.slot());
+            assert!(!hidden::is_hidden(&key) && !Database::ZERO.contains(&key));
+            assert_eq!(Database::numbered().filter(|it| it.slot() == database.slot()).count(), 1);
+        }
+        assert_eq!(Database(10).key(b"k"), b"\xfegridkv{dba}k");
+    }
+}

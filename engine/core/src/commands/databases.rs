@@ -1,0 +1,98 @@
+//! Translates the names in a request to the stored keys of a [`Database`].
+//!
+//! Each request of a client or a script is *qualified* once, before anything else looks at its keys.
+//! From then on its database is implied by its keys. A script without keys gets an *anchor*, which
+//! is a key of its database that has no valid name. Replies, error messages and ACL rules use
+//! [`name_of`] to translate keys back.
+
+use gridkv_cluster::token::database::{Database, is_reserved, name_of};
+use gridkv_cluster::token::hidden;
+
+use super::failure::{Failure, Result};
+use super::table::lookup;
+use super::{Command, Run, integer, is_keyword};
+use crate::error::Error;
+use crate::shard::KEY_BYTES_MAX;
+use crate::transaction::Args;
+
+const ANCHOR: &[u8] = hidden::PREFIX;
+
+/// Returns true if `key` only identifies the database of a script.
+pub(crate) fn is_anchor(key: &[u8]) -> bool {
+    name_of(key) == ANCHOR
+}
+
+/// Parses the number of a database.
+pub fn parse_database(arg: &[u8]) -> Result<Database> {
+    Database::new(integer(arg)?).ok_or_else(|| Failure::text("ERR DB index is out of range"))
+}
+
+/// Returns the position of the request that `GRIDKV WITH` and `GRIDKV ONCE` wrap, and its command.
+fn innermost<'c>(mut command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c Command)> {
+    let mut start = 0;
+    if matches!(command.run, Run::WithLevel) {
+        (start, command) = (3, lookup(args.get(3..)?)?);
+    }
+    if matches!(command.run, Run::Once) {
+        start += if is_keyword(args.get(start + 3)?, "seq") { 5 } else { 3 };
+        command = lookup(args.get(start..)?)?;
+    }
+    Some((start, command))
+}
+
+/// Replaces the names in a request by stored keys, which it writes to `buffer`.
+/// An invalid request stays invalid.
+///
+/// # Errors
+///
+/// Fails if a name is reserved, or too long for its prefix.
+#[inline]
+pub fn qualify<'a>(
+    database: Database,
+    command: &Command,
+    args: &mut Args<'a>,
+    buffer: &'a mut Vec<u8>,
+) -> Result {
+    let is_unchanged = database == Database::ZERO
+        && matches!(command.run, Run::Key(_))
+        && !args.get(command.keys.first).is_some_and(|it| is_reserved(it));
+    if is_unchanged { Ok(()) } else { qualify_all(database, command, args, buffer) }
+}
+
+fn qualify_all<'a>(
+    database: Database,
+    command: &Command,
+    args: &mut Args<'a>,
+    buffer: &'a mut Vec<u8>,
+) -> Result {
+    let Some((start, command)) = innermost(command, args) else { return Ok(()) };
+    let request = &args[start..];
+    if command.key_positions(request).any(|at| is_reserved(request[at])) {
+        return Err(Error::ReservedKey.into());
+    }
+    let options = request.get(3..).filter(|_| command.name == "copy").unwrap_or_default();
+    let option = options.windows(2).rfind(|pair| is_keyword(pair[0], "DB"));
+    let target = option.and_then(|pair| parse_database(pair[1]).ok()).unwrap_or(database);
+    if (database, target) == (Database::ZERO, Database::ZERO) {
+        return Ok(());
+    }
+    if command.is_script() && request.get(2).is_some_and(|count| integer(count) == Ok(0)) {
+        args[start + 2] = b"1";
+        args.insert(start + 3, ANCHOR);
+    }
+    let prefix = |at| if at == 2 { target.prefix() } else { database.prefix() };
+    buffer.clear();
+    for at in command.key_positions(&args[start..]) {
+        let (bytes, max_bytes) = (args[start + at].len(), KEY_BYTES_MAX - prefix(at).len());
+        if bytes > max_bytes {
+            return Err(Error::KeyTooLarge { bytes, max_bytes }.into());
+        }
+        buffer.extend_from_slice(prefix(at));
+        buffer.extend_from_slice(args[start + at]);
+    }
+    let mut rest = &buffer[..];
+    for at in command.key_positions(&args[start..]) {
+        (args[start + at], rest) = rest.split_at(prefix(at).len() + args[start + at].len());
+    }
+    Ok(())
+}
