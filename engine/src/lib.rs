@@ -142,6 +142,7 @@ pub use crate::config::{
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::runtime::tasks::Stopping;
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
+pub use gridkv_core::pubsub::events::EventFlags;
 pub use gridkv_core::scan::Cursor;
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, FieldMap, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, ShardHash,

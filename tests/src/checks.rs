@@ -74,3 +74,41 @@ pub fn check_databases(client: &mut Client, other: &mut Client) {
          DBSIZE => 0; SELECT 0; GET k => zero; SELECT 2; DBSIZE => 2; FLUSHALL; DBSIZE => 0",
     );
 }
+
+/// Requests, each followed by its events as `key:event`.
+const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => k:incrby; LPUSH k x =>;
+    GETEX k PERSIST => k:persist; RENAME k j => k:rename_from j:rename_to; UNLINK j k => j:del;
+    MSET a EX => a:set; DEL a => a:del; SETNX b 1 => b:set; DEL b => b:del;
+    RPUSH l a b c => l:rpush; LMPOP 1 l RIGHT => l:rpop; BLPOP l 0 => l:lpop;
+    RPOPLPUSH l {l}2 => {l}2:lpush l:rpop l:del; SADD s a => s:sadd; SADD s a =>;
+    ZADD z 1 INCR => z:zadd; ZADD z INCR 1 m => z:zincr; ZUNIONSTORE z 1 {z}none => z:del;
+    HSET h f 1 => h:hset; HINCRBY h f 1 => h:hincrby; HDEL h f => h:hdel h:del;
+    XGROUP CREATE x g 0 MKSTREAM => x:xgroup-create; EVAL redis.call('del','s')error() 1 s =>;
+    EVAL redis.call('spop','s') 1 s => s:spop s:del; MULTI =>; APPEND k a =>; EXEC => k:append;
+    GRIDKV ONCE id DEL k => k:del; GRIDKV ONCE id DEL k =>; PSETEX k 200 v => k:set k:expire k:expired";
+
+/// Checks the keyspace events of commands in two databases. The store must be empty.
+pub fn check_events(client: &mut Client, subscriber: &mut Client) {
+    subscriber.cmd("HELLO 3");
+    subscriber.cmd("PSUBSCRIBE __key*");
+    client.cmd_ok("SET unreported v");
+    subscriber.assert_error("CONFIG SET notify-keyspace-events Km", "ERR CONFIG SET failed");
+    check_replies(
+        subscriber,
+        "CONFIG SET notify-keyspace-events KA; CONFIG GET notify* => notify-keyspace-events AK",
+    );
+    for database in [0, 11] {
+        client.cmd_ok(&format!("SELECT {database}"));
+        for (request, events) in EVENTS.split(';').filter_map(|it| it.split_once("=>")) {
+            client.cmd(request.trim());
+            for event in events.split_whitespace().map(|it| it.replace(':', " ")) {
+                let expected = format!("pmessage __key* __keyspace@{database}__:{event}");
+                assert_eq!(subscriber.reply_text(), expected, "{request}");
+            }
+        }
+    }
+    subscriber.cmd_ok("CONFIG SET notify-keyspace-events Eg");
+    check_replies(client, "SET k v; MOVE k 1 => 1");
+    assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:move_from k");
+    assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@1__:move_to k");
+}

@@ -18,6 +18,7 @@ const SHARD_MESSAGE: u8 = 1;
 const CHANGED: u8 = 2;
 const FLUSHED: u8 = 3;
 const KEY_MESSAGE: u8 = 4;
+const EVENT_MESSAGE: u8 = 5;
 
 /// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -32,6 +33,8 @@ pub enum TopicKind {
     Changes,
     /// The changes of one key, for blocked clients. A message holds the name of its new type.
     Key,
+    /// All keyspace events. The name is empty.
+    Events,
 }
 
 /// The target of a subscription: a channel, a pattern or key changes. Equal names of different
@@ -45,7 +48,7 @@ pub struct Topic {
 /// One item of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
-    /// A message on a topic of [`TopicKind::Channel`], [`TopicKind::Shard`] or [`TopicKind::Key`].
+    /// A message on a topic of any kind but [`TopicKind::Pattern`] and [`TopicKind::Changes`].
     Message { kind: TopicKind, channel: &'a [u8], payload: &'a [u8] },
     /// Invalidates cached values of a key. `writer` is the local client that changed the key, or 0.
     Changed { key: &'a [u8], writer: u64 },
@@ -66,6 +69,7 @@ impl<'a> Entry<'a> {
                 let kind = match kind {
                     TopicKind::Shard => SHARD_MESSAGE,
                     TopicKind::Key => KEY_MESSAGE,
+                    TopicKind::Events => EVENT_MESSAGE,
                     _ => MESSAGE,
                 };
                 (kind, channel, payload)
@@ -96,6 +100,7 @@ impl<'a> Entry<'a> {
             MESSAGE => Self::Message { kind: TopicKind::Channel, channel: name, payload },
             SHARD_MESSAGE => Self::Message { kind: TopicKind::Shard, channel: name, payload },
             KEY_MESSAGE => Self::Message { kind: TopicKind::Key, channel: name, payload },
+            EVENT_MESSAGE => Self::Message { kind: TopicKind::Events, channel: name, payload },
             // The payload is empty without a writer.
             CHANGED => Self::Changed {
                 key: name,
@@ -173,7 +178,7 @@ impl PeerMessage {
 
 /// Returns one message and one entry of each kind.
 #[cfg(test)]
-pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 5]) {
+pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 7]) {
     let message = |kind| Entry::Message { kind, channel: b"news", payload: b"hello" };
     let changed = |writer| Entry::Changed { key: b"key", writer };
     let entries = [
@@ -182,11 +187,20 @@ pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 5]) {
         changed(0),
         changed(9),
         Entry::Flushed,
+        message(TopicKind::Key),
+        message(TopicKind::Events),
     ];
     let mut batch = Vec::new();
     entries.iter().for_each(|entry| entry.encode(&mut batch));
     let position = Position { series: 7, sequence: 2 };
-    let kinds = [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes];
+    let kinds = [
+        TopicKind::Channel,
+        TopicKind::Pattern,
+        TopicKind::Shard,
+        TopicKind::Changes,
+        TopicKind::Key,
+        TopicKind::Events,
+    ];
     let topics = kinds.map(|kind| (Topic { kind, name: b"n".to_vec() }, true)).to_vec();
     let head = ChangesHeader { position, core: 1, core_count: 3, wall_ms: 5 };
     let messages = vec![

@@ -23,6 +23,7 @@ use gridkv_cluster::Token;
 use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use smallvec::SmallVec;
 
+use crate::pubsub::published;
 use crate::reply_to::{PartOutcome, ReplySlot};
 use crate::request::RequestHeader;
 use crate::transaction::execution::TxnMessage;
@@ -425,7 +426,10 @@ impl CoreLink {
         for ForwardedReply { id, part, bytes, value, .. } in batch.iter() {
             let position = self.paths.binary_search_by_key(&id, |(id, _)| *id);
             let path = position.ok().and_then(|position| self.paths.remove(position));
-            let is_encoded = part == PartOutcome::Reply && value.is_none();
+            // The client's core must remove any keyspace events from the reply.
+            let is_encoded = part == PartOutcome::Reply
+                && value.is_none()
+                && published::detach(bytes).1.is_empty();
             is_answered &= is_small && is_encoded && path.is_some_and(|(_, path)| path.send(bytes));
         }
         is_answered

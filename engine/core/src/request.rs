@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use crate::account::{Account, ChargeGuard};
 use crate::commands::Command;
+use crate::commands::events;
 use crate::job::Access;
 use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::Protocol;
@@ -106,12 +107,20 @@ impl Request {
 
     /// Runs the command in one step, and appends the reply to `out`.
     pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
-        self.with_args(|args| self.command.run_part(shard, self.token, args, out, self.protocol))
+        self.with_args(|args| {
+            events::with_part(shard, self.command, args, out, |shard, out| {
+                self.command.run_part(shard, self.token, args, out, self.protocol)
+            })
+        })
     }
 
     /// See [`Command::run_queued`].
     pub(crate) fn run_queued(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
-        self.with_args(|args| self.command.run_queued(shard, self.token, args, out, self.protocol))
+        self.with_args(|args| {
+            events::with_part(shard, self.command, args, out, |shard, out| {
+                self.command.run_queued(shard, self.token, args, out, self.protocol)
+            })
+        })
     }
 
     #[inline(always)]

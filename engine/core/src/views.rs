@@ -46,7 +46,7 @@ pub(crate) struct Views {
     /// The number of reads from other threads that were sampled. See [`SAMPLE_INTERVAL`].
     pub(crate) sampled_count: u64,
     pub(crate) sorted_keys: Option<BTreeSet<Box<[u8]>>>,
-    /// The keys with an expiry, for the listener of a store that reports only tokens.
+    /// The keys with an expiry, to name the removals of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
     pub(crate) listener: Option<RemovalListener>,
     pub(crate) changed_keys: Option<Rc<ChangedKeys>>,
@@ -71,6 +71,9 @@ impl Views {
                 self.withdraw(token);
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
+                if let (Some(changed), Some(_)) = (&self.changed_keys, &expiring_key) {
+                    changed.on_event(&StoreEvent::Removed { token, key: Some(key), cause });
+                }
                 self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
             }

@@ -33,17 +33,14 @@ pub(crate) struct ChangeLogs {
     event: Event,
     /// Set when the stream has ended.
     is_closed: AtomicBool,
-    /// For each core, true if it must be woken when there are new changes.
-    subscribed_cores: Vec<AtomicBool>,
 }
 
 impl ChangeLogs {
-    pub(crate) fn new(shard_count: u16, core_count: usize) -> Self {
+    pub(crate) fn new(shard_count: u16) -> Self {
         Self {
             readers: (0..shard_count).map(|_| OnceLock::new()).collect(),
             event: Event::new(),
             is_closed: AtomicBool::new(false),
-            subscribed_cores: (0..core_count).map(|_| AtomicBool::new(false)).collect(),
         }
     }
 
@@ -59,12 +56,6 @@ impl ChangeLogs {
         self.event.notify(usize::MAX);
     }
 
-    /// Returns the cores that serve change stream clients and may need to be woken.
-    pub(crate) fn subscribed_cores(&self) -> impl Iterator<Item = usize> {
-        (0..self.subscribed_cores.len())
-            .filter(|core| self.subscribed_cores[*core].load(Ordering::Relaxed))
-    }
-
     /// Ends the stream. Called once no core writes any more.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
@@ -74,16 +65,6 @@ impl ChangeLogs {
     fn reader(&self, shard: usize) -> &ChangeReader {
         self.readers[shard].get().expect("all shards are open once the engine is")
     }
-}
-
-/// One item of the change stream, borrowed from the read buffer.
-pub(crate) enum ChangeItem<'a> {
-    /// A key was set or deleted.
-    Changed(Mutation<'a>),
-    /// All keys of this shard were removed.
-    Cleared(u16),
-    /// The change log of this shard wrapped around, and changes were missed.
-    Lagged(u16),
 }
 
 /// A change that this node has applied. See [`Handle::changes`].
@@ -268,8 +249,6 @@ pub struct Changes {
     next: Vec<Sequence>,
     /// Shards for which [`Change::Lagged`] is still to be reported.
     lagged: Vec<u16>,
-    /// The core whose clients this consumer serves, if any.
-    core: Option<usize>,
     /// The next shard to read, round-robin.
     next_shard: usize,
     prefix: Vec<u8>,
@@ -292,7 +271,6 @@ impl Changes {
             node: Arc::clone(node),
             next: shards.map(|shard| change_logs.reader(shard).next()).collect(),
             lagged: Vec::new(),
-            core: None,
             next_shard: 0,
             prefix: Vec::new(),
             buffer: AlignedVec::new(),
@@ -327,20 +305,8 @@ impl Changes {
 
     /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
-        self.try_next_with(|item| match item {
-            ChangeItem::Changed(mutation) => Change::from_mutation(mutation),
-            ChangeItem::Cleared(shard) => Change::Cleared { shard },
-            ChangeItem::Lagged(shard) => Change::Lagged { shard },
-        })
-    }
-
-    /// Like [`Changes::try_next`], but passes the borrowed item to `visit` instead of copying it.
-    pub(crate) fn try_next_with<T>(
-        &mut self,
-        visit: impl FnOnce(ChangeItem<'_>) -> T,
-    ) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
-            return Some(visit(ChangeItem::Lagged(shard)));
+            return Some(Change::Lagged { shard });
         }
         let change_logs = self.node.change_logs.as_ref().expect("the change log is enabled");
         let shard_count = self.next.len();
@@ -359,10 +325,10 @@ impl Changes {
                     ChangeRead::Changed(_) | ChangeRead::Cleared(_) => sequence.next(),
                 };
                 match entry {
-                    ChangeRead::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
-                    ChangeRead::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
+                    ChangeRead::Overrun { .. } => return Some(Change::Lagged { shard: index }),
+                    ChangeRead::Cleared(_) => return Some(Change::Cleared { shard: index }),
                     ChangeRead::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
-                        return Some(visit(ChangeItem::Changed(mutation.decoded())));
+                        return Some(Change::from_mutation(mutation.decoded()));
                     }
                     _ => {}
                 }
@@ -389,33 +355,6 @@ impl Changes {
                     self.listener = None;
                 }
             }
-        }
-    }
-}
-
-#[cfg(feature = "node")]
-impl Changes {
-    /// Like [`Handle::changes`], for the clients of a core. The core is woken when there are new
-    /// changes.
-    pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
-        let mut changes = Self::new(node)?;
-        changes.core = Some(core);
-        changes.change_logs().subscribed_cores[core].store(true, Ordering::Relaxed);
-        Ok(changes)
-    }
-
-    /// Returns true if an unread change is available.
-    pub(crate) fn has_more(&self) -> bool {
-        let mut positions =
-            self.change_logs().readers.iter().flat_map(OnceLock::get).zip(&self.next);
-        !self.lagged.is_empty() || positions.any(|(reader, next)| reader.next() > *next)
-    }
-}
-
-impl Drop for Changes {
-    fn drop(&mut self) {
-        if let Some(core) = self.core {
-            self.change_logs().subscribed_cores[core].store(false, Ordering::Relaxed);
         }
     }
 }

@@ -184,13 +184,18 @@ impl Handle {
         self.node().pubsub.directory.add(&inbox.topic, Subscriber::Listener(inbox.clone()));
         // Created before the first await, so that cancellation removes the directory entry.
         let subscription = Subscription { handle: self.clone(), inbox, stop_listener: None };
+        self.confirm_subscriptions().await.map(|()| subscription)
+    }
+
+    /// Waits until all reachable nodes know of the subscriptions of this node.
+    pub(crate) async fn confirm_subscriptions(&self) -> Result<(), Error> {
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let wait = move |state: &mut CoreState| {
             state.when_confirmed(Box::new(move |_: &mut CoreState| _ = sender.send(())));
         };
         self.post(CONTROL_CORE, mailbox::Message::Call(Box::new(wait))).await?;
-        reply.await.map(|()| subscription).map_err(|_| Error::Interrupted)
+        reply.await.map_err(|_| Error::Interrupted)
     }
 }
 

@@ -12,11 +12,12 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 16] = [
+const DYNAMIC_OPTIONS: [&str; 17] = [
     "client_timeout",
     "cluster_secret",
     "durability",
     "eviction",
+    "keyspace_events",
     "large_reply",
     "large_request",
     "latency_threshold",

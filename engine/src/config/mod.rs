@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
 
@@ -145,6 +146,8 @@ pub struct Config {
     pub max_value: usize,
     /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
+    /// The keyspace events that this node's clients can subscribe to.
+    pub keyspace_events: EventFlags,
     /// Size of the cache from which API callers read on their own threads, in bytes; `None` to send
     /// every read to a core. Capped at a quarter of `max_memory`, and not counted in it.
     pub shared_reads: Option<usize>,
@@ -237,6 +240,7 @@ impl Default for Config {
             eviction: Eviction::Refuse,
             max_value: 0,
             change_log: None,
+            keyspace_events: EventFlags::default(),
             shared_reads: None,
             has_ordered_index: false,
             is_pinned: true,
@@ -397,6 +401,8 @@ impl Config {
             "eviction" => self.eviction = eviction(text)?,
             "max_value" => self.max_value = size(text, 1, 512 << 20)?,
             "change_log" => self.change_log = keyword_or(text, "off", buffer)?,
+            "keyspace_events" if text == "off" => self.keyspace_events = EventFlags::default(),
+            "keyspace_events" => self.keyspace_events = text.parse().or_else(invalid)?,
             "shared_reads" => self.shared_reads = keyword_or(text, "off", buffer)?,
             "ordered_index" => self.has_ordered_index = boolean(text)?,
             "pinned" => self.is_pinned = boolean(text)?,
@@ -549,6 +555,8 @@ impl Config {
             "eviction" => self.eviction.name().trim_start_matches("allkeys-").to_owned(),
             "max_value" => format_size(self.max_value as u64),
             "change_log" => size_or_off(self.change_log),
+            "keyspace_events" if self.keyspace_events == EventFlags::default() => "off".to_owned(),
+            "keyspace_events" => self.keyspace_events.to_string(),
             "shared_reads" => size_or_off(self.shared_reads),
             "ordered_index" => self.has_ordered_index.to_string(),
             "pinned" => self.is_pinned.to_string(),

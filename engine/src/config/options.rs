@@ -35,6 +35,7 @@ impl OptionInfo {
         match self.name {
             "listen" | "socket_mode" | "announce" | "admin" | "max_clients" | "client_timeout"
             | "output_timeout" | "output_limit" | "input_limit" | "waiting_limit" => "Network",
+            "keyspace_events" => "Network",
             name if name.starts_with("core_ports") => "Network",
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
@@ -129,7 +130,9 @@ pub const OPTIONS: &[OptionInfo] = options! {
     "max_value": "SIZE" = "16MiB",
         "maximum value size, at most 512MiB";
     "change_log": "SIZE|off" = "off",
-        "buffer of recent changes, for keyspace notifications and the change stream of the API";
+        "buffer of recent changes, for the change stream of the API";
+    "keyspace_events": "FLAGS|off" = "off",
+        "keyspace events for subscribers, as in notify-keyspace-events of Redis, such as KEA";
     "shared_reads": "SIZE|off" = "off",
         "cache from which the embedded API reads without contacting a core (64MiB when embedded)";
     "ordered_index": "true|false" = "false",

@@ -147,6 +147,9 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
         let problem = "`on_removal` needs a backend with `Records::observe`";
         return Err(invalid_option("storage", problem));
     }
+    if config.keyspace_events.has(b'x') {
+        shard.keep_expiring_keys();
+    }
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
     io.close_private_ring();

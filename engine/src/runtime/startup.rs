@@ -151,7 +151,7 @@ impl CoreThreads {
             plugin,
             plugin_state: resources.state,
             cluster,
-            change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
+            change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
             token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
             ports,

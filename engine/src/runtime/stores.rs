@@ -33,7 +33,6 @@ impl CoreState {
         }
         if has_published {
             change_logs.notify();
-            change_logs.subscribed_cores().for_each(|core| self.node.ports[core].doorbell().ring());
         }
     }
 }

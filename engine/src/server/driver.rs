@@ -77,7 +77,12 @@ impl Driver for ServerCore {
             unread: unread.clone(),
             cluster,
             client_pause: None,
-            feed: Feed::new(base.id, directory, base.core.budget().clone()),
+            feed: Feed::new(
+                base.id,
+                directory,
+                base.core.budget().clone(),
+                base.settings.keyspace_events,
+            ),
             blocked: BlockedClients::default(),
             scripts: ScriptCache::default(),
             delay_logged_at: None,

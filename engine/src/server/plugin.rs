@@ -8,15 +8,20 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use gridkv_cluster::WallTime;
 use gridkv_core::error::Error;
+use gridkv_core::job::Access;
+use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::gaps::GapDetector;
 use gridkv_core::scripts::cache::ScriptRegistry;
+use gridkv_core::shard::Shard;
 use gridkv_core::shards::Layout;
+use gridkv_core::shards::Shards;
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 
 use super::admin::AdminServer;
 use super::commands::handlers;
 use super::core_ports::CorePorts;
+use super::driver::ServerCore;
 use super::rewrite::ConfigOverrides;
 use super::shared::{CoreLoad, ServerNode};
 use super::slot_view::SlotsCache;
@@ -129,8 +134,25 @@ impl Plugin for ServerPlugin {
     }
 }
 
-/// Applies changed authentication and durability options. An error holds the index of the rejected
-/// option in `names`.
+/// Selects the keyspace events of this node's subscribers, and waits until other nodes send them.
+async fn set_event_flags(handle: &Handle, flags: EventFlags) -> Result<(), Error> {
+    let start = move |shard: &mut Shard| {
+        (flags.has(b'x') && shard.keep_expiring_keys()).then(|| shard.range().first())
+    };
+    for mut next in handle.on_all_shards(Access::Local, start).await? {
+        while let Some(from) = next {
+            let load = move |shards: &mut Shards| shards.by_token(from).load_some_keys(from);
+            next = handle.run_retryable(handle.node().layout.core_of(from), load).await?;
+        }
+    }
+    let set =
+        move |host: &mut ServerCore| host.state.feed.fanout.subscriptions.set_event_flags(flags);
+    handle.on_all_cores(set).await?;
+    handle.confirm_subscriptions().await
+}
+
+/// Applies changed authentication, event and durability options. An error holds the index of the
+/// rejected option in `names`.
 async fn reconfigure(
     handle: &Handle,
     names: &[&'static str],
@@ -143,6 +165,11 @@ async fn reconfigure(
             reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
         let set_trust = move |host: &mut PeerHost| host.set_trust(&credentials);
         handle.on_all_cores(set_trust).await.map_err(|error| (at, error.to_string()))?;
+    }
+    if let Some(at) = position_of("keyspace_events") {
+        set_event_flags(handle, settings.keyspace_events)
+            .await
+            .map_err(|it| (at, it.to_string()))?;
     }
     if position_of("password").is_some() {
         if node.cluster_node().is_some_and(|it| it.uses_client_password(&settings.cluster)) {

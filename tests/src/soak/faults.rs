@@ -289,7 +289,6 @@ impl Injector<'_> {
 
     fn replace_member(&mut self) -> Result<String, String> {
         let old = self.choose_site(|it| it != ANCHOR);
-        self.monitor.state().membership_seq += 1;
         let new = self.testbed.add_node(self.monitor)?;
         self.await_rebalancing(4)?;
         self.testbed.wait_healthy(self.monitor)?;
@@ -301,7 +300,6 @@ impl Injector<'_> {
         self.await_rebalancing(3)?;
         self.testbed.stop(self.monitor, old, None)?;
         self.testbed.wait_healthy(self.monitor)?;
-        self.monitor.state().membership_seq += 1;
         let [old, new] = [old, new].map(|site| &self.testbed.sites[site].member.name);
         Ok(format!("{new} for {old}"))
     }

@@ -2,7 +2,8 @@
 //! messages.
 //!
 //! It reads a key on its listening connection and modifies the key on another. Once the write is
-//! acknowledged, it expects an invalidation and a keyspace event. A closed connection cancels all
+//! acknowledged, it expects an invalidation. Events between nodes can be lost, so it expects a
+//! keyspace event only for a plain write on the listening connection. A closed connection cancels all
 //! pending notifications, because the client then knows that it has missed something. Most faults
 //! invalidate all keys, which cancels pending invalidations. That would hide a lost one, so no
 //! fault starts while an earlier notification is pending.
@@ -39,7 +40,7 @@ pub(super) struct Listener {
 struct Subscription {
     listener: u16,
     connection: Client,
-    pending: BTreeMap<(Notification, String), Expectation>,
+    pending: BTreeMap<(Notification, String), Instant>,
     /// The latest message's serial number, by publisher and connection.
     latest: BTreeMap<(u64, u64), u64>,
     violation: Option<String>,
@@ -49,12 +50,6 @@ struct Subscription {
 enum Notification {
     Invalidation,
     Event,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Expectation {
-    since: Instant,
-    membership_seq: u64,
 }
 
 impl Listener {
@@ -77,17 +72,24 @@ impl Listener {
         // The notifications of a second write would pass for those of the first.
         let is_pending = subscription.pending.keys().any(|(_, key)| *key == name);
         if !is_pending && !matches!(reply, Some(Value::Error(_))) {
-            let (membership_seq, serial) =
-                (monitor.state().membership_seq, self.serial.to_string());
+            let serial = self.serial.to_string();
             let args =
                 if self.rng.bool() { vec!["INCR", &name] } else { vec!["SET", &name, &serial] };
             if let CallOutcome::Value(_) =
                 monitor.request(&mut self.caller, "client-side caches", &[args])?
             {
-                let expected = Expectation { since: Instant::now(), membership_seq };
-                for kind in [Notification::Invalidation, Notification::Event] {
-                    subscription.pending.insert((kind, name.clone()), expected);
-                }
+                subscription
+                    .pending
+                    .insert((Notification::Invalidation, name.clone()), Instant::now());
+            }
+        }
+        let event = (Notification::Event, format!("{name}:event"));
+        if !subscription.pending.contains_key(&event) {
+            subscription.pending.insert(event.clone(), Instant::now());
+            match subscription.request(monitor, &["SET", &event.1, ""]) {
+                None => return Ok(()),
+                Some(Value::Error(_)) => _ = subscription.pending.remove(&event),
+                Some(_) => {}
             }
         }
         self.subscription = Some(subscription);
@@ -175,7 +177,7 @@ impl Subscription {
                     self.pending.remove(&(Notification::Invalidation, (*name).to_owned()));
                 }
             }
-            ["pmessage", _, channel, "set"] => {
+            ["pmessage", _, channel, "set" | "incrby"] => {
                 monitor.count("keyspace events");
                 let name = channel.trim_start_matches("__keyspace@0__:");
                 self.pending.remove(&(Notification::Event, name.to_owned()));
@@ -195,18 +197,8 @@ impl Subscription {
     }
 
     fn check(&mut self, monitor: &Monitor) -> Result<(), String> {
-        // A node only reports changes to keys that it replicates, and with four members it does not
-        // replicate all of them.
-        let membership_seq = monitor.state().membership_seq;
-        let was_replica = |expected: &Expectation| {
-            expected.membership_seq == membership_seq && membership_seq.is_multiple_of(2)
-        };
-        self.pending.retain(|(kind, _), expected| {
-            *kind == Notification::Invalidation || was_replica(expected)
-        });
-        let oldest = self.pending.iter().min_by_key(|(_, expected)| expected.since);
-        let oldest =
-            oldest.map(|((kind, name), expected)| (expected.since, format!("{kind:?} of {name}")));
+        let oldest = self.pending.iter().min_by_key(|(_, since)| **since);
+        let oldest = oldest.map(|((kind, name), since)| (*since, format!("{kind:?} of {name}")));
         let nothing = || (Instant::now(), "a reply".to_owned());
         monitor.state().pending.insert(self.listener, oldest.unwrap_or_else(nothing));
         self.violation.take().map_or(Ok(()), Err)

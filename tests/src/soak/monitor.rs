@@ -31,9 +31,6 @@ pub(super) struct State {
     /// Set while a disk has failed. Its node then rejects writes, and may stop a core.
     pub(super) has_failed_disk: bool,
     pub(super) failure: Option<String>,
-    /// Incremented at the start and at the end of each membership change. It is odd while a node
-    /// may not replicate every key.
-    pub(super) membership_seq: u64,
     pub(super) counters: [SharedCounter; 3],
     /// Numbers of successful requests and received messages, by command family.
     pub(super) succeeded: BTreeMap<&'static str, u64>,
@@ -57,7 +54,6 @@ impl Monitor {
             is_stopping: false,
             has_failed_disk: false,
             failure: None,
-            membership_seq: 0,
             counters: Default::default(),
             succeeded: BTreeMap::new(),
             failed: BTreeMap::new(),

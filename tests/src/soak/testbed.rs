@@ -24,7 +24,8 @@ const SITE_COUNT: u8 = 4;
 
 /// Small buffers and frequent repair ensure that all buffers fill up and tombstones are collected
 /// within minutes.
-const ARGUMENTS: &str = "--sync-log 1MiB --change-log 2MiB --repair-interval 10s --pinned false";
+const ARGUMENTS: &str =
+    "--sync-log 1MiB --change-log 2MiB --keyspace-events KA --repair-interval 10s --pinned false";
 
 /// The test environment. Field order matters: nodes must be dropped before the resources that they
 /// run on.

@@ -39,7 +39,7 @@ fn try_setup(language: &str, command: &mut Command) -> bool {
 
 /// Runs a test program against a node with all the features that the programs use.
 fn run_on_node(command: &mut Command) {
-    let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
+    let node = Node::open(gridkv_tests::node::with(builder(SHAPES[1]), "keyspace_events", "KEA"));
     let output = command.arg(node.address.port().to_string()).output().expect("the program starts");
     assert!(output.status.success() && output.stdout.ends_with(b"well\n"), "{output:?}");
 }

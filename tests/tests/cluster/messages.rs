@@ -1,5 +1,6 @@
 //! Pub/sub and client-side caching in a cluster.
 
+use gridkv_tests::checks::check_events;
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::{retry_on_stall, wait_for};
@@ -110,4 +111,13 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
     cluster.members[2].pause();
     assert_eq!(cache.reply_text(), "invalidate -", "what a silent node has changed is unknown");
     cluster.members[2].resume();
+}
+
+#[test]
+fn keyspace_events_reach_another_node_once() {
+    retry_on_stall(|| {
+        let mut cluster = Cluster::start(3, &Spec::memory());
+        let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());
+        check_events(&mut client, &mut subscriber);
+    });
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, items, ok, simple, text};
-use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::node::Node;
 use gridkv_tests::redis::Redis;
 
 const TABLE: &str = include_str!("../../tables/rights.txt");
@@ -55,10 +55,6 @@ impl Case {
     }
 }
 
-fn start_with_change_log() -> Node {
-    Node::open(builder(SHAPES[1]).change_log(1 << 20))
-}
-
 /// Returns the names of all commands, and the names of the commands that have subcommands.
 fn list_commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
@@ -103,7 +99,7 @@ fn query_permissions(
 
 #[test]
 fn command_permissions_match_redis() {
-    let node = start_with_change_log();
+    let node = Node::on_two_cores();
     let mut client = node.connect();
     let (all, containers) = list_commands(&mut client);
     let covered = Case::all().iter().map(|line| line.command(&containers)).collect();
@@ -164,7 +160,7 @@ fn run_scripted(client: &mut Client, args: &[&str], by_digest: bool) -> Value {
 
 #[test]
 fn revoked_command_is_refused_on_every_path() {
-    let node = start_with_change_log();
+    let node = Node::on_two_cores();
     let (mut admin, mut client) = (node.connect(), node.connect());
     let (_, containers) = list_commands(&mut admin);
     set_user(&mut admin, "it", "~* +@all");
@@ -210,7 +206,7 @@ fn revoked_command_is_refused_on_every_path() {
 
 #[test]
 fn key_permissions_are_enforced_on_every_path() {
-    let node = start_with_change_log();
+    let node = Node::on_two_cores();
     let (mut admin, mut client) = (node.connect(), node.connect());
     set_user(&mut admin, "it", "~* +@all");
     client.cmd_ok("AUTH it x");
@@ -242,7 +238,7 @@ fn key_permissions_are_enforced_on_every_path() {
 
 #[test]
 fn read_only_scripts_write_nothing() {
-    let node = start_with_change_log();
+    let node = Node::on_two_cores();
     let mut client = node.connect();
     let script = "return redis.call('SET', KEYS[1], 'w')";
     let digest = text(&client.call(&["SCRIPT", "LOAD", script]));

@@ -1,12 +1,14 @@
 //! Tests of clients that subscribe to keyspace notifications.
 
 use gridkv_core::resp::Value;
+use gridkv_tests::checks::{check_events, check_replies};
 use gridkv_tests::client::{Client, ReadEnd, bulk, simple, text, variadic};
-use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
+use gridkv_tests::data::{on_disk, temp_path};
+use gridkv_tests::node::{Node, SHAPES, Shape, with};
 use gridkv_tests::{assert_contains, wait_for};
 
-fn start_with_change_log(shape: Shape) -> Node {
-    Node::open(builder(shape).change_log(1 << 20))
+fn start_with_events(shape: Shape) -> Node {
+    Node::start_with(shape, &[("keyspace_events", "KEA")])
 }
 
 /// Returns the elements of a message in either protocol version.
@@ -26,7 +28,7 @@ fn next_message(client: &mut Client) -> Vec<String> {
 #[test]
 fn subscribers_receive_changes_from_all_cores() {
     for shape in SHAPES {
-        let node = start_with_change_log(shape);
+        let node = start_with_events(shape);
         let (mut keyspace, mut keyevent) = (node.connect(), node.connect());
         keyevent.cmd("HELLO 3");
         let subscribed = keyspace.cmd("PSUBSCRIBE __keyspace@0__:app:*");
@@ -56,7 +58,7 @@ fn subscribers_receive_changes_from_all_cores() {
 /// A RESP2 subscriber is refused ordinary commands until its last subscription ends.
 #[test]
 fn subscriber_is_restricted_until_it_unsubscribes() {
-    let node = start_with_change_log(SHAPES[1]);
+    let node = start_with_events(SHAPES[1]);
     let mut client = node.connect();
     client.cmd("SUBSCRIBE __keyevent@0__:set");
     client.cmd("PSUBSCRIBE __key*__:*");
@@ -75,12 +77,8 @@ fn subscriber_is_restricted_until_it_unsubscribes() {
 }
 
 #[test]
-fn subscribing_without_a_source_is_refused() {
-    let without_log = Node::start(SHAPES[0]);
-    let error = without_log.connect().cmd_error("SUBSCRIBE __keyevent@0__:set");
-    assert_contains(&error, &["change_log"]);
-    without_log.stop();
-    let node = start_with_change_log(SHAPES[0]);
+fn subscriptions_have_limits() {
+    let node = start_with_events(SHAPES[0]);
     let mut client = node.connect();
     // Each change is matched against all patterns of a client, so their number is limited.
     let mut heavy = node.connect();
@@ -96,7 +94,7 @@ fn subscribing_without_a_source_is_refused() {
 
 #[test]
 fn subscriber_sees_only_readable_keys() {
-    let node = start_with_change_log(SHAPES[1]);
+    let node = start_with_events(SHAPES[1]);
     let (mut client, mut app) = (node.connect(), node.connect());
     client.cmd_ok("ACL SETUSER app on >word ~app:* &* +@all");
     app.cmd_ok("AUTH app word");
@@ -110,19 +108,10 @@ fn subscriber_sees_only_readable_keys() {
     node.stop();
 }
 
-/// A subscriber is disconnected if it falls behind the change log or stops reading. Either would
-/// cost the node too much.
 #[test]
-fn lagging_subscriber_is_cut_off() {
-    let node = Node::open(with(builder(SHAPES[0]).change_log(64 << 10), "output_limit", "1MiB"));
-    let mut client = node.connect();
-    let (mut lagging, mut slow) = (node.connect(), node.connect());
-    lagging.cmd("SUBSCRIBE __keyevent@0__:set");
-    let value = "v".repeat(10_000);
-    client.call_ok(&variadic("MSET", (0..50).flat_map(|key| [format!("k{key}"), value.clone()])));
-    let (output, end) = lagging.read_to_end();
-    assert_contains(&String::from_utf8_lossy(&output), &["-ERR keyspace events were missed"]);
-    assert_eq!(end, ReadEnd::Closed);
+fn slow_subscriber_is_cut_off() {
+    let node = Node::start_with(SHAPES[0], &[("keyspace_events", "KA"), ("output_limit", "1MiB")]);
+    let (mut client, mut slow) = (node.connect(), node.connect());
     slow.cmd("PSUBSCRIBE __keyspace@0__:*");
     let key = "k".repeat(20_000);
     wait_for("the slow subscriber is disconnected", || {
@@ -135,7 +124,7 @@ fn lagging_subscriber_is_cut_off() {
 /// Matching expensive patterns would stall the core, and with it all subscribers.
 #[test]
 fn expensive_patterns_end_only_their_subscription() {
-    let node = Node::open(builder(SHAPES[0]).change_log(8 << 20));
+    let node = start_with_events(SHAPES[0]);
     let (mut client, mut app, mut heavy) = (node.connect(), node.connect(), node.connect());
     client.cmd_ok("ACL SETUSER tenant on nopass ~* &* +@all -@dangerous");
     heavy.cmd_ok("AUTH tenant x");
@@ -162,4 +151,60 @@ fn expensive_patterns_end_only_their_subscription() {
         }
     }
     node.stop();
+}
+
+#[test]
+fn events_have_the_names_of_valkey() {
+    for node in Node::of_each_shape() {
+        check_events(&mut node.connect(), &mut node.connect());
+    }
+}
+
+#[test]
+fn commands_in_steps_have_events() {
+    let node = start_with_events(SHAPES[1]);
+    node.blocking().run_on_all(|shard| shard.set_step_work(1)).unwrap();
+    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    client.call(&variadic("RPUSH l", (0..3_000).map(|it| it.to_string())));
+    subscriber.cmd("PSUBSCRIBE __keyspace*");
+    for (step, events) in [
+        ("LREM l 0 1500 => 1", "0__:l lrem"),
+        ("GRIDKV ONCE id LTRIM l 500 -1", "0__:l ltrim"),
+        ("SORT l STORE m => 2499", "0__:m sortstore"),
+        ("MOVE m 1 => 1", "0__:m move_from, 1__:m move_to"),
+        ("SELECT 1; LINDEX m 999 => 1499; LTRIM m 1 0", "1__:m ltrim, 1__:m del"),
+    ] {
+        check_replies(&mut client, step);
+        for event in events.split(", ") {
+            assert_eq!(subscriber.reply_text(), format!("pmessage __keyspace* __keyspace@{event}"));
+        }
+    }
+}
+
+/// The index of `file` has no names, so those of existing keys must be loaded.
+#[test]
+fn expiry_on_disk_names_the_key() {
+    let (_root, path) = temp_path("data");
+    let node = Node::open(with(on_disk(SHAPES[1], &path), "durability", "none"));
+    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    subscriber.cmd("SUBSCRIBE __keyevent@0__:expired");
+    // On a stalled machine the key may expire before events are enabled.
+    wait_for("events are enabled for a live key", || {
+        check_replies(&mut client, "SET old v PX 500; CONFIG SET notify-keyspace-events Ex");
+        client.cmd_text("EXISTS old") == "1"
+    });
+    assert_eq!(subscriber.reply_text(), "message __keyevent@0__:expired old");
+    check_events(&mut client, &mut node.connect());
+}
+
+#[test]
+fn eviction_names_the_key() {
+    let options = [("keyspace_events", "Ee"), ("max_memory", "4MiB"), ("eviction", "allkeys-lru")];
+    let node = Node::start_with(SHAPES[0], &options);
+    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    subscriber.cmd("PSUBSCRIBE *");
+    (0..800).for_each(|key| client.call_ok(&["SET", &key.to_string(), &"v".repeat(10_000)]));
+    let message = next_message(&mut subscriber);
+    assert_eq!(message[2], "__keyevent@0__:evicted");
+    assert_eq!(client.call(&["EXISTS", &message[3]]), Value::Integer(0));
 }

@@ -219,7 +219,7 @@ fn setuser_refuses_rules_that_cannot_be_reloaded() {
 /// A change to a user also applies to its clients that send no requests.
 #[test]
 fn subscribers_follow_changes_of_their_user() {
-    let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
+    let node = Node::open(with(builder(SHAPES[1]), "keyspace_events", "KEA"));
     let mut admin = node.connect();
     let listen = |user: &str| {
         let mut client = node.connect();

@@ -7,13 +7,13 @@
 
 use gridkv_cluster::token::database::{Database, is_reserved, name_of};
 use gridkv_cluster::token::hidden;
+use smallvec::SmallVec;
 
 use super::failure::{Failure, Result};
 use super::table::lookup;
 use super::{Command, Run, integer, is_keyword};
 use crate::error::Error;
 use crate::shard::KEY_BYTES_MAX;
-use crate::transaction::Args;
 
 const ANCHOR: &[u8] = hidden::PREFIX;
 
@@ -50,7 +50,7 @@ fn innermost<'c>(mut command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c
 pub fn qualify<'a>(
     database: Database,
     command: &Command,
-    args: &mut Args<'a>,
+    args: &mut SmallVec<[&'a [u8]; 8]>,
     buffer: &'a mut Vec<u8>,
 ) -> Result {
     let is_unchanged = database == Database::ZERO
@@ -62,7 +62,7 @@ pub fn qualify<'a>(
 fn qualify_all<'a>(
     database: Database,
     command: &Command,
-    args: &mut Args<'a>,
+    args: &mut SmallVec<[&'a [u8]; 8]>,
     buffer: &'a mut Vec<u8>,
 ) -> Result {
     let Some((start, command)) = innermost(command, args) else { return Ok(()) };

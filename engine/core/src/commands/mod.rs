@@ -24,6 +24,7 @@ pub(crate) mod conditional;
 pub mod databases;
 #[cfg(feature = "commands")]
 pub(crate) mod dumps;
+pub mod events;
 pub mod failure;
 #[cfg(feature = "commands")]
 pub(crate) mod hashes;

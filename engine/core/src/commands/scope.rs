@@ -10,9 +10,10 @@ use smallvec::SmallVec;
 #[cfg(feature = "commands")]
 use super::bits::BitAccumulator;
 use super::failure::{Failure, Result as CommandResult};
-use super::{Command, Flag, KeyOp, Run, text};
+use super::{Command, Flag, KeyOp, Run, events, text};
 use crate::account::WorkBudget;
 use crate::error::Error;
+use crate::pubsub::changed::ChangedKeys;
 use crate::pubsub::{Entry, TopicKind, published};
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
@@ -180,6 +181,8 @@ impl<'s> TxnScope<'s> {
         };
         let slot = self.shards().first().and_then(|shard| shard.batch.slot());
         match (&mut self.undeclared, &mut self.target) {
+            // The attempt that preceded the task has claimed the key.
+            (_, Target::Shard(shard)) if shard.is_in_task() => Ok(true),
             _ if slot == Some(key.token.slot()) => Ok(true),
             _ if slot.is_some() => Err(refusal(
                 " and does not hash to their slot: use a hash tag or a numbered database",
@@ -270,11 +273,7 @@ impl<'s> TxnScope<'s> {
             return Err(Failure::Text(text));
         }
         Entry::Message { kind, channel, payload }.encode(&mut self.published);
-        let changed = match &self.target {
-            Target::Core(shards) => shards.changed_keys(),
-            Target::Shard(shard) => shard.changed_keys(),
-        };
-        let (audience, steps) = changed.directory().audience(kind, channel);
+        let (audience, steps) = self.changed_keys().directory().audience(kind, channel);
         self.budget().add_time(Duration::from_nanos(steps));
         Ok(audience.count)
     }
@@ -289,6 +288,13 @@ impl<'s> TxnScope<'s> {
     /// loop iteration.
     pub(crate) fn must_pause(&self) -> bool {
         self.may_pause && self.script.is_none() && self.budget().is_spent()
+    }
+
+    fn changed_keys(&self) -> &ChangedKeys {
+        match &self.target {
+            Target::Core(shards) => shards.changed_keys(),
+            Target::Shard(shard) => shard.changed_keys(),
+        }
     }
 
     pub(crate) fn budget(&self) -> &WorkBudget {
@@ -381,12 +387,18 @@ pub(crate) fn run_in_steps(
         return run_request(command, args, scope, protocol, out);
     }
     let handler = move |shard: &mut Shard, args: &[&[u8]], out: &mut Vec<u8>| {
-        let result = run_request(command, args, &mut TxnScope::for_shard(shard), protocol, out);
+        let scope = &mut TxnScope::for_shard(shard);
+        let result = run_request(command, args, scope, protocol, out);
+        published::attach(out, &scope.published);
         result.map_or(PartOutcome::Wait, |()| PartOutcome::Reply)
     };
+    let start_len = out.len();
     if let Target::Shard(shard) = &mut scope.target
         && let Some(result) = shard.resume_task(args, out, handler)
     {
+        let (reply, events) = published::detach(&out[start_len..]);
+        scope.published.extend_from_slice(events);
+        out.truncate(start_len + reply.len());
         return result.map(drop);
     }
     scope.shards_mut().iter_mut().for_each(|shard| shard.steps.start_limit());
@@ -423,7 +435,14 @@ pub(crate) fn run_request(
         Run::MultiKey(run) => {
             let outer_script = scope.script;
             scope.script = if command.is_script() { Some(command) } else { outer_script };
+            let has_events = events::start(scope.changed_keys(), command);
             let result = run(scope, args, &mut Reply::new(out, protocol));
+            if has_events {
+                // A request that pauses between its parts keeps their writes.
+                let keeps_writes = result.is_ok() || scope.progress.done_count > 0;
+                let reply = keeps_writes.then(|| &out[start_len..]);
+                scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
+            }
             scope.script = outer_script;
             if let Err(failure) = result {
                 out.truncate(start_len);
@@ -452,7 +471,12 @@ fn run_part(
     out: &mut Vec<u8>,
 ) -> Result<PartOutcome, Error> {
     let start_len = out.len();
+    let has_events = events::start(scope.changed_keys(), command);
     let part = command.run_part(scope.shard_mut(token), token, args, out, protocol);
+    if has_events {
+        let reply = events::reply_of(part, &out[start_len..]);
+        scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
+    }
     if part == PartOutcome::Wait {
         return Err(Error::Busy);
     }

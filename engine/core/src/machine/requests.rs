@@ -11,7 +11,7 @@ use super::branches::lock_key;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
 use crate::commands::failure::Failure;
-use crate::commands::{Command, Flag, ReplySink};
+use crate::commands::{Command, Flag, ReplySink, events};
 use crate::commit_queue::HeldReplies;
 use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
 use crate::disk_queue::{DiskQueue, QueueId, Work};
@@ -43,8 +43,12 @@ impl Core {
         out: &mut Vec<u8>,
     ) -> Option<Completed<PartOutcome>> {
         let RequestHeader { command, protocol, token, .. } = header;
-        let done =
-            self.try_run_request(command, token, args, ReplySink { out, protocol, value: None });
+        let done = self.try_run_with_events(
+            command,
+            token,
+            args,
+            ReplySink { out, protocol, value: None },
+        );
         if done.is_none() {
             self.forward_or_queue(header, args, reply_to);
         }
@@ -53,7 +57,7 @@ impl Core {
 
     /// The first half of [`Core::run`]: runs a request if it can complete now and on this core.
     /// After `None`, a request for a key of this core must be passed to [`Core::forward_or_queue`].
-    /// A reply that is held for the write-ahead log is never a reference.
+    /// A reply that is held for the write-ahead log is never a reference. It has no keyspace events.
     // Returning the result through memory would add 5% to the time of a pipelined GET.
     #[inline(always)]
     pub fn try_run_request(
@@ -86,6 +90,32 @@ impl Core {
             Reply::new(out, protocol).bulk(&value);
         }
         done
+    }
+
+    /// Like [`Core::try_run_request`], and sends the keyspace events of the request.
+    #[inline(always)]
+    pub fn try_run_with_events(
+        &mut self,
+        command: &Command,
+        token: Token,
+        args: &[&[u8]],
+        sink: ReplySink<'_>,
+    ) -> Option<Completed<PartOutcome>> {
+        if command.has(Flag::Write)
+            && self.shards.changed_keys().directory().wants_events()
+            && self.shards.owns(token)
+        {
+            let run = |shard: &mut Shard| {
+                events::with_part(shard, command, args, sink.out, |shard, out| {
+                    shard.steps.start_limit();
+                    let part = command.run_part(shard, token, args, out, sink.protocol);
+                    shard.steps.end_limit();
+                    part
+                })
+            };
+            return self.try_run(token, Access::Write, run);
+        }
+        self.try_run_request(command, token, args, sink)
     }
 
     /// Names the receive buffer that holds the following requests, until it is withdrawn with `None`.
@@ -220,7 +250,7 @@ impl Core {
         let (start_len, mut value) = (out.len(), None);
         let sink = ReplySink { out: &mut out, protocol: header.protocol, value: Some(&mut value) };
         self.shards.changed_keys().set_noloop_client(header.noloop_client);
-        let done = self.try_run_request(header.command, header.token, args, sink);
+        let done = self.try_run_with_events(header.command, header.token, args, sink);
         self.shards.changed_keys().set_noloop_client(0);
         match (done, value) {
             (None, _) => self.forward_or_queue(*header, args, reply_to),

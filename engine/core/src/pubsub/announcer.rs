@@ -167,6 +167,7 @@ impl PeerState {
             TopicKind::Shard,
             TopicKind::Changes,
             TopicKind::Key,
+            TopicKind::Events,
         ] {
             directory.for_each_topic(kind, |name| {
                 unsent.insert(Topic { kind, name: name.to_vec() });

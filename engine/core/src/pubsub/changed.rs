@@ -1,5 +1,5 @@
-//! Collects the keys that change or expire on one core while any client uses client-side caching
-//! or is blocked.
+//! Collects the keys that change or expire on one core while any client uses client-side caching,
+//! is blocked or subscribes to keyspace events.
 //!
 //! A store removes expired values lazily and is unaware of hash fields. A read of a value with an
 //! expiry therefore sets a timer on the node that executes the read.
@@ -12,10 +12,11 @@ use std::sync::Arc;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::pubsub::Entry;
-use gridkv_cluster::{Token, ValueType, WallTime};
+use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
+use super::events::Event;
 use crate::collections::type_name;
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
@@ -52,6 +53,13 @@ impl Timers {
     }
 }
 
+/// The effect of a command on one key.
+#[derive(Debug)]
+pub(crate) struct Write {
+    pub(crate) key: Vec<u8>,
+    pub(crate) is_deletion: bool,
+}
+
 /// The pending invalidations of a core, shared by its shards and its router.
 #[derive(Debug, Default)]
 pub struct ChangedKeys {
@@ -60,6 +68,10 @@ pub struct ChangedKeys {
     /// Encoded entries for store changes and fired timers.
     pending: RefCell<Vec<u8>>,
     timers: RefCell<Timers>,
+    /// The writes of the running command, if it has keyspace events.
+    pub(crate) writes: RefCell<Option<Vec<Write>>>,
+    /// Encoded keyspace events of applied writes and removals.
+    pub(crate) events: RefCell<Vec<u8>>,
     /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
     pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
 }
@@ -90,6 +102,18 @@ impl ChangedKeys {
         }
     }
 
+    /// Reports a write to the store or to an overlay.
+    #[inline]
+    pub(crate) fn on_write(&self, mutation: &Mutation<'_>) {
+        if let Some(writes) = &mut *self.writes.borrow_mut()
+            && !is_hidden(mutation.key)
+        {
+            writes.pop_if(|last| last.key == mutation.key);
+            writes
+                .push(Write { key: mutation.key.to_vec(), is_deletion: mutation.value.is_none() });
+        }
+    }
+
     fn record_for_waiters(&self, event: &StoreEvent<'_>) {
         let is_watched = |token: Token, key| self.directory.is_watched(token.slot(), key);
         let (key, name) = match *event {
@@ -108,6 +132,18 @@ impl ChangedKeys {
     #[cold]
     fn record_event(&self, event: &StoreEvent<'_>) {
         self.record_for_waiters(event);
+        match *event {
+            StoreEvent::Applied(_, mutation) => self.on_write(mutation),
+            StoreEvent::Removed { key: Some(key), cause, .. } if self.directory.wants_events() => {
+                let (class, name) = if cause == RemovalCause::Expired {
+                    (b'x', b"expired")
+                } else {
+                    (b'e', b"evicted")
+                };
+                Event { class, name, key }.encode(&mut self.events.borrow_mut());
+            }
+            _ => {}
+        }
         if !self.directory.is_tracked() {
             return;
         }
@@ -169,6 +205,7 @@ impl ChangedKeys {
     pub fn has_pending(&self, now: WallTime) -> bool {
         !self.pending.borrow().is_empty()
             || !self.awaited.borrow().is_empty()
+            || !self.events.borrow().is_empty()
             || self.timers.borrow().is_due(now)
     }
 

@@ -34,7 +34,7 @@ pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
 /// The size of a topic in an update, excluding its name. All nodes must use the same value.
 const TOPIC_OVERHEAD_BYTES: usize = 32;
 /// The number of variants of [`TopicKind`].
-pub(super) const KIND_COUNT: usize = 5;
+pub(super) const KIND_COUNT: usize = 6;
 /// The name of the only topic of [`TopicKind::Changes`].
 pub(super) const CHANGES_NAME: &[u8] = b"";
 
@@ -194,8 +194,9 @@ pub struct Directory {
     /// all nodes.
     is_tracked_locally: AtomicBool,
     is_tracked: AtomicBool,
-    /// True if a client of any node uses client-side caching or waits for a key.
+    /// True if a client of any node uses client-side caching, waits for a key or wants events.
     is_observed: AtomicBool,
+    wants_events: AtomicBool,
     watched_keys: KeyFilter,
     /// Locked before `table`.
     waiters: Mutex<Waiters>,
@@ -222,7 +223,9 @@ impl Directory {
         self.is_tracked.store(tracking.is_some(), Ordering::SeqCst);
         self.is_tracked_locally.store(tracking.is_some_and(|it| it.count > 0), Ordering::SeqCst);
         let has_waiters = !table.topics[TopicKind::Key as usize].is_empty();
-        self.is_observed.store(tracking.is_some() || has_waiters, Ordering::SeqCst);
+        let wants_events = !table.topics[TopicKind::Events as usize].is_empty();
+        self.is_observed.store(tracking.is_some() || has_waiters || wants_events, Ordering::SeqCst);
+        self.wants_events.store(wants_events, Ordering::SeqCst);
         self.version.fetch_add(1, Ordering::SeqCst);
         result
     }
@@ -300,6 +303,12 @@ impl Directory {
         self.is_observed.load(Ordering::Acquire)
     }
 
+    /// Returns true if a client of any node receives keyspace events.
+    #[inline]
+    pub fn wants_events(&self) -> bool {
+        self.wants_events.load(Ordering::Acquire)
+    }
+
     /// Returns true if a client of any node waits for `key`, which is in `slot`.
     pub(super) fn is_watched(&self, slot: Slot, key: &[u8]) -> bool {
         self.watched_keys.counter(slot).load(Ordering::Acquire) > 0
@@ -340,7 +349,9 @@ impl Directory {
                 }
             }
         }
-        if !matches!(kind, TopicKind::Changes | TopicKind::Key) && self.is_clustered {
+        if !matches!(kind, TopicKind::Changes | TopicKind::Key | TopicKind::Events)
+            && self.is_clustered
+        {
             audience.is_joining = table.members.is_none();
             let is_synced = |node: &NodeId| table.peers.get(node).is_some_and(|it| it.is_synced);
             for node in table.members.iter().flatten().filter(|node| !is_synced(node)) {

@@ -16,8 +16,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gridkv_cluster::Instant;
+use gridkv_cluster::token::database::{Database, name_of};
 
 use super::directory::Directory;
+use super::events::Event;
 use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery, messages};
 use super::subscriptions::{KEYEVENT, KEYSPACE, Recipient, Subscriptions};
 use super::{Entry, Topic, TopicKind};
@@ -60,7 +62,7 @@ impl Disconnect {
                  deliver",
             ),
             Self::MissedEvents => {
-                Some("ERR keyspace events were missed: more was written than `change_log` retains")
+                Some("ERR keyspace events were missed: there were more than this core can deliver")
             }
             Self::SlowPatterns => Some(
                 "ERR matching messages against these subscriptions takes too long: use fewer or \
@@ -169,6 +171,9 @@ fn run_len(batch: &[u8]) -> usize {
     let mut rest = batch;
     let first = topic_of(Entry::decode(&mut rest));
     let mut len = batch.len() - rest.len();
+    if matches!(first, Some((TopicKind::Events, _))) {
+        return len;
+    }
     for _ in 1..RUN_COUNT_MAX {
         if topic_of(Entry::decode(&mut rest)) != first || batch.len() - rest.len() > RUN_BYTES_MAX {
             break;
@@ -262,6 +267,36 @@ impl<X> Sender<'_, X> {
         };
         if let Err(reason) = sent {
             self.connections.disconnect(connection, reason);
+        }
+    }
+
+    /// Queues a keyspace event for the subscribers that may read its key. It takes time linear in the
+    /// number of event subscribers.
+    fn send_event<C: Copy>(
+        &mut self,
+        Event { class, name, key }: Event<'_>,
+        subscriptions: &mut Subscriptions<C>,
+    ) where
+        X: Connections<C>,
+    {
+        let (flags, database) =
+            (subscriptions.event_flags, format!("{}__:", Database::of(key).index()));
+        let key = name_of(key);
+        for (letter, prefix, suffix, payload) in
+            [(b'K', KEYSPACE, key, name), (b'E', KEYEVENT, name, key)]
+        {
+            if !flags.has(class) || !flags.has(letter) {
+                continue;
+            }
+            let (channel, mut run) = (&[prefix, database.as_bytes(), suffix].concat(), Vec::new());
+            Entry::Message { kind: TopicKind::Channel, channel, payload }.encode(&mut run);
+            self.encoder.cache = FrameCache::default();
+            subscriptions.visit_for_event(
+                channel,
+                self,
+                |sender, connection| sender.connections.may_read(connection, key),
+                |sender, recipient| sender.send(&run, &recipient),
+            );
         }
     }
 
@@ -367,6 +402,10 @@ impl<C: Copy> Fanout<C> {
         while let Some(task) = self.task.take().or_else(|| self.next_task()) {
             self.task = match task {
                 Task::Run { len, next } => self.send_run(len, next, limits, connections),
+                Task::Loss { topic, .. } if topic.kind == TopicKind::Events => {
+                    self.on_events_lost(connections);
+                    None
+                }
                 Task::Loss { topic, next } => self.report_loss(topic, next, connections),
             };
             self.enforce_limit(limits, connections);
@@ -395,9 +434,15 @@ impl<C: Copy> Fanout<C> {
         let Self { subscriptions, budget, batches, encoder, offset, .. } = self;
         let batch = &batches[0].messages;
         let run = &batch[*offset..*offset + len];
-        let (kind, channel, _) = messages(run).next().expect("a router posts only valid messages");
+        let (kind, channel, payload) =
+            messages(run).next().expect("a router posts only valid messages");
         let mut sender = Sender { connections, encoder, budget, limits };
         budget.add(DELIVERY_WORK);
+        if kind == TopicKind::Events
+            && let Some(event) = Event::decode(payload)
+        {
+            sender.send_event(event, subscriptions);
+        }
         let send = |recipient: Recipient<'_, C>| {
             sender.send(run, &recipient);
             !budget.is_spent()
@@ -455,38 +500,8 @@ impl<C: Copy> Fanout<C> {
         }
     }
 
-    /// Queues the keyspace event `name` (such as `set`) of `key` for the subscribers that may read
-    /// the key. It takes time linear in the number of event subscribers.
-    pub fn on_event(
-        &mut self,
-        now: Instant,
-        (key, name): (&[u8], &[u8]),
-        limits: Limits,
-        connections: &mut impl Connections<C>,
-    ) {
-        self.subscriptions.renew_budgets(now);
-        // A paused run may still need its cached frames.
-        let saved_cache = std::mem::take(&mut self.encoder.cache);
-        let keyspace_channel = [KEYSPACE, key].concat();
-        let keyevent_channel = [KEYEVENT, name].concat();
-        for (channel, payload) in [(&keyspace_channel, name), (&keyevent_channel, key)] {
-            let mut run = Vec::new();
-            Entry::Message { kind: TopicKind::Channel, channel, payload }.encode(&mut run);
-            let (encoder, budget) = (&mut self.encoder, &self.budget);
-            encoder.cache = FrameCache::default();
-            self.subscriptions.visit_for_event(
-                channel,
-                &mut Sender { connections, encoder, budget, limits },
-                |sender, connection| sender.connections.may_read(connection, key),
-                |sender, recipient| sender.send(&run, &recipient),
-            );
-        }
-        self.encoder.cache = saved_cache;
-        self.enforce_limit(limits, connections);
-    }
-
     /// Disconnects the subscribers of keyspace events, after events were lost.
-    pub fn on_events_lost(&self, connections: &mut impl Connections<C>) {
+    fn on_events_lost(&self, connections: &mut impl Connections<C>) {
         for connection in self.subscriptions.event_connections() {
             if connections.output_state(connection).is_some() {
                 connections.disconnect(connection, Disconnect::MissedEvents);

@@ -15,6 +15,7 @@
 //!   their connections
 //! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
 //!   [`gaps`]: detects gaps in the invalidations from other nodes
+//! - [`events`]: keyspace events
 //! - [`waiters`]: blocked clients, which are woken by messages about their keys
 //!
 //! # Invariants
@@ -26,6 +27,7 @@
 pub mod announcer;
 pub mod changed;
 pub mod directory;
+pub mod events;
 pub mod fanout;
 pub mod gaps;
 pub mod published;

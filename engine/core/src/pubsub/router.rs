@@ -388,9 +388,17 @@ impl Router {
 
     /// Sends the messages of a transaction.
     pub fn publish_all(&mut self, publisher: &mut Publisher, entries: &[u8]) {
+        self.send_events();
         for (kind, channel, payload) in messages(entries) {
             self.publish(publisher, kind, channel, payload);
         }
+    }
+
+    /// Sends the keyspace events that were not attached to a reply. In a cluster those are removals,
+    /// which each replica reports to the subscribers of its own node.
+    fn send_events(&mut self) {
+        let entries = self.changed_keys.events.take();
+        self.on_peer_messages(&entries);
     }
 
     /// Passes the messages of a peer to this node's subscribers.
@@ -518,6 +526,7 @@ impl Router {
 
     /// Collects the keys that have changed or expired on this core.
     pub fn collect_changes(&mut self, now: Now) {
+        self.send_events();
         self.send_pre_join();
         for (key, type_name) in self.changed_keys.awaited.take() {
             let (publisher, type_name) = (&mut Publisher::default(), type_name.as_bytes());

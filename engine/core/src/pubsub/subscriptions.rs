@@ -12,6 +12,7 @@ use gridkv_cluster::Instant;
 use smallvec::SmallVec;
 
 use super::directory::{self, Directory, KIND_COUNT};
+use super::events::{self, EventFlags};
 use super::{Topic, TopicKind};
 use crate::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use crate::commands::check_channel;
@@ -19,9 +20,9 @@ use crate::commands::failure::Failure;
 use crate::glob;
 
 /// The prefix of the channels that report the events of one key.
-pub(super) const KEYSPACE: &[u8] = b"__keyspace@0__:";
+pub(super) const KEYSPACE: &[u8] = b"__keyspace@";
 /// The prefix of the channels that report the keys of one event.
-pub(super) const KEYEVENT: &[u8] = b"__keyevent@0__:";
+pub(super) const KEYEVENT: &[u8] = b"__keyevent@";
 
 /// Maximum number of patterns per client. `USER_PATTERN_COUNT_MAX` applies per restricted user and
 /// core.
@@ -68,6 +69,9 @@ pub struct Subscriptions<C> {
     pattern_clients: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
     event_clients: BTreeSet<u64>,
+    pub(super) event_flags: EventFlags,
+    /// True while the core subscribes to [`events::TOPIC`].
+    wants_events: bool,
     /// The totals of restricted users.
     users: BTreeMap<String, UserTotals>,
     /// The start of the current [`WORK_INTERVAL`].
@@ -112,9 +116,8 @@ const fn memory_bytes(name: &[u8]) -> usize {
     NAME_COPY_COUNT * (name.len() + ENTRY_BYTES)
 }
 
-/// Returns true if a keyspace event can match a subscription. For a pattern this may be a false
-/// positive.
-pub fn may_match_events(kind: TopicKind, name: &[u8]) -> bool {
+/// Returns true if a keyspace event can match a subscription. This may be a false positive.
+fn may_match_events(kind: TopicKind, name: &[u8]) -> bool {
     let is_special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
     let special = name.iter().position(is_special).filter(|_| kind == TopicKind::Pattern);
     let literal = special.map_or(name, |at| &name[..at]);
@@ -149,6 +152,8 @@ impl<C: Copy> Subscriptions<C> {
             channels: Default::default(),
             pattern_clients: BTreeSet::new(),
             event_clients: BTreeSet::new(),
+            event_flags: EventFlags::default(),
+            wants_events: false,
             users: BTreeMap::new(),
             interval_start: Instant::ZERO,
         }
@@ -222,6 +227,7 @@ impl<C: Copy> Subscriptions<C> {
         }
         let topic = Topic { kind, name: name.to_vec() };
         self.directory.add(&topic, directory::Subscriber::Client(self.core));
+        self.set_event_flags(self.event_flags);
         Ok(())
     }
 
@@ -268,6 +274,7 @@ impl<C: Copy> Subscriptions<C> {
         if subscriber.names.iter().all(BTreeSet::is_empty) {
             self.subscribers.remove(&client);
         }
+        self.set_event_flags(self.event_flags);
     }
 
     /// Starts a new [`WORK_INTERVAL`] if the current one is over.
@@ -290,9 +297,17 @@ impl<C: Copy> Subscriptions<C> {
         self.subscribers.len()
     }
 
-    /// Returns true if a keyspace event can match any subscription.
-    pub fn wants_events(&self) -> bool {
-        !self.event_clients.is_empty()
+    /// Selects the keyspace events that clients receive. They are generated only while a
+    /// subscription can match them.
+    pub fn set_event_flags(&mut self, flags: EventFlags) {
+        self.event_flags = flags;
+        let wants_events = flags.is_enabled() && !self.event_clients.is_empty();
+        let core = directory::Subscriber::Client(self.core);
+        match (std::mem::replace(&mut self.wants_events, wants_events), wants_events) {
+            (false, true) => self.directory.add(&events::TOPIC, core),
+            (true, false) => self.directory.remove(&events::TOPIC, &core),
+            _ => {}
+        }
     }
 
     /// Returns the sorted names of a client's subscriptions of one kind.
@@ -427,14 +442,14 @@ mod tests {
             ("__keyspace@0__:a", Channel, true),
             ("__keyspace@0__:a", Shard, false),
             ("__keyevent@0__:del", Channel, true),
-            ("__keyevent@1__:del", Channel, false),
-            ("__keyspace@0__*", Channel, false),
+            ("__keyevent@1__:del", Channel, true),
+            ("__keyspace*", Channel, false),
             ("news", Channel, false),
             ("__keyspace@0__:app:*", Pattern, true),
             ("__key*__:*", Pattern, true),
             ("*", Pattern, true),
-            ("__keyspace@1__:*", Pattern, false),
-            ("__keyspace@0__", Pattern, false),
+            ("__keyspace@1__:*", Pattern, true),
+            ("__keyspace", Pattern, false),
             ("news.*", Pattern, false),
         ] {
             assert_eq!(may_match_events(kind, name.as_bytes()), expected, "{name}");

@@ -192,6 +192,7 @@ impl Shard {
     #[cold]
     pub(super) fn write_overlay(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay {
+            self.changed_keys.on_write(&mutation);
             return Ok(dry_run.write(&mutation));
         }
         if self.is_in_batch() {

@@ -232,6 +232,7 @@ pub struct Shard {
     replica: ReplicaStore<ReplicaReplyTo>,
     /// Shared with the store, which notifies the views of its changes.
     views: Option<Rc<RefCell<Views>>>,
+    reporting: gridkv_storage::Reporting,
     clock: HybridClock,
     now: WallTime,
     value_bytes_max: usize,
@@ -397,11 +398,12 @@ impl Shard {
             batch: batch::BatchAccess::default(),
             hash_tag: None,
             views: None,
+            reporting: gridkv_storage::Reporting::Nothing,
             is_blocking: false,
             pinned: Vec::new(),
             replica: ReplicaStore::new(storage, durability),
         };
-        shard.observe(|_| {});
+        shard.reporting = shard.observe(|_| {});
         shard
     }
 

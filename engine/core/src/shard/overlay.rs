@@ -377,6 +377,7 @@ impl Shard {
 
     /// Adds a write to the open write set.
     pub(crate) fn stage(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<()> {
+        self.changed_keys.on_write(mutation);
         if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
             && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES
         {

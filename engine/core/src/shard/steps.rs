@@ -34,6 +34,7 @@ use crate::account::WorkBudget;
 use crate::collections::root::{Id, PageKey};
 use crate::coroutine::{self, Coroutine};
 use crate::error::{Error, Result};
+use crate::pubsub::changed::Write;
 use crate::reply_to::PartOutcome;
 use crate::shards::try_map_all;
 use crate::time_limit::TimeLimit;
@@ -88,6 +89,8 @@ struct Task {
     /// The records that were read, except for pages.
     versions: BTreeMap<Vec<u8>, Option<Version>>,
     flushed_at: Timestamp,
+    /// The writes that the paused command has recorded for its keyspace events.
+    recorded: RefCell<Option<Vec<Write>>>,
     output: Option<Output>,
 }
 
@@ -304,6 +307,7 @@ impl Shard {
             exchange,
             versions: BTreeMap::new(),
             flushed_at: self.flushed_at,
+            recorded: RefCell::default(),
             output: None,
         })
     }
@@ -347,7 +351,9 @@ impl Shard {
         }
         let Some(Output { part, writes, .. }) = &mut task.output else {
             let started_at = self.budget.clock().monotonic();
+            self.changed_keys.writes.swap(&task.recorded);
             let result = self.run_slices(task, started_at);
+            self.changed_keys.writes.swap(&task.recorded);
             self.budget.add_since(started_at);
             return Err(result.err().unwrap_or_else(|| self.pause()));
         };

@@ -33,6 +33,10 @@ impl Shard {
             let changed = Rc::clone(&self.changed_keys);
             return self.observe(move |event| changed.on_event(&event));
         }
+        self.attach_views(options)
+    }
+
+    fn attach_views(&mut self, options: ViewOptions) -> Reporting {
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);
         let reporting = self.observe(move |event| observed.borrow_mut().on_event(event));
@@ -44,6 +48,28 @@ impl Shard {
         views.listener = options.listener;
         views.changed_keys = Some(Rc::clone(&self.changed_keys));
         reporting
+    }
+
+    /// Starts keeping the names of expiring keys in memory, if the store cannot report them. Returns
+    /// true if existing keys must be added, by [`Shard::load_keys`] or [`Shard::load_some_keys`].
+    pub fn keep_expiring_keys(&mut self) -> bool {
+        if self.reporting != Reporting::Tokens {
+            return false;
+        }
+        if self.views.is_none() {
+            self.attach_views(ViewOptions::default());
+        }
+        let count = self.replica.store().stats().expiring_key_count;
+        self.views()
+            .is_some_and(|mut it| (it.expiring.get_or_insert_default().len() as u64) < count)
+    }
+
+    /// Adds the keys of one [scan](Shard::scan) step to the views.
+    pub fn load_some_keys(&mut self, from: Token) -> crate::error::Result<Option<Token>> {
+        let Some(views) = self.views.clone() else { return Ok(None) };
+        self.scan(from, LOAD_STEP_SLOTS, &mut |it| {
+            views.borrow_mut().insert(it.token, it.key, it.expires_at);
+        })
     }
 
     /// Loads the keys of a freshly opened store into the views. `run_disk` executes the store's

@@ -35,7 +35,6 @@ pub(super) fn redis_settings(
     let yes_no = |is_set: bool| if is_set { "yes" } else { "no" }.to_owned();
     // Secrets are never shown, even to clients that know them.
     let masked = |secret: &str| if secret.is_empty() { "" } else { "***" }.to_owned();
-    let has_changes = settings.change_log.is_some();
     vec![
         ("appendfsync", sync.to_owned()),
         ("appendonly", yes_no(settings.is_on_disk())),
@@ -47,7 +46,7 @@ pub(super) fn redis_settings(
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", settings.max_memory.unwrap_or(0).to_string()),
         ("maxmemory-policy", settings.eviction.name().to_owned()),
-        ("notify-keyspace-events", if has_changes { "KEg$lshzt" } else { "" }.to_owned()),
+        ("notify-keyspace-events", settings.keyspace_events.to_string()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
         ("proto-max-bulk-len", settings.max_value.to_string()),
         ("protected-mode", yes_no(settings.is_protected)),
@@ -102,6 +101,7 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
         "maxmemory" => ("max_memory", from_redis_size(value)),
         "maxmemory-policy" => ("eviction", value.to_owned()),
         "maxclients" => ("max_clients", value.to_owned()),
+        "notify-keyspace-events" => ("keyspace_events", value.to_owned()),
         "timeout" => ("client_timeout", format!("{value}s")),
         "protected-mode" => ("protected_mode", value.to_owned()),
         "requirepass" => ("password", value.to_owned()),

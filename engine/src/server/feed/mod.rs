@@ -1,7 +1,6 @@
-//! Server pushes: pub/sub [`messages`], keyspace [`events`], and [`invalidations`] for client-side
+//! Server pushes: pub/sub [`messages`], keyspace events, and [`invalidations`] for client-side
 //! caching. The logic is in [`gridkv_core::pubsub`]; this module connects it to sessions.
 
-mod events;
 pub(crate) mod invalidations;
 mod messages;
 
@@ -12,24 +11,22 @@ use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
+use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::fanout::Fanout;
-use gridkv_core::pubsub::subscriptions::{SubscribingClient, may_match_events};
+use gridkv_core::pubsub::subscriptions::SubscribingClient;
 use gridkv_core::pubsub::tracking::TrackingTable;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::session::{Client, ClientProfile, Phase, Session};
-use crate::api::changes::Changes;
 use crate::server::state::ServerState;
 
-/// One core's subscriptions, change stream and tracking clients.
+/// One core's subscriptions and tracking clients.
 #[derive(Debug)]
 pub(crate) struct Feed {
     core: usize,
     directory: Arc<Directory>,
     pub(crate) fanout: Fanout<ConnectionId>,
-    /// The change stream, consumed while any subscription can match keyspace events.
-    changes: Option<Changes>,
     pub(crate) trackers: TrackingTable<ConnectionId>,
     /// Clients that are the redirect target of other clients' invalidations.
     redirect_targets: BTreeMap<u64, ConnectionId>,
@@ -40,12 +37,18 @@ impl Feed {
         self.redirect_targets.contains_key(&client)
     }
 
-    pub(crate) fn new(core: usize, directory: Arc<Directory>, budget: WorkBudget) -> Self {
+    pub(crate) fn new(
+        core: usize,
+        directory: Arc<Directory>,
+        budget: WorkBudget,
+        events: EventFlags,
+    ) -> Self {
+        let mut fanout = Fanout::new(core, Arc::clone(&directory), budget);
+        fanout.subscriptions.set_event_flags(events);
         Self {
             core,
-            fanout: Fanout::new(core, Arc::clone(&directory), budget),
+            fanout,
             directory,
-            changes: None,
             trackers: TrackingTable::new(fastrand::u64(..)),
             redirect_targets: BTreeMap::new(),
         }
@@ -53,9 +56,7 @@ impl Feed {
 
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        self.fanout.has_work()
-            || self.trackers.is_over_limit()
-            || self.changes.as_ref().is_some_and(Changes::has_more)
+        self.fanout.has_work() || self.trackers.is_over_limit()
     }
 
     /// Subscribes a client to a channel or pattern.
@@ -68,35 +69,18 @@ impl Feed {
     ) -> Result<(), Failure> {
         let accounts = state.accounts_for(&client.user);
         let now = state.instant();
-        let feed = &mut state.feed;
-        if may_match_events(kind, name) && feed.changes.is_none() {
-            match Changes::on_core(&state.base.node, state.base.id) {
-                Ok(changes) => feed.changes = Some(changes),
-                // A client that explicitly subscribes to events would never receive any.
-                Err(error) if name.starts_with(b"__key") => return Err(error.into()),
-                Err(_) => {}
-            }
-        }
         let user = (!client.user.is_unrestricted()).then_some(&client.user.name[..]);
         let subscriber = SubscribingClient { client: client.id, connection, user, accounts };
-        let result = feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name);
-        feed.drop_unused_stream();
-        result
+        state.feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name)
     }
 
     pub(crate) fn unsubscribe(&mut self, client: u64, kind: TopicKind, name: &[u8]) {
         self.fanout.subscriptions.unsubscribe(client, kind, name);
-        self.drop_unused_stream();
-    }
-
-    fn drop_unused_stream(&mut self) {
-        self.changes.take_if(|_| !self.fanout.subscriptions.wants_events());
     }
 
     /// Removes a client's subscriptions and disables its tracking.
     pub(crate) fn reset(&mut self, client: u64) {
         self.fanout.subscriptions.unsubscribe_all(client);
-        self.drop_unused_stream();
         self.disable_tracking(client);
     }
 
@@ -166,7 +150,6 @@ impl Server {
         if state.feed.has_work() {
             let mut notified = FlushList::default();
             self.send_messages(state, &mut notified);
-            self.send_events(state, &mut notified);
             if state.feed.trackers.is_over_limit() {
                 self.send_invalidations(state, None, &mut notified);
             }

@@ -81,8 +81,9 @@ impl Session {
             match action {
                 Action::Send(request) => {
                     let Some(done) = self.send_attempt(state, request) else { break };
-                    state.counters.errors.count_reply(&done.result);
-                    blocked.command.on_reply(&done.result);
+                    let reply = state.publish_attached(&mut self.publisher, &done.result);
+                    state.counters.errors.count_reply(reply);
+                    blocked.command.on_reply(reply);
                     hold = done.hold;
                 }
                 Action::Retry | Action::Empty => {

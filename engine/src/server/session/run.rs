@@ -174,6 +174,10 @@ impl Session {
             out: Rc::default(),
             chunks: Rc::default(),
         };
+        if matches!(command.run, Run::MultiKey(_)) && state.node.pubsub.directory.wants_events() {
+            let task = call.execute_with_events(command, run);
+            return state.tasks.spawn(reply_slot, priority, command.name, task);
+        }
         state.tasks.spawn(reply_slot, priority, command.name, call.execute(run));
     }
 
@@ -225,7 +229,7 @@ impl Session {
         let out = self.replies.buffer();
         let start = out.len();
         let sink = ReplySink { out, protocol: header.protocol, value: shared };
-        let done = state.core.try_run_request(header.command, header.token, args, sink);
+        let done = state.core.try_run_with_events(header.command, header.token, args, sink);
         let Some(Completed { result, hold }) = done else {
             return self.defer_key(state, header, args);
         };

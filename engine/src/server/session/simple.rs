@@ -129,6 +129,7 @@ impl Session {
             && !self.parser.is_within_request()
             && matches!(self.reads, ReadBatch::Empty)
             && state.client_pause.is_none()
+            && !state.node.pubsub.directory.wants_events()
             && !state.is_full()
             && !state.core.budget().is_spent()
     }

@@ -12,6 +12,7 @@ use gridkv_cluster::{Mutation, Version};
 use smallvec::SmallVec;
 
 use super::state::SlotRequest;
+use crate::commands::events::attach_deletion;
 use crate::commands::table::resolve;
 use crate::dispatch::request::ReplicatedRequest;
 use crate::equivalent;
@@ -80,9 +81,12 @@ impl SlotRequest {
             CommandOutcome::Current { .. } => return Some(Err(INVALID_RESULT)),
         };
         match (&mut self.request, new_part) {
-            (ReplicatedRequest::Client { part, out, .. }, _) => {
+            (ReplicatedRequest::Client { request, part, out }, _) => {
                 *part = new_part;
                 bytes.clone_into(out);
+                if new_part == PartOutcome::Count(true) && request.access() == Access::Write {
+                    attach_deletion(shards.changed_keys(), request.key(), out);
+                }
                 Some(Ok(version))
             }
             // The leader has less memory for the writes than this node.

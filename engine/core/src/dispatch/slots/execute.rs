@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::SlotDriver;
 use super::outbox::Address;
 use crate::account::WorkBudget;
+use crate::commands::events;
 use crate::commands::failure::Failure;
 use crate::commands::table::resolve;
 use crate::error::{Error, Result};
@@ -218,7 +219,10 @@ fn run_client<'a, 'r>(
         return Err(Error::WrongShard);
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-    Ok(match command.run_queued(shard, token, &args, reply, protocol) {
+    let run = |shard: &mut Shard, out: &mut Vec<u8>| {
+        command.run_queued(shard, token, &args, out, protocol)
+    };
+    Ok(match events::with_part(shard, command, &args, reply, run) {
         PartOutcome::Reply => CommandOutcome::Reply(reply),
         PartOutcome::Count(counts) => CommandOutcome::Count(counts),
         PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(reply),

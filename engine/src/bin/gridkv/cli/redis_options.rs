@@ -16,7 +16,7 @@ const EQUIVALENTS: [(&str, &str); 27] = [
     ("maxclients", "--max-clients N"),
     ("maxmemory", "--max-memory SIZE"),
     ("maxmemory-policy", "--eviction POLICY"),
-    ("notify-keyspace-events", "--change-log SIZE"),
+    ("notify-keyspace-events", "--keyspace-events FLAGS"),
     ("port", "--listen HOST:PORT"),
     ("proto-max-bulk-len", "--max-value SIZE"),
     ("replicaof", "--join HOST:PORT"),

@@ -1,0 +1,215 @@
+//! Derives the [keyspace events](crate::pubsub::events) of a command, with the names of Valkey 9.1,
+//! from the writes that it has made. Handlers know nothing about events.
+//!
+//! # Invariants
+//!
+//! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
+//!   run, its events therefore travel with its reply, like [`published`] messages.
+
+use super::{Command, Flag, is_keyword};
+use crate::pubsub::changed::{ChangedKeys, Write};
+use crate::pubsub::events::Event;
+use crate::pubsub::published;
+use crate::reply_to::PartOutcome;
+use crate::shard::Shard;
+
+/// The events that are not named after their commands. An empty name means no event.
+const NAMES: &[(&str, &[&str])] = &[
+    ("", &["xack", "xautoclaim", "xclaim", "xreadgroup"]),
+    ("copy_to", &["copy"]),
+    ("expire", &["expireat", "getex", "pexpire", "pexpireat"]),
+    ("hdel", &["hgetdel"]),
+    ("hexpire", &["hexpireat", "hgetex", "hpexpire", "hpexpireat"]),
+    ("hset", &["hmset", "hsetex", "hsetnx"]),
+    ("incrby", &["decr", "decrby", "incr", "increx"]),
+    ("lpop", &["blmpop", "blpop", "lmpop"]),
+    ("lpush", &["lpushx"]),
+    ("pfadd", &["pfmerge"]),
+    ("rpop", &["brpop"]),
+    ("rpush", &["rpushx"]),
+    ("set", &["bitop", "getset", "mset", "msetex", "msetnx", "psetex", "setex", "setnx"]),
+    ("setbit", &["bitfield"]),
+    ("sortstore", &["sort"]),
+    ("zincr", &["zincrby"]),
+    ("zpopmax", &["bzpopmax"]),
+    ("zpopmin", &["bzmpop", "bzpopmin", "zmpop"]),
+];
+
+/// An event, an option, and the event that a request with this option has instead.
+const VARIANTS: &[(&str, &str, &str)] = &[
+    ("expire", "PERSIST", "persist"),
+    ("hexpire", "PERSIST", "hpersist"),
+    ("lpop", "RIGHT", "rpop"),
+    ("zadd", "INCR", "zincr"),
+    ("zpopmin", "MAX", "zpopmax"),
+];
+
+const CLASSES: &[(&str, u8)] = &[
+    ("generic", b'g'),
+    ("hash", b'h'),
+    ("list", b'l'),
+    ("set", b's'),
+    ("sorted-set", b'z'),
+    ("stream", b't'),
+];
+
+/// Starts recording the writes of a command if its events are wanted. After true, call [`finish`].
+#[inline]
+pub(crate) fn start(changed: &ChangedKeys, command: &Command) -> bool {
+    let is_wanted = changed.directory().wants_events()
+        && command.has(Flag::Write)
+        // The commands within these have their own events.
+        && !command.is_script()
+        && !command.has(Flag::Internal);
+    if is_wanted {
+        changed.writes.replace(Some(Vec::new()));
+    }
+    is_wanted
+}
+
+/// Returns the encoded events of a request, or of one of its parts. `reply` is `None` if it failed.
+#[cold]
+pub(crate) fn finish(
+    changed: &ChangedKeys,
+    command: &Command,
+    args: &[&[u8]],
+    reply: Option<&[u8]>,
+) -> Vec<u8> {
+    let writes = changed.writes.take().unwrap_or_default();
+    reply.map(|reply| encode(command, args, reply, &writes)).unwrap_or_default()
+}
+
+/// Runs a single-key part of a request outside a transaction, and sends its events.
+#[inline(always)]
+pub(crate) fn with_part(
+    shard: &mut Shard,
+    command: &Command,
+    args: &[&[u8]],
+    out: &mut Vec<u8>,
+    run: impl FnOnce(&mut Shard, &mut Vec<u8>) -> PartOutcome,
+) -> PartOutcome {
+    let (has_events, start) = (start(shard.changed_keys(), command), out.len());
+    let part = run(shard, out);
+    if !has_events {
+        return part;
+    }
+    let entries = finish(shard.changed_keys(), command, args, reply_of(part, &out[start..]));
+    if shard.is_in_batch() || shard.is_dry_run() {
+        published::attach(out, &entries);
+    } else {
+        shard.changed_keys().events.borrow_mut().extend(entries);
+    }
+    part
+}
+
+pub(crate) fn reply_of(part: PartOutcome, out: &[u8]) -> Option<&[u8]> {
+    matches!(part, PartOutcome::Reply | PartOutcome::Count(_)).then_some(out)
+}
+
+/// Attaches the event of a forwarded `DEL`, whose result has no room for it, to the empty `reply`.
+pub(crate) fn attach_deletion(changed: &ChangedKeys, key: &[u8], reply: &mut Vec<u8>) {
+    if changed.directory().wants_events() {
+        let mut entries = Vec::new();
+        Event { class: b'g', name: b"del", key }.encode(&mut entries);
+        published::attach(reply, &entries);
+    }
+}
+
+/// Returns the encoded events of a multi-key command that has run key by key in a cluster.
+#[cfg(feature = "commands")]
+pub fn of_task(command: &Command, args: &[&[u8]], reply: &[u8]) -> Vec<u8> {
+    if reply.starts_with(b"-") || reply == b":0\r\n" {
+        return Vec::new();
+    }
+    let keys = command.key_uses(args).filter(|(_, it)| it.writes).map(|(key, _)| key.to_vec());
+    let target =
+        command.leaves_slot().then(|| super::multi_key::move_target(args[1], args[2]).ok());
+    let writes = keys.chain(target.flatten()).map(|key| Write { key, is_deletion: false });
+    encode(command, args, reply, &writes.collect::<Vec<_>>())
+}
+
+/// Returns the arguments of a request that can be options.
+fn options<'a>(command: &Command, args: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
+    let last_key = command.key_positions(args).last().unwrap_or(0);
+    let rest = args.get(last_key + 1..).unwrap_or_default();
+    let until =
+        |is_end: fn(&[u8]) -> bool| &rest[..rest.iter().take_while(|it| !is_end(it)).count()];
+    match command.name {
+        "getex" => rest,
+        "zadd" => until(|it| {
+            !["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|name| is_keyword(it, name))
+        }),
+        "hgetex" | "hsetex" => until(|it| is_keyword(it, "FIELDS")),
+        "set" | "msetex" => rest.get(1..).unwrap_or_default(),
+        name if name.ends_with("mpop") => rest,
+        _ => &[],
+    }
+}
+
+/// Returns the class and the name of the main event of a request with these options.
+fn main_event(command: &Command, has: impl Fn(&str) -> bool) -> (u8, &'static str) {
+    let name = NAMES.iter().find(|it| it.1.contains(&command.name)).map_or(command.name, |it| it.0);
+    let name = VARIANTS.iter().find(|it| it.0 == name && has(it.1)).map_or(name, |it| it.2);
+    let class = match name {
+        "expire" | "persist" => b'g',
+        "sortstore" => b'l',
+        _ => CLASSES.iter().find(|it| it.0 == command.group).map_or(b'$', |it| it.1),
+    };
+    (class, name)
+}
+
+fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> Vec<u8> {
+    let mut entries = Vec::new();
+    let mut emit = |class, name: &str, key: &[u8]| {
+        Event { class, name: name.as_bytes(), key }.encode(&mut entries);
+    };
+    let options = options(command, args);
+    let has = |option: &str| options.iter().any(|it| is_keyword(it, option));
+    let (class, name) = main_event(command, has);
+    let is_unchanged = reply == b":0\r\n" && matches!(name, "sadd" | "pfadd" | "xtrim");
+    if name.is_empty() || is_unchanged || writes.is_empty() {
+        return entries;
+    }
+    let is_emptied =
+        || writes.iter().rfind(|it| it.key == args[1]).is_some_and(|it| it.is_deletion);
+    let end =
+        |at: usize| if args.get(at).is_some_and(|it| is_keyword(it, "LEFT")) { 'l' } else { 'r' };
+    match name {
+        "rename" | "renamenx" | "move" => {
+            let name = name.trim_end_matches("nx");
+            emit(class, &format!("{name}_from"), args[1]);
+            let target = writes.iter().find(|it| it.key != args[1]);
+            target.into_iter().for_each(|it| emit(class, &format!("{name}_to"), &it.key));
+        }
+        "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
+            emit(class, &format!("{}push", if args.len() > 4 { end(4) } else { 'l' }), args[2]);
+            emit(class, &format!("{}pop", end(3)), args[1]);
+            if is_emptied() {
+                emit(b'g', "del", args[1]);
+            }
+        }
+        _ => {
+            let sets_expiry = matches!(command.name, "setex" | "psetex")
+                || (name.ends_with("set") && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has));
+            // Only the removal of the last element has an event before that of the deletion.
+            let removes_elements = !matches!(class, b'g' | b'$') && !name.ends_with("store");
+            for Write { key, is_deletion } in writes {
+                match name {
+                    "smove" => emit(class, if key == args[1] { "srem" } else { "sadd" }, key),
+                    _ if *is_deletion && !removes_elements => {}
+                    _ => emit(class, &name.replace('|', "-"), key),
+                }
+                match class {
+                    b'g' | b'$' if *is_deletion && (sets_expiry || name == "expire") => {
+                        emit(b'x', "expired", key);
+                    }
+                    _ if *is_deletion => emit(b'g', "del", key),
+                    b'h' if sets_expiry => emit(class, "hexpire", key),
+                    _ if sets_expiry => emit(b'g', "expire", key),
+                    _ => {}
+                }
+            }
+        }
+    }
+    entries
+}
