@@ -34,6 +34,7 @@
 //! | use the store as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
 //! | scan keys | [`Handle::keys`], [`Handle::scan`] |
 //! | store hashes | [`Handle::hash`], [`Shard::hash`] |
+//! | store collections, and wait for elements | [`Handle::list`], [`Handle::unordered_set`], [`Handle::sorted_set`], [`Handle::stream`], [`Receiver`] |
 //! | publish and subscribe, across nodes | [`Handle::publish`], [`Handle::subscribe`] |
 //! | consume the change stream | [`Handle::changes`], [`Builder::change_log`] |
 //! | monitor health and metrics | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
@@ -117,6 +118,9 @@ pub use crate::api::blocking::Blocking;
 pub use crate::api::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
 pub use crate::api::engine::Engine;
 pub use crate::api::handle::Handle;
+pub use crate::api::handle::collections::{
+    ListHandle, Receiver, SetHandle, SortedSetHandle, StreamHandle,
+};
 pub use crate::api::handle::hashes::HashHandle;
 pub use crate::api::handle::once::Once;
 pub use crate::api::health::{ClusterMember, Health, HealthVerdict};
@@ -141,6 +145,7 @@ pub use crate::config::{
 };
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::runtime::tasks::Stopping;
+pub use gridkv_core::calls::{End, EntryId, Scored, StreamEntry};
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::pubsub::events::EventFlags;
 pub use gridkv_core::scan::Cursor;

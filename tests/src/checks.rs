@@ -1,5 +1,8 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
+use futures_lite::future::zip;
+use gridkv::{End, EntryId, Error, Handle};
+
 use crate::client::{Client, encode_line, numbered_keys, variadic};
 use crate::{assert_contains, wait_for};
 
@@ -82,6 +85,7 @@ const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => 
     RPUSH l a b c => l:rpush; LMPOP 1 l RIGHT => l:rpop; BLPOP l 0 => l:lpop;
     RPOPLPUSH l {l}2 => {l}2:lpush l:rpop l:del; SADD s a => s:sadd; SADD s a =>;
     ZADD z 1 INCR => z:zadd; ZADD z INCR 1 m => z:zincr; ZUNIONSTORE z 1 {z}none => z:del;
+    SET e v => e:set; EXPIRE e -1 => e:expired;
     HSET h f 1 => h:hset; HINCRBY h f 1 => h:hincrby; HDEL h f => h:hdel h:del;
     XGROUP CREATE x g 0 MKSTREAM => x:xgroup-create; EVAL redis.call('del','s')error() 1 s =>;
     EVAL redis.call('spop','s') 1 s => s:spop s:del; MULTI =>; APPEND k a =>; EXEC => k:append;
@@ -89,14 +93,15 @@ const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => 
 
 /// Checks the keyspace events of commands in two databases. The store must be empty.
 pub fn check_events(client: &mut Client, subscriber: &mut Client) {
+    check_replies(
+        subscriber,
+        "CONFIG SET notify-keyspace-events z$; CONFIG GET notify* => notify-keyspace-events $z",
+    );
     subscriber.cmd("HELLO 3");
     subscriber.cmd("PSUBSCRIBE __key*");
     client.cmd_ok("SET unreported v");
     subscriber.assert_error("CONFIG SET notify-keyspace-events Km", "ERR CONFIG SET failed");
-    check_replies(
-        subscriber,
-        "CONFIG SET notify-keyspace-events KA; CONFIG GET notify* => notify-keyspace-events AK",
-    );
+    subscriber.cmd_ok("CONFIG SET notify-keyspace-events KA");
     for database in [0, 11] {
         client.cmd_ok(&format!("SELECT {database}"));
         for (request, events) in EVENTS.split(';').filter_map(|it| it.split_once("=>")) {
@@ -111,4 +116,44 @@ pub fn check_events(client: &mut Client, subscriber: &mut Client) {
     check_replies(client, "SET k v; MOVE k 1 => 1");
     assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:move_from k");
     assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@1__:move_to k");
+}
+
+/// Checks the embedded API for collections. Writes through `one` are read through `other`.
+pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), Error> {
+    let bytes = |text: &str| text.as_bytes().to_vec();
+    let (list, mut receiver) = (one.list("list"), other.list("list").receiver(End::Back));
+    assert_eq!(list.pop(End::Front).await?, None);
+    // The first element needs a page.
+    let long = "v".repeat(5_000);
+    assert_eq!((list.push(End::Back, &*long).await?, list.push(End::Front, "a").await?), (1, 2));
+    assert_eq!(other.list("list").range(1..9).await?, [bytes(&long)]);
+    assert_eq!((list.pop(End::Front).await?, list.count().await?), (Some(bytes("a")), 1));
+    assert_eq!(one.unordered_set("list").insert("a").await, Err(Error::WrongType));
+    assert_eq!(receiver.recv().await?, bytes(&long));
+    assert_eq!(zip(receiver.recv(), list.push(End::Back, "b")).await, (Ok(bytes("b")), Ok(1)));
+
+    let set = one.keyspace("space")?.unordered_set("set").await?;
+    assert!(set.insert("a").await? && !set.insert("a").await? && set.contains("a").await?);
+    assert_eq!(set.scan(0, u64::MAX).await?, (vec![bytes("a")], 0));
+    assert!(other.unordered_set("set").count().await? == 0 && set.remove("a").await?);
+
+    let sorted = one.sorted_set("sorted");
+    assert!(sorted.insert("a", 0.1).await? && sorted.insert("b", f64::INFINITY).await?);
+    assert_eq!(sorted.increment("a", 0.2).await, Ok(0.1 + 0.2));
+    let not_a_number = sorted.increment("b", f64::NEG_INFINITY).await;
+    assert!(matches!(not_a_number, Err(Error::InvalidArgument(_))));
+    assert_eq!(sorted.rank_and_score("b").await?, Some((1, f64::INFINITY)));
+    assert_eq!(sorted.range_by_score(0.0..=1.0, 9).await?, sorted.range(0..1).await?);
+    assert_eq!(sorted.receiver(End::Back).recv().await?, (bytes("b"), f64::INFINITY));
+    assert!(sorted.remove("a").await? && sorted.pop(End::Front).await?.is_none());
+
+    let (stream, reader) = (one.stream("stream"), other.stream("stream"));
+    assert!(matches!(stream.add([("", ""); 0]).await, Err(Error::InvalidArgument(_))));
+    let first = stream.add([("f", "1")]).await?;
+    let (entries, second) = zip(reader.wait(first, 9), stream.add([("g", "2")])).await;
+    let entry = entries?.remove(0);
+    assert_eq!((entry.id, &entry.fields[..]), (second?, &[(bytes("g"), bytes("2"))][..]));
+    assert_eq!((stream.trim(1).await?, stream.count().await?), (1, 1));
+    assert_eq!(reader.read(EntryId::default(), 9).await?, [entry]);
+    one.delete("stream").await.map(drop)
 }

@@ -58,7 +58,7 @@ pub enum Error {
         /// The size of the transaction's log records in that shard, in bytes.
         bytes: usize,
     },
-    /// A call would copy too many fields of a large hash at once. Not applied.
+    /// A call would copy too many fields or elements of a collection at once. Not applied.
     #[error("the fields need more than the {max_bytes} bytes allowed: read them in parts")]
     SelectionTooLarge {
         /// The limit in bytes.
@@ -67,10 +67,13 @@ pub enum Error {
     /// A script, or a transaction with a script, ran out of time within a command. Not applied.
     #[error("the command exceeded the time limit of its script or transaction")]
     TimeLimit,
+    /// An argument of a call on a collection is invalid. Not applied.
+    #[error("{0}")]
+    InvalidArgument(&'static str),
     /// The value is not a 64-bit decimal integer. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
-    /// A string operation was used on a hash, or a hash operation on a string. Not applied.
+    /// The operation is for another type than the key holds. Not applied.
     #[error("the key holds another type of value")]
     WrongType,
     /// An exactly-once call (`Handle::once`) was rejected. Not applied.
@@ -247,6 +250,7 @@ impl Error {
             | Self::ValueTooLarge { .. }
             | Self::TransactionOutOfMemory { .. }
             | Self::TransactionTooLarge { .. }
+            | Self::InvalidArgument(_)
             | Self::NotAnInteger
             | Self::WrongType
             | Self::Once(_)

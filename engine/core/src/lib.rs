@@ -41,6 +41,7 @@ pub mod affinity;
 pub mod aof;
 #[cfg(feature = "commands")]
 pub mod blocking;
+pub mod calls;
 pub mod clock;
 pub mod collections;
 pub mod commands;
@@ -71,7 +72,6 @@ pub mod shards;
 pub mod simple_batch;
 mod time_limit;
 pub mod transaction;
-#[cfg(feature = "commands")]
 mod types;
 pub mod views;
 pub mod wait;

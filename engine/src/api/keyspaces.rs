@@ -315,7 +315,7 @@ fn fallback_catalog(fallback: &Mutex<Option<String>>) -> Result<Catalog, Error> 
 /// [`Error::Keyspace`].
 #[derive(Clone, Debug)]
 pub struct Keyspace {
-    handle: Handle,
+    pub(super) handle: Handle,
     name: Arc<str>,
     database: Option<Database>,
 }
@@ -347,7 +347,7 @@ impl Keyspace {
     }
 
     /// Returns the full key, creating the keyspace if necessary.
-    async fn resolve_or_create(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
+    pub(super) async fn resolve_or_create(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
         Ok([&self.prefix().await?[..], key].concat())
     }
 
@@ -414,6 +414,12 @@ impl Keyspace {
         change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
         self.handle.update_with(self.resolve_or_create(key.as_ref()).await?, change).await
+    }
+
+    /// Returns a handle to the hash at `key`. It is valid until the keyspace is dropped. Creates the
+    /// keyspace if necessary.
+    pub async fn hash(&self, key: impl AsRef<[u8]>) -> Result<crate::HashHandle, Error> {
+        Ok(self.handle.hash(self.resolve_or_create(key.as_ref()).await?))
     }
 
     /// Scans the keys that start with `prefix`, with their values. See

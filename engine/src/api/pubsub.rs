@@ -75,6 +75,10 @@ impl Listener for Inbox {
         }
         let message = Message { channel: channel.to_vec(), payload: payload.to_vec() };
         let mut queue = self.queue();
+        // One unread change of a key stands for all later ones.
+        if *kind == TopicKind::Key && !queue.messages.is_empty() {
+            return;
+        }
         queue.has_overflowed |= queue.bytes > self.bytes_max;
         if !queue.has_overflowed {
             queue.bytes += message.memory_bytes();
@@ -177,7 +181,7 @@ impl Handle {
     }
 
     /// Registers a subscription and waits until it is confirmed.
-    async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
+    pub(super) async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
         check_name(&topic.name)?;
         let bytes_max = self.node().config.output_limit;
         let inbox = Arc::new(Inbox { topic, bytes_max, queue: Mutex::default() });
@@ -245,8 +249,11 @@ impl Subscription {
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Message>> {
         loop {
             // Check before reading, so that no message before the end of the stream is missed.
-            let is_finished =
-                self.handle.node().ports.iter().all(Port::is_stopped) || self.is_cut_off();
+            let (node, Topic { kind, name }) = (self.handle.node(), &self.inbox.topic);
+            let owner = || &node.ports[node.layout.core_of(self.handle.token_of(name))];
+            let is_finished = node.ports.iter().all(Port::is_stopped)
+                || (*kind == TopicKind::Key && owner().is_stopped())
+                || self.is_cut_off();
             self.inbox.queue().waker = Some(context.waker().clone());
             let message = self.try_next();
             if message.is_some() || is_finished {

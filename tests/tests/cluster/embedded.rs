@@ -11,6 +11,7 @@ use gridkv::{
     BatchResult, Blocking, Builder, Change, Condition, Consistency, Engine, Error, Expiry, Handle,
     SetOptions, SetOutcome,
 };
+use gridkv_tests::checks::check_collection_calls;
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::with;
 use gridkv_tests::wait_for;
@@ -257,4 +258,15 @@ fn transactions_are_atomic_from_any_node() {
         run(&one);
     });
     assert_eq!(stores[0].get("{t}b"), Ok(Some("100".into())));
+}
+
+/// One node runs each write itself, and the other forwards it as a command.
+#[test]
+fn collection_calls_work_through_either_node() {
+    let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
+    let first = open(&root.path().join("1"), seed, None);
+    let second = open(&root.path().join("2"), free_address(), Some(seed));
+    let [store, _] = serving_stores([&first, &second]);
+    store.wait(check_collection_calls(&first.handle(), &second.handle())).unwrap();
+    store.wait(check_collection_calls(&second.handle(), &first.handle())).unwrap();
 }

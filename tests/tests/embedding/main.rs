@@ -3,6 +3,7 @@
 mod caching;
 mod changes;
 mod closures;
+mod collections;
 mod cores;
 mod embedded;
 mod hashes;

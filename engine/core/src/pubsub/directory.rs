@@ -283,7 +283,7 @@ impl Directory {
     ) -> (Ticket, bool) {
         self.waiters().join(waiter, keys, interest, |key| {
             self.update_local(&Topic { kind: TopicKind::Key, name: key.to_vec() }, |it| {
-                it.count = 1;
+                it.count += 1;
             });
         })
     }
@@ -292,9 +292,18 @@ impl Directory {
     pub fn unwatch_unused_keys(&self) -> usize {
         let mut waiters = self.waiters();
         for name in waiters.take_unused() {
-            self.update_local(&Topic { kind: TopicKind::Key, name }, |it| it.count = 0);
+            self.update_local(&Topic { kind: TopicKind::Key, name }, |it| it.count -= 1);
         }
         waiters.key_count()
+    }
+
+    /// Tells all embedded API listeners that wait for a key that it may have changed.
+    pub(super) fn wake_key_listeners(&self) {
+        let table = self.read();
+        let audiences = table.topics[TopicKind::Key as usize].values();
+        let listeners: Vec<_> = audiences.flat_map(|it| it.listeners.clone()).collect();
+        drop(table);
+        listeners.iter().for_each(|listener| listener.on_message(&[], &[]));
     }
 
     /// Returns true if any client needs to know about changed keys.

@@ -348,6 +348,8 @@ impl Router {
         channel: &[u8],
         payload: &[u8],
     ) -> usize {
+        // The events of earlier commands come first.
+        self.send_events();
         let audience = self.send_local(publisher, kind, channel, payload);
         let entry = Entry::Message { kind, channel, payload };
         if !audience.is_joining {
@@ -388,7 +390,6 @@ impl Router {
 
     /// Sends the messages of a transaction.
     pub fn publish_all(&mut self, publisher: &mut Publisher, entries: &[u8]) {
-        self.send_events();
         for (kind, channel, payload) in messages(entries) {
             self.publish(publisher, kind, channel, payload);
         }
@@ -441,6 +442,9 @@ impl Router {
     pub fn wake_waiters(&mut self, key: Option<&[u8]>, type_name: Option<&[u8]>) {
         let woken = self.directory().waiters().on_change(key, type_name);
         self.wake(woken);
+        if key.is_none() {
+            self.directory().wake_key_listeners();
+        }
     }
 
     /// Makes blocked clients of this node retry. These wake-ups are never dropped.

@@ -650,7 +650,10 @@ impl Shard {
 
     /// Returns true if the event loop has work to do after a write.
     pub fn needs_ticks(&self) -> bool {
-        self.has_log || self.has_change_log || self.owners.has_suspects()
+        self.has_log
+            || self.has_change_log
+            || self.owners.has_suspects()
+            || self.changed_keys.directory().is_observed()
     }
 
     /// Blocks until all writes are durable. Nothing is written afterwards.

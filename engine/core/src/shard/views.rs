@@ -36,6 +36,13 @@ impl Shard {
         self.attach_views(options)
     }
 
+    /// Makes sure that changes wake those who wait for keys, even if no views were opened.
+    pub fn report_changes(&mut self) {
+        if self.views.is_none() {
+            self.open_views(ViewOptions::default());
+        }
+    }
+
     fn attach_views(&mut self, options: ViewOptions) -> Reporting {
         let shared = Rc::new(RefCell::new(Views::default()));
         let observed = Rc::clone(&shared);

@@ -4,6 +4,7 @@
 //! core that owns the key. The result returns through a one-shot channel, so the future works with
 //! any executor. If the future of a write is dropped, the write may or may not take effect.
 
+pub(crate) mod collections;
 pub(crate) mod hashes;
 pub(crate) mod once;
 mod reads;

@@ -1,0 +1,64 @@
+//! Lists, sets, sorted sets and streams in the embedded API.
+
+use std::pin::{Pin, pin};
+
+use futures_lite::future::{block_on, poll_once};
+use gridkv::{Blocking, End, Engine, Error};
+use gridkv_tests::checks::check_collection_calls;
+use gridkv_tests::node::{Node, with};
+use gridkv_tests::wait_for;
+
+#[test]
+fn collection_calls_work_on_every_shape() {
+    for node in Node::of_each_shape() {
+        block_on(check_collection_calls(&node.handle(), &node.handle())).unwrap();
+    }
+}
+
+#[test]
+fn cancelled_recv_loses_no_element() {
+    let node = Node::on_one_core();
+    let (mut client, handle) = (node.connect(), node.handle());
+    let mut receiver = handle.list("jobs").receiver(End::Front);
+    client.cmd("RPUSH jobs a b c");
+    for remaining in ["2", "1"] {
+        // The core is occupied until the future has been dropped.
+        let (release, gate) = std::sync::mpsc::channel::<()>();
+        assert!(block_on(poll_once(handle.run_on("jobs", move |_| gate.recv()))).is_none());
+        assert_eq!(block_on(poll_once(receiver.recv())), None);
+        drop(release);
+        wait_for("the pop has run", || client.cmd_text("LLEN jobs") == remaining);
+        if remaining == "2" {
+            assert_eq!(block_on(receiver.recv()).unwrap(), b"a");
+        }
+    }
+    assert_eq!(block_on(receiver.close()), Ok(Some(b"b".to_vec())));
+    assert_eq!(client.cmd_text("LRANGE jobs 0 -1"), "c");
+}
+
+/// Polls `recv` until it waits for a change. Each of its steps ends within two calls of the only core.
+fn settle(store: &Blocking, mut recv: Pin<&mut impl Future>) {
+    for _ in 0..20 {
+        assert!(block_on(poll_once(&mut recv)).is_none());
+        store.stats().unwrap();
+    }
+}
+
+/// Without shared reads or a server, nothing else observes the changes of the store.
+#[test]
+fn receiver_wakes_for_a_push_and_shutdown() {
+    let engine =
+        with(Engine::builder().cores(1).storage("memory"), "shared_reads", "off").open().unwrap();
+    let store = engine.handle().blocking().with_timeout(std::time::Duration::from_secs(60));
+    let jobs = engine.handle().list("jobs");
+    let (mut receiver, mut cancelled) = (jobs.receiver(End::Front), jobs.receiver(End::Front));
+    settle(&store, pin!(cancelled.recv()));
+    let mut recv = pin!(receiver.recv());
+    settle(&store, recv.as_mut());
+    store.wait(jobs.push(End::Back, "a")).unwrap();
+    assert_eq!(store.wait(recv).unwrap(), b"a");
+    let mut recv = pin!(cancelled.recv());
+    settle(&store, recv.as_mut());
+    engine.shutdown().unwrap();
+    assert_eq!(store.wait(recv), Err(Error::Closed));
+}
