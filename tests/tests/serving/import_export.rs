@@ -228,6 +228,25 @@ fn oversized_values_are_named_and_skipped() {
     }
 }
 
+#[test]
+fn hash_above_max_value_is_imported() {
+    let (source, (_root, path)) = (Node::on_one_core(), temp_path("dump.rdb"));
+    let mut client = source.connect();
+    client.pipeline((0..300).map(|field| format!("HSET h {field} {}", "v".repeat(500))));
+    client.cmd("HPEXPIREAT h 4102444800000 FIELDS 1 7");
+    client.cmd("PEXPIREAT h 4102444800001");
+    client.call(&["HSET", "oversized", "a", "1", "b", &"v".repeat(200 << 10), "c", "1"]);
+    run_cli(&["export", utf8(&path), "--from", &source.address.to_string()]).assert_success();
+    let node = Node::start_with(SHAPES[1], &[("max_value", "100KiB")]);
+    let mut target = node.connect();
+    target.cmd("HSET h old 1");
+    assert_eq!(import(&node, &path).stdout, "1 keys were written; skipped: too large (1)\n");
+    for line in ["HGETALL h", "PEXPIRETIME h", "HPEXPIRETIME h FIELDS 2 7 8"] {
+        assert!(target.cmd(line) == client.cmd(line), "{line}");
+    }
+    assert_eq!(target.cmd_text("KEYS *"), "h");
+}
+
 /// An exported file can be imported again, and can be loaded by Redis if it is installed.
 #[test]
 fn exported_file_has_all_keys() {

@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::hash::Field;
 use gridkv_cluster::token::database::Database;
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
@@ -134,6 +135,42 @@ impl Pipeline {
         }
         self.written_count += 1;
         Ok(())
+    }
+
+    /// Replaces a key with a hash, in one request for each field.
+    pub(super) fn set_fields<'f>(
+        &mut self,
+        key: &[u8],
+        mut fields: impl Iterator<Item = Field<'f>>,
+        expires_at: Option<u64>,
+    ) -> Result<(), String> {
+        self.flush_batch()?;
+        let (written_count, oversized_count) = (self.written_count, self.oversized_keys.len());
+        // A retry can reorder the requests of one batch.
+        self.send_alone(&[b"DEL", key])?;
+        let result = fields.try_for_each(|Field { name, value, expires_at }| {
+            match expires_at.map(|at| at.as_millis().to_string()) {
+                Some(at) => self.enqueue(
+                    &[b"HSETEX", key, b"PXAT", at.as_bytes(), b"FIELDS", b"1", name, value],
+                    key,
+                ),
+                None => self.enqueue(&[b"HSET", key, name, value], key),
+            }
+        });
+        let result = result.and_then(|()| self.flush_batch());
+        let is_complete = self.oversized_keys.len() == oversized_count;
+        let result = result.and_then(|()| match expires_at {
+            _ if !is_complete => self.send_alone(&[b"DEL", key]),
+            Some(at) => self.send_alone(&[b"PEXPIREAT", key, at.to_string().as_bytes()]),
+            None => Ok(()),
+        });
+        self.oversized_keys.truncate(oversized_count + 1);
+        self.written_count = written_count + u64::from(is_complete && result.is_ok());
+        result.map_err(|it| format!("{it}; {} is incomplete", key.escape_ascii()))
+    }
+
+    fn send_alone(&mut self, arguments: &[&[u8]]) -> Result<(), String> {
+        self.enqueue(arguments, arguments[1]).and_then(|()| self.flush_batch())
     }
 
     /// Returns the number of keys that the node has evicted since it started, or 0 without

@@ -215,12 +215,16 @@ impl Importer {
             Ok(_) if key.len() > key_bytes_max => {
                 self.skip_key(&key, "too large", &format!("the key exceeds {key_bytes_max} bytes"));
             }
-            Ok(Value::String(value) | Value::Hash(value))
-                if value.len() > self.target.value_bytes_max =>
-            {
+            Ok(Value::String(value)) if value.len() > self.target.value_bytes_max => {
                 self.skip_key(&key, "too large", TOO_LARGE);
             }
             Ok(Value::String(value)) => self.target.set(&key, &value, expires_at)?,
+            // `RESTORE` limits the size of a hash and the number of its fields.
+            Ok(Value::Hash(hash))
+                if hash.len() > PART_BYTES_MAX.min(self.target.value_bytes_max / 8) =>
+            {
+                self.target.set_fields(&key, Fields::new(&hash).live(self.now), expires_at)?;
+            }
             Ok(hash @ Value::Hash(_)) => {
                 self.target.restore(&key, &dump(&hash, self.now), expires_at)?;
             }
