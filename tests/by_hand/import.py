@@ -69,6 +69,7 @@ OTHER_TYPES = """
     (SADD set value number|SPOP set 1|SMOVE set set value|ZINCRBY zset number value|ZUNIONSTORE zset 2 zset set)
     XADD stream [MAXLEN ~ 0 LIMIT 500|MAXLEN 3] * field value
     (XGROUP CREATE stream g 0 MKSTREAM|XREADGROUP GROUP g c STREAMS stream >|XGROUP CREATECONSUMER stream g d)
+    (XREADGROUP GROUP g e NOACK STREAMS stream >|XAUTOCLAIM stream g f 0 0 [COUNT 1] [JUSTID])
     VADD key VALUES 2 1 2 value
 """
 READS = {"list": "LRANGE key 0 -1", "set": "SMEMBERS key", "zset": "ZRANGE key 0 -1 WITHSCORES", "stream": "XINFO STREAM key FULL COUNT 0"}
@@ -226,7 +227,8 @@ def check_server(options, rng, has_preamble):
         place, port = stack.enter_context(tempfile.TemporaryDirectory()), options.port or free_port()
         settings = ["--save", "", "--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--aof-timestamp-enabled", "yes"]
         settings += ["--aof-use-rdb-preamble", "yes" if has_preamble else "no"]
-        server = Server(stack, [options.server, "--port", str(port), "--dir", place, *settings], port)
+        command = [options.server, "--port", str(port), "--dir", place, *settings]
+        server = Server(stack, command, port)
         # The second half of the workload uses only half of the keys, so that the others come from the base file alone.
         key_count = max(options.commands // 20, 2)
         run_workload(server, rng, options.commands // 2, key_count)
@@ -241,8 +243,13 @@ def check_server(options, rng, has_preamble):
         shutil.copytree(f"{place}/appendonlydir", f"{place}/copy/appendonlydir")
         expected = server.contents()
         server.kill()
-        paths = [f"{place}/dump.rdb", f"{place}/copy/appendonlydir"]
-        return [problem for path in paths for problem in check_import(options.gridkv, path, expected, port)]
+        # The server does not log a consumer that a read or claim creates without delivering to it, so its own replay
+        # is the reference for the streams of the log.
+        server = Server(stack, command, port)
+        streams = {name: it for name, it in server.contents().items() if it[0] == "stream"}
+        server.kill()
+        paths = {f"{place}/dump.rdb": expected, f"{place}/copy/appendonlydir": expected | streams}
+        return [problem for path, keys in paths.items() for problem in check_import(options.gridkv, path, keys, port)]
 
 
 def main():
