@@ -291,25 +291,24 @@ impl Table {
 
     /// Replaces a record with another of the same key, and returns the updated reference.
     pub(crate) fn overwrite(&mut self, slot_ref: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
-        let previous = Totals::for_item(slot_ref.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
-        let segment = self.directory.segment_mut(slot_ref.segment());
-        let slot = segment.overwrite(slot_ref.location(), mutation, &mut self.items.heap);
-        let was_value = previous.tombstone_count == 0;
-        // A large item that is reallocated may keep its number, so compare the sizes as well.
-        let is_same_cell =
-            slot == slot_ref.slot && previous.item_bytes == self.items.heap.bytes_of(slot) as u64;
-        if let Some(value) = mutation.value
-            && was_value
-            && is_same_cell
-            && !slot.has_expiry()
+        let (segment, heap) =
+            (self.directory.segment_mut(slot_ref.segment()), &mut self.items.heap);
+        let item = heap.item(slot_ref.slot);
+        if let (Some(value), None) = (mutation.value, mutation.expires_at)
+            && !item.is_tombstone()
+            && !slot_ref.slot.has_expiry()
         {
-            // Fast path: of all totals, only the payload size changes.
-            let payload_bytes = (mutation.key.len() + value.len()) as u64;
-            self.totals.payload_bytes += payload_bytes;
-            self.totals.payload_bytes -= previous.payload_bytes;
-            return slot_ref;
+            // Fast path: of all totals, only the sizes change.
+            self.totals.payload_bytes += (mutation.key.len() + value.len()) as u64;
+            self.totals.payload_bytes -= item.payload_bytes();
+            self.totals.item_bytes -= heap.bytes_of(slot_ref.slot) as u64;
+            let slot = segment.overwrite(slot_ref.location(), mutation, heap);
+            self.totals.item_bytes += heap.bytes_of(slot) as u64;
+            return SlotRef { slot, ..slot_ref };
         }
+        let previous = Totals::for_item(slot_ref.slot, heap);
+        let slot = segment.overwrite(slot_ref.location(), mutation, heap);
         self.totals.subtract(previous);
         self.totals.add(Totals::for_item(slot, &self.items.heap));
         SlotRef { slot, ..slot_ref }

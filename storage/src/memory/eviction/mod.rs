@@ -40,6 +40,8 @@ const SAMPLE_LEN: usize = 8;
 /// Maximum number of buckets examined per sample. Buckets may be empty or hold only records that
 /// the policy exempts.
 const SAMPLE_BUCKETS_MAX: usize = 16;
+/// Maximum number of further buckets if most records are hidden.
+const EXTRA_BUCKETS_MAX: u64 = 4_096;
 /// Number of slots searched linearly when random sampling finds no key.
 const SEARCH_SLOTS: usize = 4_096;
 /// The window covers at least one in this many keys.
@@ -210,7 +212,9 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
-        let count_max = EVICTIONS_PER_CALL.max(protected.len());
+        let count_max = EVICTIONS_PER_CALL
+            .max(protected.len())
+            .div_ceil(1 + self.extra_bucket_count() / SAMPLE_BUCKETS_MAX);
         let mut count = 0;
         // Do not evict while cleared tables hold memory, because freeing that memory loses no
         // records.
@@ -347,11 +351,21 @@ impl MemoryStorage {
         protected.binary_search(&token).is_err().then_some(token)
     }
 
+    /// Returns the number of further buckets that a sample needs because pages dilute it.
+    fn extra_bucket_count(&self) -> usize {
+        let totals = self.table.totals();
+        if self.is_cache || totals.hidden_count == 0 {
+            return 0;
+        }
+        let key_count = (totals.key_count - totals.hidden_count).max(1);
+        (2 * totals.hidden_count / key_count).min(EXTRA_BUCKETS_MAX) as usize
+    }
+
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
     fn sample_victim(&mut self, protected: &[Token], now: WallTime) -> Option<SlotRef> {
         let mut lowest: Option<(Rank, SlotRef)> = None;
         let mut sampled = 0;
-        for _ in 0..SAMPLE_BUCKETS_MAX {
+        for _ in 0..SAMPLE_BUCKETS_MAX + self.extra_bucket_count() {
             for slot in self.table.sample_bucket(&mut self.rng) {
                 let item = self.table.item(slot);
                 let Some(token) = self.evictable_token(item, protected) else { continue };

@@ -195,3 +195,22 @@ fn physical_memory_stays_near_the_limit() {
         }
     }
 }
+
+#[test]
+fn lru_keeps_new_keys_among_many_pages() {
+    let mut cache = Cache::new(1 << 30, Eviction::Lru);
+    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
+    for number in 0..20_000_u32 {
+        let key = gridkv_cluster::token::hidden::key(
+            token_of(&[number as u8]).slot(),
+            &number.to_le_bytes(),
+        );
+        cache
+            .store
+            .apply(token_of(&key), &Mutation::new(&key, Some(b"page"), version), cache.now)
+            .unwrap();
+    }
+    cache.fill(0..100, 10);
+    (0..30).for_each(|_| while !cache.store.evict(&[], cache.now) {});
+    assert_eq!((80..100).filter(|number| cache.read(*number)).count(), 20);
+}
