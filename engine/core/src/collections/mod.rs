@@ -234,6 +234,24 @@ impl Collection<'_> {
         if needs_refill && self.uses_ends(tree) { self.refill(end) } else { Ok(()) }
     }
 
+    /// Passes the value at `rank` to `visit`, and removes the entry. The rank must exist.
+    #[inline]
+    pub fn take_at<E: From<Error>>(
+        &mut self,
+        tree: usize,
+        rank: u64,
+        visit: impl FnOnce(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.seek_rank(tree, rank)?;
+        visit(self.field(self.position(), |it| it.value)?)?;
+        if self.pager.path[0].0 >= HEAD && self.len(tree) > 1 {
+            self.remove_entries(1)?;
+        } else {
+            self.remove_range(tree, rank..rank + 1)?;
+        }
+        Ok(())
+    }
+
     /// Calls `visitor` with the key and value at each of these ranks until it returns false.
     pub fn visit(
         &mut self,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{try_visit, window};
+use super::{span, try_visit, window};
 use crate::collections::{Collection, Direction};
 use crate::error::{Error, Result};
 
@@ -42,6 +42,9 @@ impl List<'_, '_> {
         visit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let indexes = window(0..self.len(), end, 0, count);
+        if span(&indexes) == 1 {
+            return self.0.take_at(ELEMENTS, indexes.start, visit);
+        }
         self.for_each(indexes.clone(), end, visit)?;
         Ok(self.remove(indexes)?)
     }
