@@ -176,6 +176,7 @@ def repeats_option(words):
     return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
 
 
+IS_DEBUG_BUILD = any("/debug/" in argument for argument in sys.argv[1:2])
 # The intended differences: each reason, with a predicate that recognizes it.
 KNOWN = {
     "Both reject the arguments, but report different mistakes or use different wording.": (
@@ -193,8 +194,9 @@ KNOWN = {
         lambda it: re.search("CROSSSLOT|their slot|same slot", str(it.ours))
         and any(words[0] == "MOVE" or "DB" in words for words in (it.before if it.words == ["EXEC"] else [it.words]))
     ),
-    "A debug build on a busy machine can reach GridKV's time limits with a large collection.": (
-        lambda it: type(it.ours) is Error
+    "A debug build can reach GridKV's time limits with a large collection.": (
+        lambda it: IS_DEBUG_BUILD
+        and type(it.ours) is Error
         and re.search("time limit|ms of CPU time|takes too long|too many keys", it.ours)
         and max(len(it.before), *map(len, [*it.before, it.words])) > 100
     ),
