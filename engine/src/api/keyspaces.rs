@@ -416,12 +416,6 @@ impl Keyspace {
         self.handle.update_with(self.resolve_or_create(key.as_ref()).await?, change).await
     }
 
-    /// Returns a handle to the hash at `key`. It is valid until the keyspace is dropped. Creates the
-    /// keyspace if necessary.
-    pub async fn hash(&self, key: impl AsRef<[u8]>) -> Result<crate::HashHandle, Error> {
-        Ok(self.handle.hash(self.resolve_or_create(key.as_ref()).await?))
-    }
-
     /// Scans the keys that start with `prefix`, with their values. See
     /// [`Keys::entries`](crate::Keys::entries).
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {

@@ -6,6 +6,7 @@ use gridkv_core::job::Access;
 use gridkv_core::shard::{FieldMap, Shard};
 
 use super::{Handle, KeyRequest};
+use crate::api::keyspaces::Keyspace;
 
 /// The hash stored at one key. See [`Handle::hash`].
 ///
@@ -44,6 +45,14 @@ impl Handle {
     #[must_use]
     pub fn hash(&self, key: impl Into<Vec<u8>>) -> HashHandle {
         HashHandle { handle: self.clone(), key: key.into() }
+    }
+}
+
+impl Keyspace {
+    /// Returns a handle to the hash at `key`. It is valid until the keyspace is dropped. Creates the
+    /// keyspace if necessary.
+    pub async fn hash(&self, key: impl AsRef<[u8]>) -> Result<HashHandle, Error> {
+        Ok(self.handle.hash(self.resolve_or_create(key.as_ref()).await?))
     }
 }
 

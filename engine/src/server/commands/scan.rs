@@ -5,6 +5,7 @@
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::token::database::{Database, name_of};
 use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::{ShardRange, Token};
@@ -251,7 +252,7 @@ pub(super) async fn flush_all(call: TaskCall) -> Result {
 /// key during a flush. The scope does not apply.
 pub(super) async fn flush_database(mut call: TaskCall) -> Result {
     check_flush_mode(&call)?;
-    call.handle = call.handle.with_consistency(crate::Consistency::Quorum);
+    call.handle = call.handle.with_consistency(Level::Quorum);
     let (handle, mut slots) = (&call.handle, slots(&call, None));
     if slots.is_none() && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
