@@ -91,8 +91,7 @@ FORMS = f"""
     MSETEX (1|2 key value) key value [NX|XX] [{EXPIRY}|KEEPTTL]
     (MGET|DEL|UNLINK|EXISTS|TOUCH) key [key] [key]
     (RENAME|RENAMENX) key key
-    COPY key key [DB 0|DB 1] [REPLACE]
-    MOVE key (0|1|16)
+    COPY key key [DB 0] [REPLACE]
     LCS key key [LEN|IDX] [MINMATCHLEN index] [WITHMATCHLEN]
     (EXPIRE|PEXPIRE) key ttl [NX|XX] [GT|LT]
     (EXPIREAT key at|PEXPIREAT key ms) [NX|XX] [GT|LT]
@@ -509,6 +508,8 @@ def main():
     parser.add_argument("--storage", default="memory")
     parser.add_argument("--database", type=int, default=0)
     options = parser.parse_args()
+    if options.database:
+        FORMS.extend(["MOVE key (0|1|16)", "COPY key key DB 1 [REPLACE]"])
     counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with contextlib.ExitStack() as stack:
