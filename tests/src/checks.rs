@@ -95,7 +95,8 @@ const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => 
 pub fn check_events(client: &mut Client, subscriber: &mut Client) {
     check_replies(
         subscriber,
-        "CONFIG SET notify-keyspace-events z$; CONFIG GET notify* => notify-keyspace-events $z",
+        "CONFIG SET notify-keyspace-events KA; CONFIG GET notify* => notify-keyspace-events AK;
+         CONFIG SET notify-keyspace-events z$; CONFIG GET notify* => notify-keyspace-events $z",
     );
     subscriber.cmd("HELLO 3");
     subscriber.cmd("PSUBSCRIBE __key*");

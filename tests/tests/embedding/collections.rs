@@ -40,7 +40,7 @@ fn cancelled_recv_loses_no_element() {
 fn settle(store: &Blocking, mut recv: Pin<&mut impl Future>) {
     for _ in 0..20 {
         assert!(block_on(poll_once(&mut recv)).is_none());
-        store.stats().unwrap();
+        store.stats().expect("the engine is open");
     }
 }
 

@@ -51,8 +51,10 @@ impl FromStr for EventFlags {
 
 impl fmt::Display for EventFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let letters = if self.0 & ALL_CLASSES == ALL_CLASSES { b"AKE" } else { LETTERS };
-        let mut present = letters.iter().filter(|it| **it == b'A' || self.has(**it));
+        let has_all = self.0 & ALL_CLASSES == ALL_CLASSES;
+        let (classes, letters) = if has_all { ("A", &b"KE"[..]) } else { ("", LETTERS) };
+        f.write_str(classes)?;
+        let mut present = letters.iter().filter(|it| self.has(**it));
         present.try_for_each(|letter| write!(f, "{}", char::from(*letter)))
     }
 }
