@@ -166,7 +166,8 @@ fn commands_in_steps_have_events() {
     node.blocking().run_on_all(|shard| shard.set_step_work(1)).unwrap();
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     client.call(&variadic("RPUSH l", (0..3_000).map(|it| it.to_string())));
-    subscriber.cmd("PSUBSCRIBE __keyspace*");
+    subscriber.cmd("PSUBSCRIBE __keyspace*:[lm]");
+    let (mut other, keys) = (node.connect(), node.key_per_shard());
     for (step, events) in [
         ("LREM l 0 1500 => 1", "0__:l lrem"),
         ("GRIDKV ONCE id LTRIM l 500 -1", "0__:l ltrim"),
@@ -174,9 +175,18 @@ fn commands_in_steps_have_events() {
         ("MOVE m 1 => 1", "0__:m move_from, 1__:m move_to"),
         ("SELECT 1; LINDEX m 999 => 1499; LTRIM m 1 0", "1__:m ltrim, 1__:m del"),
     ] {
-        check_replies(&mut client, step);
+        // Other commands record their writes between the steps.
+        std::thread::scope(|scope| {
+            let command = scope.spawn(|| check_replies(&mut client, step));
+            while !command.is_finished() {
+                other.set_each(&keys, "v");
+            }
+        });
         for event in events.split(", ") {
-            assert_eq!(subscriber.reply_text(), format!("pmessage __keyspace* __keyspace@{event}"));
+            assert_eq!(
+                subscriber.reply_text(),
+                format!("pmessage __keyspace*:[lm] __keyspace@{event}")
+            );
         }
     }
 }
