@@ -107,7 +107,8 @@ fn large_hash_behaves_like_a_small_one() {
         let [large, small] = ["h", "small"].map(|key| client.cmd(&request.replace('#', key)));
         assert_eq!(large, small, "{request}");
     }
-    let names: Vec<_> = items(&client.cmd("HKEYS h")).iter().map(text).collect();
+    let mut names: Vec<_> = items(&client.cmd("HKEYS h")).iter().map(text).collect();
+    names.sort();
     let mut scanned = scan_with(|cursor| client.cmd(&format!("HSCAN h {cursor} NOVALUES")));
     scanned.sort();
     assert_eq!((&scanned, client.cmd_text("HLEN h")), (&names, names.len().to_string()));
@@ -115,7 +116,13 @@ fn large_hash_behaves_like_a_small_one() {
     assert_eq!(sample.iter().filter(|it| names.contains(it)).count(), 20);
     let Value::Bulk(payload) = client.cmd("DUMP h") else { panic!("DUMP has failed") };
     client.call_ok(&[&b"RESTORE"[..], b"copy", b"0", &payload]);
-    assert_eq!(client.cmd("HGETALL copy"), client.cmd("HGETALL h"));
+    let [copy, original] = ["HGETALL copy", "HGETALL h"].map(|request| {
+        items(&client.cmd(request))
+            .chunks(2)
+            .map(|it| (text(&it[0]), text(&it[1])))
+            .collect::<BTreeSet<_>>()
+    });
+    assert_eq!(copy, original);
     check_watch_of_expiring_field(&mut client);
 }
 

@@ -44,6 +44,8 @@ use crate::wait::FIRST_PAUSE_TICKET;
 const STEP_WORK: usize = 4 << 20;
 /// The least work that is charged between two pauses of a task.
 const SLICE_WORK: usize = 8 << 10;
+/// Each retry handles all arguments again, so a step is this much longer for each.
+const ARGUMENT_WORK: usize = 128;
 /// Bounds the memory of a shard's tasks, and their share of an event loop iteration.
 const RUNNING_COUNT_MAX: usize = 4;
 /// A task whose command has not been retried stops counting as running, and is later dropped.
@@ -89,6 +91,7 @@ struct Task {
     /// The records that were read, except for pages.
     versions: BTreeMap<Vec<u8>, Option<Version>>,
     flushed_at: Timestamp,
+    step_work: usize,
     /// The writes that the paused command has recorded for its keyspace events.
     recorded: RefCell<Option<Vec<Write>>>,
     output: Option<Output>,
@@ -274,9 +277,9 @@ impl Shard {
         }
         Some(result.map(|Output { part, mut reply, .. }| {
             if out.is_empty() {
-                *out = reply
+                *out = reply;
             } else {
-                out.append(&mut reply)
+                out.append(&mut reply);
             }
             part
         }))
@@ -288,6 +291,7 @@ impl Shard {
         shard.task_reads =
             Some(Box::new(TaskReads::new(Rc::clone(&exchange), may_wait, self.is_in_batch())));
         let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
+        let step_work = self.steps.step_work.saturating_add(args.len() * ARGUMENT_WORK);
         let coroutine = Coroutine::new(move || {
             let mut reply = Vec::new();
             shard.open_write_set();
@@ -307,6 +311,7 @@ impl Shard {
             exchange,
             versions: BTreeMap::new(),
             flushed_at: self.flushed_at,
+            step_work,
             recorded: RefCell::default(),
             output: None,
         })
@@ -364,8 +369,8 @@ impl Shard {
     }
 
     fn run_slices(&mut self, task: &mut Task, started_at: Duration) -> Result<()> {
-        let ends_at = started_at + Duration::from_nanos(self.steps.step_work as u64);
-        for _ in 0..self.steps.step_work.div_ceil(SLICE_WORK) {
+        let ends_at = started_at + Duration::from_nanos(task.step_work as u64);
+        for _ in 0..task.step_work.div_ceil(SLICE_WORK) {
             self.serve_reads(task)?;
             // The pause also releases the records that were pinned for earlier steps.
             self.pause();
