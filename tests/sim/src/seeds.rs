@@ -27,6 +27,8 @@ const REGRESSION_SEEDS: [(u64, &str); 6] = [
 /// Number of seeds that run every time.
 const FIXED_COUNT: u64 = 40;
 const SCHEDULE_COUNT: u64 = 500;
+/// A node with a fast clock creates a collection through another leader, just before a flush.
+const FAST_ORIGIN_SEED: u64 = 0x252;
 
 fn replay_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
@@ -98,7 +100,8 @@ fn guarantees_hold_under_all_faults() {
 
 #[test]
 fn slot_survives_adversarial_schedules() {
-    let (report, count) = run_all(crate::schedules::run, 0..SCHEDULE_COUNT);
+    let (report, count) =
+        run_all(crate::schedules::run, (0..SCHEDULE_COUNT).chain([FAST_ORIGIN_SEED]));
     crate::schedules::assert_coverage(&report, count);
 }
 

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use gridkv_cluster::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
-use gridkv_cluster::{Slot, Timestamp, Token, ValueType};
+use gridkv_cluster::{Mutation, Slot, Timestamp, Token, ValueType};
 use gridkv_storage::Record;
 
 use super::node::Link;
@@ -126,6 +126,15 @@ impl Paging {
     #[inline]
     pub(crate) fn is_flushed(record: Record<'_>, cut: Timestamp) -> bool {
         Self::of(record).is_some_and(|paging| paging.created_at <= cut)
+    }
+
+    /// If `write` is a root that was created after `time`, returns its value with that creation time.
+    pub(crate) fn backdate(write: &Mutation<'_>, time: Timestamp) -> Option<Vec<u8>> {
+        let record = Record::from_mutation(write).filter(|_| !hidden::is_hidden(write.key))?;
+        let paging = Self::of(record).filter(|it| it.created_at > time)?;
+        let mut value = record.value.to_vec();
+        value[1..=Self::BYTES].copy_from_slice(&Self { created_at: time, ..paging }.encode());
+        Some(value)
     }
 
     #[inline]

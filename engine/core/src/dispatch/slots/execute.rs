@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::SlotDriver;
 use super::outbox::Address;
 use crate::account::WorkBudget;
+use crate::collections::root::Paging;
 use crate::commands::events;
 use crate::commands::failure::Failure;
 use crate::commands::table::resolve;
@@ -256,6 +257,9 @@ fn run_conditional<'r>(
         });
     }
     for write in writes.iter() {
+        // The origin's clock may be ahead. A flush that removes the pages must also cover their root.
+        let root = Paging::backdate(&write, shard.batch.version.timestamp);
+        let write = Mutation { value: root.as_deref().or(write.value), ..write };
         shard.write_in_batch(shard.key(write.key).token, write)?;
     }
     Ok(CommandOutcome::Reply(&[]))
