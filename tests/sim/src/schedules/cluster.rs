@@ -334,18 +334,20 @@ impl Cluster {
     }
 
     /// Adds consumers until some stay blocked although they have had time to recheck.
+    /// Then pushes one more element.
     pub(super) fn drain_queue(&mut self) {
         for _ in 0..50 {
             let count = self.workload.queue.consumer_count();
             self.run_until(self.now + Duration::from_secs(3), |_| false);
+            let node = usize::from(self.topology().members[0].node().0) - 1;
             if count > 0
                 && count == self.workload.queue.consumer_count()
                 && self.has_member_with_consumers()
             {
-                return;
+                self.drive(node, |core, _, it| it.queue.push_silently(core));
+                return self.run_until(self.now + Duration::from_secs(5), |_| false);
             }
             if !self.has_member_with_consumers() {
-                let node = usize::from(self.topology().members[0].node().0) - 1;
                 self.drive(node, |_, now, it| {
                     (0..100).for_each(|_| it.queue.start_consumer(now, node))
                 });

@@ -33,6 +33,7 @@ struct Node {
     consumers: BTreeMap<u64, (BlockingCommand, Option<Ticket>)>,
     recheck_at: Instant,
     has_input: bool,
+    in_flight_count: usize,
 }
 
 impl Node {
@@ -57,8 +58,10 @@ pub(super) struct Queue {
     acknowledged: BTreeSet<u64>,
     rejected: BTreeSet<u64>,
     delivered: BTreeSet<u64>,
-    /// The consumers that were told `UNKNOWN`, or whose node crashed. Each may have lost one element.
+    /// The consumers that were told `UNKNOWN`, or whose node crashed during a pop.
+    /// Each may have lost one element.
     doubtful_count: usize,
+    silent: Option<u64>,
 }
 
 impl Queue {
@@ -66,7 +69,7 @@ impl Queue {
         let mut rng = stream(seed, "queue");
         let (nodes, acknowledged, rejected, delivered) = Default::default();
         Self {
-            push_percent: rng.u8(45..70),
+            push_percent: rng.u8(25..65),
             rng,
             nodes,
             last_tag: TAGS.start,
@@ -74,6 +77,7 @@ impl Queue {
             rejected,
             delivered,
             doubtful_count: 0,
+            silent: None,
         }
     }
 
@@ -82,6 +86,16 @@ impl Queue {
         if self.rng.u8(..100) >= self.push_percent {
             return self.start_consumer(now, node);
         }
+        self.push(core);
+    }
+
+    /// Pushes an element whose notifications are all lost.
+    pub(super) fn push_silently(&mut self, core: &mut Core) {
+        self.push(core);
+        self.silent = Some(self.last_tag);
+    }
+
+    fn push(&mut self, core: &mut Core) {
         self.last_tag += 1;
         let element = format!("{:ELEMENT_BYTES$}", self.last_tag);
         assert!(core.request(
@@ -128,6 +142,7 @@ impl Queue {
         {
             match action {
                 Action::Send(request) => {
+                    node.in_flight_count += 1;
                     let args = slot_transaction::encode(&request, KEYS[0], &User::new(""), None);
                     assert!(core.request(
                         tag,
@@ -151,11 +166,15 @@ impl Queue {
                     KEYS,
                     &Interest::List,
                 ),
-                Action::Empty => node.directory.waiters().on_empty(*ticket, KEYS, &Interest::List),
+                Action::Empty => {
+                    node.in_flight_count -= 1;
+                    node.directory.waiters().on_empty(*ticket, KEYS, &Interest::List);
+                }
                 Action::Reply(reply) => {
                     let woken =
                         ticket.map(|it| node.directory.waiters().leave(it, KEYS, &Interest::List));
                     node.consumers.remove(&tag);
+                    node.in_flight_count -= 1;
                     node.wake(woken.unwrap_or_default());
                     let reply = String::from_utf8_lossy(&reply);
                     if reply.starts_with("-UNKNOWN") {
@@ -189,18 +208,22 @@ impl Queue {
         }
         self.nodes
             .values_mut()
-            .filter(|_| self.rng.bool())
+            .filter(|_| self.silent != Some(tag) && self.rng.bool())
             .for_each(|it| it.on_change(Some(KEYS[0])));
     }
 
     pub(super) fn abandon(&mut self, node: usize) {
-        self.doubtful_count += self.nodes.remove(&node).map_or(0, |it| it.consumers.len());
+        self.doubtful_count += self.nodes.remove(&node).map_or(0, |it| it.in_flight_count);
     }
 
     /// Checks the queue when consumers have been waiting for a while.
     pub(super) fn check(&self, report: &mut Report) {
         let missing: Vec<_> = self.acknowledged.difference(&self.delivered).collect();
         assert!(missing.len() <= self.doubtful_count, "elements are never delivered: {missing:?}");
+        assert!(
+            missing.iter().all(|it| Some(**it) != self.silent),
+            "a blocked consumer is never woken"
+        );
         assert!(self.rejected.is_disjoint(&self.delivered), "a rejected push is delivered");
         report.add("checked: blocking pops", self.delivered.len() as u64);
     }
