@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::shard::overlay::KeyWrite;
 use crate::shard::{Key, Shard};
 use crate::shards::{Shards, try_map_all};
+use crate::wait::{DurablePoint, HoldState};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;
@@ -32,6 +33,8 @@ pub(crate) struct Commit {
     is_prepared: bool,
     /// The pages of new collections that remain to be written, once they have been set apart.
     new_pages: Option<Vec<KeyWrite>>,
+    /// The log position of the last such page.
+    pages_end: Option<DurablePoint>,
 }
 
 impl Commit {
@@ -117,6 +120,7 @@ impl Commit {
             let shard = shards.by_token(page.token);
             let mutations = shard.assign_versions(std::slice::from_ref(page));
             shard.admit(&mutations).map(|()| shard.apply_all(&mutations))?;
+            self.pages_end = shard.take_hold();
             shard.budget().add(cost(page));
             gridkv_cluster::probe!(true, "a page is written before its commit");
             pages.pop();
@@ -124,7 +128,9 @@ impl Commit {
                 return Err(shard.pause());
             }
         }
-        Ok(())
+        // Otherwise the root would become durable long after the writes to other shards.
+        let pending = self.pages_end.filter(|it| shards.hold_state(*it) == HoldState::Waiting);
+        pending.map_or(Ok(()), |it| Err(shards.by_index(it.shard).pause()))
     }
 
     fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>> {
