@@ -24,6 +24,8 @@ port=${PORT:-7399}
 [ -n "${GRIDKV:-}" ] || cargo build --release -q
 place=$(mktemp -d)
 cp -r "$VALKEY/tests" "$place"
+# Versions before 9 lack this suite.
+touch "$place/tests/unit/hashexpire.tcl"
 # Remove settings for encodings, events and tables, which GridKV lacks and which would abort a suite. Also remove the
 # checks of the number of hashes with expiring fields, which INFO does not report.
 sed -i -E 's/ r config set (hash-max|notify-keyspace-events|tracking-table)/ list \1/I; /^ *assert_equal . .get_keys_with_volatile_items/d' \

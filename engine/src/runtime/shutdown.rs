@@ -62,8 +62,11 @@ impl CoreThreads {
         loop {
             // Retry while a mailbox is full. A stopped core needs no message.
             unnotified_ports.retain(|port| is_full(&port.try_post(Message::Stop)));
-            if self.node.ports.iter().all(is_finished) || Instant::now() >= deadline {
+            if self.node.ports.iter().all(is_finished) {
                 return;
+            }
+            if Instant::now() >= deadline {
+                return tracing::warn!("shutdown timed out; outstanding replies are dropped");
             }
             sleep(POLL_INTERVAL);
         }
