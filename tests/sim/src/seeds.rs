@@ -29,6 +29,8 @@ const FIXED_COUNT: u64 = 40;
 const SCHEDULE_COUNT: u64 = 500;
 /// A node with a fast clock creates a collection through another leader, just before a flush.
 const FAST_ORIGIN_SEED: u64 = 0x252;
+/// A root expires between the reads and the writes of a forwarded closure.
+const EXPIRED_READ_SEED: u64 = 0x1841;
 
 fn replay_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
@@ -100,8 +102,10 @@ fn guarantees_hold_under_all_faults() {
 
 #[test]
 fn slot_survives_adversarial_schedules() {
-    let (report, count) =
-        run_all(crate::schedules::run, (0..SCHEDULE_COUNT).chain([FAST_ORIGIN_SEED]));
+    let (report, count) = run_all(
+        crate::schedules::run,
+        (0..SCHEDULE_COUNT).chain([FAST_ORIGIN_SEED, EXPIRED_READ_SEED]),
+    );
     crate::schedules::assert_coverage(&report, count);
 }
 

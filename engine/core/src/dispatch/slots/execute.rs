@@ -241,13 +241,14 @@ fn run_conditional<'r>(
     shard.load_for_batch(keys.chain(writes.iter().map(|it| (it.key, false))))?;
     let (mut is_current, mut has_conflict) = (true, false);
     for Mutation { key, version: expected, .. } in reads.iter() {
-        match shard.read_in_batch(shard.key(key), true)? {
-            Some(record) => record.mutation(key).pack(reply),
-            None => Mutation::new(key, None, shard.batch.last_read.0).pack(reply),
-        }
+        // An expired value keeps its version, so an absent key must not be compared by that.
+        let absent = Mutation::new(key, None, Version::ZERO);
+        let found = shard.read_in_batch(shard.key(key), true)?;
+        let current = found.map_or(absent, |record| record.mutation(key));
+        current.pack(reply);
+        is_current &= current.version == expected;
+        has_conflict |= current.version != expected && expected != Version::MAX;
         shard.check_transaction_bytes(reply.len(), 0)?;
-        is_current &= shard.batch.last_read.0 == expected;
-        has_conflict |= shard.batch.last_read.0 != expected && expected != Version::MAX;
     }
     shard.budget().add(reply.len() + writes.bytes().len());
     if !is_current {
