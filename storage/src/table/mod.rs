@@ -440,6 +440,11 @@ impl Table {
         (index, choice % self.directory.segment(index).bucket_count().max(bucket_count_min))
     }
 
+    /// Returns about the number of buckets, present or not, among which [`Table::sample_bucket`] picks.
+    pub(crate) fn sampled_bucket_count(&self) -> u64 {
+        u64::from(self.directory.segment_count()) * SPLIT_BUCKET_COUNT as u64
+    }
+
     /// Returns the items of a random bucket, if any, starting at a random slot. Several items cost
     /// little more than one, because they are prefetched together.
     pub(crate) fn sample_bucket<'t>(

@@ -41,7 +41,7 @@ const SAMPLE_LEN: usize = 8;
 /// the policy exempts.
 const SAMPLE_BUCKETS_MAX: usize = 16;
 /// Maximum number of further buckets if most records are hidden.
-const EXTRA_BUCKETS_MAX: u64 = 4_096;
+const EXTRA_BUCKETS_MAX: u64 = 16_384;
 /// Number of slots searched linearly when random sampling finds no key.
 const SEARCH_SLOTS: usize = 4_096;
 /// The window covers at least one in this many keys.
@@ -358,7 +358,8 @@ impl MemoryStorage {
             return 0;
         }
         let key_count = (totals.key_count - totals.hidden_count).max(1);
-        (2 * totals.hidden_count / key_count).min(EXTRA_BUCKETS_MAX) as usize
+        let needed_count = SAMPLE_LEN as u64 * self.table.sampled_bucket_count() / key_count;
+        needed_count.min(EXTRA_BUCKETS_MAX) as usize
     }
 
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
