@@ -349,7 +349,7 @@ impl Cluster {
             }
             if !self.has_member_with_consumers() {
                 self.drive(node, |_, now, it| {
-                    (0..100).for_each(|_| it.queue.start_consumer(now, node))
+                    (0..100).for_each(|_| it.queue.start_consumer(now, node));
                 });
             }
         }
