@@ -61,7 +61,8 @@ fn writes_waiting_for_disk_stay_bounded() {
         assert!(used - before < bound + 2 * 210 * MIB, "{used} after {before}");
         control.free_capacity();
         writers.into_iter().for_each(|writer| writer.join().unwrap());
-        assert_eq!(info(&mut observer, "gridkv_waiting_bytes"), 0);
+        // A core may reply directly, before the core of the connection has released the request.
+        wait_for("no request waits", || info(&mut observer, "gridkv_waiting_bytes") == 0);
         node.stop();
     }
 }
