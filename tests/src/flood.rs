@@ -24,6 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct Flood {
     should_stop: Arc<AtomicBool>,
     connected_count: Arc<AtomicUsize>,
+    connected_count_max: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -40,8 +41,20 @@ impl Flood {
         let (should_stop, connected_count) = (Arc::default(), Arc::default());
         let (stop, connected) = (Arc::clone(&should_stop), Arc::clone(&connected_count));
         let prefix = prefix.to_vec();
-        let run = move || flood(address, count, &prefix, &stop, &connected);
-        Self { should_stop, connected_count, thread: Some(std::thread::spawn(run)) }
+        let connected_count_max = Arc::new(AtomicUsize::new(usize::MAX));
+        let max = Arc::clone(&connected_count_max);
+        let run = move || flood(address, count, &prefix, &stop, [&connected, &max]);
+        Self {
+            should_stop,
+            connected_count,
+            connected_count_max,
+            thread: Some(std::thread::spawn(run)),
+        }
+    }
+
+    /// Makes the flood open only `count` further connections until the next call.
+    pub fn allow(&self, count: usize) {
+        self.connected_count_max.store(self.connected_count() + count, Ordering::Release);
     }
 
     /// Returns the number of connections established so far.
@@ -63,7 +76,7 @@ fn flood(
     count: usize,
     prefix: &[u8],
     should_stop: &AtomicBool,
-    connected_count: &AtomicUsize,
+    [connected_count, connected_count_max]: [&AtomicUsize; 2],
 ) {
     let mut connections: Vec<Option<FloodConnection>> =
         std::iter::repeat_with(|| None).take(count).collect();
@@ -78,7 +91,9 @@ fn flood(
                 continue;
             }
             *slot = None;
-            if reconnect_count < RECONNECT_COUNT_MAX {
+            let is_allowed = connected_count.load(Ordering::Acquire)
+                < connected_count_max.load(Ordering::Acquire);
+            if is_allowed && reconnect_count < RECONNECT_COUNT_MAX {
                 reconnect_count += 1;
                 // The node may be down or at its connection limit.
                 *slot = FloodConnection::connect(address);

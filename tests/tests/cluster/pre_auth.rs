@@ -66,10 +66,14 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
         floods.push(Flood::start(member.address, FLOOD_SIZE, &preamble));
         floods.push(Flood::start(admin, FLOOD_SIZE, b"GET /metrics HTTP/1.1\r\nHost: gridkv"));
     }
-    let deadline = Instant::now() + 3 * DEADLINE;
     let (mut round, mut is_restarted) = (0, false);
     while !is_restarted || floods.iter().any(|it| it.connected_count() < FLOOD_SIZE) {
-        assert!(Instant::now() < deadline, "the flood connects and the member returns");
+        // On a busy machine, a flood at a fixed rate outpaces `accept`. Each round would then only
+        // measure the wait in the kernel's backlog.
+        let connected_count = || floods.iter().map(Flood::connected_count).min().unwrap();
+        let goal = FLOOD_SIZE.min(connected_count() + 1);
+        floods.iter().for_each(|flood| flood.allow(FLOOD_SIZE / 20));
+        wait_for("the flood advances", || connected_count() >= goal);
         round += 1;
         for member in &mut cluster.members[..2] {
             assert_serves(member, round);
@@ -78,6 +82,7 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
             assert_eq!(http_get(admin, "/readyz"), (200, "ready\n".to_owned()));
         }
         if round == 20 {
+            floods.iter().for_each(|flood| flood.allow(FLOOD_SIZE / 2));
             cluster.members[2].kill_and_restart();
             // If the flood comes from the same IP address, only health probes are guaranteed a
             // connection to the admin port.
