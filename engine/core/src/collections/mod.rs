@@ -112,6 +112,11 @@ impl Collection<'_> {
         meta.clone_into(&mut self.pager.meta);
     }
 
+    /// Sets metadata that describes the entries of a set or sorted set, and is stored only with them.
+    pub(crate) fn init_meta(&mut self, meta: &[u8]) {
+        meta.clone_into(&mut self.pager.meta);
+    }
+
     /// Returns the number of entries, in constant time.
     #[inline]
     pub fn len(&self, tree: usize) -> u64 {

@@ -228,8 +228,9 @@ impl Pager {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.sizes == [0; PART_COUNT] && self.meta.is_empty()
+    pub(crate) fn is_empty(&self, kind: Kind) -> bool {
+        self.sizes == [0; PART_COUNT]
+            && (self.meta.is_empty() || matches!(kind, Kind::Set | Kind::SortedSet))
     }
 
     pub(crate) const fn has_trunks(&self) -> bool {

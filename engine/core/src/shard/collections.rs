@@ -209,10 +209,10 @@ impl Shard {
         }
         pager.encode_root(kind, root);
         let expires_at = hash::record_expiry(root, expires_at);
-        if expires_at.is_some_and(|at| at <= self.now) || (pager.is_empty() && !has_pages) {
+        if expires_at.is_some_and(|at| at <= self.now) || (pager.is_empty(kind) && !has_pages) {
             return self.remove(key).map(drop);
         }
-        let value = (!pager.is_empty()).then_some(&root[..]);
+        let value = (!pager.is_empty(kind)).then_some(&root[..]);
         let root = mutation(key.bytes, value).with_expiry(value.and(expires_at));
         if !has_pages {
             self.budget.add(value.map_or(0, <[u8]>::len));

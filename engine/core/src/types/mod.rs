@@ -7,6 +7,7 @@
 mod groups;
 mod hyperloglog;
 mod list;
+mod reference;
 mod set;
 mod sorted_set;
 mod stream;

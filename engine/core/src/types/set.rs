@@ -1,10 +1,11 @@
 //! A set, and the member index that it shares with a sorted set.
 //!
 //! ```text
-//!   key:    | high 32 bits of the member's XXH3, big-endian | member |
+//!   key:    | high 32 bits of the member's XXH3, big-endian | encoded member |
 //!   value:  empty in a set; otherwise the score, big-endian, without trailing zero bytes
 //! ```
 //!
+//! Members are encoded against a [reference](super::reference).
 //! A scan cursor is a hash, not a position, so it stays valid when members are added or removed.
 
 use std::collections::BTreeSet;
@@ -12,7 +13,8 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Buffer, concat, take, try_visit};
+use super::reference::Reference;
+use super::{Buffer, take, try_visit};
 use crate::collections::{Collection, Direction, Kind};
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
@@ -23,8 +25,8 @@ pub(super) const MEMBERS: usize = 0;
 const VISIT_WORK: usize = 128;
 
 #[inline]
-pub(super) fn member_key(member: &[u8]) -> Buffer {
-    concat(&[&xxh3_64(member).to_be_bytes()[..4], member])
+pub(super) fn member_key(reference: &Reference, member: &[u8]) -> Buffer {
+    reference.encode(&xxh3_64(member).to_be_bytes()[..4], member)
 }
 
 pub(super) fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
@@ -46,12 +48,13 @@ impl<'s> Set<'_, 's> {
 
     /// Returns true if the member is new.
     pub(crate) fn insert(&mut self, member: &[u8]) -> Result<bool> {
-        self.0.insert(MEMBERS, &member_key(member), &[])
+        let reference = &Reference::for_insert(self.0, member)?;
+        self.0.insert(MEMBERS, &member_key(reference, member), &[])
     }
 
     /// Returns true if the member existed.
     pub(crate) fn remove(&mut self, member: &[u8]) -> Result<bool> {
-        self.0.remove(MEMBERS, &member_key(member))
+        self.0.remove(MEMBERS, &member_key(&Reference::of(self.0)?, member))
     }
 
     /// Removes the members at these ascending positions.
@@ -85,11 +88,18 @@ impl Members<'_, '_> {
 
     /// Requests the pages of several members from disk at once.
     pub(crate) fn preload(&mut self, members: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
-        self.0.preload(MEMBERS, members.into_iter().map(|member| member_key(member.as_ref())))
+        let reference = &Reference::of(self.0)?;
+        self.0.preload(
+            MEMBERS,
+            members.into_iter().map(|member| member_key(reference, member.as_ref())),
+        )
     }
 
     pub(crate) fn score(&mut self, member: &[u8]) -> Result<Option<f64>> {
-        self.0.get(MEMBERS, &member_key(member))?.map(|it| decode_score(self.1, it)).transpose()
+        self.0
+            .get(MEMBERS, &member_key(&Reference::of(self.0)?, member))?
+            .map(|it| decode_score(self.1, it))
+            .transpose()
     }
 
     pub(crate) fn for_each<E: From<Error>>(
@@ -97,9 +107,10 @@ impl Members<'_, '_> {
         positions: Range<u64>,
         mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
     ) -> Result<(), E> {
+        let (reference, mut buffer) = (Reference::of(self.0)?, Buffer::new());
         try_visit(self.0, MEMBERS, positions, Direction::Forward, |mut key, value| {
             take::<4>(&mut key)?;
-            visit(key, decode_score(self.1, value)?)
+            visit(reference.decode(key, &mut buffer)?, decode_score(self.1, value)?)
         })
     }
 

@@ -1,7 +1,7 @@
 //! A sorted set: the [member index](super::set), and a second tree in score order.
 //!
 //! ```text
-//!   key:  | score (8 bytes, ordered like the numbers) | member |       value: empty
+//!   key:  | score (8 bytes, ordered like the numbers) | encoded member |       value: empty
 //! ```
 //!
 //! Both trees hold the same members. A stored score is never NaN or negative zero.
@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use arrayvec::ArrayVec;
 
+use super::reference::Reference;
 use super::set::{MEMBERS, Members, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
 use crate::collections::{Collection, Direction, Kind, PRELOAD_KEY_COUNT};
@@ -30,8 +31,8 @@ const fn from_ordered(bits: u64) -> f64 {
 }
 
 #[inline]
-fn order_key(member: &[u8], score: f64) -> Buffer {
-    concat(&[&to_ordered(score).to_be_bytes(), member])
+fn order_key(reference: &Reference, member: &[u8], score: f64) -> Buffer {
+    reference.encode(&to_ordered(score).to_be_bytes(), member)
 }
 
 /// A point between two members of a sorted set. Names are meaningful only if they ascend with
@@ -71,13 +72,17 @@ impl<'s> SortedSet<'_, 's> {
         if !may_be_on_disk {
             return Ok(());
         }
+        let reference = &Reference::of(self.0)?;
         let mut entries = Vec::new();
         for (member, new) in changes {
             entries.extend(
                 self.members().score(member)?.into_iter().chain(new).map(|it| (member, it)),
             );
         }
-        self.0.preload(ORDER, entries.into_iter().map(|(member, score)| order_key(member, score)))
+        self.0.preload(
+            ORDER,
+            entries.into_iter().map(|(member, score)| order_key(reference, member, score)),
+        )
     }
 
     /// Passes the score of a member to `change`, and sets the score that it returns, if any. That
@@ -88,8 +93,9 @@ impl<'s> SortedSet<'_, 's> {
         member: &[u8],
         change: impl FnOnce(Option<f64>) -> Result<Option<f64>, E>,
     ) -> Result<[Option<f64>; 2], E> {
+        let reference = &Reference::for_insert(self.0, member)?;
         let (mut old, mut new) = (None, None);
-        self.0.update(MEMBERS, &member_key(member), |value| -> Result<_, E> {
+        self.0.update(MEMBERS, &member_key(reference, member), |value| -> Result<_, E> {
             old = value.map(|it| decode_score(Kind::SortedSet, it)).transpose()?;
             new = change(old)?;
             Ok(new.filter(|_| new != old).map(|score| {
@@ -101,9 +107,9 @@ impl<'s> SortedSet<'_, 's> {
         })?;
         if let Some(score) = new.filter(|_| new != old) {
             if let Some(old) = old {
-                self.0.remove(ORDER, &order_key(member, old))?;
+                self.0.remove(ORDER, &order_key(reference, member, old))?;
             }
-            self.0.insert(ORDER, &order_key(member, score), &[])?;
+            self.0.insert(ORDER, &order_key(reference, member, score), &[])?;
         }
         Ok([old, new])
     }
@@ -116,17 +122,19 @@ impl<'s> SortedSet<'_, 's> {
     /// Returns true if the member existed.
     pub(crate) fn remove(&mut self, member: &[u8]) -> Result<bool> {
         let Some(score) = self.members().score(member)? else { return Ok(false) };
-        self.0.remove(ORDER, &order_key(member, score))?;
-        self.0.remove(MEMBERS, &member_key(member))
+        let reference = &Reference::of(self.0)?;
+        self.0.remove(ORDER, &order_key(reference, member, score))?;
+        self.0.remove(MEMBERS, &member_key(reference, member))
     }
 
     pub(crate) fn remove_range(&mut self, ranks: Range<u64>) -> Result<()> {
         if span(&ranks) == self.len() {
             self.0.remove_range(MEMBERS, ranks.clone())?;
         } else {
+            let reference = &Reference::of(self.0)?;
             let mut keys = Vec::new();
             self.for_each(ranks.clone(), Direction::Forward, |member, _| -> Result<()> {
-                keys.push(member_key(member).to_vec());
+                keys.push(member_key(reference, member).to_vec());
                 Ok(())
             })?;
             sort_by(&mut keys, Ord::cmp);
@@ -142,7 +150,8 @@ impl<'s> SortedSet<'_, 's> {
     /// Returns the rank and the score of a member.
     pub(crate) fn rank(&mut self, member: &[u8]) -> Result<Option<(u64, f64)>> {
         let Some(score) = self.members().score(member)? else { return Ok(None) };
-        let (rank, is_present) = self.0.rank(ORDER, &order_key(member, score))?;
+        let reference = &Reference::of(self.0)?;
+        let (rank, is_present) = self.0.rank(ORDER, &order_key(reference, member, score))?;
         if is_present { Ok(Some((rank, score))) } else { Err(Error::Corrupt) }
     }
 
@@ -151,11 +160,12 @@ impl<'s> SortedSet<'_, 's> {
         let key = match cut {
             Cut::Start => return Ok(0),
             Cut::End => return Ok(self.len()),
-            Cut::BeforeScore(score) => order_key(&[], score),
+            Cut::BeforeScore(score) => concat(&[&to_ordered(score).to_be_bytes()]),
             Cut::AfterScore(score) => concat(&[&(to_ordered(score) + 1).to_be_bytes()]),
             Cut::BeforeName(name) | Cut::AfterName(name) => {
                 let Some((mut first, _)) = self.0.at(ORDER, 0)? else { return Ok(0) };
                 let score = take::<8>(&mut first)?;
+                let name = &Reference::of(self.0)?.encode(&[], name)[..];
                 if self.0.at(ORDER, self.len() - 1)?.is_some_and(|it| !it.0.starts_with(&score)) {
                     let includes_name = matches!(cut, Cut::AfterName(_));
                     return self.partition_point(|it| it < name || (includes_name && it == name));
@@ -167,7 +177,7 @@ impl<'s> SortedSet<'_, 's> {
         Ok(rank + u64::from(is_present && matches!(cut, Cut::AfterName(_))))
     }
 
-    /// Finds the first member that is not `is_before`, by binary search. O(log^2 n).
+    /// Finds the first encoded member that is not `is_before`, by binary search. O(log^2 n).
     fn partition_point(&mut self, is_before: impl Fn(&[u8]) -> bool) -> Result<u64> {
         let (mut low, mut high) = (0_u64, self.len());
         while low < high {
@@ -185,9 +195,10 @@ impl<'s> SortedSet<'_, 's> {
         direction: Direction,
         mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
     ) -> Result<(), E> {
+        let (reference, mut buffer) = (Reference::of(self.0)?, Buffer::new());
         try_visit(self.0, ORDER, ranks, direction, |mut key, _| {
             let score = from_ordered(u64::from_be_bytes(take(&mut key)?));
-            visit(key, score)
+            visit(reference.decode(key, &mut buffer)?, score)
         })
     }
 }

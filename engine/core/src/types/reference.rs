@@ -1,0 +1,86 @@
+//! Stores the members of a set or sorted set without the prefix that they share with its *reference*,
+//! which is the start of the first member that was added.
+//!
+//! ```text
+//!   | code, 1 | rest of the member |
+//! ```
+//!
+//! The code is the length of the shared prefix, inverted unless the member precedes the reference.
+//! Encoded members therefore sort like the originals. Compare Conner, "Offset-value coding" (1977).
+//! The reference is the metadata of the collection. If it is empty, members are stored as they are.
+
+use arrayvec::ArrayVec;
+
+use super::Buffer;
+use crate::collections::Collection;
+use crate::error::{Error, Result};
+
+/// A shorter first member would rarely repay the code.
+const BYTES_MIN: usize = 4;
+const BYTES_MAX: usize = 32;
+
+#[derive(Default)]
+pub(super) struct Reference(ArrayVec<u8, BYTES_MAX>);
+
+impl Reference {
+    #[inline]
+    pub(super) fn of(collection: &Collection<'_>) -> Result<Self> {
+        collection.meta().try_into().map(Self).map_err(|_| Error::Corrupt)
+    }
+
+    /// Like [`Reference::of`], before `member` may be added.
+    #[inline]
+    pub(super) fn for_insert(collection: &mut Collection<'_>, member: &[u8]) -> Result<Self> {
+        if collection.len(0) == 0 && member.len() >= BYTES_MIN {
+            collection.init_meta(&member[..member.len().min(BYTES_MAX)]);
+        }
+        Self::of(collection)
+    }
+
+    /// Returns `head`, followed by the encoded member.
+    #[inline]
+    pub(super) fn encode(&self, head: &[u8], member: &[u8]) -> Buffer {
+        let len = self.0.iter().zip(member).take_while(|(a, b)| a == b).count();
+        let mut key = Buffer::from_slice(head);
+        if !self.0.is_empty() {
+            let [code, ..] = len.to_le_bytes();
+            key.push(if member.get(len) < self.0.get(len) { code } else { !code });
+        }
+        key.extend_from_slice(&member[len..]);
+        key
+    }
+
+    #[inline]
+    pub(super) fn decode<'b>(&self, stored: &'b [u8], buffer: &'b mut Buffer) -> Result<&'b [u8]> {
+        if self.0.is_empty() {
+            return Ok(stored);
+        }
+        let Some((&code, rest)) = stored.split_first() else { return Err(Error::Corrupt) };
+        let Some(prefix) = self.0.get(..code.min(!code).into()) else { return Err(Error::Corrupt) };
+        if prefix.is_empty() {
+            return Ok(rest);
+        }
+        buffer.clear();
+        buffer.extend_from_slice(prefix);
+        buffer.extend_from_slice(rest);
+        Ok(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_reversible_and_keeps_the_order() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut word =
+            || -> Vec<u8> { (0..rng.u8(..5)).map(|_| [0, 1, 255][rng.usize(..3)]).collect() };
+        for _ in 0..10_000 {
+            let (reference, a, b) = (Reference(word().into_iter().collect()), word(), word());
+            let stored = reference.encode(&[], &a);
+            assert_eq!(stored.cmp(&reference.encode(&[], &b)), a.cmp(&b));
+            assert_eq!(reference.decode(&stored, &mut Buffer::new()), Ok(&a[..]));
+        }
+    }
+}
