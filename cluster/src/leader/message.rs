@@ -297,4 +297,5 @@ packed!(enum OpError {
     8 => ClockBehind,
     9 => Overloaded,
     10 => NoLeader,
+    11 => LongCommand,
 });

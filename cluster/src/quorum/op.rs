@@ -124,6 +124,9 @@ pub enum OpError {
     /// No leader of the key's slot completed the operation in time.
     #[error("no leader of the slot reached a majority of its replicas in time")]
     NoLeader,
+    /// The leader was still running a long command on the slot when the request timed out.
+    #[error("a long command on the slot did not finish within the request timeout")]
+    LongCommand,
 }
 
 impl OpError {

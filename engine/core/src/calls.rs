@@ -95,9 +95,13 @@ impl<T> Call<T> {
         })
     }
 
-    /// Runs the call. After an error, the key is unchanged.
-    pub fn run(&self, shard: &mut Shard, key: &[u8]) -> Result<T> {
-        (self.work)(shard, shard.key(key), &self.args)
+    /// Returns the work of a retryable job on a key. After an error, the key is unchanged. On a
+    /// standalone node, a long call runs in steps.
+    pub fn into_work(self) -> impl Fn(&mut Shard, &[u8]) -> Result<T> + Send + Sync
+    where
+        T: Send + 'static,
+    {
+        Shard::in_steps(move |shard, key| (self.work)(shard, shard.key(key), &self.args))
     }
 }
 

@@ -52,7 +52,7 @@ pub enum Error {
     /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log.
     /// Not applied.
     #[error(
-        "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it"
+        "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it, or use a larger `segment`"
     )]
     TransactionTooLarge {
         /// The size of the transaction's log records in that shard, in bytes.

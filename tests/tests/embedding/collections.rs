@@ -16,6 +16,36 @@ fn collection_calls_work_on_every_shape() {
 }
 
 #[test]
+fn long_call_lets_other_calls_run() {
+    let node = Node::on_one_core();
+    let (handle, store) = (node.handle(), node.blocking());
+    gridkv_tests::pages::fill(&mut node.connect(), "RPUSH jobs", 0..200, 500);
+    block_on(handle.run_on("jobs", |shard| shard.set_step_work(1))).unwrap();
+    // The core is held before and after the start of the call.
+    let hold = || {
+        let (release, gate) = std::sync::mpsc::channel::<()>();
+        let (notify, started) = std::sync::mpsc::channel();
+        assert!(
+            block_on(poll_once(handle.run_on("other", move |_| (notify.send(()), gate.recv()))))
+                .is_none()
+        );
+        (release, started)
+    };
+    let (list, first) = (handle.list("jobs"), hold());
+    let mut range = pin!(list.range(0..u64::MAX));
+    assert!(block_on(poll_once(&mut range)).is_none());
+    let second = hold();
+    drop(first);
+    second.1.recv().unwrap();
+    assert!(block_on(poll_once(&mut range)).is_none());
+    drop(second);
+    let expected: Vec<_> =
+        (0..200).map(|it| gridkv_tests::pages::element(it, 500).into_bytes()).collect();
+    assert_eq!(block_on(range), Ok(expected));
+    assert_eq!(store.delete("jobs"), Ok(true));
+}
+
+#[test]
 fn cancelled_recv_loses_no_element() {
     let node = Node::on_one_core();
     let (mut client, handle) = (node.connect(), node.handle());

@@ -144,3 +144,15 @@ fn large_hash_expires_with_its_last_field() {
     wait_for_sweep(&node);
     assert_eq!(client.cmd_text("EXISTS h"), "0");
 }
+
+#[test]
+fn sort_with_patterns_has_a_bounded_cost() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    client.cmd(&format!("RPUSH l{}", " 1".repeat(32_769)));
+    for line in ["SORT l BY w_* LIMIT 0 1", "SORT l BY none LIMIT 0 16385 GET a_* GET b_*"] {
+        assert!(client.cmd_text(line).contains("limited to 32768 elements"), "{line}");
+    }
+    assert_eq!(client.cmd_text("SORT l BY none LIMIT 5 2 GET a_* STORE out"), "2");
+    assert_eq!(client.cmd_text("SORT l STORE out"), "32769");
+}

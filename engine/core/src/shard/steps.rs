@@ -20,7 +20,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, ShardRange, Timestamp, Version};
@@ -248,6 +248,37 @@ impl Shard {
         handler: impl Handler,
     ) -> Option<Result<PartOutcome>> {
         if self.steps.is_long() { self.run_step(args, out, handler) } else { None }
+    }
+
+    /// Returns the work of a retryable job on an unreplicated key, which runs `work` in steps if it
+    /// is long.
+    pub(crate) fn in_steps<T: Send + 'static>(
+        work: impl Fn(&mut Self, &[u8]) -> Result<T> + Send + Sync + 'static,
+    ) -> impl Fn(&mut Self, &[u8]) -> Result<T> + Send + Sync {
+        let shared = Arc::new((work, Mutex::new(None)));
+        move |shard, key| {
+            let (work, output) = &*shared;
+            if shard.is_blocking || shard.overlay.is_some() {
+                return work(shard, key);
+            }
+            // A task keeps the allocation alive, so no other call can find it under this address.
+            shard.steps.request = Arc::as_ptr(&shared).addr() as u64;
+            let task = Arc::clone(&shared);
+            let handler = move |shard: &mut Self, args: &[&[u8]], _: &mut Vec<u8>| {
+                let result = task.0(shard, args[0]);
+                let part = if result.is_ok() { PartOutcome::Reply } else { PartOutcome::Failed };
+                *task.1.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+                part
+            };
+            if shard.resume_task(&[key], &mut Vec::new(), handler).transpose()?.is_some() {
+                let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
+                return output.take().expect("the task has completed");
+            }
+            shard.steps.start_limit();
+            let result = work(shard, key);
+            shard.steps.end_attempt(&[key]);
+            result
+        }
     }
 
     #[cold]

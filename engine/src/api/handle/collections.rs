@@ -8,7 +8,6 @@ use gridkv_core::calls::{self, Call, End, EntryId, Scored, StreamEntry};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, ReplicationHooks};
 use gridkv_core::pubsub::{Topic, TopicKind};
-use gridkv_core::shard::Shard;
 
 use super::{Handle, KeyRequest};
 use crate::api::keyspaces::Keyspace;
@@ -27,7 +26,7 @@ impl Target {
         let request =
             KeyRequest { access, key: self.key.clone(), payload_bytes: call.payload_bytes() };
         let equivalent = self.handle.is_replicated().then(|| call.equivalent(&self.key)).flatten();
-        let work = move |shard: &mut Shard, key: &[u8]| call.run(shard, key);
+        let work = call.into_work();
         self.handle
             .on_owner_with(request, work, ReplicationHooks { set_version: None, equivalent })
             .await

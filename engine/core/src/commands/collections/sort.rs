@@ -8,7 +8,11 @@ use crate::collections::Kind;
 use crate::error::Error;
 use crate::types::{List, Members, SortedSet, window};
 
+/// Limits the elements, and the lookups for `GET`, of a request with patterns. It runs in one step.
+const PATTERN_COUNT_MAX: u64 = 32 << 10;
+
 struct Sort<'a> {
+    count_max: u64,
     database: Database,
     by: Option<&'a [u8]>,
     gets: Vec<&'a [u8]>,
@@ -23,6 +27,7 @@ struct Sort<'a> {
 impl<'a> Sort<'a> {
     fn parse(scope: &TxnScope<'_>, args: &'a [&'a [u8]]) -> Result<Self> {
         let mut sort = Self {
+            count_max: if has_patterns(args) { PATTERN_COUNT_MAX } else { u64::MAX },
             database: Database::of(args[1]),
             by: None,
             gets: Vec::new(),
@@ -58,6 +63,15 @@ impl<'a> Sort<'a> {
         window(0..len, direction, self.limit.0.max(0).cast_unsigned(), self.limit.1.cast_unsigned())
     }
 
+    fn check_count(&self, count: u64) -> Result {
+        if count <= self.count_max {
+            return Ok(());
+        }
+        Err(error(format!(
+            "SORT with patterns is limited to {PATTERN_COUNT_MAX} elements and as many GET lookups"
+        )))
+    }
+
     /// Returns the elements to sort, or the final selection if there is nothing to sort.
     fn load(&mut self, shard: &mut Shard, key: Key<'_>, quota: &mut Quota) -> Result<Vec<Vec<u8>>> {
         let (kind, mut elements) = (shard.collection_kind(key)?, Vec::new());
@@ -65,17 +79,20 @@ impl<'a> Sort<'a> {
             // A set has no order to keep.
             (self.is_sorted, self.is_alphabetic, self.by) = (true, true, None);
         }
-        let ranks = |len| if self.is_sorted { 0..len } else { self.window(len, self.direction) };
+        let ranks = |len| {
+            let ranks = if self.is_sorted { 0..len } else { self.window(len, self.direction) };
+            self.check_count(ranks.end - ranks.start).map(|()| ranks)
+        };
         let mut collect = collector(&mut elements, quota);
         match kind {
             Some(Kind::Set) => {
-                Members::read(shard, key, Kind::Set, |set| set.for_each(0..set.len(), collect))
+                Members::read(shard, key, Kind::Set, |set| set.for_each(ranks(set.len())?, collect))
             }
             Some(Kind::SortedSet) => SortedSet::read(shard, key, |set| {
-                set.for_each(ranks(set.len()), self.direction, collect)
+                set.for_each(ranks(set.len())?, self.direction, collect)
             }),
             _ => List::read(shard, key, |list| {
-                list.for_each(ranks(list.len()), self.direction, move |it| collect(it, 0.0))
+                list.for_each(ranks(list.len())?, self.direction, move |it| collect(it, 0.0))
             }),
         }?;
         Ok(elements.into_iter().map(|(element, _)| element).collect())
@@ -181,6 +198,7 @@ fn run(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Resul
     if sort.is_sorted {
         elements = sort.order(scope, elements, quota)?;
     }
+    sort.check_count(elements.len().saturating_mul(sort.gets.len()) as u64)?;
     let values: Vec<_> = match &sort.gets[..] {
         [] => elements.into_iter().map(Some).collect(),
         patterns => look_up(scope, sort.database, &elements, patterns, quota)?,

@@ -22,6 +22,8 @@ const GROUP_BYTES: usize = 1 << 20;
 const ROUND_TRIP_COUNT: u32 = 5;
 /// The time allowed for replicating one byte, beyond the leader timeout.
 const NANOS_PER_BYTE: u64 = 30;
+/// For this long after [`Message::Working`], a timeout is attributed to a long command.
+const WORKING_TIME: Duration = Duration::from_millis(250);
 const BACKOFF_MILLIS_MAX: u64 = 20;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
@@ -225,6 +227,7 @@ impl SlotDriver<'_> {
             self.work.origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
         {
             group.sent_at = self.now.at;
+            self.work.origin.working_until = self.now.at + WORKING_TIME;
         }
     }
 
@@ -335,6 +338,9 @@ impl SlotDriver<'_> {
                 | OpError::VersionsAhead
         ) {
             why = self.node.coordinator.clock_error(self.now).unwrap_or(OpError::NoLeader);
+        }
+        if why == OpError::NoLeader && self.now.at < self.work.origin.working_until {
+            why = OpError::LongCommand;
         }
         let doubtful_count = self.work.origin.group.take().map_or(0, |group| group.count);
         if self.work.origin.requests.is_empty() {

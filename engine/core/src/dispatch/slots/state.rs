@@ -224,6 +224,8 @@ pub(super) struct Origin {
     pub(super) timeout_count: u32,
     /// When a command last completed. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
+    /// Until when the leader is assumed to run a long command.
+    pub(super) working_until: Instant,
     /// Since when a batch has been needed even without commands, and the writes that wait for it.
     pub(super) sync_requested_at: Option<Instant>,
     pub(super) plain_writes: Vec<OpId>,
