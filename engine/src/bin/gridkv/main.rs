@@ -42,7 +42,12 @@ fn main() -> ExitCode {
             let _ = error.print();
             return ExitCode::SUCCESS;
         }
-        Err(error) => return fail(&describe_usage_error(&error)),
+        Err(error) => {
+            let status = fail(&describe_usage_error(&error));
+            // For `check`, status 1 means that the data is damaged.
+            let is_check = std::env::args_os().nth(1).is_some_and(|it| it == "check");
+            return if is_check { ExitCode::from(2) } else { status };
+        }
     };
     let (subcommand, matches) = matches.subcommand().unwrap_or(("node", &matches));
     let hide_error = hide_secrets(matches);

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 0 | all records are intact |
 //! | 1 | the data is damaged; each location is listed |
-//! | 2 | the directory is unreadable: in use, missing, or in another format |
+//! | 2 | the arguments are invalid, or the directory is in use, missing, or in another format |
 
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
