@@ -9,8 +9,8 @@
 //!
 //! The tag is an ordinary hash tag that is chosen to hash to the record's slot, so the computation
 //! of slots and tokens has no special case. The first byte of the name identifies the kind of
-//! record: `r` is the receipt of an exactly-once request, `p` a page of a collection, and `o` the
-//! *owner* record that leads from pages to their collection.
+//! record: `r` is the receipt of an exactly-once request, `p` a page of a collection, `o` the
+//! *owner* record that leads from pages to their collection, and `t` a *lane* of two-phase commit.
 
 use super::{SLOT_BITS, Slot, crc16};
 use crate::mutation::ValueType;
@@ -25,6 +25,17 @@ pub const OWNER: u8 = b'o';
 pub const OWNER_BYTES_UNIT: usize = 97;
 /// Set in the first byte of the root of a collection that has pages.
 pub const PAGED: u8 = 0x80;
+
+/// The first byte of the name of a lane.
+pub const LANE: u8 = b't';
+/// The length of a lane's value after a commit. A longer one holds prepared writes.
+pub const COMMITTED_BYTES: usize = 16;
+
+/// Returns true if `key` is that of a lane, whose contents are specific to its shard.
+#[must_use]
+pub fn is_lane(key: &[u8]) -> bool {
+    is_hidden(key) && key.get(PREFIX.len() + 3) == Some(&LANE)
+}
 
 /// Returns true if `key` is that of an owner record.
 #[must_use]

@@ -25,6 +25,7 @@ use crate::runtime::cpus;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::{Node, RING_CONFIG};
 use crate::runtime::plugin::Driver;
+use crate::runtime::recovery::Recovery;
 use crate::runtime::routing::Routing;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::Tasks;
@@ -38,12 +39,20 @@ pub(super) fn build_core<D: Driver>(
     listeners: Vec<OwnedFd>,
     registry: &Registry,
     data: Option<&DataDir>,
+    recovery: &mut Recovery,
 ) -> Result<D, OpenError> {
     let (mut ring, io) = open_io(id, node)?;
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
     let stores = node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?;
     let mut core = new_core(id, node, stores);
+    if node.config.is_on_disk() && !node.is_replicated() {
+        core.shards.set_now(node.start_time);
+        let problem = "cannot complete the transactions that a crash interrupted";
+        recovery
+            .run(&mut core.shards, &io, node.started_at)
+            .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;
+    }
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
     let recorder = Recorder::new(now, node.config.latency_threshold);

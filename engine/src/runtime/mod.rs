@@ -37,6 +37,7 @@ pub(crate) mod host;
 pub(crate) mod mailbox;
 pub(crate) mod node;
 pub(crate) mod plugin;
+mod recovery;
 pub(crate) mod routing;
 pub(crate) mod shutdown;
 #[cfg(feature = "node")]

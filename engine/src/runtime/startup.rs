@@ -38,6 +38,7 @@ use crate::runtime::host::{Host, HostedCore};
 use crate::runtime::mailbox::{Mailbox, Message, Port, is_full};
 use crate::runtime::node::Node;
 use crate::runtime::plugin::{Driver, Guard, Plugin, Resources};
+use crate::runtime::recovery::Recovery;
 use crate::runtime::routing::PubSub;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
@@ -121,6 +122,7 @@ pub(crate) struct CoreLaunch {
     registry: Arc<Registry>,
     data: Option<Arc<DataDir>>,
     services: Arc<[Service]>,
+    recovery: Recovery,
     /// Reports the result of startup. Sending fails only if startup has already failed.
     result_sender: Sender<Result<(), OpenError>>,
 }
@@ -204,7 +206,8 @@ impl CoreThreads {
         let (result_sender, result_receiver) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
         let mut core_listeners = core_listeners.into_iter();
-        for (id, mailbox) in mailboxes.into_iter().enumerate() {
+        let recoveries = Recovery::for_cores(mailboxes.len());
+        for (id, (mailbox, recovery)) in mailboxes.into_iter().zip(recoveries).enumerate() {
             let own = core_listeners.next().into_iter().flatten().map(Ok);
             let listeners: io::Result<Vec<OwnedFd>> =
                 listeners.iter().map(OwnedFd::try_clone).chain(own).collect();
@@ -217,6 +220,7 @@ impl CoreThreads {
                 registry: Arc::clone(&registry),
                 data: self.data.clone(),
                 services: Arc::clone(&services),
+                recovery,
                 result_sender: result_sender.clone(),
             };
             if self.hosted_core == Some(id) {
@@ -275,7 +279,9 @@ impl CoreLaunch {
     ) -> Option<(Executor, impl Future<Output = std::thread::Result<()>> + 'static)> {
         let Self { id, node, mailbox, listeners, registry, data, services, result_sender, .. } =
             self;
-        let core = build_core::<D>(id, &node, listeners, &registry, data.as_deref());
+        // This outlives the report of an error, which so precedes those that it causes on other cores.
+        let mut recovery = self.recovery;
+        let core = build_core::<D>(id, &node, listeners, &registry, data.as_deref(), &mut recovery);
         let built = core.and_then(|mut core| {
             let executor = Executor::new(cpu, !core.parts().1.is_portable());
             Ok((executor.map_err(|error| core_error(id, &error))?, core))

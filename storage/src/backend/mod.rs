@@ -301,6 +301,16 @@ pub trait Records {
     /// is too large. The store is unchanged.
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
 
+    /// Like [`Records::admit`], for a transaction over several shards that all have admitted. It
+    /// should not fail halfway, so up to [`RESERVED_HEAD_BYTES_MAX`] are admitted like a deletion.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Records::admit`].
+    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+        self.admit(mutations, now)
+    }
+
     /// Applies a batch that the immediately preceding call admitted. The batch is atomic: after a
     /// crash, either all of its mutations are recovered or none.
     ///

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::token::hidden::{COMMITTED_BYTES, is_lane};
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
     mutation,
@@ -83,6 +84,8 @@ pub struct RestoreStats {
     pub damaged_count: u64,
     /// Keys that the source's index lists but whose records were not found.
     pub missing_count: u64,
+    /// Parts of unacknowledged transactions that were left out because the shard count differs.
+    pub prepared_count: u64,
     /// Shards of the source that were read.
     pub read_shard_count: u64,
     /// Live records in those shards, including records of other slots.
@@ -510,11 +513,19 @@ impl<D: Disk> MergeSource<'_, D> {
         let token_key = to.token_key();
         let targets = (0..shard_count).map(|index| TargetShard::open(to, index, method));
         let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
+        let has_same_shards = !self.are_replicas && self.shard_count == targets.len();
+        let mut prepared_count = 0;
         let mut restored = self.visit(window, &mut |mutation| {
+            if is_lane(mutation.key) && !has_same_shards {
+                prepared_count +=
+                    u64::from(mutation.value.is_some_and(|it| it.len() > COMMITTED_BYTES));
+                return Ok(());
+            }
             let token = token_key.token(mutation.key);
             let target = &mut targets[usize::from(ShardRange::owner(token, shard_count).0)];
             target.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
         })?;
+        restored.prepared_count = prepared_count;
         for target in &targets {
             let stats = target.store.stats();
             restored.key_count += stats.key_count;

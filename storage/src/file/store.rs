@@ -15,7 +15,8 @@ use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
-    ReadError, Records, Reporting, Reserve, Stats, Step, Ticket, Tombstones, apply_admitted,
+    RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Stats, Step, Ticket,
+    Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -175,6 +176,16 @@ impl<D: Disk> Records for FileStorage<D> {
         }
         let admitted = self.log.admit_batch(bytes, mutations.len(), priority);
         admitted.map_err(|error| self.rejection_error(error, priority))
+    }
+
+    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+        let admitted = self.admit(mutations, now);
+        let bytes = mutations.iter().map(|(_, it)| record_bytes(payload_bytes(it))).sum();
+        if admitted != Err(Error::DiskFull) || bytes > RESERVED_HEAD_BYTES_MAX {
+            return admitted;
+        }
+        let admitted = self.log.admit_batch(bytes, mutations.len(), Priority::Deletion);
+        admitted.map_err(|error| self.rejection_error(error, Priority::Deletion))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {

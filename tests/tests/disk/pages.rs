@@ -56,6 +56,42 @@ fn lsm_survives_kills_during_splits_and_sweeps() {
     check_kills("lsm");
 }
 
+/// The keys `a` and `b` are in different shards. Many moves are in flight at each kill.
+#[test]
+fn moves_between_shards_survive_kills() {
+    const PAIR_COUNT: usize = 16;
+    for storage in ["file", "lsm"] {
+        let (_root, data) = temp_path("data");
+        for round in 0..6 {
+            let options = [
+                "--storage",
+                storage,
+                "--data",
+                utf8(&data),
+                "--shards",
+                "2",
+                "--segment",
+                "1MiB",
+                "--durability",
+                "commit",
+            ];
+            let program = Program::start(&options);
+            let mut clients: Vec<_> = (0..PAIR_COUNT).map(|_| program.connect()).collect();
+            for (pair, client) in clients.iter_mut().enumerate() {
+                let [a, b] = ["a", "b"].map(|tag| format!("{{{tag}}}{pair}"));
+                if round == 0 {
+                    client.cmd(&format!("RPUSH {a} job"));
+                }
+                assert_eq!(client.cmd_text(&format!("EXISTS {a} {b}")), "1", "{storage}");
+                let moves = [format!("RENAME {a} {b}"), format!("RPOPLPUSH {b} {a}")];
+                client.send_raw(&moves.map(|it| encode_line(&it)).concat().repeat(200));
+            }
+            clients[PAIR_COUNT - 1].reply_text();
+            kill(program);
+        }
+    }
+}
+
 #[test]
 fn pages_survive_a_snapshot_and_resharding() {
     let (root, data) = temp_path("data");

@@ -2,14 +2,18 @@
 //! its final report.
 //!
 //! ```text
-//!   locks -> Copying -> Copied -+-> Running -> (Voting) ----+-> Writing -> Reporting
-//!                               +-> Locked <-> (Preparing) -+
+//!   locks -> Copying -> Copied -+-> Running -> (Proposing) -+-> Writing -> Reporting
+//!                               +-> Locked -----------------+
+//!
+//!   with votes:  Proposing -> (Preparing -> Prepared) -> Voting -> Writing
+//!                Locked -> Preparing -> (Prepared) -> Locked
 //! ```
 //!
 //! Only the last core of a transaction executes it. The other branches hold their locks until they
 //! receive their writes, or until the transaction returns to copy further records.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
@@ -20,7 +24,9 @@ use crate::disk_queue::{QueueId, Work};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::{BranchId, Locks, Waiter};
+use crate::shard::Shard;
 use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
+use crate::shard::prepared::{Lane, Lanes};
 use crate::shards::Shards;
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
@@ -42,11 +48,15 @@ enum BranchState {
     /// record that a crash could undo.
     Copied,
     Running,
+    /// Waits for a lane.
+    Proposing,
     /// Waits for the votes of the other cores.
     Voting,
     /// Holds its locks and waits for the last core's `Prepare` or `Commit`.
     Locked,
     Preparing,
+    /// Waits until its prepared writes are durable, and then checks for space again.
+    Prepared,
     Writing,
     /// Has released its locks and waits until its writes are durable.
     Reporting,
@@ -62,6 +72,7 @@ struct Branch {
     /// Set while the transaction is on this core.
     execution: Option<Box<Execution>>,
     commit: Commit,
+    lane: Option<Arc<Lane>>,
     /// The branch that waits for this branch's vote.
     coordinator: Option<BranchAddress>,
     /// The number of outstanding votes.
@@ -79,6 +90,7 @@ struct Branch {
 pub(super) struct Branches {
     by_id: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
+    lanes: Lanes,
     runnable: VecDeque<BranchId>,
     /// The bytes of values held by each large transaction. They count until its branch unlocks.
     large_bytes: BTreeMap<BranchId, usize>,
@@ -124,21 +136,29 @@ impl Branches {
         self.by_id.get_mut(&id).filter(|it| it.state == state)
     }
 
-    pub(super) fn on_prepare(&mut self, id: BranchId, commit: Commit, coordinator: BranchAddress) {
+    pub(super) fn on_prepare(
+        &mut self,
+        id: BranchId,
+        commit: Commit,
+        coordinator: BranchAddress,
+        lane: Option<Arc<Lane>>,
+    ) {
         let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
         branch.commit = commit;
         branch.state = BranchState::Preparing;
-        branch.coordinator = Some(coordinator);
+        (branch.coordinator, branch.lane) = (Some(coordinator), lane);
         self.runnable.push_back(id);
     }
 
     pub(super) fn on_vote(&mut self, id: BranchId, Vote { core, commit, failure }: Vote) {
-        let Some(branch) = self.in_state(id, BranchState::Voting) else { return };
+        let is_undecided =
+            |it: &&mut Box<Branch>| it.state < BranchState::Writing && it.votes_needed > 0;
+        let Some(branch) = self.by_id.get_mut(&id).filter(is_undecided) else { return };
         let execution = branch.execution.as_mut().expect("the last core has the transaction");
         execution.participant(core).commit = commit;
         branch.failure = branch.failure.take().or(failure);
         branch.votes_needed -= 1;
-        if branch.votes_needed == 0 {
+        if branch.votes_needed == 0 && branch.state == BranchState::Voting {
             branch.state = BranchState::Writing;
             self.runnable.push_back(id);
         }
@@ -204,6 +224,7 @@ impl Core {
             tokens,
             execution: Some(execution),
             commit: Commit::default(),
+            lane: None,
             coordinator: None,
             votes_needed: 0,
             // The branch first waits for the gate.
@@ -297,7 +318,7 @@ impl Core {
         let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
         if is_orphan && branch.state < BranchState::Writing {
             branch.failure = Some(Error::Interrupted.into());
-            branch.coordinator = None;
+            (branch.coordinator, branch.votes_needed) = (None, 0);
         }
         while branch.pending_count == 0 && branch.state != BranchState::Locked {
             if branch.state == BranchState::Reporting {
@@ -311,14 +332,18 @@ impl Core {
                 break;
             }
             self.shards.discard_waits();
-            if let Some(to) = branch.coordinator.take() {
+            if let Some(to) = branch.coordinator.take_if(|_| next != Ok(BranchState::Prepared)) {
                 let commit = std::mem::take(&mut branch.commit);
                 let vote = Vote { core: self.id, commit, failure: next.err() };
                 self.send(to.core, TxnMessage::Vote(to.id, vote));
                 branch.state = BranchState::Locked;
                 break;
             }
-            branch.state = *next.as_ref().unwrap_or(&BranchState::Reporting);
+            // Another core accepts an abort only after it has voted.
+            let awaits_votes = branch.state < BranchState::Writing && branch.votes_needed > 0;
+            let after_failure =
+                if awaits_votes { BranchState::Voting } else { BranchState::Reporting };
+            branch.state = *next.as_ref().unwrap_or(&after_failure);
             branch.failure = next.err();
             if branch.state == BranchState::Reporting {
                 self.branches.large_bytes.remove(&id);
@@ -335,9 +360,17 @@ impl Core {
 
     /// Does the work of the branch's current state and returns the next state.
     fn step_branch(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
-        if branch.state == BranchState::Preparing {
-            branch.commit.prepare(&mut self.shards)?;
-            return Ok(BranchState::Locked);
+        if matches!(branch.state, BranchState::Preparing | BranchState::Prepared) {
+            branch.commit.prepare(&mut self.shards, branch.lane.as_deref())?;
+            return Ok(match branch.state {
+                BranchState::Preparing if branch.lane.is_some() => BranchState::Prepared,
+                _ if branch.coordinator.is_some() => BranchState::Locked,
+                _ if branch.votes_needed > 0 => BranchState::Voting,
+                _ => BranchState::Writing,
+            });
+        }
+        if branch.state == BranchState::Proposing {
+            return self.propose(id, branch);
         }
         let is_writing = branch.state == BranchState::Writing;
         let (Some(execution), false) = (&mut branch.execution, is_writing) else {
@@ -363,7 +396,20 @@ impl Core {
         if execution.next_core(self.id).is_some() {
             return Ok(BranchState::Copied);
         }
-        let needs_votes = execution.needs_votes(&self.shards);
+        branch.state = BranchState::Proposing;
+        self.propose(id, branch)
+    }
+
+    /// Starts the commit of a transaction that has run, and returns the next state.
+    fn propose(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
+        let execution = branch.execution.as_mut().expect("the last core has the transaction");
+        if execution.needs_lane(&self.shards) {
+            // The holders of lanes have all their locks, so this wait cannot deadlock.
+            let (share, now) =
+                ((self.id, self.shards.layout().core_count), self.shards.as_slice()[0].now());
+            branch.lane = Some(self.branches.lanes.acquire(share, now, id.0).ok_or(Error::Busy)?);
+        }
+        let needs_votes = branch.lane.is_some() || execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {
             return Ok(BranchState::Writing);
@@ -372,10 +418,11 @@ impl Core {
             let to = participant.branch.expect("a transaction runs with all its locks");
             let commit = std::mem::take(&mut participant.commit);
             let from = BranchAddress { core: self.id, id };
-            self.links.send_txn_message(participant.core, TxnMessage::Prepare(to, commit, from));
+            let message = TxnMessage::Prepare(to, commit, from, branch.lane.clone());
+            self.links.send_txn_message(participant.core, message);
             branch.votes_needed += 1;
         }
-        Ok(BranchState::Voting)
+        Ok(if branch.lane.is_some() { BranchState::Preparing } else { BranchState::Voting })
     }
 
     /// Suspends a branch until its disk waits complete or, if it has none, until the next event
@@ -403,6 +450,10 @@ impl Core {
                 }
                 self.links.send_txn_message(participant.core, TxnMessage::Commit(id, commit));
             }
+        }
+        if let Some(lane) = &branch.lane {
+            let end = if branch.commit.has_written() { Shard::on_committed } else { Shard::abort };
+            self.shards.iter_mut().for_each(|shard| end(shard, lane));
         }
         branch.tokens.iter().for_each(|token| self.locks.unlock(*token));
         if self.disk_queue.len() > 0 {

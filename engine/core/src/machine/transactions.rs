@@ -264,7 +264,9 @@ impl Core {
                 Some(progress) => self.report_done(execution, progress),
                 None => self.on_visit(execution),
             },
-            TxnMessage::Prepare(id, commit, from) => self.branches.on_prepare(id, commit, from),
+            TxnMessage::Prepare(id, commit, from, lane) => {
+                self.branches.on_prepare(id, commit, from, lane)
+            }
             TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
             TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
             TxnMessage::Report(report) => self.on_report(report),

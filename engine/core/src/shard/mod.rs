@@ -25,6 +25,7 @@ mod memory_pressure;
 mod once;
 pub(crate) mod orphans;
 pub mod overlay;
+pub mod prepared;
 mod records;
 pub(crate) mod replica;
 mod snapshots;
@@ -252,6 +253,7 @@ pub struct Shard {
     /// The pages of other shards that the running transaction needs.
     pub(crate) foreign_pages: Vec<PageKey>,
     pub(crate) steps: steps::Steps,
+    prepared: prepared::Prepared,
     /// Set for the private shard of a task, which has no records of its own.
     task_reads: Option<Box<task_reads::TaskReads>>,
     /// The cut of the cluster's latest flush.
@@ -382,6 +384,7 @@ impl Shard {
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
             steps: steps::Steps::default(),
+            prepared: prepared::Prepared::default(),
             task_reads: None,
             has_log: storage.log_stats().is_some(),
             has_change_log: false,

@@ -482,9 +482,17 @@ impl Shard {
             return Ok(());
         }
         let admitted = self.replica.store_mut().admit(mutations, self.now);
+        self.on_admission(admitted, mutations.len())
+    }
+
+    fn on_admission(
+        &mut self,
+        admitted: Result<(), gridkv_storage::Error>,
+        count: usize,
+    ) -> Result<()> {
         admitted.map_err(|error| match error {
             // Each value was checked when it was written.
-            gridkv_storage::Error::TooLarge { value_bytes, .. } if mutations.len() > 1 => {
+            gridkv_storage::Error::TooLarge { value_bytes, .. } if count > 1 => {
                 Error::TransactionTooLarge { bytes: value_bytes }
             }
             error => self.on_store_error(error),
@@ -492,13 +500,20 @@ impl Shard {
     }
 
     /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
-    /// used their memory since, the store exceeds its limit by that amount.
+    /// used their space since, the store exceeds its memory limit or uses reserved disk space.
     pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
-        let admitted = self.admit(mutations);
+        if mutations.is_empty() {
+            return Ok(());
+        }
+        let readmit = |shard: &mut Self| {
+            let admitted = shard.replica.store_mut().readmit(mutations, shard.now);
+            shard.on_admission(admitted, mutations.len())
+        };
+        let admitted = readmit(self);
         let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
         let Some((bytes, eviction)) = self.memory_limit else { return admitted };
         self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
-        let admitted = self.admit(mutations);
+        let admitted = readmit(self);
         self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
         admitted
     }

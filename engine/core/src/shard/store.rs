@@ -564,6 +564,7 @@ impl Shard {
         self.replica.store_mut().tick(now);
         self.steps.tick(now);
         if self.has_log {
+            self.delete_aborted();
             let durable = self.replica.store().durable();
             assert!(durable >= self.durable, "the durable position never decreases");
             self.appended = self.replica.store().appended();

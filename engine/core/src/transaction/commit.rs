@@ -10,9 +10,9 @@ use crate::account::WorkBudget;
 use crate::collections::root::Id;
 use crate::error::{Error, Result};
 use crate::shard::overlay::KeyWrite;
+use crate::shard::prepared::Lane;
 use crate::shard::{Key, Shard};
 use crate::shards::{Shards, try_map_all};
-use crate::wait::{DurablePoint, HoldState};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;
@@ -33,8 +33,6 @@ pub(crate) struct Commit {
     is_prepared: bool,
     /// The pages of new collections that remain to be written, once they have been set apart.
     new_pages: Option<Vec<KeyWrite>>,
-    /// The log position of the last such page.
-    pages_end: Option<DurablePoint>,
 }
 
 impl Commit {
@@ -81,12 +79,14 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
-    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<()> {
+    /// Checks that all shards would accept their writes, and logs them in `lane`, if any. Fails like
+    /// [`Commit::resume`].
+    pub(crate) fn prepare(&mut self, shards: &mut Shards, lane: Option<&Lane>) -> Result<()> {
         self.write_new_pages(shards)?;
         self.admit(shards)?;
         self.is_prepared = true;
-        Ok(())
+        let Some(lane) = lane else { return Ok(()) };
+        shards.iter_mut().try_for_each(|shard| shard.prepare(lane, &mut self.writes))
     }
 
     /// Writes the pages of large new collections in steps, because a log takes the other writes as one
@@ -120,7 +120,8 @@ impl Commit {
             let shard = shards.by_token(page.token);
             let mutations = shard.assign_versions(std::slice::from_ref(page));
             shard.admit(&mutations).map(|()| shard.apply_all(&mutations))?;
-            self.pages_end = shard.take_hold();
+            // The record that follows the pages has a later hold.
+            shard.take_hold();
             shard.budget().add(cost(page));
             gridkv_cluster::probe!(true, "a page is written before its commit");
             pages.pop();
@@ -128,9 +129,7 @@ impl Commit {
                 return Err(shard.pause());
             }
         }
-        // Otherwise the root would become durable long after the writes to other shards.
-        let pending = self.pages_end.filter(|it| shards.hold_state(*it) == HoldState::Waiting);
-        pending.map_or(Ok(()), |it| Err(shards.by_index(it.shard).pause()))
+        Ok(())
     }
 
     fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>> {

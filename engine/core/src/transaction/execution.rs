@@ -12,9 +12,11 @@
 //! A transaction starts on its client's core, which costs no message, and then visits the other
 //! cores in index order. Over two cores it therefore takes one batch in each direction. If stores
 //! can be full, the last core first asks the others whether they would accept their writes
-//! (Prepare, Vote), which is the first phase of a two-phase commit.
+//! (Prepare, Vote), which is the first phase of a two-phase commit. Stores with a log vote only once
+//! their writes are [prepared](crate::shard::prepared) on disk.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::{Token, WallTime};
@@ -29,6 +31,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::locks::BranchId;
 use crate::shard::overlay::{KeyRecord, WriteSet};
+use crate::shard::prepared::Lane;
 use crate::shard::{Key, Shard, Versioned};
 use crate::shards::Shards;
 
@@ -56,7 +59,7 @@ pub(crate) enum TxnMessage {
     /// Lock and copy this core's keys, then continue.
     Visit(Box<Execution>),
     /// Check these writes and return them with a vote.
-    Prepare(BranchId, Commit, BranchAddress),
+    Prepare(BranchId, Commit, BranchAddress, Option<Arc<Lane>>),
     /// A participant's vote, sent to the last core.
     Vote(BranchId, Vote),
     /// Apply the writes and unlock. Send a report if there were any writes.
@@ -439,6 +442,14 @@ impl Execution {
         let may_reject = shards.have_logs() || shards.iter().any(Shard::has_memory_limit);
         let writers = self.participants.iter().filter(|it| !it.commit.writes.is_empty());
         may_reject && writers.count() > 1
+    }
+
+    /// Returns true if a crash could keep the writes of only some shards.
+    pub(crate) fn needs_lane(&self, shards: &Shards) -> bool {
+        let writes = self.participants.iter().flat_map(|it| &it.commit.writes);
+        let mut written = writes.map(|it| shards.layout().shard_of(it.token));
+        shards.iter().any(Shard::waits_for_log)
+            && written.next().is_some_and(|first| written.any(|it| it != first))
     }
 
     pub(crate) const fn value_bytes(&self) -> usize {

@@ -21,7 +21,8 @@
 //!   there are no deadlocks.
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
-//! - After a crash, each shard has either all of a transaction's writes or none.
+//! - After a crash, a node has either all of a transaction's writes or none. If replies do not wait
+//!   for the log, this holds only for each shard.
 //! - A full store rejects the entire transaction. It is partially applied only if a disk fills up
 //!   or fails between a core's vote and its write, and the client is then told so.
 

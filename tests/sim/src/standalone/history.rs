@@ -33,7 +33,7 @@ pub(super) enum Action {
 pub(super) enum Outcome {
     Acknowledged,
     Rejected,
-    /// The operation may have been applied, possibly on only some shards.
+    /// The operation may have been applied. See also [`History::may_be_partial`].
     Unknown,
 }
 
@@ -74,12 +74,24 @@ pub(super) struct History {
     pub(super) layout: Layout,
     /// If set, any key may be evicted at any time.
     pub(super) evicts: bool,
+    /// True once a core has stopped, or a disk has filled up or failed.
+    has_failure: bool,
     now: u64,
 }
 
 impl History {
     pub(super) const fn new(layout: Layout, evicts: bool) -> Self {
-        Self { operations: Vec::new(), layout, evicts, now: 0 }
+        Self { operations: Vec::new(), layout, evicts, has_failure: false, now: 0 }
+    }
+
+    pub(super) const fn on_failure(&mut self) {
+        self.has_failure = true;
+    }
+
+    /// Returns true if the operation may have been applied on only some shards. A crash alone can
+    /// do that only to a flush.
+    pub(super) fn may_be_partial(&self, operation: &Operation) -> bool {
+        operation.outcome == Outcome::Unknown && (self.has_failure || operation.keys.is_empty())
     }
 
     /// Records the start of an operation and returns its number.

@@ -82,6 +82,7 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
 pub fn assert_coverage(report: &Report, seed_count: u64) {
     let events = [
         "crashes",
+        "recovered commits",
         "stopped cores",
         "clock jumps",
         "declined reads",

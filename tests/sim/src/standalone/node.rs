@@ -10,10 +10,11 @@ use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::core_forwarding::Mail;
+use gridkv_core::error::Error;
 use gridkv_core::job::Job;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
 use gridkv_core::replies::ReplyQueue;
-use gridkv_core::shard::ShardOptions;
+use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::shards::Layout;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
@@ -163,6 +164,7 @@ impl Node {
             }))
         };
         self.cores = (0..layout.core_count).map(core).collect();
+        self.recover();
         self.cores
             .iter_mut()
             .flatten()
@@ -172,6 +174,21 @@ impl Node {
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.mailboxes = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;
+    }
+
+    /// Completes the transactions that a crash interrupted.
+    fn recover(&mut self) {
+        self.cores.iter_mut().flatten().for_each(|core| core.shards.set_now(self.now.wall));
+        let mut shards: Vec<&mut Shard> =
+            self.cores.iter_mut().flatten().flat_map(|it| it.shards.iter_mut()).collect();
+        let committed: Vec<_> = shards.iter_mut().flat_map(|it| it.read_lanes()).collect();
+        for shard in shards {
+            let count = shard.recover_prepared(&committed, || {
+                self.now.at = self.now.at + TICK;
+                Ok::<_, Error>(self.now.at)
+            });
+            self.report.add("recovered commits", count.expect("the disks work") as u64);
+        }
     }
 
     fn open_store(&self, index: u16) -> Box<dyn Storage> {
@@ -333,6 +350,7 @@ impl Node {
             }
             4..6 if self.cores.iter().flatten().count() > 1 => {
                 self.report.count("stopped cores");
+                self.history.on_failure();
                 let id = self.random_core();
                 self.cores[id] = None;
                 self.mailboxes.iter_mut().for_each(|inbox| inbox[id].push_back(Envelope::Stopped));
@@ -357,6 +375,9 @@ impl Node {
                     5 => Faults { sync_failure: 0.05, write_failure: 0.05, ..Faults::NONE },
                     _ => Faults::NONE,
                 };
+                if faults.capacity_bytes.is_some() || faults.write_failure > 0.0 {
+                    self.history.on_failure();
+                }
                 self.disks[self.rng.usize(..self.disks.len())].set_faults(faults);
             }
             _ => {}

@@ -89,6 +89,7 @@ pub(super) async fn read_all(client: Connection) {
         client.read(&group(number)).await;
     }
     client.scan_keys().await;
+    client.rename().await;
 }
 
 /// Runs one client's sequence of random operations.

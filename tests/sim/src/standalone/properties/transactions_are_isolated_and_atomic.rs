@@ -1,7 +1,7 @@
 //! A multi-key read sees each transaction in all of its keys or in none, even concurrently with
 //! flushes, eviction and expiry.
 
-use crate::standalone::history::{Action, History, Operation, Outcome};
+use crate::standalone::history::{Action, History, Operation};
 
 pub(super) fn check(history: &History, read: &Operation) -> bool {
     if !matches!(&read.action, Action::Read(lists) if lists.len() > 1) {
@@ -10,9 +10,8 @@ pub(super) fn check(history: &History, read: &Operation) -> bool {
     let shard = |key: &String| history.layout.shard_of(crate::token_of(key.as_bytes()));
     for (index, (key, list)) in read.values().enumerate() {
         for (other_key, other_list) in read.values().take(index) {
-            // A transaction with an unknown outcome is only atomic within each shard.
             let is_atomic =
-                |it: &Operation| it.outcome != Outcome::Unknown || shard(key) == shard(other_key);
+                |it: &Operation| !history.may_be_partial(it) || shard(key) == shard(other_key);
             let is_multi_key = |number: &usize| {
                 history.operations[*number].keys.len() > 1
                     && is_atomic(&history.operations[*number])
