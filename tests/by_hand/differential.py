@@ -523,7 +523,10 @@ def main():
         while time.monotonic() < end:
             case, protocol = next(cases)
             if first := find_difference(servers, case, protocol, counts):
-                case = shrink(case, lambda it: find_difference(servers, it, protocol, counts))
+                print(f"first difference: {first!r:.2000}", flush=True)
+                # Removing commands can cause an unrelated difference, such as a nested MULTI.
+                name = lambda difference: difference and difference[0][0]
+                case = shrink(case, lambda it: name(find_difference(servers, it, protocol, counts)) == name(first))
                 words, ours, theirs, *_ = find_difference(servers, case, protocol, counts) or first
                 shown = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
                 print(f"HELLO {protocol[0]}", *map(shlex.join, shown), sep="\n")

@@ -149,10 +149,20 @@ fn large_hash_expires_with_its_last_field() {
 fn sort_with_patterns_has_a_bounded_cost() {
     let node = Node::on_one_core();
     let mut client = node.connect();
-    client.cmd(&format!("RPUSH l{}", " 1".repeat(32_769)));
+    (0..3).for_each(|_| _ = client.cmd(&format!("RPUSH l{}", " 1".repeat(10_923))));
     for line in ["SORT l BY w_* LIMIT 0 1", "SORT l BY none LIMIT 0 16385 GET a_* GET b_*"] {
-        assert!(client.cmd_text(line).contains("limited to 32768 elements"), "{line}");
+        assert!(client.cmd_error(line).contains("limited to 32768 elements"), "{line}");
     }
     assert_eq!(client.cmd_text("SORT l BY none LIMIT 5 2 GET a_* STORE out"), "2");
     assert_eq!(client.cmd_text("SORT l STORE out"), "32769");
+}
+
+/// `DBSIZE` makes the transaction run command by command.
+#[test]
+fn unisolated_transaction_keeps_the_null_types() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    client.send_raw(b"MULTI\r\nDBSIZE\r\nBRPOPLPUSH a b 0\r\nBLMOVE a b LEFT LEFT 0\r\n");
+    client.send_raw(b"BLPOP a 0\r\nEXEC\r\nQUIT\r\n");
+    assert!(client.read_to_end().0.ends_with(b":0\r\n$-1\r\n$-1\r\n*-1\r\n+OK\r\n"));
 }

@@ -39,6 +39,10 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
+        // Within a transaction, these reply with a null string instead of the null array of a timeout.
+        if self.is_replaying && matches!(command.name, "blmove" | "brpoplpush") {
+            return self.run_atomic(state, command, args);
+        }
         let (protocol, now) = (self.client.protocol, state.routing.wall);
         let Some(mut command) =
             BlockingCommand::new(command, args, protocol, now, state.is_replicated())
