@@ -111,9 +111,6 @@ fn reshard(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<
         if restored.damaged_count + restored.missing_count > 0 {
             return Err("some records cannot be read; see `gridkv check`".into());
         }
-        if restored.prepared_count > 0 {
-            return Err("interrupted transactions must be recovered first; restart the node".into());
-        }
         Ok(())
     };
     if let Err(error) = directory.reshard(count, copy)? {

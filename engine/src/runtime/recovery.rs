@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use gridkv_cluster::Instant;
+use gridkv_core::machine::Core;
 use gridkv_core::shard::Shard;
 use gridkv_core::shard::prepared::CommitId;
-use gridkv_core::shards::Shards;
 use gridkv_storage::disk::IoPort;
 
 /// One core's end of a barrier at which all cores share a value. Dropping it fails the others.
@@ -49,10 +49,11 @@ impl Recovery {
     /// Blocks until all cores have recovered. `started_at` is the origin of the stores' clock.
     pub(super) fn run(
         &mut self,
-        shards: &mut Shards,
+        core: &mut Core,
         io: &IoPort,
         started_at: std::time::Instant,
     ) -> Result<(), Box<dyn Error>> {
+        let shards = &mut core.shards;
         let own = shards.iter_mut().flat_map(Shard::read_lanes).collect();
         let committed = self.committed.exchange(&own)?.concat();
         let run_disk = || -> Result<_, Box<dyn Error>> {
@@ -66,8 +67,12 @@ impl Recovery {
         io.close_private_ring();
         if let count @ 1.. = count? {
             tracing::info!(count, "completed transactions that a crash had interrupted");
+            // A standalone node may have been restarted as the first member of a cluster.
+            let latest = shards.iter().map(Shard::highest_version).max().unwrap_or_default();
+            core.advance_clocks(latest.timestamp);
         }
         self.done.exchange(&())?;
+        core.shards.iter_mut().for_each(Shard::clear_lanes);
         Ok(())
     }
 }

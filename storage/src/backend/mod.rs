@@ -302,7 +302,7 @@ pub trait Records {
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
 
     /// Like [`Records::admit`], for a transaction over several shards that all have admitted. It
-    /// should not fail halfway, so up to [`RESERVED_HEAD_BYTES_MAX`] are admitted like a deletion.
+    /// should not fail halfway, so at least [`RESERVED_HEAD_BYTES_MAX`] are admitted like a deletion.
     ///
     /// # Errors
     ///

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::token::hidden::{COMMITTED_BYTES, is_lane};
+use gridkv_cluster::wire::codec::List;
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
     mutation,
@@ -84,8 +85,6 @@ pub struct RestoreStats {
     pub damaged_count: u64,
     /// Keys that the source's index lists but whose records were not found.
     pub missing_count: u64,
-    /// Parts of unacknowledged transactions that were left out because the shard count differs.
-    pub prepared_count: u64,
     /// Shards of the source that were read.
     pub read_shard_count: u64,
     /// Live records in those shards, including records of other slots.
@@ -513,19 +512,20 @@ impl<D: Disk> MergeSource<'_, D> {
         let token_key = to.token_key();
         let targets = (0..shard_count).map(|index| TargetShard::open(to, index, method));
         let mut targets = targets.collect::<Result<Vec<_>, _>>()?;
-        let has_same_shards = !self.are_replicas && self.shard_count == targets.len();
-        let mut prepared_count = 0;
-        let mut restored = self.visit(window, &mut |mutation| {
-            if is_lane(mutation.key) && !has_same_shards {
-                prepared_count +=
-                    u64::from(mutation.value.is_some_and(|it| it.len() > COMMITTED_BYTES));
-                return Ok(());
-            }
+        let mut write = |mutation: &Mutation<'_>| {
             let token = token_key.token(mutation.key);
             let target = &mut targets[usize::from(ShardRange::owner(token, shard_count).0)];
             target.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
+        };
+        let mut lanes = Vec::new();
+        let mut restored = self.visit(window, &mut |mutation| {
+            if !is_lane(mutation.key) {
+                return write(mutation);
+            }
+            lanes.push((mutation.version, mutation.value.unwrap_or_default().to_vec()));
+            Ok(())
         })?;
-        restored.prepared_count = prepared_count;
+        committed_writes(&lanes).iter().try_for_each(write)?;
         for target in &targets {
             let stats = target.store.stats();
             restored.key_count += stats.key_count;
@@ -572,6 +572,23 @@ impl<D: Disk> MergeSource<'_, D> {
         }
         Ok(restored)
     }
+}
+
+/// Given the version and value of each [lane](is_lane), returns the prepared writes of transactions
+/// that another shard has committed. Deletions come last, because they raise the floor of a store.
+fn committed_writes(lanes: &[(Version, Vec<u8>)]) -> Vec<Mutation<'_>> {
+    let mut writes = Vec::new();
+    for (version, value) in lanes {
+        if let Some((id, packed @ [_, ..])) = value.split_at_checked(COMMITTED_BYTES)
+            && lanes.iter().any(|(_, other)| other == id)
+        {
+            writes.extend(
+                List::new(packed).iter().map(|write| Mutation { version: *version, ..write }),
+            );
+        }
+    }
+    writes.sort_by_key(|write| write.value.is_none());
+    writes
 }
 
 /// Keys deleted in one source, for which another source may still have an older value.

@@ -137,6 +137,13 @@ impl Records for LsmStorage {
         self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_FREE_BYTES_MIN })
     }
 
+    fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
+        match self.admit(mutations, now) {
+            Err(Error::DiskFull) => self.check_space(DELETION_FREE_BYTES_MIN),
+            admitted => admitted,
+        }
+    }
+
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
             let meta = self.known_meta(*token, mutation.key).expect("the key is loaded");

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use gridkv_tests::client::{Client, encode_line};
+use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
-use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::pages::{assert_members, element, fill};
 use gridkv_tests::program::{Program, run_cli};
 use gridkv_tests::wait_for;
@@ -62,20 +63,15 @@ fn moves_between_shards_survive_kills() {
     const PAIR_COUNT: usize = 16;
     for storage in ["file", "lsm"] {
         let (_root, data) = temp_path("data");
+        let start = |more: &str| {
+            let options =
+                format!("--storage {storage} --shards 2 --segment 1MiB --durability commit {more}");
+            Program::start(
+                &options.split_whitespace().chain(["--data", utf8(&data)]).collect::<Vec<_>>(),
+            )
+        };
         for round in 0..6 {
-            let options = [
-                "--storage",
-                storage,
-                "--data",
-                utf8(&data),
-                "--shards",
-                "2",
-                "--segment",
-                "1MiB",
-                "--durability",
-                "commit",
-            ];
-            let program = Program::start(&options);
+            let program = start("");
             let mut clients: Vec<_> = (0..PAIR_COUNT).map(|_| program.connect()).collect();
             for (pair, client) in clients.iter_mut().enumerate() {
                 let [a, b] = ["a", "b"].map(|tag| format!("{{{tag}}}{pair}"));
@@ -88,6 +84,21 @@ fn moves_between_shards_survive_kills() {
             }
             clients[PAIR_COUNT - 1].reply_text();
             kill(program);
+        }
+        let check = |mut client: Client| {
+            for pair in 0..PAIR_COUNT {
+                wait_for("one key exists", || {
+                    client.cmd_text(&format!("EXISTS {{a}}{pair} {{b}}{pair}")) == "1"
+                });
+            }
+        };
+        // The last kill precedes resharding, or the conversion to a cluster.
+        if storage == "file" {
+            check(Node::open(with(reopened(3, &data), "pinned", "false")).connect());
+        } else {
+            check(
+                start(&format!("--cluster {} --bootstrap --replicas 1", free_address())).connect(),
+            );
         }
     }
 }

@@ -19,6 +19,7 @@ use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
 use super::Core;
+use crate::account::WorkBudget;
 use crate::commands::failure::Failure;
 use crate::disk_queue::{QueueId, Work};
 use crate::error::Error;
@@ -407,7 +408,8 @@ impl Core {
             // The holders of lanes have all their locks, so this wait cannot deadlock.
             let (share, now) =
                 ((self.id, self.shards.layout().core_count), self.shards.as_slice()[0].now());
-            branch.lane = Some(self.branches.lanes.acquire(share, now, id.0).ok_or(Error::Busy)?);
+            let lane = self.branches.lanes.acquire(share, now, id.0);
+            branch.lane = Some(lane.ok_or_else(|| self.shards.as_vec_mut()[0].pause())?);
         }
         let needs_votes = branch.lane.is_some() || execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
@@ -430,6 +432,8 @@ impl Core {
     fn pause_branch(&mut self, id: BranchId, branch: &mut Branch) {
         let waits = self.shards.take_next_waits(&mut branch.tickets);
         if waits.is_empty() {
+            // A branch that only waits for another one must not keep the iteration from ending.
+            self.budget().add(WorkBudget::REQUEST);
             return self.branches.runnable.push_back(id);
         }
         branch.pending_count = 1;

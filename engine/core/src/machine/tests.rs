@@ -600,3 +600,49 @@ fn copy_may_be_larger_than_a_segment() {
     pair.run_until_replied();
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
 }
+
+fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
+    Pair { cores: [0, 1].map(|id| core(id, Some(&disks[id]))), replies: Vec::new() }
+}
+
+#[test]
+fn transactions_wait_for_a_free_lane() {
+    let mut pair = pair_on(&[1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE)));
+    (0..1_100).for_each(|it| pair.exec(&[&format!("INCR {{a}}{it}"), &format!("INCR {{b}}{it}")]));
+    // No transaction completes while only one core runs.
+    (0..40).for_each(|index| _ = pair.run_iteration(index / 20));
+    pair.run_until_idle();
+    assert!(pair.replies.iter().all(|reply| reply == "*2 :1 :1"));
+}
+
+#[test]
+fn lane_outlasts_the_sync_of_every_shard() {
+    let disks = [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE));
+    let mut pair = pair_on(&disks);
+    pair.exec(&["INCR a", "INCR b"]);
+    while pair.cores[0].has_locks() {
+        pair.run_iteration(0);
+        pair.run_iteration(1);
+    }
+    // Core 0 has applied its write. It passes on another transaction, but never syncs its log.
+    pair.exec(&["INCR {a}2", "INCR {b}2"]);
+    let [first, second] = &mut pair.cores;
+    first.post(|_, mail| {
+        let Mail::Transactions(steps) = mail else { unreachable!("there are no other requests") };
+        second.on_transaction_batch(steps);
+        None
+    });
+    (0..100).for_each(|_| _ = pair.run_iteration(1));
+    disks.iter().for_each(SimulatedDisk::crash);
+    let mut pair = pair_on(&disks);
+    let committed: Vec<_> = pair
+        .cores
+        .iter_mut()
+        .flat_map(|it| it.shards.iter_mut())
+        .flat_map(Shard::read_lanes)
+        .collect();
+    let shard = pair.cores[0].shards.by_index(0);
+    assert_eq!(shard.recover_prepared(&committed, || Ok::<_, Error>(NOW.at)), Ok(1));
+    shard.clear_lanes();
+    assert_eq!((shard.stats().key_count, shard.stats().hidden_count), (1, 0));
+}

@@ -12,7 +12,7 @@
 //! and Obermarck, "Transaction management in the R* distributed database management system", 1986).
 //!
 //! The records are kept under a fixed number of keys, the *lanes*. The next transaction in a lane
-//! overwrites them, so they need no cleanup, and recovery finds them without a scan.
+//! overwrites them, so they are deleted only at startup, and recovery finds them without a scan.
 //!
 //! # Invariants
 //!
@@ -73,6 +73,7 @@ pub(super) struct Prepared {
     open: BTreeSet<u16>,
     /// The records of failed transactions that the store has not deleted yet.
     aborted: BTreeSet<u16>,
+    /// The records found at startup, each with its packed mutations.
     recovered: Vec<(u16, CommitId, Vec<u8>)>,
 }
 
@@ -162,10 +163,9 @@ impl Shard {
                 tracing::error!(%error, "cannot read the state of a transaction; it may be partially applied");
                 None
             });
-            match record.as_deref().and_then(<[u8]>::split_first_chunk) {
-                Some((id, [])) => committed.push(*id),
-                Some((id, writes)) => self.prepared.recovered.push((number, *id, writes.to_vec())),
-                None => {}
+            if let Some((id, writes)) = record.as_deref().and_then(<[u8]>::split_first_chunk) {
+                committed.extend(writes.is_empty().then_some(*id));
+                self.prepared.recovered.push((number, *id, writes.to_vec()));
             }
         }
         committed
@@ -180,9 +180,10 @@ impl Shard {
         mut run_disk: impl FnMut() -> Result<Instant, E>,
     ) -> Result<usize, E> {
         let mut count = 0;
-        for (number, id, packed) in std::mem::take(&mut self.prepared.recovered) {
+        for (number, id, packed) in
+            self.prepared.recovered.clone().into_iter().filter(|it| !it.2.is_empty())
+        {
             if !committed.contains(&id) {
-                self.prepared.aborted.insert(number);
                 continue;
             }
             let to_write = |Mutation { key, value, value_type, expires_at, .. }| KeyWrite {
@@ -215,5 +216,18 @@ impl Shard {
             }
         }
         Ok(count)
+    }
+
+    /// Deletes the records of all lanes, once all shards have recovered. Blocks. They would otherwise
+    /// count as data of a node that joins a cluster.
+    pub fn clear_lanes(&mut self) {
+        self.with_blocking_reads(|shard| {
+            for (number, ..) in std::mem::take(&mut shard.prepared.recovered) {
+                // This loads the record. After an error, the deletion is retried.
+                let _ = shard.contains(shard.key(&shard.lane_write(number, None).key));
+                shard.prepared.aborted.insert(number);
+            }
+            shard.delete_aborted();
+        });
     }
 }

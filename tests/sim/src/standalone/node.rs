@@ -182,13 +182,14 @@ impl Node {
         let mut shards: Vec<&mut Shard> =
             self.cores.iter_mut().flatten().flat_map(|it| it.shards.iter_mut()).collect();
         let committed: Vec<_> = shards.iter_mut().flat_map(|it| it.read_lanes()).collect();
-        for shard in shards {
+        for shard in &mut shards {
             let count = shard.recover_prepared(&committed, || {
                 self.now.at = self.now.at + TICK;
                 Ok::<_, Error>(self.now.at)
             });
             self.report.add("recovered commits", count.expect("the disks work") as u64);
         }
+        shards.into_iter().for_each(Shard::clear_lanes);
     }
 
     fn open_store(&self, index: u16) -> Box<dyn Storage> {
