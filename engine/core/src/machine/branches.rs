@@ -92,6 +92,8 @@ pub(super) struct Branches {
     by_id: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
     lanes: Lanes,
+    /// Another core may free a lane without a message, so the first of these is polled.
+    lane_waiters: VecDeque<BranchId>,
     runnable: VecDeque<BranchId>,
     /// The bytes of values held by each large transaction. They count until its branch unlocks.
     large_bytes: BTreeMap<BranchId, usize>,
@@ -116,7 +118,7 @@ impl Branches {
     }
 
     pub(super) fn has_runnable(&self) -> bool {
-        !self.runnable.is_empty()
+        !self.runnable.is_empty() || !self.lane_waiters.is_empty()
     }
 
     /// Records that a lock, read or log sync that the branch was waiting for has completed or
@@ -187,6 +189,7 @@ impl Branches {
 
     /// Permanently blocks every branch that would still access the stores.
     pub(super) fn abandon_unwritten(&mut self) {
+        self.lane_waiters.clear();
         self.runnable.retain(|id| self.by_id[id].state == BranchState::Reporting);
         let unwritten = self.by_id.values_mut().filter(|it| it.state < BranchState::Reporting);
         unwritten.for_each(|branch| branch.pending_count += 1);
@@ -296,7 +299,8 @@ impl Core {
     /// Advances runnable branches until the work budget is exhausted, but at least one. Returns
     /// true if any was runnable.
     pub(super) fn advance_transactions(&mut self) -> bool {
-        let has_runnable = self.branches.has_runnable();
+        self.assign_lanes();
+        let has_runnable = !self.branches.runnable.is_empty();
         while let Some(id) = self.branches.runnable.pop_front() {
             let branch = self.branches.by_id.remove(&id).expect("a runnable branch exists");
             if let Some(mut branch) = self.advance_branch(id, branch) {
@@ -306,6 +310,9 @@ impl Core {
                     let core = execution.next_core(self.id).expect("a core is left to visit");
                     self.send(core, TxnMessage::Visit(execution));
                 }
+            }
+            if self.branches.lane_waiters.len() == 1 {
+                self.assign_lanes();
             }
             if self.budget().is_spent() {
                 break;
@@ -353,7 +360,7 @@ impl Core {
             if branch.state == BranchState::Voting {
                 break;
             }
-            branch.pending_count = branch.holds.len();
+            branch.pending_count += branch.holds.len();
             branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
         }
         Some(branch)
@@ -397,20 +404,30 @@ impl Core {
         if execution.next_core(self.id).is_some() {
             return Ok(BranchState::Copied);
         }
-        branch.state = BranchState::Proposing;
+        if execution.needs_lane(&self.shards) {
+            // The holders of lanes have all their locks, so this wait cannot deadlock.
+            self.branches.lane_waiters.push_back(id);
+            branch.pending_count += 1;
+            return Ok(BranchState::Proposing);
+        }
         self.propose(id, branch)
+    }
+
+    /// Gives free lanes to the branches that have waited longest.
+    fn assign_lanes(&mut self) {
+        let (branches, share) = (&mut self.branches, (self.id, self.shards.layout().core_count));
+        while let Some(&id) = branches.lane_waiters.front()
+            && let Some(lane) = branches.lanes.acquire(share, self.shards.as_slice()[0].now(), id.0)
+        {
+            branches.lane_waiters.pop_front();
+            branches.by_id.get_mut(&id).expect("a waiting branch exists").lane = Some(lane);
+            branches.wake(id, None, Vec::new());
+        }
     }
 
     /// Starts the commit of a transaction that has run, and returns the next state.
     fn propose(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
         let execution = branch.execution.as_mut().expect("the last core has the transaction");
-        if execution.needs_lane(&self.shards) {
-            // The holders of lanes have all their locks, so this wait cannot deadlock.
-            let (share, now) =
-                ((self.id, self.shards.layout().core_count), self.shards.as_slice()[0].now());
-            let lane = self.branches.lanes.acquire(share, now, id.0);
-            branch.lane = Some(lane.ok_or_else(|| self.shards.as_vec_mut()[0].pause())?);
-        }
         let needs_votes = branch.lane.is_some() || execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {

@@ -219,7 +219,7 @@ impl Shard {
     }
 
     /// Deletes the records of all lanes, once all shards have recovered. Blocks. They would otherwise
-    /// count as data of a node that joins a cluster.
+    /// be replicated if the node starts a cluster.
     pub fn clear_lanes(&mut self) {
         self.with_blocking_reads(|shard| {
             for (number, ..) in std::mem::take(&mut shard.prepared.recovered) {
