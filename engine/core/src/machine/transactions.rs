@@ -265,7 +265,7 @@ impl Core {
                 None => self.on_visit(execution),
             },
             TxnMessage::Prepare(id, commit, from, lane) => {
-                self.branches.on_prepare(id, commit, from, lane)
+                self.branches.on_prepare(id, commit, from, lane);
             }
             TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
             TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
