@@ -2,7 +2,7 @@
 //! machine and with a busy loop on each CPU.
 //!
 //! ```text
-//! cargo bench -p gridkv-benches --bench callers [-- threads | tasks | core | large]
+//! cargo bench -p gridkv-benches --bench callers [-- threads | tasks | core]
 //! ```
 //!
 //! The data set is 100,000 keys of 16 B with values of 64 B, held in memory. Keys are chosen at
@@ -33,7 +33,6 @@ const DURATION: Duration = Duration::from_millis(400);
 /// Calls between clock reads when throughput is measured.
 const CLOCK_STRIDE: u32 = 64;
 const CALLS_PER_YIELD: usize = 16;
-const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// A per-thread store client. Returns the value for a read and `None` for a write.
@@ -51,8 +50,8 @@ enum Op {
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has = |word: &str| arguments.iter().any(|it| it == word);
-    let benchmarks: [(&str, Benchmark); 4] =
-        [("threads", threads), ("tasks", tasks), ("core", on_core), ("large", large)];
+    let benchmarks: [(&str, Benchmark); 3] =
+        [("threads", threads), ("tasks", tasks), ("core", on_core)];
     let is_selected = |name| has("--bench") && (arguments.len() == 1 || has(name));
     benchmarks.iter().filter(|(name, _)| is_selected(name)).try_for_each(|(_, run)| run())
 }
@@ -63,8 +62,8 @@ fn key(number: u64) -> [u8; 16] {
     key
 }
 
-fn open(shared_bytes: usize, key_count: u64) -> Result<Engine> {
-    open_with(Engine::builder().shared_reads(shared_bytes), key_count)
+fn open(is_shared: bool, key_count: u64) -> Result<Engine> {
+    open_with(Engine::builder().shared_reads(is_shared), key_count)
 }
 
 fn open_with(builder: gridkv::Builder, key_count: u64) -> Result<Engine> {
@@ -72,8 +71,6 @@ fn open_with(builder: gridkv::Builder, key_count: u64) -> Result<Engine> {
     let store = engine.handle().blocking();
     store
         .run_on("", move |shard| (0..key_count).try_for_each(|it| shard.set(&key(it), &VALUE)))??;
-    // Warm up the read path before anything is measured.
-    store.get_many((0..key_count.min(1_000_000)).map(key))?;
     Ok(engine)
 }
 
@@ -234,7 +231,7 @@ fn throughput(store: &Store, load: Load) -> Result<f64> {
 
 fn threads() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (with, without) = (open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?);
+    let (with, without) = (open(true, KEY_COUNT)?, open(false, KEY_COUNT)?);
     let parked = open_with(Engine::builder().idle(gridkv::Idle::Park), KEY_COUNT)?;
     let mut stores = vec![
         ("GridKV", gridkv(&with)),
@@ -283,7 +280,7 @@ async fn task(mut call: Call, deadline: Instant) -> Result<Histogram<u32>> {
 }
 
 fn tasks() -> Result<()> {
-    let engine = open(SHARED_BYTES, KEY_COUNT)?;
+    let engine = open(true, KEY_COUNT)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
     print_header("tokio tasks", &["1,000 calls/s", "p50, ns", "p99, ns"]);
     let measure = |name: &str, count: usize, call: &dyn Fn() -> Result<Call>| {
@@ -312,7 +309,7 @@ fn tasks() -> Result<()> {
 
 fn on_core() -> Result<()> {
     const COUNT: u32 = 1_000_000;
-    let engines = [open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?];
+    let engines = [open(true, KEY_COUNT)?, open(false, KEY_COUNT)?];
     print_header("on the core, ns", &["with `shared_reads`", "without"]);
     for (name, op) in [("get", Op::Get), ("set", Op::Set)] {
         let run = move |shard: &mut Shard| -> Result<f64> {
@@ -329,24 +326,6 @@ fn on_core() -> Result<()> {
         };
         run_idle_and_busy(name, || {
             engines.iter().map(|it| it.handle().blocking().run_on("", run)?).collect()
-        })?;
-    }
-    Ok(())
-}
-
-fn large() -> Result<()> {
-    let key_count = 10_000_000;
-    let (with, without) = (open(SHARED_BYTES, key_count)?, open(0, key_count)?);
-    let hit_count = || with.handle().blocking().stats().map(|it| it.shared_read_count as f64);
-    print_header("10 M keys, 1,000 reads/s", &["with `shared_reads`", "without", "hits, %"]);
-    for thread_count in [1, 8] {
-        let load = Load { thread_count, write_percent: 0, key_count };
-        run_idle_and_busy(&format!("threads: {thread_count}"), || {
-            let hits_before = hit_count()?;
-            let shared = throughput(&gridkv(&with), load)?;
-            let read_count = shared * 1e3 * DURATION.as_secs_f64();
-            let percent = 100.0 * (hit_count()? - hits_before) / read_count;
-            Ok(vec![shared, throughput(&gridkv(&without), load)?, percent])
         })?;
     }
     Ok(())

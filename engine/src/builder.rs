@@ -20,9 +20,6 @@ use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as No
 #[cfg(doc)]
 use crate::{Handle, SetOptions};
 
-/// Maximum size of the shared read cache.
-const SHARED_READS_BYTES_MAX: usize = 16 << 30;
-
 /// Options for opening an engine.
 pub struct Builder {
     pub(crate) config: Config,
@@ -129,12 +126,11 @@ impl Builder {
         self
     }
 
-    /// Sets the size of the shared read cache, from which callers read records on their own threads
-    /// (see [`Handle::get`]). The default is 64 MiB, allocated on demand and in huge pages where
-    /// available. 0 disables the cache, and the size is capped at 16 GiB.
+    /// Sets whether callers read records in memory on their own threads (see [`Handle::get`]), which
+    /// is the default. Otherwise every read goes to a core, and records are overwritten in place.
     #[must_use]
-    pub fn shared_reads(mut self, bytes: usize) -> Self {
-        self.config.shared_reads = (bytes > 0).then_some(bytes.min(SHARED_READS_BYTES_MAX));
+    pub fn shared_reads(mut self, is_enabled: bool) -> Self {
+        self.config.has_shared_reads = is_enabled;
         self
     }
 

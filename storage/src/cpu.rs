@@ -1,4 +1,4 @@
-//! CPU intrinsics: cache prefetching, and SIMD comparison of 16 bytes.
+//! CPU intrinsics: cache prefetching, and SIMD comparison of tags.
 
 /// Prefetches the cache line at `address`, which need not be valid.
 #[inline]
@@ -21,24 +21,28 @@ pub fn prefetch<T: ?Sized>(value: &T) {
     (address & !63..address + size_of_val(value).min(512)).step_by(64).for_each(prefetch_line);
 }
 
-/// Returns a bit mask in which bit `i` is set if `bytes[i]` equals `byte`.
+/// Returns a bit mask in which bit `i` is set if `byte` equals byte `i` of `head` and `tail`, in
+/// little-endian order. The bits from 10 on are unspecified.
 #[inline]
 #[cfg(target_arch = "x86_64")]
-pub(super) fn equal_bytes(bytes: &[u8; 16], byte: u8) -> u32 {
-    use core::arch::x86_64::{_mm_cmpeq_epi8, _mm_loadu_si128, _mm_movemask_epi8, _mm_set1_epi8};
-    // SAFETY: the load reads exactly the 16 bytes and needs no alignment, and every x86-64 CPU
-    // supports SSE2.
+pub(super) fn equal_bytes(head: u64, tail: u16, byte: u8) -> u32 {
+    use core::arch::x86_64::{
+        _mm_cmpeq_epi8, _mm_cvtsi64_si128, _mm_insert_epi16, _mm_movemask_epi8, _mm_set1_epi8,
+    };
+    // SAFETY: every x86-64 CPU supports SSE2.
     unsafe {
-        let line = _mm_loadu_si128(bytes.as_ptr().cast());
+        let line = _mm_insert_epi16::<4>(_mm_cvtsi64_si128(head.cast_signed()), tail.into());
         let equal = _mm_cmpeq_epi8(line, _mm_set1_epi8(byte.cast_signed()));
         _mm_movemask_epi8(equal).cast_unsigned()
     }
 }
 
-/// Returns a bit mask in which bit `i` is set if `bytes[i]` equals `byte`.
+/// Returns a bit mask in which bit `i` is set if `byte` equals byte `i` of `head` and `tail`, in
+/// little-endian order. The bits from 10 on are unspecified.
 #[inline]
 #[cfg(not(target_arch = "x86_64"))]
-pub(super) fn equal_bytes(bytes: &[u8; 16], byte: u8) -> u32 {
+pub(super) fn equal_bytes(head: u64, tail: u16, byte: u8) -> u32 {
+    let bytes = (u128::from(tail) << 64 | u128::from(head)).to_le_bytes();
     let bits = bytes.iter().enumerate().map(|(at, other)| u32::from(*other == byte) << at);
     bits.fold(0, |mask, bit| mask | bit)
 }

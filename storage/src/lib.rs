@@ -7,7 +7,7 @@
 //! | `file` | durable | a write-ahead log on direct I/O with an in-memory index: [`file::FileStorage`] |
 //! | `lsm` | durable, for more keys than memory can index | `fjall`, on background threads |
 //!
-//! A store belongs to one shard and one thread, so it needs no sharing or locking. It never reads a
+//! A store belongs to one shard and one thread, which is its only writer. It never reads a
 //! clock; callers pass in the wall time. Writes are [`Mutation`]s, merged by last-writer-wins on
 //! their [`Version`], so duplicates and reordering are harmless.
 //!
@@ -18,7 +18,7 @@
 //! - [`replica`]: combines a store with its replica.
 //! - [`sync_log`]: a ring buffer of a shard's latest mutations, for its replicas.
 //! - [`changes`]: the mutations that a store has applied, for followers.
-//! - [`read_index`]: copies of records that other threads can read.
+//! - [`shared`]: reads from other threads.
 //! - [`disk`]: asynchronous direct I/O, on a real or a simulated disk.
 //! - [`directory`]: the layout of the data directory.
 //!
@@ -53,7 +53,6 @@ mod lfu;
 mod lsm;
 #[cfg(feature = "memory")]
 pub mod memory;
-pub mod read_index;
 pub mod registry;
 pub mod replica;
 pub mod sync_log;
@@ -65,7 +64,7 @@ pub use backend::{
     Accepted, Applied, DiskOptions, Durability, Entry, Error, Eviction, KeyRange, Keyspace, Log,
     LogPosition, LogStats, Lookup, Observer, OnDisk, Options, Patch, ReadError, Record, Records,
     RemovalCause, Replicable, Reporting, Reserve, SHARED_VALUE_BYTES_MIN, Stats, Step, Storage,
-    StoreEvent, Ticket, Tombstones,
+    StoreEvent, Ticket, Tombstones, shared,
 };
 pub use bytes::Bytes;
 pub use cpu::prefetch;

@@ -112,7 +112,7 @@ pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Bindings {
         ("sync", "auto"),
     ];
     if mode == TuneMode::Embedded {
-        options.extend([("pinned", "true"), ("shared_reads", "64MiB")]);
+        options.extend([("pinned", "true"), ("shared_reads", "true")]);
     }
     options.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -149,7 +149,7 @@ pub(super) fn trials(
         Trial::new("durability", "none", role_given_loss(Loss::Any)),
     ]);
     match mode {
-        TuneMode::Embedded => trials.push(Trial::new("shared_reads", "off", Role::Candidate)),
+        TuneMode::Embedded => trials.push(Trial::new("shared_reads", "false", Role::Candidate)),
         TuneMode::Server => trials.extend([
             Trial::new("connections", connections.div_ceil(4), Role::Advice),
             Trial::new("connections", connections * 4, Role::Advice),

@@ -11,7 +11,7 @@ use crate::model::NodeId;
 use crate::time::{Instant, Now, WallTime};
 
 /// A leader's lease. The default has expired.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     expires_at: Instant,
     /// Checked as well, because the monotonic clock of a suspended machine stops.
@@ -23,6 +23,19 @@ impl Lease {
     pub fn new(sent: Now, duration: Duration) -> Self {
         let usable = duration * 4 / 5;
         Self { expires_at: sent.at + usable, wall_expires_at: sent.wall + usable }
+    }
+
+    /// Returns the two deadlines as numbers, for storage in atomic variables.
+    pub const fn to_words(self) -> [u64; 2] {
+        [self.expires_at.as_nanos(), self.wall_expires_at.as_millis()]
+    }
+
+    /// The inverse of [`Lease::to_words`].
+    pub const fn from_words([nanos, millis]: [u64; 2]) -> Self {
+        Self {
+            expires_at: Instant::from_nanos(nanos),
+            wall_expires_at: WallTime::from_millis(millis),
+        }
     }
 
     /// Returns true if no other leader can have been elected by `now`.

@@ -21,7 +21,7 @@ pub enum Access {
     Any,
     /// The job only reads the key.
     Read,
-    /// The job may write or delete the key.
+    /// The job may write or delete the key, once.
     Write,
 }
 

@@ -213,6 +213,7 @@ impl Shards {
     pub fn set_now(&mut self, now: WallTime) {
         for shard in &mut self.shards {
             shard.set_now(now);
+            shard.with_gate(|gate| gate.set_now(now));
         }
     }
 

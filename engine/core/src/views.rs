@@ -1,11 +1,10 @@
-//! State that a shard derives from its records: the read index for other threads, the sorted set of
-//! keys, and notifications for the removal listener and for client-side caches.
+//! State that a shard derives from its records: the sorted set of keys, and notifications for the
+//! removal listener and for client-side caches.
 //!
 //! Every change of a record passes through `Views::on_event` before its effect is visible.
 //!
 //! # Invariants
 //!
-//! - The read index contains only records that a read on the core would return immediately.
 //! - The key sets contain all keys that they cover, and possibly some that no longer exist, because
 //!   a flush reports no keys. Their users check with the store, and an incremental sweep removes
 //!   the stale keys.
@@ -16,13 +15,10 @@ use std::rc::Rc;
 
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Token, WallTime};
-use gridkv_storage::read_index::ReadIndex;
 use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
 
 use crate::pubsub::changed::ChangedKeys;
 
-/// One in this many shared reads is reported to the core.
-pub const SAMPLE_INTERVAL: u8 = 64;
 /// The number of keys per set that one step of the sweep checks.
 const SWEEP_BATCH: usize = 128;
 
@@ -32,8 +28,6 @@ pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
 /// Selects the views that a shard maintains.
 #[derive(Default)]
 pub struct ViewOptions {
-    /// The index for reads from other threads.
-    pub read_index: Option<ReadIndex>,
     /// True to keep the keys sorted, for a store that does not.
     pub is_ordered: bool,
     /// Called from within the store, so it must not panic.
@@ -42,9 +36,6 @@ pub struct ViewOptions {
 
 #[derive(Default)]
 pub(crate) struct Views {
-    pub(crate) read_index: Option<ReadIndex>,
-    /// The number of reads from other threads that were sampled. See [`SAMPLE_INTERVAL`].
-    pub(crate) sampled_count: u64,
     pub(crate) sorted_keys: Option<BTreeSet<Box<[u8]>>>,
     /// The keys with an expiry, to name the removals of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
@@ -59,16 +50,12 @@ impl Views {
     pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
         self.changed_keys.iter().for_each(|changed| changed.on_event(&event));
         match event {
-            StoreEvent::Applied(token, mutation) => {
-                self.withdraw(token);
-                match mutation.value {
-                    _ if is_hidden(mutation.key) => {}
-                    Some(_) => self.insert(token, mutation.key, mutation.expires_at),
-                    None => self.remove(token, mutation.key),
-                }
-            }
+            StoreEvent::Applied(token, mutation) => match mutation.value {
+                _ if is_hidden(mutation.key) => {}
+                Some(_) => self.insert(token, mutation.key, mutation.expires_at),
+                None => self.remove(token, mutation.key),
+            },
             StoreEvent::Removed { token, key, cause } => {
-                self.withdraw(token);
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
                 if let (Some(changed), Some(_)) = (&self.changed_keys, &expiring_key) {
@@ -77,16 +64,8 @@ impl Views {
                 self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
             }
-            StoreEvent::Cleared => self.withdraw_all(),
+            StoreEvent::Cleared => {}
         }
-    }
-
-    pub(crate) fn withdraw(&mut self, token: Token) {
-        self.read_index.iter_mut().for_each(|index| index.withdraw(token));
-    }
-
-    pub(crate) fn withdraw_all(&mut self) {
-        self.read_index.iter_mut().for_each(ReadIndex::withdraw_all);
     }
 
     pub(crate) const fn tracks_keys(&self) -> bool {

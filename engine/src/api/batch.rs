@@ -249,7 +249,7 @@ fn serve_shared_reads(handle: &Handle, items: &mut Vec<Item>, results: &mut [Ite
     let mut missed = BTreeSet::new();
     items.retain(|item| {
         if !missed.contains(&item.token)
-            && let Some(value) = handle.read_shared(&item.key, |hit| hit.value())
+            && let Some(value) = handle.read_shared(&item.key, |it| it.map(|it| it.value.to_vec()))
         {
             results[item.index] = Ok(BatchResult::Value(value));
             return false;
@@ -431,9 +431,7 @@ fn start_item(
     };
     match state.core.try_run(item.token, item.access(), |shard| run_item(shard, &item)) {
         Some(Completed { result, hold: None }) => {
-            if item.access() == Access::Read {
-                state.core.publish(Key { bytes: &item.key, token: item.token }, level);
-            }
+            state.core.publish(Key { bytes: &item.key, token: item.token }, item.access());
             return Some(result);
         }
         Some(Completed { result, hold: Some(hold) }) => {

@@ -148,9 +148,8 @@ pub struct Config {
     pub change_log: Option<usize>,
     /// The keyspace events that this node's clients can subscribe to.
     pub keyspace_events: EventFlags,
-    /// Size of the cache from which API callers read on their own threads, in bytes; `None` to send
-    /// every read to a core. Capped at a quarter of `max_memory`, and not counted in it.
-    pub shared_reads: Option<usize>,
+    /// Lets the embedded API read records in memory on the calling thread.
+    pub has_shared_reads: bool,
     /// Keeps an in-memory ordered index, so a range scan costs in proportion to its result.
     pub has_ordered_index: bool,
     /// Pins each core to one CPU.
@@ -241,7 +240,7 @@ impl Default for Config {
             max_value: 0,
             change_log: None,
             keyspace_events: EventFlags::default(),
-            shared_reads: None,
+            has_shared_reads: false,
             has_ordered_index: false,
             is_pinned: true,
             runtime: None,
@@ -341,7 +340,7 @@ pub enum ConfigError {
 
 impl Config {
     /// Returns the defaults of an embedded engine: those of the `gridkv` binary, but with no
-    /// listeners, one unpinned core, and 64 MiB for shared reads.
+    /// listeners, one unpinned core, and shared reads.
     #[must_use]
     pub fn embedded() -> Self {
         Self {
@@ -349,7 +348,7 @@ impl Config {
             admin: None,
             cores: Cores::Count(1),
             is_pinned: false,
-            shared_reads: Some(64 << 20),
+            has_shared_reads: true,
             is_resharded: true,
             ..Self::default()
         }
@@ -403,7 +402,7 @@ impl Config {
             "change_log" => self.change_log = keyword_or(text, "off", buffer)?,
             "keyspace_events" if text == "off" => self.keyspace_events = EventFlags::default(),
             "keyspace_events" => self.keyspace_events = text.parse().or_else(invalid)?,
-            "shared_reads" => self.shared_reads = keyword_or(text, "off", buffer)?,
+            "shared_reads" => self.has_shared_reads = boolean(text)?,
             "ordered_index" => self.has_ordered_index = boolean(text)?,
             "pinned" => self.is_pinned = boolean(text)?,
             "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
@@ -557,7 +556,7 @@ impl Config {
             "change_log" => size_or_off(self.change_log),
             "keyspace_events" if self.keyspace_events == EventFlags::default() => "off".to_owned(),
             "keyspace_events" => self.keyspace_events.to_string(),
-            "shared_reads" => size_or_off(self.shared_reads),
+            "shared_reads" => self.has_shared_reads.to_string(),
             "ordered_index" => self.has_ordered_index.to_string(),
             "pinned" => self.is_pinned.to_string(),
             "runtime" => name_of(self.runtime, &RUNTIMES)?,

@@ -133,8 +133,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "buffer of recent changes, for the change stream of the API";
     "keyspace_events": "FLAGS|off" = "off",
         "keyspace events for subscribers, as in notify-keyspace-events of Redis, such as KEA";
-    "shared_reads": "SIZE|off" = "off",
-        "cache from which the embedded API reads without contacting a core (64MiB when embedded)";
+    "shared_reads": "true|false" = "false",
+        "let the embedded API read records in memory without contacting a core (true when embedded)";
     "ordered_index": "true|false" = "false",
         "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
          needed with lsm)";

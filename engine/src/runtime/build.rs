@@ -14,7 +14,6 @@ use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::views::{RemovalListener, ViewOptions};
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
-use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
 use crate::api::closure;
@@ -54,6 +53,11 @@ pub(super) fn build_core<D: Driver>(
             .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;
     }
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
+    if node.config.has_shared_reads {
+        for (shard, reader) in core.share_reads() {
+            node.shared_readers[usize::from(shard)].get_or_init(|| reader);
+        }
+    }
     let now = Instant::now();
     let recorder = Recorder::new(now, node.config.latency_threshold);
     let tasks = Tasks::new(Arc::clone(node.ports[id].doorbell()), Rc::clone(&recorder.stalls));
@@ -129,21 +133,15 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     core
 }
 
-/// Attaches the read index, ordered index and removal listener to a shard, as configured.
+/// Attaches the ordered index and removal listener to a shard, as configured.
 fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
     // `lsm` keeps its keys in order already.
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
     let has_observers = node.removal_listener.is_some() || node.may_have_tracking_clients();
-    if config.shared_reads.is_none() && !is_ordered && !has_observers {
+    if !is_ordered && !has_observers {
         return Ok(());
     }
-    let read_index = config.shared_reads.map(|bytes| {
-        let bytes = bytes.min(config.max_memory.map_or(usize::MAX, |bytes| (bytes / 4) as usize));
-        let index = read_index(bytes / usize::from(node.layout.shard_count));
-        node.index_readers[usize::from(shard.index())].get_or_init(|| index.reader());
-        index
-    });
     let listener = node.removal_listener.clone().map(|listener| -> RemovalListener {
         Box::new(move |key, cause| {
             if let Err(error) = closure::catch_panic(Outcome::NotApplied, || listener(key, cause)) {
@@ -151,7 +149,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
             }
         })
     });
-    let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
+    let reporting = shard.open_views(ViewOptions { is_ordered, listener });
     if reporting == Reporting::Nothing && node.removal_listener.is_some() {
         let problem = "`on_removal` needs a backend with `Records::observe`";
         return Err(invalid_option("storage", problem));

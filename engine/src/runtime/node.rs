@@ -9,7 +9,7 @@ use event_listener::Event;
 use gridkv_cluster::WallTime;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
-use gridkv_storage::read_index::IndexReader;
+use gridkv_storage::shared::SharedReader;
 
 use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
@@ -62,8 +62,8 @@ pub(crate) struct Node {
     pub(crate) snapshots: Snapshots,
     /// The change logs, if the change stream is enabled.
     pub(crate) change_logs: Option<ChangeLogs>,
-    /// Read index readers by shard. Empty without `shared_reads`.
-    pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
+    /// The readers of the shards. Empty without `shared_reads`.
+    pub(crate) shared_readers: Vec<OnceLock<SharedReader>>,
     pub(crate) pubsub: PubSub,
     pub(crate) removal_listener: Option<OnRemoval>,
     pub(crate) single_flight: SingleFlight,

@@ -147,7 +147,7 @@ impl CoreThreads {
         let resources = plugin.open(&config, layout, data.as_deref(), start_time)?;
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
-        let reader_count = if config.shared_reads.is_some() { shard_count.into() } else { 0 };
+        let reader_count = if config.has_shared_reads { shard_count.into() } else { 0 };
         let node = Arc::new(Node {
             process: ForkGeneration::current(),
             plugin,
@@ -166,7 +166,7 @@ impl CoreThreads {
             run_id: run_id(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             snapshots: Snapshots::new(data.as_ref(), start_time, &config)?,
-            index_readers: vec![OnceLock::new(); reader_count],
+            shared_readers: vec![OnceLock::new(); reader_count],
             removal_listener: on_removal,
             single_flight: SingleFlight::default(),
             keyspaces: Default::default(),

@@ -282,6 +282,7 @@ impl ShardAccess {
         let mut shards = tasks.shards.try_borrow_mut().expect("shard access is not reentrant");
         let shard = ShardGuard(shards.shard_of(token).ok_or(Error::Closed)?);
         let result = work(shard.0);
+        shard.0.reveal();
         if shard.0.needs_ticks() {
             // Wake the event loop to write the changes to disk and publish them.
             tasks.doorbell.ring();

@@ -12,7 +12,7 @@ use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::scripts::cache::ScriptCache;
-use gridkv_core::views::SAMPLE_INTERVAL;
+use gridkv_core::shard::SAMPLE_INTERVAL;
 
 use super::feed::Feed;
 use super::session::{Client, ParsedBatch};

@@ -92,6 +92,11 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     gauge("tombstones", help, store.tombstone_count);
     gauge("payload_bytes", "Bytes of live keys and values.", store.payload_bytes);
     gauge("store_memory_bytes", "Memory used by records and index.", store.memory_bytes);
+    gauge(
+        "retired_bytes",
+        "Replaced records that caller threads may be reading.",
+        store.retired_bytes,
+    );
     gauge("used_memory_bytes", "Memory accounted for.", totals.used_bytes());
     gauge("resident_memory_bytes", "Resident set size of the process.", resident_bytes());
     gauge("clients", "Connected clients.", totals.all.client_count);

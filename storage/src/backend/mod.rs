@@ -23,8 +23,11 @@ mod observer;
 mod options;
 mod record;
 mod reserve;
+pub mod shared;
 mod stats;
 
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ambassador::delegatable_trait;
@@ -38,6 +41,7 @@ pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::reserve::Reserve;
+use self::shared::{Gate, SharedTable};
 pub use self::stats::{LogStats, Stats};
 
 /// Size of the largest [head](Replicable::put_head) that may use the disk space reserved for
@@ -356,11 +360,19 @@ pub trait Records {
     /// Releases a ticket, which allows the records loaded for it to be dropped.
     fn release(&mut self, _ticket: Ticket) {}
 
-    /// Registers an observer to be notified of every value that expires or is evicted. This lets
-    /// other threads read cached copies of records without calling [`Records::get`].
+    /// Registers an observer to be notified of every value that expires or is evicted.
     fn set_observer(&mut self, _observer: Observer) -> Reporting {
         Reporting::Nothing
     }
+
+    /// Lets other threads read the records in memory; see [`shared`]. Called at most once. The store
+    /// must then call [`Gate::hide`] before each write. With `None`, all reads go to the core.
+    fn share_reads(&mut self, _gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+        None
+    }
+
+    /// Lets other threads learn that `key` has no value, which the caller has just established.
+    fn cache_absence(&mut self, _token: Token, _key: &[u8]) {}
 }
 
 /// Applies the mutations of an admitted batch one by one.
@@ -660,6 +672,8 @@ impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 /// Prelude for calling or delegating the sub-traits of a store: the traits, the types in their
 /// signatures, and the `ambassador` macros.
 pub mod parts {
+    pub use std::rc::Rc;
+    pub use std::sync::Arc;
     pub use std::time::Duration;
 
     pub use bytes::Bytes;
@@ -668,6 +682,7 @@ pub mod parts {
         Instant, Mutation, Slot, Token, TokenKey, ValueType, Version, WallTime,
     };
 
+    pub use super::shared::{Gate, SharedTable};
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
         Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats,

@@ -40,7 +40,7 @@ pub enum RemovalCause {
 /// The level of detail at which a store reports expirations and evictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reporting {
-    /// No reports, so every read must go through the store.
+    /// No reports.
     Nothing,
     /// Only the tokens of expired values, because the keys are on disk. Such a store does not
     /// evict.

@@ -22,6 +22,9 @@ pub struct Stats {
     /// Additional physical memory held by the store, in bytes: gaps between records, and free pages
     /// retained for reuse. It does not count against the memory limit.
     pub fragmentation_bytes: u64,
+    /// Memory of replaced records and index arrays that other threads may still be reading, in
+    /// bytes. It grows while a thread is suspended within a read, and does not count against the limit.
+    pub retired_bytes: u64,
     /// Lookups that found a value, since the last reset.
     pub hit_count: u64,
     /// Lookups that found no value, since the last reset.
@@ -52,6 +55,7 @@ impl Stats {
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;
         self.fragmentation_bytes += other.fragmentation_bytes;
+        self.retired_bytes += other.retired_bytes;
         self.hit_count += other.hit_count;
         self.miss_count += other.miss_count;
         self.shared_read_count += other.shared_read_count;

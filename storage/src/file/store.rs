@@ -1,5 +1,7 @@
 //! The [`Storage`](crate::Storage) implementation of the file store.
 
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
+use crate::backend::shared::{Gate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
     RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Stats, Step, Ticket,
@@ -235,6 +238,14 @@ impl<D: Disk> Records for FileStorage<D> {
     fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Tokens
+    }
+
+    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+        self.cache.share_reads(gate)
+    }
+
+    fn cache_absence(&mut self, token: Token, key: &[u8]) {
+        self.cache.put_absence(token, key, self.now);
     }
 
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
@@ -495,6 +506,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
+            retired_bytes: self.cache.retired_bytes(),
             ..self.counters
         }
     }

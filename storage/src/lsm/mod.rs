@@ -321,6 +321,7 @@ impl LsmStorage {
         }
         self.cache.remove_record(token, key);
         let position = self.append();
+        self.cache.before_write(token, || position);
         self.resident.write(token, key, stored, position);
     }
 

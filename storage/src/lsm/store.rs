@@ -1,5 +1,7 @@
 //! The [`Storage`](crate::Storage) implementation of the LSM store.
 
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use super::resident::Entry as ResidentEntry;
 use super::scan::{ScanPage, ScannedRecord};
 use super::threads::{DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
+use crate::backend::shared::{Gate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable, Reporting,
@@ -183,6 +186,14 @@ impl Records for LsmStorage {
     fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Keys
+    }
+
+    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+        self.cache.share_reads(gate)
+    }
+
+    fn cache_absence(&mut self, token: Token, key: &[u8]) {
+        self.cache.put_absence(token, key, self.now);
     }
 
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
@@ -559,6 +570,7 @@ impl Keyspace for LsmStorage {
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
+            retired_bytes: self.cache.retired_bytes(),
             ..self.counters
         }
     }

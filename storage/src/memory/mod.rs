@@ -13,12 +13,15 @@
 //! - After a successful write, memory use is within the limit. The exceptions are a limit that was
 //!   lowered, a write that did not enlarge the record, a deletion, and a repair; see [`Reserve`].
 
+mod cache;
 mod eviction;
+mod shared;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,10 +34,11 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Slot, Token, TokenKey, ValueType, Version, WallTime,
 };
 
+use crate::backend::shared::{Gate, SharedTable};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, Lookup, Observer, Options, Patch,
-    ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve, Stats, Step,
-    StoreEvent, Ticket, Tombstones, apply_admitted,
+    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, Lookup, Observer,
+    Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
+    Stats, Step, StoreEvent, Ticket, Tombstones, apply_admitted,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -49,12 +53,8 @@ const COMPACTION_COST: usize = 16;
 const RECLAIM_PER_TICK: usize = 512;
 /// The expiry sweep frees one slot of a cleared table per this many slots of its budget.
 const RECLAIM_DIVISOR: usize = 4;
-/// Maximum number of records that [`MemoryStorage::trim`] drops per call.
-const TRIM_BATCH: usize = 256;
 /// Number of sampling attempts in [`Keyspace::random`] before it falls back to a linear search.
 const RANDOM_ATTEMPTS_MAX: usize = 64;
-/// A record cached for another store may use at most the memory limit divided by this.
-const CACHED_RECORD_DIVISOR: u64 = 16;
 /// Number of slots that [`Keyspace::random`] searches linearly.
 const RANDOM_SEARCH_SLOTS: usize = 4_096;
 
@@ -78,6 +78,8 @@ pub struct MemoryStorage {
     /// The statistics that count events since the last reset. Sizes are computed on demand.
     counters: Stats,
     observer: Option<Observer>,
+    /// Present if other threads read the table.
+    gate: Option<Rc<Gate>>,
 }
 
 impl MemoryStorage {
@@ -105,6 +107,7 @@ impl MemoryStorage {
             teardowns: VecDeque::new(),
             counters: Stats::default(),
             observer: None,
+            gate: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         store
@@ -161,6 +164,7 @@ impl MemoryStorage {
 
     /// The background counterpart of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_background(&mut self) {
+        self.table.collect();
         self.reclaim(RECLAIM_PER_TICK);
         self.table.purge_step();
     }
@@ -237,91 +241,11 @@ impl MemoryStorage {
 
     /// Removes all items up to `version`. Their memory is freed later, by [`Self::reclaim`].
     fn clear_table(&mut self, version: Version) {
-        let teardown = self.table.clear(version);
+        let mut teardown = self.table.clear(version);
         if !teardown.is_empty() {
             self.teardowns.push_back(teardown);
         }
         self.sweep = Sweep::default();
-    }
-}
-
-/// Methods for a disk-backed store that uses this store as its cache.
-impl MemoryStorage {
-    /// Creates a cache of at most `bytes_max` bytes for the store that has these options.
-    pub(crate) fn new_cache(options: &Options, bytes_max: u64) -> Self {
-        let store = Self::new(&Options {
-            memory_bytes_max: Some(bytes_max),
-            eviction: Eviction::Lfu,
-            disk: None,
-            tombstones: Tombstones::Drop,
-            ..options.clone()
-        });
-        Self { is_cache: true, ..store }
-    }
-
-    /// Returns the slot of the key's live record. Counts as an access, even on a miss.
-    #[inline]
-    pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
-        if let Some(lfu) = &mut self.lfu {
-            lfu.sketch.record(token);
-        }
-        let slot = self.find_live(token, key, now)?;
-        self.table.touch(slot, stamp_at(now));
-        Some(slot)
-    }
-
-    /// Returns the key's record, even if it has expired. Has no side effects.
-    pub(crate) fn find_record(&self, token: Token, key: &[u8]) -> Option<Record<'_>> {
-        let slot = self.table.find(token, key)?;
-        Some(record(self.table.item(slot)))
-    }
-
-    #[inline]
-    pub(crate) fn record_at(&self, slot: SlotRef) -> Record<'_> {
-        record(self.table.item(slot))
-    }
-
-    /// Caches a key's newest record, unless it is too large or does not fit.
-    pub(crate) fn put_record(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
-        self.reclaim(RECLAIM_PER_WRITE);
-        let slot = self.table.find(token, mutation.key);
-        let bytes_max =
-            self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_RECORD_DIVISOR);
-        let is_large = Table::item_bytes(mutation) > bytes_max;
-        if is_large || self.apply_value(token, mutation, slot, now).is_err() {
-            // An older record of the key must not stay in the cache.
-            self.remove_record(token, mutation.key);
-        }
-    }
-
-    pub(crate) fn remove_record(&mut self, token: Token, key: &[u8]) {
-        if let Some(slot) = self.table.find(token, key) {
-            self.table.remove(slot);
-        }
-    }
-
-    /// Returns the key of a record with this token, if any.
-    pub(crate) fn key_of_token(&self, token: Token) -> Option<&[u8]> {
-        self.table.find_token(token).map(|slot| self.table.item(slot).key())
-    }
-
-    pub(crate) fn remove_all(&mut self) {
-        self.clear_table(Version::MAX);
-    }
-
-    /// Frees cleared tables, then evicts records until at most `bytes` are in use, but no more than
-    /// [`TRIM_BATCH`]. Returns true if another call would free more.
-    pub(crate) fn trim(&mut self, bytes: u64, now: WallTime) -> bool {
-        self.reclaim_in_background();
-        if !self.teardowns.is_empty() {
-            return true;
-        }
-        for _ in 0..TRIM_BATCH {
-            if self.memory_bytes() <= bytes || !self.evict(&[], now) {
-                return false;
-            }
-        }
-        self.memory_bytes() > bytes
     }
 
     /// Returns true if [`Self::reclaim_in_background`] has work to do.
@@ -362,7 +286,9 @@ impl Records for MemoryStorage {
             return Lookup::Absent;
         };
         self.counters.hit_count += 1;
-        Lookup::Found(record(self.table.touch(slot, stamp_at(now))))
+        let item = self.table.item(slot);
+        self.table.touch(slot, stamp_at(now));
+        Lookup::Found(record(item))
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -385,6 +311,7 @@ impl Records for MemoryStorage {
         now: WallTime,
     ) -> Result<Applied, Error> {
         check_size(mutation)?;
+        self.before_write(token, LogPosition::default);
         self.reclaim(RECLAIM_PER_WRITE);
         let mut slot = self.table.find(token, mutation.key);
         let keeps_tombstones = self.tombstones == Tombstones::Keep;
@@ -478,6 +405,14 @@ impl Records for MemoryStorage {
     fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.observer = Some(observer);
         Reporting::Keys
+    }
+
+    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+        self.gate = Some(gate);
+        Some(Arc::new(shared::TableReader {
+            table: self.table.share_reads(),
+            is_cache: self.is_cache,
+        }))
     }
 
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
@@ -574,12 +509,12 @@ impl Replicable for MemoryStorage {
 
     fn rekey(&mut self, token_key: &TokenKey) -> bool {
         let totals = self.table.totals();
-        if totals.key_count + totals.tombstone_count > 0 {
+        if totals.key_count > 0 || (totals.tombstone_count > 0 && !self.is_cache) {
             return false;
         }
         let token_key = token_key.clone();
-        let token_of: TokenFn = Arc::new(move |key| token_key.token(key));
-        self.table = Table::new(Locator { range: self.range, token_of });
+        self.remove_all();
+        self.table.rekey(Arc::new(move |key| token_key.token(key)));
         true
     }
 }
@@ -600,6 +535,8 @@ impl Keyspace for MemoryStorage {
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
+        self.table.end_epoch();
+        self.table.collect();
         self.reclaim(budget / RECLAIM_DIVISOR);
         let mut remaining = self.table.sweep_budget(budget);
         let mut collected = 0;
@@ -634,6 +571,7 @@ impl Keyspace for MemoryStorage {
             return Ok(());
         }
         self.floor = self.floor.max(version);
+        self.gate.iter().for_each(|gate| gate.hide_all(LogPosition::default()));
         self.clear_table(version);
         Ok(())
     }
@@ -649,6 +587,7 @@ impl Keyspace for MemoryStorage {
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.fragmentation_bytes(),
+            retired_bytes: self.retired_bytes(),
             ..self.counters
         }
     }

@@ -1,30 +1,34 @@
 //! A bucket: one cache line of the index, with nine slots and a tag byte for each.
 //!
 //! ```text
-//!  0                 9          10             64
-//!  +-----------------+----------+--------------+
-//!  | 9 tags, 1 byte  | overflow | 9 slots of   |
-//!  | each; 0 = empty | count    | 6 bytes each |
-//!  +-----------------+----------+--------------+
+//!  0                 9          10               28               64
+//!  +-----------------+----------+----------------+----------------+
+//!  | 9 tags, 1 byte  | overflow | bits 47..32 of | bits 31..0 of  |
+//!  | each; 0 = empty | count    | each slot      | each slot      |
+//!  +-----------------+----------+----------------+----------------+
 //! ```
 //!
 //! All tags of a bucket are compared in one SIMD operation. The overflow count is the number of
 //! items whose home is this or an earlier bucket but which are stored in a later one. If it is 0, a
 //! search ends at this bucket. It saturates at 255, and then stays there until the segment is
 //! rebuilt.
+//!
+//! A bucket has one writer. For other threads, an insertion, overwrite or removal takes effect with
+//! the store of the slot's lower word, its *cell*. The tag and the overflow counts that lead to a
+//! cell are set before it and reset after it.
 
-use super::heap::{Heap, HeapSlot};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use super::slot::HeapSlot;
+use super::sync::{AtomicU16, AtomicU32, AtomicU64};
 use crate::cpu::{equal_bytes, prefetch_line};
 
 pub(super) const SLOT_COUNT: usize = 9;
 
-const BYTES: usize = 64;
-const OVERFLOW_OFFSET: usize = SLOT_COUNT;
-const SLOTS_OFFSET: usize = OVERFLOW_OFFSET + 1;
 const OVERFLOW_SATURATED: u8 = u8::MAX;
 const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
-
-const _: () = assert!(SLOTS_OFFSET + SLOT_COUNT * HeapSlot::BYTES == BYTES);
+/// The cell of an empty slot.
+const NO_CELL: u32 = u32::MAX;
 
 /// One byte of a key's token, used to filter candidates quickly. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,17 +63,42 @@ impl Iterator for SlotMask {
 
 /// Nine slots with their tags.
 #[repr(C, align(64))]
-pub(super) struct Bucket([u8; BYTES]);
+pub(super) struct Bucket {
+    /// The first eight tags.
+    head: AtomicU64,
+    /// The last tag and the overflow count.
+    tail: AtomicU16,
+    stamps: [AtomicU16; SLOT_COUNT],
+    cells: [AtomicU32; SLOT_COUNT],
+}
 
 impl Bucket {
-    pub(super) const fn new() -> Self {
-        Self([0; BYTES])
+    pub(super) fn new() -> Self {
+        let (head, tail, stamps) = Default::default();
+        Self { head, tail, stamps, cells: std::array::from_fn(|_| AtomicU32::new(NO_CELL)) }
     }
 
     #[inline]
     fn slots_with_tag(&self, byte: u8) -> SlotMask {
-        let prefix = self.0.first_chunk().expect("a bucket has at least 16 bytes");
-        SlotMask(equal_bytes(prefix, byte) & ALL_SLOTS)
+        SlotMask(equal_bytes(self.head.load(Acquire), self.tail.load(Acquire), byte) & ALL_SLOTS)
+    }
+
+    /// Sets a tag or, at [`SLOT_COUNT`], the overflow count.
+    #[inline]
+    fn set_byte(&self, index: usize, byte: u8) {
+        let shift = index % 8 * 8;
+        let replace = |word: u64| word & !(0xff << shift) | u64::from(byte) << shift;
+        if index < 8 {
+            self.head.store(replace(self.head.load(Relaxed)), Release);
+        } else {
+            self.tail.store(replace(self.tail.load(Relaxed).into()) as u16, Release);
+        }
+    }
+
+    #[inline]
+    pub(super) fn tag(&self, index: usize) -> Tag {
+        let word = if index < 8 { self.head.load(Relaxed) } else { self.tail.load(Relaxed).into() };
+        Tag((word >> (index % 8 * 8)) as u8)
     }
 
     /// Returns the slots that may hold a key with this tag.
@@ -84,9 +113,8 @@ impl Bucket {
     }
 
     #[inline]
-    pub(super) const fn is_occupied(&self, index: usize) -> bool {
-        assert!(index < SLOT_COUNT);
-        self.0[index] != 0
+    pub(super) fn is_occupied(&self, index: usize) -> bool {
+        self.cells[index].load(Relaxed) != NO_CELL
     }
 
     /// Returns the first empty slot.
@@ -98,49 +126,50 @@ impl Bucket {
     /// Returns the contents of an occupied slot.
     #[inline]
     pub(super) fn slot(&self, index: usize) -> HeapSlot {
-        // Load the word that ends with the slot, which stays within the bucket for every slot.
-        const LEADING_BYTES: usize = size_of::<u64>() - HeapSlot::BYTES;
-        let at = SLOTS_OFFSET + index * HeapSlot::BYTES - LEADING_BYTES;
-        let word = self.0[at..].first_chunk().expect("the word lies within the bucket");
-        HeapSlot::from_bits(u64::from_le_bytes(*word) >> (LEADING_BYTES * 8))
+        HeapSlot(
+            u64::from(self.stamps[index].load(Relaxed)) << 32
+                | u64::from(self.cells[index].load(Relaxed)),
+        )
     }
 
     /// Changes an occupied slot.
     #[inline]
-    pub(super) fn set_slot(&mut self, index: usize, slot: HeapSlot) {
-        let at = SLOTS_OFFSET + index * HeapSlot::BYTES;
-        self.0[at..at + HeapSlot::BYTES]
-            .copy_from_slice(&slot.bits().to_le_bytes()[..HeapSlot::BYTES]);
+    pub(super) fn set_slot(&self, index: usize, slot: HeapSlot) {
+        self.stamps[index].store((slot.0 >> 32) as u16, Relaxed);
+        self.cells[index].store(slot.0 as u32, Release);
     }
 
     /// Fills an empty slot.
-    pub(super) fn put(&mut self, index: usize, tag: Tag, slot: HeapSlot) {
+    pub(super) fn put(&self, index: usize, tag: Tag, slot: HeapSlot) {
         assert!(!self.is_occupied(index));
-        self.0[index] = tag.0;
+        self.set_byte(index, tag.0);
         self.set_slot(index, slot);
     }
 
     /// Empties an occupied slot.
-    pub(super) fn take(&mut self, index: usize) -> (Tag, HeapSlot) {
+    pub(super) fn take(&self, index: usize) -> HeapSlot {
         assert!(self.is_occupied(index));
-        (Tag(std::mem::take(&mut self.0[index])), self.slot(index))
+        let slot = self.slot(index);
+        self.cells[index].store(NO_CELL, Release);
+        self.set_byte(index, 0);
+        slot
     }
 
     /// Returns the number of items that have overflowed past this bucket.
     #[inline]
-    pub(super) const fn overflow_count(&self) -> u8 {
-        self.0[OVERFLOW_OFFSET]
+    pub(super) fn overflow_count(&self) -> u8 {
+        (self.tail.load(Acquire) >> 8) as u8
     }
 
-    pub(super) const fn increment_overflow(&mut self) {
-        self.0[OVERFLOW_OFFSET] = self.overflow_count().saturating_add(1);
+    pub(super) fn increment_overflow(&self) {
+        self.set_byte(SLOT_COUNT, self.overflow_count().saturating_add(1));
     }
 
     /// Decrements the overflow count, unless it is saturated.
-    pub(super) const fn decrement_overflow(&mut self) {
+    pub(super) fn decrement_overflow(&self) {
         assert!(self.overflow_count() != 0);
         if self.overflow_count() != OVERFLOW_SATURATED {
-            self.0[OVERFLOW_OFFSET] -= 1;
+            self.set_byte(SLOT_COUNT, self.overflow_count() - 1);
         }
     }
 
@@ -148,66 +177,39 @@ impl Bucket {
     pub(super) fn prefetch(&self) {
         prefetch_line(std::ptr::from_ref(self).addr());
     }
-
-    pub(super) fn prefetch_items(&self, heap: &Heap) {
-        for slot in self.occupied() {
-            heap.prefetch(self.slot(slot));
-        }
-    }
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
+/// Returns the home of a position among `len` buckets, computed from the 32 bits after a prefix of
+/// `depth` bits (padded with zeros if fewer remain).
+#[inline]
+pub(super) const fn home(position: u64, depth: u8, len: usize) -> usize {
+    ((((position << depth) >> 32) * len as u64) >> 32) as usize
+}
 
-    use super::*;
-
-    /// Returns a slot whose 48 bits are derived from `number`.
-    fn slot(number: usize) -> HeapSlot {
-        HeapSlot::from_bits((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
-    }
-
-    proptest! {
-        #[test]
-        fn tags_match_their_slots(tags in any::<[u8; SLOT_COUNT]>(), overflow_count in 0..255) {
-            let mut bucket = Bucket::new();
-            for (index, tag) in tags.iter().enumerate() {
-                if *tag != 0 {
-                    bucket.put(index, Tag(*tag), slot(index));
-                }
+/// Probes from `home`, concurrently with the writer, until `accept` returns a result. The slots that
+/// it receives have only their cells.
+#[inline(always)]
+pub(super) fn find_shared<T>(
+    buckets: &[Bucket],
+    home: usize,
+    tag: Tag,
+    accept: impl Fn(HeapSlot) -> Option<T>,
+) -> Option<T> {
+    let mut index = home;
+    for _ in 0..buckets.len() {
+        let bucket = &buckets[index];
+        for slot in bucket.candidates(tag) {
+            let cell = bucket.cells[slot].load(Acquire);
+            if cell != NO_CELL
+                && let Some(found) = accept(HeapSlot(cell.into()))
+            {
+                return Some(found);
             }
-            for _ in 0..overflow_count {
-                bucket.increment_overflow();
-            }
-            for tag in 1..=255 {
-                let expected: Vec<usize> = (0..SLOT_COUNT).filter(|at| tags[*at] == tag).collect();
-                prop_assert_eq!(bucket.candidates(Tag(tag)).collect::<Vec<_>>(), expected);
-            }
-            let occupied: Vec<usize> = (0..SLOT_COUNT).filter(|at| tags[*at] != 0).collect();
-            prop_assert_eq!(bucket.vacant(), tags.iter().position(|tag| *tag == 0));
-            prop_assert_eq!(&bucket.occupied().collect::<Vec<_>>(), &occupied);
-            for index in occupied {
-                prop_assert_eq!(bucket.slot(index), slot(index));
-                prop_assert_eq!(bucket.take(index), (Tag(tags[index]), slot(index)));
-            }
-            prop_assert_eq!(bucket.occupied().count(), 0);
         }
-    }
-
-    #[test]
-    fn overflow_count_saturates() {
-        let mut bucket = Bucket::new();
-        for _ in 0..254 {
-            bucket.increment_overflow();
+        if bucket.overflow_count() == 0 {
+            break;
         }
-        bucket.decrement_overflow();
-        assert_eq!(bucket.overflow_count(), 253);
-        for _ in 0..10 {
-            bucket.increment_overflow();
-        }
-        assert_eq!(bucket.overflow_count(), 255);
-        bucket.decrement_overflow();
-        assert_eq!(bucket.overflow_count(), 255);
-        assert_eq!(bucket.vacant(), Some(0));
+        index = if index + 1 == buckets.len() { 0 } else { index + 1 };
     }
+    None
 }

@@ -63,7 +63,7 @@ impl Directory {
     }
 
     /// Splits a non-empty segment. Returns the memory used by the new segments' arrays, in bytes.
-    pub(super) fn split(&mut self, index: u32, items: &Items) -> u64 {
+    pub(super) fn split(&mut self, index: u32, items: &mut Items) -> u64 {
         let depth = self.segment(index).depth();
         assert!(depth < DEPTH_MAX);
         let Split { path, new_segments } =
@@ -75,7 +75,9 @@ impl Directory {
             let sibling = path ^ (1 << (64 - depth));
             let index = self.segments.push(segment);
             self.trie.set(sibling, depth, index);
+            self.segment(index).publish(sibling, &items.heap);
         }
+        self.segment(index).publish(path, &items.heap);
         added_bytes
     }
 

@@ -25,6 +25,9 @@ pub(crate) mod heap;
 pub(crate) mod item;
 mod scan;
 mod segment;
+#[expect(unsafe_code, reason = "reads buckets and items from other threads")]
+mod shared;
+mod slot;
 mod sweep;
 pub(crate) mod trie;
 
@@ -32,6 +35,7 @@ pub(crate) mod trie;
 mod tests;
 
 use std::num::{NonZeroU32, NonZeroU64};
+use std::sync::{Arc, atomic as sync};
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -41,10 +45,12 @@ use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 use crate::backend::Patch;
 use bucket::{SLOT_COUNT, Tag};
 use directory::{DEPTH_MAX, Directory};
-use heap::{CompactionStep, Heap, HeapSlot, item_bytes};
+use heap::{CompactionStep, Heap, item_bytes};
 use item::Item;
 use segment::{Items, Location, SPLIT_BUCKET_COUNT, Segment};
 pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenFn, stamp_age, stamp_at};
+pub(crate) use shared::Reader;
+use slot::HeapSlot;
 pub(crate) use sweep::{Sweep, Teardown};
 
 /// Number of tokens that [`Table::prefetch`] handles per batch.
@@ -156,6 +162,7 @@ impl Totals {
 
 /// The items of a shard.
 pub(crate) struct Table {
+    /// Must be dropped before the directory, whose arrays other threads may be reading.
     items: Items,
     directory: Directory,
     totals: Totals,
@@ -171,6 +178,46 @@ impl Table {
         let (totals, timestamp_max) = (Totals::default(), Timestamp::ZERO);
         let items = Items { heap: Heap::new(), locator };
         Self { items, directory, totals, array_bytes: 0, timestamp_max }
+    }
+
+    /// Lets other threads read the table. From then on, [`Table::collect`] frees its memory.
+    pub(crate) fn share_reads(&mut self) -> Arc<Reader> {
+        let reader = Arc::new(Reader::new(self.items.locator.range));
+        self.publish(Arc::clone(&reader));
+        reader
+    }
+
+    /// Switches `reader` to this table in one step.
+    fn publish(&mut self, reader: Arc<Reader>) {
+        self.items.heap.start_sharing(reader);
+        let mut next = Some(0);
+        while let Some(position) = next {
+            let segment = self.directory.segment(self.directory.index_of(position));
+            segment.publish(position, &self.items.heap);
+            next = (position | u64::MAX >> segment.depth()).checked_add(1);
+        }
+        self.items.heap.publisher.iter().for_each(|it| it.open());
+    }
+
+    /// Frees a bounded amount of the memory that readers have left. Slot references stay valid.
+    pub(crate) fn collect(&mut self) {
+        self.items.heap.collect();
+    }
+
+    /// Lets [`Table::collect`] free what has been retired so far, however little that is.
+    pub(crate) fn end_epoch(&mut self) {
+        self.items.heap.publisher.iter_mut().for_each(|it| it.advance());
+    }
+
+    /// Returns the memory that is kept for readers, in bytes.
+    pub(crate) fn retired_bytes(&self) -> u64 {
+        self.items.heap.publisher.as_ref().map_or(0, |it| it.retired_bytes as u64)
+    }
+
+    /// Changes the tokens of a table that has no items.
+    pub(crate) fn rekey(&mut self, token_of: TokenFn) {
+        assert_eq!(self.totals.item_bytes, 0);
+        self.items.locator.token_of = token_of;
     }
 
     #[inline(always)]
@@ -232,20 +279,18 @@ impl Table {
         slot_ref.slot.stamp()
     }
 
-    /// Sets the access stamp of an item, and returns the item.
+    /// Sets the access stamp of an item.
     #[inline(always)]
-    pub(crate) fn touch(&mut self, slot_ref: SlotRef, stamp: u16) -> Item<'_> {
-        let item = self.items.heap.item(slot_ref.slot);
+    pub(crate) fn touch(&self, slot_ref: SlotRef, stamp: u16) {
         // Write only if the stamp changed, so that the cache line stays clean.
         if slot_ref.slot.stamp() != stamp {
-            let segment = self.directory.segment_mut(slot_ref.segment());
-            segment.set_slot(slot_ref.location(), slot_ref.slot.with_stamp(stamp));
+            self.set_slot(slot_ref, slot_ref.slot.with_stamp(stamp));
         }
-        item
     }
 
-    fn set_slot(&mut self, slot_ref: SlotRef, slot: HeapSlot) {
-        self.directory.segment_mut(slot_ref.segment()).set_slot(slot_ref.location(), slot);
+    #[inline(never)]
+    fn set_slot(&self, slot_ref: SlotRef, slot: HeapSlot) {
+        self.directory.segment(slot_ref.segment()).set_slot(slot_ref.location(), slot);
     }
 
     /// Adds an item for a key that is not in the table.
@@ -265,13 +310,14 @@ impl Table {
         let index = self.directory.index_of(position);
         if must_split(self.directory.segment(index)) {
             self.array_bytes -= self.directory.segment(index).array_bytes();
-            self.array_bytes += self.directory.split(index, &self.items);
+            self.array_bytes += self.directory.split(index, &mut self.items);
             self.array_bytes += self.directory.segment(index).array_bytes();
         }
         let segment = self.directory.segment_mut(self.directory.index_of(position));
         if !segment.has_space() {
             self.array_bytes -= segment.array_bytes();
-            segment.grow(&self.items);
+            segment.grow(&mut self.items);
+            segment.publish(position, &self.items.heap);
             self.array_bytes += segment.array_bytes();
         }
     }
@@ -342,8 +388,12 @@ impl Table {
         self.array_bytes -= segment.array_bytes();
         let slot = segment.remove(slot_ref.location(), &self.items);
         self.totals.subtract(Totals::for_item(slot, &self.items.heap));
+        let bucket_count = segment.bucket_count();
+        segment.shrink(&mut self.items);
+        if segment.bucket_count() != bucket_count {
+            segment.publish(self.items.position_of(slot), &self.items.heap);
+        }
         self.items.heap.free(slot);
-        segment.shrink(&self.items);
         self.array_bytes += segment.array_bytes();
         self.compact(STEPS_PER_REMOVAL);
     }
@@ -384,7 +434,10 @@ impl Table {
     fn move_item(&mut self, cell: u32) {
         let token = self.token_of(self.items.heap.item_to_move(cell));
         let slot_ref = self.find_where(token, |slot| Heap::refers_to(slot, cell));
-        let slot_ref = slot_ref.expect("every item is indexed");
+        let Some(slot_ref) = slot_ref else {
+            assert!(self.retired_bytes() > 0, "every item is indexed or retired");
+            return self.items.heap.end_compaction();
+        };
         let slot = self.items.heap.relocate(slot_ref.slot);
         self.set_slot(slot_ref, slot);
     }
@@ -455,7 +508,7 @@ impl Table {
         let first = rng.usize(..SLOT_COUNT);
         let bucket = self.directory.segment(index).bucket(number);
         if let Some(bucket) = bucket {
-            bucket.prefetch_items(&self.items.heap);
+            self.items.heap.prefetch_items(bucket);
         }
         (first..SLOT_COUNT).chain(0..first).filter_map(move |slot| {
             let bucket = bucket.filter(|it| it.is_occupied(slot))?;

@@ -33,7 +33,7 @@ impl Table {
             let segment = self.directory.segment(self.directory.index_of(position));
             let home = segment.home(position);
             if let Some(ahead) = segment.bucket(home + PREFETCH_AHEAD) {
-                ahead.prefetch_items(&self.items.heap);
+                self.items.heap.prefetch_items(ahead);
             }
             examined += 1 + self.collect_home(segment, home, position, &mut items);
             items.sort_unstable_by_key(|(token, _)| *token);

@@ -1,5 +1,7 @@
 //! Incremental work on the whole table: the expiry sweep, and the teardown of a cleared table.
 
+use std::sync::Arc;
+
 use gridkv_cluster::{Version, WallTime};
 
 use super::bucket::SLOT_COUNT;
@@ -107,6 +109,9 @@ impl Table {
                 }
             }
         }
+        if let Some(publisher) = &old.items.heap.publisher {
+            self.publish(Arc::clone(&publisher.reader));
+        }
         Teardown::new(old)
     }
 
@@ -141,6 +146,7 @@ impl Sweep {
 
 /// A cleared table whose memory is freed incrementally.
 pub(crate) struct Teardown {
+    /// Must be dropped before the segments, whose arrays other threads may be reading.
     heap: RetiredHeap,
     segments: Elements<Segment>,
     trie: Trie,
@@ -168,14 +174,17 @@ impl Teardown {
         (self.heap.resident_bytes() as u64).saturating_sub(self.item_bytes)
     }
 
-    /// Returns true if there are no items or bucket arrays to free.
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.item_bytes + self.array_bytes == 0
+    /// Returns true if there are no items or bucket arrays to free, and no readers to wait for.
+    pub(crate) fn is_empty(&mut self) -> bool {
+        self.item_bytes + self.array_bytes == 0 && !self.heap.has_readers()
     }
 
     /// Frees memory for about as long as checking `budget` slots would take. Returns true once
     /// everything is freed.
     pub(crate) fn step(&mut self, budget: usize) -> bool {
+        if self.heap.has_readers() {
+            return false;
+        }
         let mut spent = 0;
         while spent < budget {
             spent += FREE_COST;

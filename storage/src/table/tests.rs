@@ -5,6 +5,7 @@ use fastrand::Rng;
 use gridkv_cluster::{NodeId, ShardRange, Timestamp, Version};
 use proptest::prelude::*;
 
+use super::bucket::Bucket;
 use super::item::Item;
 use super::*;
 use crate::contract::token_of;
@@ -402,4 +403,54 @@ proptest! {
             prop_assert_eq!(scan_all(&table, count), expected);
         }
     }
+}
+
+/// Returns a slot whose 48 bits are derived from `number`.
+fn slot(number: usize) -> HeapSlot {
+    HeapSlot((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
+}
+
+proptest! {
+    #[test]
+    fn tags_match_their_slots(tags in any::<[u8; SLOT_COUNT]>(), overflow_count in 0..255) {
+        let bucket = Bucket::new();
+        for (index, tag) in tags.iter().enumerate() {
+            if *tag != 0 {
+                bucket.put(index, Tag::from_token((*tag).into()), slot(index));
+            }
+        }
+        for _ in 0..overflow_count {
+            bucket.increment_overflow();
+        }
+        for tag in 1..=255 {
+            let expected: Vec<usize> = (0..SLOT_COUNT).filter(|at| tags[*at] == tag).collect();
+            prop_assert_eq!(bucket.candidates(Tag::from_token(tag.into())).collect::<Vec<_>>(), expected);
+        }
+        let occupied: Vec<usize> = (0..SLOT_COUNT).filter(|at| tags[*at] != 0).collect();
+        prop_assert_eq!(bucket.vacant(), tags.iter().position(|tag| *tag == 0));
+        prop_assert_eq!(&bucket.occupied().collect::<Vec<_>>(), &occupied);
+        for index in occupied {
+            prop_assert_eq!(bucket.slot(index), slot(index));
+            prop_assert_eq!(bucket.tag(index), Tag::from_token(tags[index].into()));
+            prop_assert_eq!(bucket.take(index), slot(index));
+        }
+        prop_assert_eq!(bucket.occupied().count(), 0);
+    }
+}
+
+#[test]
+fn overflow_count_saturates() {
+    let bucket = Bucket::new();
+    for _ in 0..254 {
+        bucket.increment_overflow();
+    }
+    bucket.decrement_overflow();
+    assert_eq!(bucket.overflow_count(), 253);
+    for _ in 0..10 {
+        bucket.increment_overflow();
+    }
+    assert_eq!(bucket.overflow_count(), 255);
+    bucket.decrement_overflow();
+    assert_eq!(bucket.overflow_count(), 255);
+    assert_eq!(bucket.vacant(), Some(0));
 }

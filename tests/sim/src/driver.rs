@@ -220,6 +220,19 @@ impl Core {
         has_capacity
     }
 
+    /// Completes a linearizable read as the caller's thread would. Returns false if it needs the core.
+    pub(crate) fn read_leased(&mut self, now: Now, tag: u64, key: &[u8]) -> bool {
+        let token = self.machine.shards.token_key().token(key);
+        let Some(found) = self.shared_reads.read_leased(token, key, now) else { return false };
+        gridkv_cluster::probe!(true, "shared read under a lease");
+        let version =
+            self.machine.shards.by_token(token).store_mut().accepted(token, key).version();
+        let found =
+            CallResult::Found(version.expect("the record is in memory"), found.map(|it| it.0));
+        self.effects.push_back(Effect::CallCompleted { tag, result: Ok(found) });
+        true
+    }
+
     /// Starts an API call for a key that this core owns.
     pub(crate) fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
         let token = self.machine.shards.token_key().token(key);

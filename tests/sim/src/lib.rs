@@ -208,6 +208,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "write superseded",
     "pipeline retried",
     "read under a lease",
+    "shared read under a lease",
     "an election waits for a lease",
     "a batch is adopted",
     "a batch is abandoned",

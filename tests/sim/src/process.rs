@@ -532,7 +532,10 @@ impl Process {
                 return self.report_failing_links(now, core);
             }
             Envelope::Call { tag, key, call, level } => {
-                self.core_mut(core).call(tag, &key, call, level);
+                let may_use_lease = matches!((&call, level), (Call::Get, Level::Linearizable));
+                if !(may_use_lease && self.core_mut(core).read_leased(now, tag, &key)) {
+                    self.core_mut(core).call(tag, &key, call, level);
+                }
             }
             Envelope::Survey(number) => {
                 let local = self.core_mut(core).survey();

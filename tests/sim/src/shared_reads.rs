@@ -1,19 +1,25 @@
 //! Simulates threads that read a core's data concurrently, and checks that they see exactly what
 //! its store contains.
 
-use std::collections::BTreeMap;
-
-use gridkv_cluster::quorum::{Level, ReplicaState};
-use gridkv_cluster::{Token, WallTime};
+use gridkv_cluster::quorum::ReplicaState;
+use gridkv_cluster::{Now, ShardRange, Token, Version, WallTime};
+use gridkv_core::job::Access;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;
 use gridkv_core::views::ViewOptions;
-use gridkv_storage::read_index::{Hit, IndexReader, read_index};
-use gridkv_storage::{Accepted, Lookup, ReadError};
+use gridkv_storage::shared::SharedReader;
+use gridkv_storage::{ReadError, Record};
 
-/// The read indexes of one core.
+/// The value and version that a read has returned, if any.
+pub(crate) type Found = Option<(Vec<u8>, Version)>;
+
+fn copy(record: Option<&Record<'_>>) -> Found {
+    record.map(|it| (it.value.to_vec(), it.version))
+}
+
+/// The readers of one core.
 pub(crate) struct SharedReads {
-    readers: BTreeMap<u16, IndexReader>,
+    readers: Vec<(ShardRange, SharedReader)>,
     /// The keys that clients have used. They are checked round-robin.
     keys: Vec<(Token, Vec<u8>)>,
     step_count: usize,
@@ -23,11 +29,10 @@ impl SharedReads {
     /// Opens the views of a core whose stores were just opened. With `is_ordered`, the views also
     /// maintain key order.
     pub(crate) fn open(core: &mut Core, is_ordered: bool) -> Self {
-        let mut readers = BTreeMap::new();
+        let readers = core.share_reads().into_iter().zip(core.shards.iter());
+        let readers = readers.map(|((_, reader), shard)| (shard.range(), reader)).collect();
         for shard in core.shards.iter_mut() {
-            let index = read_index(0);
-            readers.insert(shard.index(), index.reader());
-            shard.open_views(ViewOptions { read_index: Some(index), is_ordered, listener: None });
+            shard.open_views(ViewOptions { is_ordered, listener: None });
             // A simulated disk makes progress whenever its store polls it, so there is no need to
             // wait.
             shard.load_keys(|| Ok::<_, ReadError>(())).expect("a store that opens can be read");
@@ -42,8 +47,18 @@ impl SharedReads {
         }
     }
 
-    pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<Hit<'_>> {
-        self.readers.values().find_map(|reader| reader.find(token, key))
+    fn reader(&self, token: Token) -> Option<&SharedReader> {
+        self.readers.iter().find(|(range, _)| range.contains(token)).map(|(_, reader)| reader)
+    }
+
+    /// Returns `None` if the read must go to the core.
+    pub(crate) fn read(&self, token: Token, key: &[u8], now: WallTime) -> Option<Found> {
+        self.reader(token)?.read(token, key, || now, copy)
+    }
+
+    /// Like [`SharedReads::read`], but linearizable.
+    pub(crate) fn read_leased(&self, token: Token, key: &[u8], now: Now) -> Option<Found> {
+        self.reader(token)?.read_leased(token, key, || now, copy)
     }
 
     /// Checks what a reader thread finds for the next key. On a miss, the core publishes the key,
@@ -52,8 +67,9 @@ impl SharedReads {
         self.step_count += 1;
         let Some(index) = self.step_count.checked_rem(self.keys.len()) else { return };
         let (token, ref key) = self.keys[index];
-        let Some(hit) = self.find(token, key) else {
-            return core.publish(Key { bytes: key, token }, Level::One);
+        let now = core.shards.by_token(token).now();
+        let Some(found) = self.read(token, key, now) else {
+            return core.publish(Key { bytes: key, token }, Access::Read);
         };
         if let Some(replication) = &core.replication {
             let view = replication.coordinator().view();
@@ -64,17 +80,9 @@ impl SharedReads {
             assert!(replication.serves_locally(token), "shared read that the core would not serve");
         }
         let store = core.shards.by_token(token).store_mut();
-        let is_same = match hit.value().expect("there is no concurrent writer") {
-            // A value that has expired may still be stored.
-            None => store.peek(token, key, WallTime::MAX) == Lookup::Absent,
-            Some(value) => match store.accepted(token, key) {
-                Accepted::Value(record) => {
-                    (record.value, record.version, record.expires_at)
-                        == (&value, hit.version, hit.expires_at)
-                }
-                other => other == Accepted::OnDisk(hit.version),
-            },
-        };
+        // A clock that is set back can revive a value whose absence is cached.
+        let stored = store.peek(token, key, if found.is_some() { now } else { WallTime::MAX });
+        let is_same = stored.record().is_ok_and(|record| copy(record.as_ref()) == found);
         assert!(is_same, "shared read differs from the store");
     }
 }

@@ -78,7 +78,7 @@ fn settle(store: &Blocking, mut recv: Pin<&mut impl Future>) {
 #[test]
 fn receiver_wakes_for_a_push_and_shutdown() {
     let engine =
-        with(Engine::builder().cores(1).storage("memory"), "shared_reads", "off").open().unwrap();
+        with(Engine::builder().cores(1).storage("memory"), "shared_reads", "false").open().unwrap();
     let store = engine.handle().blocking().with_timeout(std::time::Duration::from_secs(60));
     let jobs = engine.handle().list("jobs");
     let (mut receiver, mut cancelled) = (jobs.receiver(End::Front), jobs.receiver(End::Front));

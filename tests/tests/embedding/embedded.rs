@@ -222,7 +222,7 @@ fn cancelled_call_is_harmless() {
 /// A call returns within its timeout. A read that timed out is reported as not applied.
 #[test]
 fn call_respects_its_timeout() {
-    let engine = memory().cores(1).open().expect("an engine opens");
+    let engine = memory().cores(1).shared_reads(false).open().expect("an engine opens");
     let store = engine.handle().blocking();
     let timed = store.with_timeout(Duration::from_millis(20));
     assert_eq!(store.set("key", "first"), Ok(()));

@@ -8,7 +8,6 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 fn hashes_are_shared_with_clients_and_followers() {
     let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
     let (store, mut client) = (node.blocking(), node.connect());
-    // These reads publish the key's absence for shared reads.
     assert_eq!([store.get("h"), store.get("h")], [Ok(None), Ok(None)]);
     let (hash, mut changes) = (node.handle().hash("h"), store.changes().unwrap());
     assert_eq!(store.wait(hash.set_all([("a", "1"), ("b", "x")])), Ok(2));

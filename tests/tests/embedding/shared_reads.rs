@@ -31,13 +31,39 @@ fn reads_need_no_core() {
         assert_eq!(poll_now(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
         assert_eq!(poll_now(store.exists("absent")), Some(false));
         assert_eq!(poll_now(store.time_to_live("key")), Some(Some(None)));
-        assert_eq!(poll_now(store.get("never read")), None);
+        assert_eq!(poll_now(store.get("never read")), (storage == "memory").then_some(None));
         drop(release);
         let results = store.batch().delete("key").get("key").run_blocking();
         assert_eq!(results[1], Ok(BatchResult::Value(None)));
         node.stop();
         assert_eq!(blocking.get("absent"), Err(Error::Closed));
     }
+}
+
+#[test]
+fn keys_are_readable_without_a_first_read() {
+    let node = Node::on_one_core();
+    let store = node.handle();
+    let keys = || (0..5_000_u32).map(|it| it.to_string());
+    let load = store
+        .blocking()
+        .run_on("", move |shard| keys().try_for_each(|it| shard.set(it.as_bytes(), b"1")));
+    assert_eq!(load, Ok(Ok(())));
+    let _release = block_core(&store, "");
+    assert!(keys().all(|key| poll_now(store.exists(key)) == Some(true)));
+}
+
+#[test]
+fn unfinished_closure_hides_its_writes() {
+    let node = Node::on_one_core();
+    let store = node.handle();
+    let reader = store.clone();
+    let seen = store.blocking().run_on("", move |shard| {
+        shard.set(b"key", b"1").unwrap();
+        std::thread::spawn(move || poll_now(reader.get("key"))).join().unwrap()
+    });
+    assert_eq!(seen, Ok(None));
+    assert_eq!(poll_now(store.exists("key")), Some(true));
 }
 
 #[test]
@@ -163,11 +189,11 @@ fn check_registers(node: Node, evicts: bool) {
 
 #[test]
 fn reads_are_linearizable_during_writes_and_flushes() {
-    check_registers(Node::open(builder(SHAPES[1]).shared_reads(16 << 10)), false);
+    check_registers(Node::open(builder(SHAPES[1])), false);
 }
 
 #[test]
 fn reads_are_linearizable_during_eviction() {
-    let builder = builder(SHAPES[1]).shared_reads(16 << 10).max_memory(600_000, Eviction::Random);
+    let builder = builder(SHAPES[1]).max_memory(600_000, Eviction::Random);
     check_registers(Node::open(builder), true);
 }

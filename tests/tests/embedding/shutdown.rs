@@ -27,7 +27,7 @@ fn shutdown_names_a_hung_core_and_ends() {
     block_on(store.set(&healthy, "value")).unwrap();
     let release = block_core(&store, &hung);
     // Fill the core's mailbox, so that even the stop request cannot be delivered.
-    let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.get(&hung))).collect();
+    let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.take(&hung))).collect();
     for call in &mut calls {
         assert_eq!(block_on(poll_once(call)), None);
     }

@@ -400,7 +400,7 @@ impl Replication {
         }
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
-        shards.iter().for_each(Shard::withdraw_all);
+        self.stop_direct_reads(shards);
         self.refresh_view(now);
         self.start_flush(now, shards, cutoff);
         self.start_slot_cleanup(shards);

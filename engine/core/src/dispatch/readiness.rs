@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::{NodeId, Now, Token};
+use gridkv_storage::shared::Gate;
 
 use super::Replication;
 use crate::shard::Shard;
@@ -91,14 +92,30 @@ impl Replication {
             && self.coordinator.view().is_some_and(|view| view.local_replica(token).is_some())
     }
 
-    /// Withdraws all records from the read index when the replicas stop serving or the clock is too
-    /// skewed to evaluate expiries.
+    /// Lets other threads read the local replicas while they are serving, and the clock is accurate
+    /// enough to evaluate expiries.
     pub(super) fn update_direct_reads(&mut self, now: Now, shards: &Shards) {
-        let is_allowed = shards.iter().next().is_some_and(|shard| shard.views().is_some())
+        let is_allowed = shards.iter().next().is_some_and(Shard::is_shared)
             && self.replica_state() == ReplicaState::Serving
             && self.coordinator.clock_error(now).is_none();
-        if std::mem::replace(&mut self.allows_direct_reads, is_allowed) && !is_allowed {
-            shards.iter().for_each(Shard::withdraw_all);
+        let Some(view) = self.coordinator.view().filter(|view| is_allowed && view.serves_reads)
+        else {
+            return self.stop_direct_reads(shards);
+        };
+        if std::mem::replace(&mut self.allows_direct_reads, true) {
+            return;
+        }
+        for shard in shards.iter() {
+            let runs = view.placement.runs(shard.range().first(), shard.range().last());
+            for (first, count) in runs.filter(|(first, _)| view.local_replica(*first).is_some()) {
+                shard.with_gate(|gate| gate.open_slots(first.slot(), count));
+            }
+        }
+    }
+
+    pub(super) fn stop_direct_reads(&mut self, shards: &Shards) {
+        if std::mem::take(&mut self.allows_direct_reads) {
+            shards.iter().for_each(|shard| shard.with_gate(Gate::close_slots));
         }
     }
 }

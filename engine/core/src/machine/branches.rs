@@ -196,14 +196,19 @@ impl Branches {
     }
 }
 
-/// Locks a key and withdraws it from the read index. A thread that has seen the transaction's write
+/// Locks a key and hides it from other threads. A thread that has seen the transaction's write
 /// on another core must wait for it on this core as well.
 pub(super) fn lock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
     locks.lock(token, access);
-    if access != Access::Read
-        && let Some(mut views) = shards.by_token(token).views()
-    {
-        views.withdraw(token);
+    if access != Access::Read {
+        shards.by_token(token).with_gate(|gate| gate.lock(token));
+    }
+}
+
+fn unlock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
+    locks.unlock(token);
+    if access != Access::Read {
+        shards.by_token(token).with_gate(|gate| gate.unlock(token));
     }
 }
 
@@ -476,7 +481,10 @@ impl Core {
             let end = if branch.commit.has_written() { Shard::on_committed } else { Shard::abort };
             self.shards.iter_mut().for_each(|shard| end(shard, lane));
         }
-        branch.tokens.iter().for_each(|token| self.locks.unlock(*token));
+        branch
+            .tokens
+            .iter()
+            .for_each(|it| unlock_key(&mut self.locks, &mut self.shards, *it, branch.access));
         if self.disk_queue.len() > 0 {
             branch.tokens.iter().for_each(|token| self.run_queue(QueueId::Key(*token)));
         }

@@ -13,6 +13,7 @@ use std::rc::Rc;
 
 use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
+use gridkv_storage::shared::{Gate, SharedReader};
 
 use self::branches::Branches;
 use self::sweep::Sweep;
@@ -132,6 +133,17 @@ impl Core {
             request_memory: account,
             outputs: VecDeque::new(),
         }
+    }
+
+    /// Lets other threads read the stores that support it. Returns the readers with the indexes of
+    /// their shards. Call this at most once, before any input.
+    pub fn share_reads(&mut self) -> Vec<(u16, SharedReader)> {
+        let readers =
+            self.shards.iter_mut().filter_map(|it| Some((it.index(), it.share_reads()?))).collect();
+        if self.replication.is_some() {
+            self.shards.iter().for_each(|shard| shard.with_gate(Gate::close_slots));
+        }
+        readers
     }
 
     /// Runs the storage step of an event loop iteration: advances the stores, retries the work that

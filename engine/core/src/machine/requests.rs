@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gridkv_cluster::Token;
-use gridkv_cluster::quorum::Level;
 
 use super::branches::lock_key;
 use super::{Core, CoreOutput};
@@ -23,6 +22,7 @@ use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::resp::Reply;
 use crate::shard::{Key, Shard};
+use crate::shards::Shards;
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
@@ -213,7 +213,15 @@ impl Core {
 
     /// Runs a job. Returns `None` if it must be retried.
     fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
+        let written = job.token().filter(|_| job.access() == Access::Write);
+        let set_single_write = |shards: &mut Shards, is_single| {
+            written.inspect(|it| {
+                shards.by_token(*it).with_gate(|gate| gate.set_single_write(is_single))
+            });
+        };
+        set_single_write(&mut self.shards, true);
         job.run(&mut self.shards);
+        set_single_write(&mut self.shards, false);
         if !job.is_retryable() {
             self.shards.discard_waits();
         }
@@ -394,29 +402,23 @@ impl Core {
         }
     }
 
-    /// Sends a job's result. Also publishes its key to the read index, because the caller is likely
-    /// to read it again.
+    /// Sends a job's result, after letting other threads read what it has accessed.
     pub(super) fn complete_job(&mut self, job: Box<dyn Job>, result: Result<(), Error>) {
-        let is_keyed = matches!(job.access(), Access::Read | Access::Write);
-        if let Some(token) = job.token().filter(|_| is_keyed && result.is_ok()) {
-            self.publish(Key { bytes: job.key(), token }, job.level());
+        match job.token() {
+            Some(token) => self.publish(Key { bytes: job.key(), token }, job.access()),
+            None => self.shards.iter().for_each(Shard::reveal),
         }
         job.finish(result);
     }
 
-    /// Publishes a key to the read index, so that other threads can read it directly. Does nothing
-    /// unless this core could serve a read at `level` immediately.
-    pub fn publish(&mut self, key: Key<'_>, level: Level) {
-        let can_serve_level = match &self.replication {
-            Some(replication) => level == Level::One && replication.serves_locally(key.token),
-            None => true,
-        };
-        // A call that started before the node joined its cluster has a token computed with the old
-        // token key.
-        let is_token_current =
-            !self.shards.was_rekeyed() || self.shards.token_key().token(key.bytes) == key.token;
-        if can_serve_level && is_token_current && !self.locks.conflicts(key.token, Access::Read) {
-            self.shards.by_token(key.token).publish(key);
+    /// Lets other threads read a key whose command has ended, ahead of the next iteration.
+    pub fn publish(&mut self, key: Key<'_>, access: Access) {
+        let shard = self.shards.by_token(key.token);
+        shard.reveal();
+        if access == Access::Read
+            && self.replication.as_ref().is_none_or(|it| it.serves_locally(key.token))
+        {
+            shard.cache_absence(key);
         }
     }
 

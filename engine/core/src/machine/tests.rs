@@ -5,10 +5,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{ShardRange, TokenKey, Version, WallTime};
 use gridkv_storage::disk::{Faults, SharedSpace, SimulatedDisk};
 use gridkv_storage::file::{self, FileStorage};
-use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
 
 use super::*;
@@ -19,7 +18,6 @@ use crate::resp::Protocol;
 use crate::shard::batch::Current;
 use crate::shard::dry_run::{DryRun, Effect};
 use crate::shard::overlay::WriteSet;
-use crate::views::ViewOptions;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
@@ -340,26 +338,6 @@ fn full_store_refuses_the_whole_transaction() {
         pair.run_until_idle();
         assert!(pair.replies[1].contains("because of: OOM"), "{}", pair.replies[1]);
         assert_eq!(pair.replies[2], "$1 1");
-    }
-}
-
-/// These changes produce no per-record event, and the simulator never makes them in isolation.
-#[test]
-fn changes_of_a_whole_shard_withdraw_its_records() {
-    let changes: [fn(&mut Shard); 3] = [
-        |shard| shard.set_durability(Durability::Commit),
-        |shard| assert!(shard.rekey(&TokenKey::new([2; TokenKey::BYTES]))),
-        |shard| assert_eq!(shard.purge_range(Token::MIN, Token::MAX, usize::MAX), None),
-    ];
-    for change in changes {
-        let (mut core, index) = (core(0, None), read_index(0));
-        let (reader, token) = (index.reader(), token_key().token(b"b"));
-        let shard = core.shards.by_token(token);
-        shard.open_views(ViewOptions { read_index: Some(index), ..ViewOptions::default() });
-        shard.publish(shard.key(b"b"));
-        assert!(reader.find(token, b"b").is_some());
-        change(shard);
-        assert!(reader.find(token, b"b").is_none());
     }
 }
 

@@ -28,6 +28,7 @@ pub mod overlay;
 pub mod prepared;
 mod records;
 pub(crate) mod replica;
+mod sharing;
 mod snapshots;
 pub(crate) mod steps;
 mod store;
@@ -54,6 +55,7 @@ use smallvec::SmallVec;
 use self::dependencies::Dependencies;
 pub use self::hashes::{FieldMap, ShardHash};
 pub use self::once::RequestId;
+pub use self::sharing::SAMPLE_INTERVAL;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
 use crate::collections::owners::Owners;
@@ -62,7 +64,7 @@ use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
 pub(crate) use crate::resp::header::parse_integer;
-use crate::views::{SAMPLE_INTERVAL, Views};
+use crate::views::Views;
 
 /// Maximum key length, in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
@@ -233,6 +235,8 @@ pub struct Shard {
     replica: ReplicaStore<ReplicaReplyTo>,
     /// Shared with the store, which notifies the views of its changes.
     views: Option<Rc<RefCell<Views>>>,
+    /// Present if other threads read the store.
+    sharing: Option<Box<sharing::Sharing>>,
     reporting: gridkv_storage::Reporting,
     clock: HybridClock,
     now: WallTime,
@@ -401,6 +405,7 @@ impl Shard {
             batch: batch::BatchAccess::default(),
             hash_tag: None,
             views: None,
+            sharing: None,
             reporting: gridkv_storage::Reporting::Nothing,
             is_blocking: false,
             pinned: Vec::new(),
@@ -643,8 +648,7 @@ impl Shard {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let mut stats = self.replica.store().stats();
-        stats.shared_read_count =
-            self.views().map_or(0, |it| it.sampled_count) * u64::from(SAMPLE_INTERVAL);
+        self.sharing.iter().for_each(|it| it.add_stats(&mut stats));
         stats
     }
 
@@ -664,7 +668,6 @@ impl Shard {
         if !self.replica.store_mut().rekey(token_key) {
             return false;
         }
-        self.withdraw_all();
         self.token_key = token_key.clone();
         true
     }

@@ -251,9 +251,6 @@ impl Shard {
         if self.has_log {
             self.load_if_unknown(key)?;
         }
-        if let Some(index) = self.views().as_ref().and_then(|views| views.read_index.as_ref()) {
-            index.prefetch(key.token);
-        }
         mutation.version = self.clock.tick(self.now);
         match self.replica.apply(key.token, &mutation, self.now) {
             Ok(Applied::Won { replaced }) => {
@@ -397,7 +394,7 @@ impl Shard {
     }
 
     pub fn reset_stats(&mut self) {
-        self.views().iter_mut().for_each(|views| views.sampled_count = 0);
+        self.sharing.iter_mut().for_each(|it| it.reset_stats());
         self.replica.store_mut().reset_stats();
     }
 
@@ -572,6 +569,7 @@ impl Shard {
             self.is_failed = self.replica.store().has_failed();
             self.is_log_full = self.replica.store().is_blocked();
         }
+        self.reveal();
     }
 
     pub(crate) fn next_tick_at(&self) -> Option<Instant> {
@@ -632,7 +630,7 @@ impl Shard {
 
     /// Sets the default durability of writes.
     pub fn set_durability(&mut self, durability: Durability) {
-        self.withdraw_all();
+        self.with_gate(|gate| gate.set_durability(durability, self.replica.store().appended()));
         self.durability = durability;
         self.write_durability = durability;
         self.replica.set_durability(durability);

@@ -3,11 +3,10 @@
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
-use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Token, WallTime};
-use gridkv_storage::{Durability, KeyRange, Lookup, ReadError, Reporting, Step, StoreEvent};
+use gridkv_storage::{KeyRange, Lookup, ReadError, Reporting, Step, StoreEvent};
 
-use super::{Key, Shard};
+use super::Shard;
 use crate::views::{ViewOptions, Views};
 
 /// The number of index slots whose keys are loaded per step.
@@ -26,9 +25,9 @@ impl Shard {
     }
 
     /// Starts maintaining views. [`Shard::load_keys`] must be called next. If the store reports no
-    /// events, the read index stays empty and the listener is never called.
+    /// events, the listener is never called.
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
-        if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
+        if !options.is_ordered && options.listener.is_none() {
             // Only client-side caches need the events, so reads can skip the views.
             let changed = Rc::clone(&self.changed_keys);
             return self.observe(move |event| changed.on_event(&event));
@@ -48,7 +47,6 @@ impl Shard {
         let observed = Rc::clone(&shared);
         let reporting = self.observe(move |event| observed.borrow_mut().on_event(event));
         let mut views = self.views.insert(shared).borrow_mut();
-        views.read_index = options.read_index.filter(|_| reporting != Reporting::Nothing);
         views.sorted_keys = options.is_ordered.then(Default::default);
         views.expiring =
             (options.listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
@@ -117,43 +115,6 @@ impl Shard {
     #[inline]
     pub(crate) fn views(&self) -> Option<RefMut<'_, Views>> {
         self.views.as_ref().map(|views| views.borrow_mut())
-    }
-
-    /// Publishes a key's record to other threads, if it is in memory and durable enough to be read.
-    pub(crate) fn publish(&self, Key { bytes, token }: Key<'_>) {
-        let Some(mut views) = self.views() else { return };
-        let Some(index) = &mut views.read_index else { return };
-        let store = self.replica.store();
-        let is_durable =
-            self.durability != Durability::Commit || store.pending_position(token, bytes).is_none();
-        // The store does not report the removal of a hidden record.
-        if is_durable
-            && !is_hidden(bytes)
-            && let Ok(record) = store.peek(token, bytes, self.now).record()
-        {
-            index.publish(token, bytes, record);
-        }
-    }
-
-    pub(crate) fn withdraw_all(&self) {
-        if let Some(mut views) = self.views() {
-            views.withdraw_all();
-        }
-    }
-
-    /// Counts the sampled reads of other threads as accesses to their keys, and visits those keys.
-    pub fn take_samples(&mut self, mut visit: impl FnMut(Key<'_>)) {
-        let mut keys = Vec::new();
-        if let Some(Views { read_index: Some(index), sampled_count, .. }) =
-            self.views().as_deref_mut()
-        {
-            *sampled_count += index.take_samples(|key| keys.push(key));
-        }
-        for bytes in &keys {
-            let key = self.key(bytes);
-            self.replica.store_mut().get(key.token, bytes, self.now);
-            visit(key);
-        }
     }
 
     /// Runs a step of [`Shard::scan_range`] on the ordered view. Returns `None` if there is no such

@@ -1,16 +1,17 @@
-//! Single-key reads, served from the shard's read index on the calling thread if possible, and
+//! Single-key reads, served from the shard's table on the calling thread if possible, and
 //! otherwise by the shard's core.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use gridkv_cluster::WallTime;
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
-use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};
-use gridkv_core::views::SAMPLE_INTERVAL;
-use gridkv_storage::read_index::Hit;
+use gridkv_core::shard::{
+    Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Shard, Versioned,
+};
+use gridkv_storage::Record;
 
 use super::Handle;
 use crate::api::value::ValueGuard;
@@ -19,12 +20,15 @@ use crate::runtime::clock::wall_time;
 impl Handle {
     /// Returns the value of `key`.
     ///
-    /// A key that was recently read or written by a single-key call is read on the calling thread
-    /// without locks ([`Builder::shared_reads`](crate::Builder::shared_reads)). This includes keys
-    /// that do not exist. The result is the same as the core would return. In a cluster, this path
-    /// requires [`Consistency::One`](crate::Consistency::One) and a replica on this node. The
-    /// future is then ready immediately, so a loop of reads does not yield to other tasks, and a
-    /// read does not wait for a write that has not been acknowledged yet.
+    /// A string in memory is read on the calling thread, without a message, lock or system call
+    /// ([`Builder::shared_reads`](crate::Builder::shared_reads)). The result is the same as the core
+    /// would return. The future is then ready immediately, so a loop of reads does not yield to
+    /// other tasks. The read goes to the core if the key is on disk, is locked by a transaction, or
+    /// has a write that is not durable yet.
+    ///
+    /// In a cluster, this path requires [`Consistency::One`](crate::Consistency::One) and a replica
+    /// on this node. With `read_leases`, it also serves linearizable reads of linearizable writes,
+    /// in the slots that this node leads.
     ///
     /// # Errors
     ///
@@ -33,27 +37,25 @@ impl Handle {
     /// [`Error::NotDurable`] for a value whose write cannot be made durable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
-        self.read(key, |hit| hit.value(), get).await
+        self.read(key, |it| it.map(|it| it.value.to_vec()), get).await
     }
 
     /// Like [`Handle::get`], but the value is aligned to 16 bytes for zero-copy access such as
     /// `rkyv::access`, and its buffer is reused by the thread's next read.
     pub async fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(ValueGuard::from));
-        self.read(key, ValueGuard::from_hit, get).await
+        self.read(key, |it| it.map(|it| it.value.into()), get).await
     }
 
     /// Returns the value of `key` with its version, for a later compare-and-set.
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        let extract = |hit: &Hit<'_>| {
-            Some(hit.value()?.map(|it| Versioned::new(it, hit.version, hit.expires_at)))
-        };
-        self.read(key, extract, Shard::get_versioned).await
+        let copy = |it: &Record<'_>| Versioned::new(it.value.to_vec(), it.version, it.expires_at);
+        self.read(key, |it| it.map(copy), Shard::get_versioned).await
     }
 
     /// Returns true if `key` exists.
     pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.read(key, |hit| Some(hit.value_len().is_some()), Shard::exists).await
+        self.read(key, |it| it.is_some(), Shard::exists).await
     }
 
     /// Returns the time until `key` expires: `None` if it does not exist, `Some(None)` if it has no
@@ -62,8 +64,7 @@ impl Handle {
         &self,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<Option<Duration>>, Error> {
-        let expiry =
-            self.read(key, |hit| Some(hit.value_len().map(|_| hit.expires_at)), Shard::expires_at);
+        let expiry = self.read(key, |it| it.map(|it| it.expires_at), Shard::expires_at);
         let remaining = |at: WallTime| at.saturating_since(wall_time());
         Ok(expiry.await?.map(|at| at.map(remaining)))
     }
@@ -103,15 +104,15 @@ impl Handle {
         })
     }
 
-    /// Reads a key from the read index with `from_index`, or else on its core with `on_core`.
+    /// Reads a key on the calling thread with `extract`, or else on its core with `on_core`.
     #[inline]
     async fn read<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        from_index: impl FnOnce(&Hit<'_>) -> Option<T>,
+        extract: impl Fn(Option<&Record<'_>>) -> T,
         on_core: fn(&mut Shard, &[u8]) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        match self.read_shared(key.as_ref(), from_index) {
+        match self.read_shared(key.as_ref(), extract) {
             Some(value) => Ok(value),
             // Boxed to keep this future small, because callers move it before polling it.
             None => Box::pin(self.on_owner(Access::Read, key.as_ref().to_vec(), on_core)).await,
@@ -121,7 +122,10 @@ impl Handle {
     /// Returns true if reads through this handle may be served on the calling thread.
     #[inline]
     pub(crate) fn allows_shared_reads(&self) -> bool {
-        !self.node.index_readers.is_empty() && (!self.is_replicated() || self.level == Level::One)
+        !self.node.shared_readers.is_empty()
+            && (!self.is_replicated()
+                || self.level == Level::One
+                || (self.level == Level::Linearizable && self.node.config.cluster.has_read_leases))
     }
 
     /// Reads a key on the calling thread. Returns `None` if the read must go to the key's core.
@@ -129,23 +133,27 @@ impl Handle {
     pub(crate) fn read_shared<T>(
         &self,
         key: &[u8],
-        extract: impl FnOnce(&Hit<'_>) -> Option<T>,
+        extract: impl Fn(Option<&Record<'_>>) -> T,
     ) -> Option<T> {
         let node = &*self.node;
         if !self.allows_shared_reads() {
             return None;
         }
         self.check_usable().ok()?;
-        let token = self.token_of(key);
-        let reader = node.index_readers[usize::from(node.layout.shard_of(token))].get()?;
-        let hit = reader.find(token, key)?;
-        if hit.expires_at.is_some_and(|at| at <= wall_time()) {
-            return None;
+        let token_key = node.token_keys.current();
+        let token = token_key.token(key);
+        let reader = node.shared_readers[usize::from(node.layout.shard_of(token))].get()?;
+        let value = if self.is_replicated() && self.level == Level::Linearizable {
+            let clock = || Now::new(Instant::ZERO + node.started_at.elapsed(), wall_time());
+            reader.read_leased(token, key, clock, extract)?
+        } else {
+            reader.read(token, key, wall_time, extract)?
+        };
+        if should_sample() {
+            reader.sample(token);
         }
-        if should_sample() && hit.sample() {
-            node.ports[node.layout.core_of(token)].doorbell().ring();
-        }
-        extract(&hit)
+        // The token is outdated if the node has joined a cluster in the meantime.
+        std::ptr::eq(token_key, node.token_keys.current()).then_some(value)
     }
 }
 

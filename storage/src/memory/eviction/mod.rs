@@ -244,7 +244,7 @@ impl MemoryStorage {
         let count = if is_volatile(self.eviction) {
             totals.volatile_key_count
         } else if self.is_cache {
-            totals.key_count
+            totals.key_count + totals.tombstone_count
         } else {
             totals.key_count - totals.hidden_count
         };
@@ -304,7 +304,8 @@ impl MemoryStorage {
         }
         let Some(slot) = self.sample_victim(protected, now) else { return false };
         if let Some(lfu) = &mut self.lfu {
-            lfu.sketch.set_key_count(self.table.totals().key_count);
+            let absent_count = if self.is_cache { self.table.totals().tombstone_count } else { 0 };
+            lfu.sketch.set_key_count(self.table.totals().key_count + absent_count);
         }
         let item = self.table.item(slot);
         if !self.is_cache && has_pages(item.value_type(), item.value().unwrap_or_default()) {
@@ -321,7 +322,7 @@ impl MemoryStorage {
     }
 
     fn is_candidate(&self, item: Item<'_>) -> bool {
-        !item.is_tombstone()
+        (self.is_cache || !item.is_tombstone())
             && (!is_volatile(self.eviction) || item.key_expiry().is_some())
             && (self.is_cache || !is_hidden(item.key()))
     }

@@ -393,3 +393,30 @@ fn direct_read_declines_whatever_must_wait() {
     let is_served = |key| shard.try_read(clock, &context(view), token_of(key), key).is_some();
     assert_eq!([&cached[..], &on_disk, b"not durable"].map(is_served), [true, false, false]);
 }
+
+#[test]
+fn observer_learns_of_every_change() {
+    let changes: [fn(&mut Fixture, Token, Mutation<'_>); 6] = [
+        |it, _, write| it.write(1, write.key, b"value", 2),
+        |it, token, write| assert!(it.shard.apply(token, &write, START).is_ok()),
+        |it, token, write| it.shard.merge(token, &write, START).unwrap(),
+        |it, token, write| it.shard.apply_all(&[(token, write)], START),
+        |it, _, write| it.shard.clear(write.version).unwrap(),
+        |it, _, _| assert_eq!(it.shard.store_mut().collect_expired(1_000, WallTime::MAX), 1),
+    ];
+    for (change, is_in_memory) in changes.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut fixture, token) = (Fixture::new(Durability::None), token_of(b"key"));
+        if is_in_memory {
+            fixture.shard.store =
+                Box::new(crate::MemoryStorage::new(&contract::options(Tombstones::Keep)));
+        }
+        let write = |number| Mutation::new(b"key", Some(b"value"), version(number));
+        fixture.write(1, b"other", b"value", 1);
+        fixture.run_until_idle();
+        fixture.shard.apply(token, &write(1).with_expiry(Some(START)), START).unwrap();
+        let (sender, events) = crossbeam_channel::unbounded();
+        fixture.shard.set_observer(std::rc::Rc::new(move |_| sender.send(()).unwrap()));
+        change(&mut fixture, token, write(2));
+        assert_eq!(events.len(), 1);
+    }
+}

@@ -70,6 +70,9 @@ impl Heap {
     /// Returns true if the item may be modified in place.
     #[inline]
     pub(super) fn is_writable(&mut self, slot: HeapSlot) -> bool {
+        if self.publisher.is_some() {
+            return false;
+        }
         !slot.is_large()
             || match self.large[slot.cell() as usize].owner.as_deref_mut() {
                 None => true,
@@ -108,10 +111,14 @@ impl Heap {
 
     fn add_large(&mut self, item: LargeItem) -> HeapSlot {
         let number = self.free_large.pop().unwrap_or_else(|| {
-            assert!(self.large.len() < 1 << CELL_BITS, "the number of an item must fit in a slot");
+            assert!(
+                self.large.len() + 1 < 1 << CELL_BITS,
+                "the number of an item must fit in a slot"
+            );
             self.large.push(LargeItem::default());
             self.large.len() as u32 - 1
         });
+        self.publisher.iter().for_each(|it| it.set_large(number, item.address));
         self.large[number as usize] = item;
         HeapSlot(u64::from(number) | IS_LARGE)
     }

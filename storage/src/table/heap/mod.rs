@@ -26,7 +26,7 @@
 //!
 //! # Safety
 //!
-//! The table's unsafe code is in this module, `arena`, `item` and `cpu`. It relies on these
+//! The table's unsafe code is in this module, `arena`, `item`, `shared` and `cpu`. It relies on these
 //! invariants:
 //!
 //! - A table passes its heap only slots that this heap returned and that have not been freed since.
@@ -34,6 +34,7 @@
 //! - An [`Item`] borrows the heap, so it can neither outlive its cell nor observe a change to it.
 
 mod large;
+mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -43,24 +44,14 @@ use bytes::Bytes;
 use gridkv_cluster::Mutation;
 
 use self::large::LargeItem;
+use super::bucket::Bucket;
 use super::item::{Item, encoded_len, patch_item, write_item};
+use super::shared::{EPOCH_BYTES, Garbage, Publisher};
+use super::slot::{CELL_BITS, CELL_MASK, CELL_UNIT, HeapSlot, INDEX_BITS, IS_LARGE, Page};
 use crate::arena::{Arena, UNIT_BYTES, VALUE_ALIGNMENT};
 use crate::backend::Patch;
 use crate::cpu::prefetch_line;
 
-/// Stamps are stored modulo this value.
-pub(crate) const STAMP_COUNT: u16 = 1 << STAMP_BITS;
-
-const STAMP_BITS: u32 = 15;
-const STAMP_SHIFT: u32 = 32;
-const STAMP_MASK: u64 = (STAMP_COUNT as u64 - 1) << STAMP_SHIFT;
-const IS_LARGE: u64 = 1 << 31;
-const HAS_EXPIRY: u64 = 1 << 47;
-
-const CELL_BITS: u32 = 31;
-const CELL_MASK: u64 = (1 << CELL_BITS) - 1;
-const INDEX_BITS: u32 = 12;
-const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
 const PAGE_COUNT_MAX: usize = 1 << (CELL_BITS - INDEX_BITS);
 
 /// The page size of a class with many cells. A page may be up to 50% larger if its cells fit
@@ -71,8 +62,6 @@ const GROWTH_DIVISOR: usize = 16;
 const CELL_BYTES_MIN: usize = 16;
 /// Maximum size of an item stored in a page.
 const CELL_BYTES_MAX: usize = 16 << 10;
-/// Cell sizes are multiples of this.
-const CELL_UNIT: usize = 4;
 /// Number of size classes per doubling.
 const CLASS_STEPS: usize = 32;
 const CLASS_COUNT: usize = class_of(CELL_BYTES_MAX) + 1;
@@ -159,83 +148,6 @@ const fn page_bytes(cell_count: usize, cell_bytes: usize) -> usize {
     (cell_count * cell_bytes).next_multiple_of(UNIT_BYTES)
 }
 
-/// A reference to an item in a heap, as stored in an index slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HeapSlot(u64);
-
-impl HeapSlot {
-    /// Size of a slot in the index, in bytes.
-    pub(super) const BYTES: usize = 6;
-
-    #[inline]
-    pub(super) const fn from_bits(bits: u64) -> Self {
-        Self(bits)
-    }
-
-    #[inline]
-    pub(super) const fn bits(self) -> u64 {
-        self.0
-    }
-
-    #[inline]
-    const fn cell(self) -> u32 {
-        (self.0 & CELL_MASK) as u32
-    }
-
-    #[inline]
-    const fn is_large(self) -> bool {
-        self.0 & IS_LARGE != 0
-    }
-
-    /// Returns true if the item has a value with an expiry, without reading the item.
-    #[inline]
-    pub(crate) const fn has_expiry(self) -> bool {
-        self.0 & HAS_EXPIRY != 0
-    }
-
-    /// Returns the stamp, which is below [`STAMP_COUNT`].
-    #[inline]
-    pub(crate) const fn stamp(self) -> u16 {
-        ((self.0 & STAMP_MASK) >> STAMP_SHIFT) as u16
-    }
-
-    #[inline]
-    pub(crate) const fn with_stamp(self, stamp: u16) -> Self {
-        debug_assert!(stamp < STAMP_COUNT);
-        Self(self.0 & !STAMP_MASK | (stamp as u64) << STAMP_SHIFT)
-    }
-
-    const fn with_expiry_of(self, mutation: &Mutation<'_>) -> Self {
-        let has_expiry = mutation.expires_at.is_some() && mutation.value.is_some();
-        Self(self.0 & !HAS_EXPIRY | if has_expiry { HAS_EXPIRY } else { 0 })
-    }
-}
-
-/// The address of a page, with its cell size in the high 16 bits in units of [`CELL_UNIT`]. 0 for
-/// an unused page number.
-#[derive(Clone, Copy)]
-struct Page(u64);
-
-impl Page {
-    const ADDRESS_BITS: u32 = 48;
-    const NONE: Self = Self(0);
-
-    fn new(address: usize, cell_bytes: usize) -> Self {
-        assert!(address >> Self::ADDRESS_BITS == 0, "a user-space address has at most 48 bits");
-        Self(address as u64 | ((cell_bytes / CELL_UNIT) as u64) << Self::ADDRESS_BITS)
-    }
-
-    #[inline]
-    const fn address(self) -> usize {
-        (self.0 & ((1 << Self::ADDRESS_BITS) - 1)) as usize
-    }
-
-    #[inline]
-    const fn cell_bytes(self) -> usize {
-        (self.0 >> Self::ADDRESS_BITS) as usize * CELL_UNIT
-    }
-}
-
 /// A size class: all cells of one size.
 #[derive(Default)]
 struct SizeClass {
@@ -246,6 +158,8 @@ struct SizeClass {
     last_page_used: u32,
     holes: Vec<u32>,
     is_sparse: bool,
+    /// The last epoch in which an item of a shared heap was moved away from the end.
+    moved_epoch: Option<u64>,
 }
 
 impl SizeClass {
@@ -273,6 +187,8 @@ pub(super) enum CompactionStep {
 
 /// The allocator and storage for items.
 pub(crate) struct Heap {
+    /// Present if other threads read the items. It must be dropped first.
+    pub(super) publisher: Option<Box<Publisher>>,
     arena: Arena,
     pages: Vec<Page>,
     /// Unused page numbers.
@@ -290,6 +206,7 @@ pub(crate) struct Heap {
 impl Heap {
     pub(super) fn new() -> Self {
         Self {
+            publisher: None,
             arena: Arena::default(),
             pages: Vec::new(),
             free_pages: Vec::new(),
@@ -309,8 +226,7 @@ impl Heap {
 
     #[inline]
     const fn cell_address(&self, cell: u32) -> usize {
-        let page = self.page(cell);
-        page.address() + (cell & INDEX_MASK) as usize * page.cell_bytes()
+        self.page(cell).cell_address(cell)
     }
 
     #[inline]
@@ -337,6 +253,10 @@ impl Heap {
         prefetch_line(address);
         prefetch_line(address + LINE_BYTES);
         prefetch_line(address + (self.bytes_of(slot) - 1).min(2 * LINE_BYTES));
+    }
+
+    pub(super) fn prefetch_items(&self, bucket: &Bucket) {
+        bucket.occupied().for_each(|slot| self.prefetch(bucket.slot(slot)));
     }
 
     /// Returns the memory used by an item, in bytes.
@@ -397,6 +317,10 @@ impl Heap {
     }
 
     pub(super) fn free(&mut self, slot: HeapSlot) {
+        self.discard(Garbage::Item(slot), self.bytes_of(slot));
+    }
+
+    fn free_now(&mut self, slot: HeapSlot) {
         let number = slot.cell();
         if slot.is_large() {
             return self.free_large(number);
@@ -406,7 +330,9 @@ impl Heap {
         let class = &mut self.classes[class_of(cell_bytes)];
         class.holes.push(number);
         let hole_count = class.holes.len();
-        let is_sparse = hole_count > class.cell_count / SPARSE_DIVISOR + 1;
+        // Overwrites in a shared heap cycle through the cells of two epochs.
+        let spare_count = if self.publisher.is_some() { 2 * EPOCH_BYTES / cell_bytes } else { 1 };
+        let is_sparse = hole_count > class.cell_count / SPARSE_DIVISOR + spare_count;
         if is_sparse && !class.is_sparse {
             class.is_sparse = true;
             self.sparse_classes.push(class_of(cell_bytes));
@@ -442,6 +368,12 @@ impl Heap {
         if let Some(cell) = class.holes.pop() {
             return Some(cell);
         }
+        if let (Some(epoch), Some(publisher)) = (class.moved_epoch, &self.publisher)
+            && !publisher.has_passed(epoch)
+        {
+            // Readers may still be using the cells after the last one.
+            return self.allocate_cell(cell_bytes(bytes) + 1);
+        }
         if class.last_page_used == class.last_page_len() {
             self.add_page(cell_bytes(bytes))?;
         }
@@ -468,6 +400,7 @@ impl Heap {
         class.last_page_used = 0;
         let address = self.arena.allocate(page_bytes(len, cell_bytes));
         self.pages[number as usize] = Page::new(address, cell_bytes);
+        self.publisher.iter().for_each(|it| it.set_page(number, self.pages[number as usize]));
         Some(())
     }
 
@@ -483,9 +416,13 @@ impl Heap {
         let (number, len) = class.pages.pop().expect("a size class with cells has pages");
         class.cell_count -= len as usize;
         class.last_page_used = class.last_page_len();
+        let bytes = page_bytes(len as usize, self.pages[number as usize].cell_bytes());
+        self.discard(Garbage::Page { number, bytes }, bytes);
+    }
+
+    fn free_page(&mut self, number: u32, bytes: usize) {
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_pages.push(number);
-        let bytes = page_bytes(len as usize, page.cell_bytes());
         // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only
         // reference was just removed.
         unsafe { self.arena.deallocate(page.address(), bytes) };
@@ -526,8 +463,7 @@ impl Heap {
         let cells = &self.classes[class];
         let has_many_holes = cells.holes.len() > cells.cell_count / COMPACTED_DIVISOR;
         if !has_many_holes {
-            self.classes[class].is_sparse = false;
-            self.sparse_classes.pop();
+            self.end_compaction();
             return CompactionStep::Continue;
         }
         let last = cells.last_cell().expect("a size class with holes has cells");
@@ -539,6 +475,12 @@ impl Heap {
         }
         self.pop_cell(class);
         CompactionStep::Continue
+    }
+
+    /// Stops compacting the current size class, until another of its cells is freed.
+    pub(super) fn end_compaction(&mut self) {
+        let class = self.sparse_classes.pop().expect("a size class is being compacted");
+        self.classes[class].is_sparse = false;
     }
 
     /// Returns the item in the cell that [`Heap::compaction_step`] just returned.
@@ -562,19 +504,22 @@ impl Heap {
         // SAFETY: both cells have the same size, and they are distinct because only one holds an
         // item.
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
+        self.classes[class].moved_epoch = self.publisher.as_deref().map(Publisher::epoch);
         self.pop_cell(class);
         HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
     /// Discards all items, so that their memory can be released incrementally.
     pub(super) fn retire(self) -> RetiredHeap {
-        let Self { arena, large, adopted_bytes, .. } = self;
-        RetiredHeap { arena, large, adopted_bytes, credit_bytes: 0 }
+        let Self { publisher, arena, large, adopted_bytes, .. } = self;
+        RetiredHeap { publisher, arena, large, adopted_bytes, credit_bytes: 0 }
     }
 }
 
 /// The memory of a discarded heap.
 pub(super) struct RetiredHeap {
+    /// Present until the last reader has left. It must be dropped first.
+    publisher: Option<Box<Publisher>>,
     arena: Arena,
     large: Vec<LargeItem>,
     adopted_bytes: usize,
@@ -583,6 +528,12 @@ pub(super) struct RetiredHeap {
 }
 
 impl RetiredHeap {
+    /// Returns true while other threads may be reading the table, so that nothing may be freed.
+    pub(super) fn has_readers(&mut self) -> bool {
+        self.publisher.take_if(|publisher| publisher.close());
+        self.publisher.is_some()
+    }
+
     /// Returns the remaining physical memory, in bytes.
     pub(super) const fn resident_bytes(&self) -> usize {
         self.arena.resident_bytes() + self.adopted_bytes

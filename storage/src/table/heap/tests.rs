@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use proptest::{collection, option};
 
 use super::*;
+use crate::table::slot::STAMP_COUNT;
 
 impl Heap {
     /// Performs every move that [`Heap::compaction_step`] requests, updating a model that maps each key

@@ -25,10 +25,12 @@ use std::sync::Arc;
 
 use gridkv_cluster::{Mutation, ShardRange, Timestamp, Token, WallTime};
 
-use super::bucket::{Bucket, SLOT_COUNT, Tag};
+use super::bucket::{self, Bucket, SLOT_COUNT, Tag};
 use super::directory::SPLIT_BITS_MAX;
-use super::heap::{Heap, HeapSlot, STAMP_COUNT, allocation_bytes};
+use super::heap::{Heap, allocation_bytes};
 use super::item::Item;
+use super::shared::{Buckets, Garbage};
+use super::slot::{HeapSlot, STAMP_COUNT};
 
 /// A segment with this many buckets splits instead of growing.
 pub(super) const SPLIT_BUCKET_COUNT: usize = 127;
@@ -54,7 +56,7 @@ const BUCKET_BYTES: usize = size_of::<Bucket>();
 /// Prefetch distance of a rehash, in buckets.
 const PREFETCH_AHEAD: usize = 3;
 
-const _: () = assert!(SLOT_COUNT < 1 << SLOT_BITS);
+const _: () = assert!(SLOT_COUNT < 1 << SLOT_BITS && BUCKET_BYTES == 64);
 
 /// Function that computes the token of a key.
 pub(crate) type TokenFn = Arc<dyn Fn(&[u8]) -> Token + Send + Sync>;
@@ -188,7 +190,7 @@ impl Probe<'_> {
 
 /// Holds the items whose positions share a prefix of `depth` bits.
 pub(super) struct Segment {
-    buckets: Box<[Bucket]>,
+    buckets: Buckets,
     timestamp_max: Timestamp,
     expiry_next: WallTime,
     item_count: u32,
@@ -202,7 +204,7 @@ impl Segment {
     /// Creates an empty segment without allocating.
     pub(super) fn new(depth: u8) -> Self {
         Self {
-            buckets: Box::default(),
+            buckets: Buckets::new(0),
             timestamp_max: Timestamp::ZERO,
             expiry_next: WallTime::MAX,
             item_count: 0,
@@ -214,16 +216,13 @@ impl Segment {
     }
 
     fn with_array(depth: u8, len: usize) -> Self {
-        let buckets = std::iter::repeat_with(Bucket::new).take(len).collect();
-        Self { buckets, ..Self::new(depth) }
+        Self { buckets: Buckets::new(len), ..Self::new(depth) }
     }
 
-    /// Returns the home bucket of a position, computed from the 32 bits after the prefix (padded
-    /// with zeros if fewer remain). The result is out of bounds if the segment has no buckets.
+    /// Returns the home bucket of a position. The result is out of bounds if the segment has no buckets.
     #[inline]
     pub(super) const fn home(&self, position: u64) -> usize {
-        let fraction = (position << self.depth) >> 32;
-        ((fraction * self.buckets.len() as u64) >> 32) as usize
+        bucket::home(position, self.depth, self.buckets.len())
     }
 
     /// Returns the first position whose home is `bucket` or a later bucket, or 0 at the end of the
@@ -337,12 +336,12 @@ impl Segment {
 
     /// Removes an item from the index and returns its slot. The caller frees the item.
     pub(super) fn remove(&mut self, location: Location, items: &Items) -> HeapSlot {
-        let mut index = self.home(items.position_of(self.slot(location)));
+        let slot = self.buckets[location.bucket()].take(location.slot());
+        let mut index = self.home(items.position_of(slot));
         while index != location.bucket() {
             self.buckets[index].decrement_overflow();
             index = self.next_bucket(index);
         }
-        let (_, slot) = self.buckets[location.bucket()].take(location.slot());
         self.item_count -= 1;
         self.expiring_count -= u32::from(slot.has_expiry());
         slot
@@ -378,12 +377,12 @@ impl Segment {
     }
 
     /// Rehashes the items into the next larger array.
-    pub(super) fn grow(&mut self, items: &Items) {
+    pub(super) fn grow(&mut self, items: &mut Items) {
         self.rehash(self.next_array_len(), items);
     }
 
     /// Rehashes the items into a smaller array if at least three quarters of the slots are unused.
-    pub(super) fn shrink(&mut self, items: &Items) {
+    pub(super) fn shrink(&mut self, items: &mut Items) {
         let count = self.item_count as usize;
         if count * 4 > self.slot_count() {
             return;
@@ -395,23 +394,36 @@ impl Segment {
     }
 
     /// Rehashes the items into a new array of `len` buckets.
-    fn rehash(&mut self, len: usize, items: &Items) {
+    fn rehash(&mut self, len: usize, items: &mut Items) {
         let mut rebuilt = Self::with_array(self.depth, len);
         rebuilt.stamps_swept_at_secs = self.stamps_swept_at_secs;
         let mut distance_sum = 0;
-        drain(&mut self.buckets, &items.heap, |tag, slot| {
+        for_each_slot(&self.buckets, &items.heap, |tag, slot| {
             distance_sum += rebuilt.insert(items.position_of(slot), tag, slot, &items.heap);
         });
         rebuilt.update_clustering(distance_sum);
         assert_eq!(rebuilt.item_count, self.item_count);
         assert_eq!(rebuilt.expiring_count, self.expiring_count);
-        *self = rebuilt;
+        self.replace(rebuilt, &mut items.heap);
+    }
+
+    fn replace(&mut self, rebuilt: Self, heap: &mut Heap) {
+        let old = std::mem::replace(self, rebuilt).buckets;
+        let bytes = array_bytes(old.len());
+        heap.discard(Garbage::Array(old), bytes);
+    }
+
+    /// Directs the readers of a shared table to the current array. `position` is in this segment.
+    pub(super) fn publish(&self, position: u64, heap: &Heap) {
+        heap.publisher.iter().for_each(|it| it.set_array(position, self.depth, &self.buckets));
     }
 
     /// Moves items to new segments with longer prefixes until few enough remain. See [`Split`].
-    pub(super) fn split(&mut self, depth_max: u8, items: &Items) -> Split {
+    pub(super) fn split(&mut self, depth_max: u8, items: &mut Items) -> Split {
         let mut positions = Vec::with_capacity(self.item_count as usize);
-        for_each_slot(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
+        for_each_slot(&self.buckets, &items.heap, |_, slot| {
+            positions.push(items.position_of(slot));
+        });
         let (path, counts) = heavy_path(&positions, self.depth, depth_max);
         let mut new_segments: Vec<_> = (self.depth + 1..)
             .zip(&counts)
@@ -422,7 +434,7 @@ impl Segment {
         let mut retained = Self::with_array(depth, array_len_for(retained_count));
         let mut distance_sums = vec![0; new_segments.len() + 1];
         let mut positions = positions.into_iter();
-        drain(&mut self.buckets, &items.heap, |tag, slot| {
+        for_each_slot(&self.buckets, &items.heap, |tag, slot| {
             let position = positions.next().expect("a position was computed for every item");
             // An item goes to the segment of the bit at which it leaves the path, if it does.
             let bits_on_path = u64::leading_zeros(position ^ path) - u32::from(self.depth);
@@ -436,7 +448,7 @@ impl Segment {
         }
         let moved_count = new_segments.iter().map(|segment| segment.item_count).sum::<u32>();
         assert_eq!(moved_count + retained.item_count, self.item_count);
-        *self = retained;
+        self.replace(retained, &mut items.heap);
         Split { path, new_segments }
     }
 
@@ -462,7 +474,7 @@ impl Segment {
         }
         self.stamps_swept_at_secs = seconds;
         let oldest = (stamp_at(now) + STAMP_COUNT - STAMP_AGE_MAX) % STAMP_COUNT;
-        for bucket in &mut self.buckets {
+        for bucket in self.buckets.iter() {
             for slot in bucket.occupied() {
                 let stored = bucket.slot(slot);
                 if stamp_age(stored.stamp(), now) == STAMP_AGE_MAX {
@@ -498,7 +510,7 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn set_slot(&mut self, location: Location, slot: HeapSlot) {
+    pub(super) fn set_slot(&self, location: Location, slot: HeapSlot) {
         self.buckets[location.bucket()].set_slot(location.slot(), slot);
     }
 
@@ -600,29 +612,12 @@ fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) 
     (*remaining.first().expect("a segment being split is not empty"), counts)
 }
 
-fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {
-    if let Some(bucket) = buckets.get(index) {
-        bucket.prefetch_items(heap);
-    }
-}
-
-/// Calls `callback` for every item, in the same order as [`drain`].
-fn for_each_slot(buckets: &[Bucket], heap: &Heap, mut callback: impl FnMut(HeapSlot)) {
+/// Calls `visit` for every item, in storage order.
+fn for_each_slot(buckets: &[Bucket], heap: &Heap, mut visit: impl FnMut(Tag, HeapSlot)) {
     for (index, bucket) in buckets.iter().enumerate() {
-        prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
-        for slot in bucket.occupied() {
-            callback(bucket.slot(slot));
+        if let Some(ahead) = buckets.get(index + PREFETCH_AHEAD) {
+            heap.prefetch_items(ahead);
         }
-    }
-}
-
-/// Removes every item and passes it to `consume`.
-fn drain(buckets: &mut [Bucket], heap: &Heap, mut consume: impl FnMut(Tag, HeapSlot)) {
-    for index in 0..buckets.len() {
-        prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
-        for slot in buckets[index].occupied() {
-            let (tag, slot) = buckets[index].take(slot);
-            consume(tag, slot);
-        }
+        bucket.occupied().for_each(|slot| visit(bucket.tag(slot), bucket.slot(slot)));
     }
 }

@@ -92,12 +92,12 @@ proptest! {
                 Some((location, _)) if !is_insertion => {
                     let slot = segment.remove(location, &items);
                     items.heap.free(slot);
-                    segment.shrink(&items);
+                    segment.shrink(&mut items);
                     model.remove(&token);
                 }
                 None if is_insertion => {
                     if !segment.has_space() {
-                        segment.grow(&items);
+                        segment.grow(&mut items);
                     }
                     insert(&mut segment, &mut items, token, (number % 3 == 0).then_some(number));
                     model.insert(token);
@@ -110,7 +110,7 @@ proptest! {
         if model.is_empty() {
             return Ok(());
         }
-        let Split { path, new_segments } = segment.split(20, &items);
+        let Split { path, new_segments } = segment.split(20, &mut items);
         prop_assert!(model.contains(&path));
         prop_assert_eq!(new_segments.len(), usize::from(segment.depth));
         let mut item_count = segment.item_count;
@@ -190,11 +190,11 @@ fn growth_stays_within_its_bound() {
             insert(&mut segment, &mut items, token, None);
         }
         let (before, bound) = (segment.array_bytes(), segment.growth_bytes_max());
-        segment.grow(&items);
+        segment.grow(&mut items);
         assert!(segment.array_bytes() <= before + bound);
     }
     let (before, bound) = (segment.array_bytes(), segment.growth_bytes_max());
-    let Split { new_segments, .. } = segment.split(16, &items);
+    let Split { new_segments, .. } = segment.split(16, &mut items);
     let moved_bytes: u64 = new_segments.iter().map(Segment::array_bytes).sum();
     assert!(segment.array_bytes() + moved_bytes <= before + bound);
 }
@@ -205,7 +205,7 @@ fn age_saturates_and_never_wraps() {
     let start = WallTime::from_millis(1_700_000_000_000);
     let mut items = empty_items();
     let mut segment = Segment::new(0);
-    segment.grow(&items);
+    segment.grow(&mut items);
     assert_eq!(insert(&mut segment, &mut items, 7, None), 0);
     let (location, _) =
         segment.find(7, Tag::from_token(7), &7_u64.to_be_bytes(), &items.heap).unwrap();

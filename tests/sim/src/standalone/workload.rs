@@ -280,7 +280,7 @@ impl Connection {
         }
     }
 
-    /// Reads the published keys through the read index, as a thread outside the cores does.
+    /// Reads keys as a thread outside the cores does.
     fn read_shared(&self, keys: &[String]) {
         let node = &mut *self.node();
         let (mut found, mut lists) = (Vec::new(), Vec::new());
@@ -288,14 +288,15 @@ impl Connection {
             let token = token_of(key.as_bytes());
             let core = node.options.layout.core_of(token);
             node.shared_reads[core].watch(token, key.as_bytes());
-            let Some(hit) = node.shared_reads[core].find(token, key.as_bytes()) else { continue };
+            let Some(record) = node.shared_reads[core].read(token, key.as_bytes(), node.now.wall)
+            else {
+                continue;
+            };
             assert!(node.cores[core].is_some(), "shared read from a stopped core");
             // A flush is not atomic with respect to single-key reads.
-            if hit.expires_at.is_none_or(|at| at > node.now.wall)
-                && (found.is_empty() || !node.options.has_flushes)
-            {
+            if found.is_empty() || !node.options.has_flushes {
                 found.push(key.clone());
-                lists.push(parse_list(&hit.value().flatten().unwrap_or_default()));
+                lists.push(parse_list(&record.map(|(value, _)| value).unwrap_or_default()));
             }
         }
         if !found.is_empty() {

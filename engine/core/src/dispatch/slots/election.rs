@@ -233,6 +233,7 @@ impl SlotDriver<'_> {
 
     /// Ends the term, and declines the groups of the round in flight.
     pub(super) fn end_term(&mut self, reason: Decline) {
+        self.share_lease(None);
         let term = self.state.leader.take().map(|leader| leader.term);
         self.work.reservation = None;
         let accepted = self.state.head.accepted();

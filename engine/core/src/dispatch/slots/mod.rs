@@ -31,7 +31,7 @@ mod state;
 pub(super) use self::outbox::{Address, ENVELOPE_ID, Sender};
 pub(super) use self::state::{SlotRequest, Slots};
 
-use gridkv_cluster::leader::{Decline, Message};
+use gridkv_cluster::leader::{Decline, Lease, Message};
 use gridkv_cluster::quorum::{OpError, RecordError, View};
 use gridkv_cluster::topology::replica_set::ReplicaSet;
 use gridkv_cluster::wire::message::Reason;
@@ -60,6 +60,13 @@ impl SlotDriver<'_> {
     #[inline]
     fn shard(&mut self) -> &mut Shard {
         self.shards.by_token(self.slot.first())
+    }
+
+    /// Grants or revokes linearizable reads by other threads (R1).
+    fn share_lease(&mut self, lease: Option<Lease>) {
+        let (slot, lease) =
+            (self.slot, lease.filter(|it| self.node.allows_direct_reads && it.is_valid(self.now)));
+        self.shard().with_gate(|gate| gate.set_lease(slot, lease));
     }
 
     /// Handles a message, or queues it while the slot waits for the disk.

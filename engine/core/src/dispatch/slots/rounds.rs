@@ -256,7 +256,8 @@ impl SlotDriver<'_> {
 
     /// Applies the batch that a quorum has accepted, and replies to its commands.
     fn commit(&mut self) -> Result {
-        self.apply_open_batch()?;
+        // Other threads must not see a batch that is applied in part.
+        self.apply_open_batch().inspect_err(|_| self.share_lease(None))?;
         let round = self.work.round.as_mut().expect("a round is in flight");
         let archives = List::<&[u8]>::new(self.state.head.batch().records.bytes());
         let record_count = archives.iter().map(|archive| self.node.sync_log.push(archive)).count();
@@ -298,6 +299,9 @@ impl SlotDriver<'_> {
             let witnesses = Records::new(&self.work.witnesses).iter();
             witnessed
                 .extend(witnesses.map(|it| (self.shards.token_key().token(it.key), it.version)));
+            let lease =
+                matches!(self.leader().current, Current::All).then_some(self.leader().lease);
+            self.share_lease(lease);
         }
         let is_corrupt =
             !matches!(self.leader().current, Current::All) && self.shard().is_corrupt();
