@@ -102,6 +102,8 @@ pub struct JobHeader {
     pub level: Level,
     /// The memory used by the job's other data, in bytes.
     pub payload_bytes: usize,
+    /// See [`Job::is_ordered`].
+    pub is_ordered: bool,
 }
 
 /// Stores the version of a write in the result.
@@ -123,11 +125,21 @@ impl<T> Default for ReplicationHooks<T> {
 
 impl JobHeader {
     /// The header of a job without a key.
-    pub(crate) const KEYLESS: Self =
-        Self { access: Access::Local, key: Vec::new(), level: Level::Quorum, payload_bytes: 0 };
+    pub(crate) const KEYLESS: Self = Self {
+        access: Access::Local,
+        key: Vec::new(),
+        level: Level::Quorum,
+        payload_bytes: 0,
+        is_ordered: false,
+    };
     /// The header of a job that may access any key.
-    pub const ANY_KEY: Self =
-        Self { access: Access::Any, key: Vec::new(), level: Level::Quorum, payload_bytes: 0 };
+    pub const ANY_KEY: Self = Self {
+        access: Access::Any,
+        key: Vec::new(),
+        level: Level::Quorum,
+        payload_bytes: 0,
+        is_ordered: false,
+    };
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -175,6 +187,10 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
         self.kind != JobKind::ScanStep || !self.sender.is_closed()
     }
 
+    fn is_ordered(&self) -> bool {
+        self.header.is_ordered
+    }
+
     fn level(&self) -> Level {
         self.header.level
     }
@@ -207,7 +223,9 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn finish(self: Box<Self>, outcome: Result<(), Error>) {
-        let Self { result, sender, .. } = *self;
+        let Self { result, sender, work, .. } = *self;
+        // The caller may rely on the release of what the closure holds.
+        drop(work);
         let result = outcome.and_then(|()| result.expect("the job has run"));
         // The receiver may have been dropped.
         let _ = sender.send(result);

@@ -13,6 +13,7 @@ use gridkv_storage::{LogStats, Stats};
 
 use crate::api::changes::{BlockingChanges, ChangeCursor};
 use crate::api::handle::Handle;
+use crate::api::handle::enqueue::Receipt;
 use crate::api::health::{ClusterMember, Health};
 use crate::api::scan::{BlockingKeys, ScanPage};
 use crate::api::value::ValueGuard;
@@ -99,6 +100,13 @@ impl Blocking {
 
     /// Blocking form of [`Handle::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        // Creating and polling a future would be a noticeable part of a shared read.
+        if !spin::is_core()
+            && let Some(value) =
+                self.handle.read_shared(key.as_ref(), |it| it.map(|it| it.value.to_vec()))
+        {
+            return Ok(value);
+        }
         self.read(self.handle.get(key))
     }
 
@@ -135,6 +143,42 @@ impl Blocking {
         options: SetOptions,
     ) -> Result<SetOutcome, Error> {
         self.wait(self.handle.set_with(key, value, options))
+    }
+
+    /// Blocking form of [`Handle::enqueue_set`].
+    pub fn enqueue_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<Receipt<()>, Error> {
+        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_set(key, value))
+    }
+
+    /// Blocking form of [`Handle::enqueue_set_with`].
+    pub fn enqueue_set_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<Receipt<SetOutcome>, Error> {
+        self.wait_with_outcome(
+            Outcome::NotApplied,
+            self.handle.enqueue_set_with(key, value, options),
+        )
+    }
+
+    /// Blocking form of [`Handle::enqueue_delete`].
+    pub fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error> {
+        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_delete(key))
+    }
+
+    /// Blocking form of [`Handle::enqueue_increment`].
+    pub fn enqueue_increment(
+        &self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+    ) -> Result<Receipt<i64>, Error> {
+        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_increment(key, delta))
     }
 
     /// Blocking form of [`Handle::compare_and_set`].

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
 use gridkv_core::core_forwarding::Mail;
+use gridkv_core::job::Access;
 use gridkv_net::ring::Wait;
 
 use super::executor::{self, AsyncFd};
@@ -32,6 +33,9 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest wait for a batch of requests with [`Idle::Auto`].
 const AUTO_BATCH_WINDOW: Duration = Duration::from_micros(200);
+
+/// After an enqueued write, further ones wait this long instead of waking the core.
+const COLLECTION_WINDOW: Duration = Duration::from_micros(200);
 
 /// Maximum number of messages handled per iteration, and of requests from other cores in them. The
 /// last message may exceed the request limit.
@@ -83,6 +87,8 @@ struct EventLoop<'a, D> {
     callers_active_until: Instant,
     /// Since when the core has been spinning for a caller, with [`Idle::Auto`].
     spinning_since: Option<Instant>,
+    /// The end of the current [`COLLECTION_WINDOW`].
+    collects_until: Option<Instant>,
 }
 
 /// Descriptors that wake a core sleeping in its executor.
@@ -123,6 +129,7 @@ pub(crate) async fn run(
         caller_spin: AdaptiveSpin::default(),
         callers_active_until: next_tick_at,
         spinning_since: None,
+        collects_until: None,
     };
     let mut wait = Wait::No;
     while !event_loop.driver.state().node.quit.load(Ordering::Acquire) {
@@ -380,7 +387,8 @@ impl<D: Driver> EventLoop<'_, D> {
     /// of the iteration.
     fn sleep_timeout(&self) -> Duration {
         let state = self.driver.state();
-        let until_tick = self.next_tick_at.saturating_duration_since(state.now);
+        let until_tick =
+            self.collects_until.unwrap_or(self.next_tick_at).saturating_duration_since(state.now);
         let due_at = state.core.poll_timeout().into_iter().chain(self.driver.poll_timeout()).min();
         due_at.map_or(until_tick, |at| at.saturating_since(state.instant()).min(until_tick))
     }
@@ -423,6 +431,11 @@ impl<D: Driver> EventLoop<'_, D> {
 
     /// Handles a bounded number of messages, containing a bounded number of requests.
     fn handle_messages(&mut self) -> MailboxProgress {
+        let state = self.driver.state();
+        if self.collects_until.take_if(|at| *at <= state.now).is_some() {
+            // The fence of the doorbell orders this before the last check of the mailbox.
+            state.port().is_collecting.store(false, Ordering::Relaxed);
+        }
         let (mut received, mut requests) = (0, 0);
         let budget = self.driver.state().core.budget().clone();
         budget.reset();
@@ -449,6 +462,7 @@ impl<D: Driver> EventLoop<'_, D> {
             }
         }
         if received > 0 {
+            self.driver.parts().0.core.send_results();
             self.driver.state().port().notify_capacity();
         }
         MailboxProgress { count: received, has_more: is_budget_spent(received, requests) }
@@ -459,9 +473,25 @@ impl<D: Driver> EventLoop<'_, D> {
         if state.settings.cluster.has_read_leases {
             state.last_message_at = Instant::now();
         }
+        // Waking a caller may preempt the core, so consecutive single-key calls complete together.
+        match &message {
+            Message::Job(job) | Message::Enqueued(job)
+                if matches!(job.access(), Access::Read | Access::Write) =>
+            {
+                state.core.hold_results();
+            }
+            _ => state.core.send_results(),
+        }
         match message {
             Message::Job(job) => {
                 self.has_served_caller = true;
+                state.core.start_job(job);
+            }
+            Message::Enqueued(job) => {
+                if self.collects_until.replace(state.now + COLLECTION_WINDOW).is_none() {
+                    state.port().is_collecting.store(true, Ordering::Relaxed);
+                }
+                self.callers_active_until = state.now + TICK_INTERVAL;
                 state.core.start_job(job);
             }
             Message::Batch(call) => {
@@ -576,7 +606,7 @@ fn request_count(message: &Message) -> usize {
 /// Returns true if the message accesses keys, so that its work may have to be parked.
 fn accesses_keys(message: &Message) -> bool {
     match message {
-        Message::Job(job) => job.token().is_some(),
+        Message::Job(job) | Message::Enqueued(job) => job.token().is_some(),
         Message::Mail(Mail::Requests(_)) | Message::Batch(_) => true,
         _ => false,
     }

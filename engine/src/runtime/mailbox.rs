@@ -45,6 +45,8 @@ impl CallTarget for CoreMetrics {
 pub(crate) enum Message {
     /// A job to run, which sends its own result.
     Job(Box<dyn Job>),
+    /// A job whose caller is not waiting. It does not wake a core that is collecting a batch.
+    Enqueued(Box<dyn Job>),
     /// A closure to run.
     Call(Call),
     /// A closure that runs part of an API batch. It accesses keys, so it may be deferred.
@@ -74,6 +76,9 @@ pub(crate) struct Port {
     /// The number of the core's clients that wait behind a request with a return path. The core
     /// raises it before it checks its mailbox and sleeps, and a sender reads it after posting.
     pub(crate) blocked_client_count: AtomicUsize,
+    /// True while the core checks its mailbox at short intervals. The core resets it before its last
+    /// check, and a sender reads it after posting.
+    pub(super) is_collecting: AtomicBool,
     stopped: AtomicBool,
     drained: AtomicBool,
     closing: AtomicBool,
@@ -92,6 +97,7 @@ impl Port {
             doorbell,
             capacity_freed: Event::new(),
             blocked_client_count: AtomicUsize::new(0),
+            is_collecting: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -105,7 +111,15 @@ impl Port {
 
     /// Posts a message without waiting. Returns it if the mailbox is full or its core has stopped.
     pub(crate) fn try_post(&self, message: Message) -> Result<(), TrySendError<Message>> {
-        self.try_post_with(message, || self.doorbell.ring())
+        let may_wait = matches!(message, Message::Enqueued(_));
+        self.try_post_with(message, || {
+            if may_wait {
+                fence(Ordering::SeqCst);
+            }
+            if !may_wait || !self.is_collecting.load(Ordering::Relaxed) {
+                self.doorbell.ring();
+            }
+        })
     }
 
     fn try_post_with(

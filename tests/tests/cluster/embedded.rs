@@ -231,6 +231,45 @@ fn level_one_reads_in_the_callers_thread() {
 }
 
 #[test]
+fn lease_holder_reads_on_the_calling_thread() {
+    let directory = tempfile::tempdir().unwrap();
+    let seed = free_address();
+    let [one, other] = [("one", seed, None), ("other", free_address(), Some(seed))].map(
+        |(name, address, seed)| {
+            with(node(&directory.path().join(name), address, seed), "read_leases", "true")
+                .open()
+                .unwrap()
+        },
+    );
+    let stores = serving_stores([&one, &other]);
+    wait_for("the leader serves reads directly", || {
+        for writer in stores.iter().cycle().take(50) {
+            let sum = writer.increment("key", 1).unwrap().to_string().into_bytes();
+            stores.iter().for_each(|it| assert_eq!(it.get("key").unwrap().as_ref(), Some(&sum)));
+        }
+        stores.iter().any(|it| it.stats().unwrap().shared_read_count > 0)
+    });
+}
+
+#[test]
+fn enqueued_writes_keep_their_order() {
+    let directory = tempfile::tempdir().unwrap();
+    let seed = free_address();
+    let one = open(&directory.path().join("one"), seed, None);
+    let other = open(&directory.path().join("other"), free_address(), Some(seed));
+    for store in
+        [serving_stores([&one, &other]), [&one, &other].map(|it| it.handle().blocking())].concat()
+    {
+        for number in 0..20 {
+            store.enqueue_set("key", "text").unwrap();
+            store.enqueue_set("key", number.to_string()).unwrap();
+            store.enqueue_increment("key", 100).unwrap();
+            assert_eq!(store.get("key"), Ok(Some((number + 100).to_string().into())));
+        }
+    }
+}
+
+#[test]
 fn transactions_are_atomic_from_any_node() {
     let directory = tempfile::tempdir().unwrap();
     let seed = free_address();

@@ -6,6 +6,7 @@ mod closures;
 mod collections;
 mod cores;
 mod embedded;
+mod enqueued;
 mod hashes;
 mod keyspaces;
 mod local_core;

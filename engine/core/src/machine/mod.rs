@@ -25,6 +25,7 @@ use crate::core_forwarding::{CoreLinks, Mail};
 use crate::disk_queue::{DiskQueue, StuckWork};
 use crate::dispatch::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
 use crate::error::Error;
+use crate::job::Job;
 use crate::locks::Locks;
 use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
@@ -109,6 +110,9 @@ pub struct Core {
     /// The bytes of pending requests that were copied out of their input buffers.
     request_memory: Account,
     outputs: VecDeque<CoreOutput>,
+    /// See [`Core::hold_results`].
+    holds_results: bool,
+    held_jobs: Vec<Box<dyn Job>>,
 }
 
 impl Core {
@@ -132,6 +136,8 @@ impl Core {
             branches: Branches::default(),
             request_memory: account,
             outputs: VecDeque::new(),
+            holds_results: false,
+            held_jobs: Vec::new(),
         }
     }
 

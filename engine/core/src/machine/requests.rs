@@ -216,7 +216,7 @@ impl Core {
         let written = job.token().filter(|_| job.access() == Access::Write);
         let set_single_write = |shards: &mut Shards, is_single| {
             written.inspect(|it| {
-                shards.by_token(*it).with_gate(|gate| gate.set_single_write(is_single))
+                shards.by_token(*it).with_gate(|gate| gate.set_single_write(is_single));
             });
         };
         set_single_write(&mut self.shards, true);
@@ -408,7 +408,23 @@ impl Core {
             Some(token) => self.publish(Key { bytes: job.key(), token }, job.access()),
             None => self.shards.iter().for_each(Shard::reveal),
         }
-        job.finish(result);
+        if self.holds_results && result.is_ok() {
+            self.held_jobs.push(job);
+        } else {
+            job.finish(result);
+        }
+    }
+
+    /// Holds the results of jobs until [`Core::send_results`], so that a thread that waits for
+    /// several of them is woken once.
+    pub const fn hold_results(&mut self) {
+        self.holds_results = true;
+    }
+
+    /// Ends [`Core::hold_results`].
+    pub fn send_results(&mut self) {
+        self.holds_results = false;
+        self.held_jobs.drain(..).for_each(|job| job.finish(Ok(())));
     }
 
     /// Lets other threads read a key whose command has ended, ahead of the next iteration.

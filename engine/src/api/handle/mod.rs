@@ -5,13 +5,14 @@
 //! any executor. If the future of a write is dropped, the write may or may not take effect.
 
 pub(crate) mod collections;
+pub(crate) mod enqueue;
 pub(crate) mod hashes;
 pub(crate) mod once;
 mod reads;
 mod work;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use gridkv_cluster::quorum::{Level, Level as Consistency, OpError};
 use gridkv_cluster::state::ClusterState;
@@ -20,7 +21,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, EquivalentCommand, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{
-    Access, JobHeader, JobResult, ReplicationHooks, once, retryable, retryable_with_key,
+    Access, Job, JobHeader, JobResult, ReplicationHooks, once, retryable, retryable_with_key,
 };
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
@@ -64,6 +65,7 @@ pub struct Handle {
     /// True if the handle serves a client command, which runs to completion even during shutdown.
     survives_shutdown: bool,
     level: Level,
+    pending: OnceLock<Arc<enqueue::PendingWrites>>,
 }
 
 impl std::fmt::Debug for Handle {
@@ -75,7 +77,12 @@ impl std::fmt::Debug for Handle {
 
 impl Handle {
     pub(crate) fn new(node: &Arc<Node>) -> Self {
-        Self { node: Arc::clone(node), survives_shutdown: false, level: Level::Quorum }
+        Self {
+            node: Arc::clone(node),
+            survives_shutdown: false,
+            level: Level::Quorum,
+            pending: OnceLock::new(),
+        }
     }
 
     /// Creates a handle for client commands. A command that has started is not interrupted when the
@@ -125,11 +132,7 @@ impl Handle {
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref().to_vec(), value.into());
         let bytes = value.len();
-        let args = || equivalent::set(&key, &value, &options);
-        let hooks = ReplicationHooks {
-            set_version: Some(SetOutcome::stamp),
-            ..self.forwarding_hooks(args, equivalent::to_set_outcome)
-        };
+        let hooks = self.set_hooks(&key, &value, &options);
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
         self.on_owner_with(KeyRequest::write(key, bytes), set, hooks).await
     }
@@ -390,17 +393,39 @@ impl Handle {
         ReplicationHooks { set_version: None, equivalent }
     }
 
-    /// Like [`Handle::on_owner`], with a payload size and replication hooks.
-    async fn on_owner_with<T: Send + 'static>(
+    fn set_hooks(
         &self,
+        key: &[u8],
+        value: &[u8],
+        options: &SetOptions,
+    ) -> ReplicationHooks<SetOutcome> {
+        let hooks = self
+            .forwarding_hooks(|| equivalent::set(key, value, options), equivalent::to_set_outcome);
+        ReplicationHooks { set_version: Some(SetOutcome::stamp), ..hooks }
+    }
+
+    fn keyed_job<T: Send + 'static>(
+        &self,
+        token: Token,
         KeyRequest { access, key, payload_bytes }: KeyRequest,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
-    ) -> Result<T, Error> {
-        let token = self.token_of(&key);
-        let header = JobHeader { access, key: key.clone(), level: self.level, payload_bytes };
+    ) -> (Box<dyn Job>, JobResult<T>) {
+        let (level, is_ordered) = (self.level, self.is_pending(token));
+        let header = JobHeader { access, key: key.clone(), level, payload_bytes, is_ordered };
         let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
-        let (job, receiver) = retryable_with_key(header, Some(token), work, hooks);
+        retryable_with_key(header, Some(token), work, hooks)
+    }
+
+    /// Like [`Handle::on_owner`], with a payload size and replication hooks.
+    async fn on_owner_with<T: Send + 'static>(
+        &self,
+        request: KeyRequest,
+        work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
+        hooks: ReplicationHooks<T>,
+    ) -> Result<T, Error> {
+        let (token, access) = (self.token_of(&request.key), request.access);
+        let (job, receiver) = self.keyed_job(token, request, work, hooks);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.

@@ -129,7 +129,7 @@ impl Handle {
     }
 
     /// Reads a key on the calling thread. Returns `None` if the read must go to the key's core.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_shared<T>(
         &self,
         key: &[u8],
@@ -142,6 +142,9 @@ impl Handle {
         self.check_usable().ok()?;
         let token_key = node.token_keys.current();
         let token = token_key.token(key);
+        if self.is_pending(token) {
+            return None;
+        }
         let reader = node.shared_readers[usize::from(node.layout.shard_of(token))].get()?;
         let value = if self.is_replicated() && self.level == Level::Linearizable {
             let clock = || Now::new(Instant::ZERO + node.started_at.elapsed(), wall_time());

@@ -1,0 +1,221 @@
+//! Writes whose caller does not wait for the result.
+//!
+//! A handle tracks the keys of its unfinished writes in a Bloom filter. A call for such a key goes
+//! to the core, where it runs after them.
+//!
+//! ```text
+//!   filter word   63..48 number of unfinished writes   47..0 their bits, reset at a count of 0
+//! ```
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::task::{Context, Poll};
+
+use event_listener::Event;
+use gridkv_cluster::Token;
+use gridkv_core::equivalent;
+use gridkv_core::error::Error;
+use gridkv_core::job::{JobResult, ReplicationHooks};
+use gridkv_core::shard::{SetOptions, SetOutcome, Shard};
+use gridkv_net::ring::Doorbell;
+
+use super::{Handle, KeyRequest};
+use crate::runtime::mailbox::Message;
+
+/// Maximum number of unfinished writes of a handle. A caller at the limit resumes at half of it.
+const PENDING_COUNT_MAX: usize = 1_024;
+const WORD_COUNT: usize = 512;
+const ONE_WRITE: u64 = 1 << 48;
+
+/// The unfinished writes of a handle.
+pub(super) struct PendingWrites {
+    filter: [AtomicU64; WORD_COUNT],
+    count: AtomicUsize,
+    drained: Event,
+}
+
+impl PendingWrites {
+    fn new() -> Arc<Self> {
+        let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
+        Arc::new(Self { filter, count: AtomicUsize::new(0), drained: Event::new() })
+    }
+
+    #[inline]
+    fn locate(&self, Token(token): Token) -> (&AtomicU64, u64) {
+        let bits = 1 << (token & 15) | 1 << 16 << (token >> 4 & 15) | 1 << 32 << (token >> 8 & 15);
+        (&self.filter[(token >> 12) as usize % WORD_COUNT], bits)
+    }
+
+    fn try_add(self: &Arc<Self>, token: Token) -> Option<PendingWrite> {
+        self.count
+            .fetch_update(SeqCst, SeqCst, |it| (it < PENDING_COUNT_MAX).then_some(it + 1))
+            .ok()?;
+        let (word, bits) = self.locate(token);
+        let _ = word.fetch_update(Relaxed, Relaxed, |it| Some((it | bits) + ONE_WRITE));
+        Some(PendingWrite { writes: Arc::clone(self), token })
+    }
+
+    async fn add(self: &Arc<Self>, token: Token) -> PendingWrite {
+        let mut listener = None;
+        loop {
+            match (self.try_add(token), listener.take()) {
+                (Some(write), _) => return write,
+                // Register and then retry, so that a notification in between is not missed.
+                (None, None) => listener = Some(self.drained.listen()),
+                (None, Some(listener)) => listener.await,
+            }
+        }
+    }
+}
+
+/// Part of a job, and dropped with it.
+struct PendingWrite {
+    writes: Arc<PendingWrites>,
+    token: Token,
+}
+
+impl Drop for PendingWrite {
+    fn drop(&mut self) {
+        let remove = |word| Some(if word < 2 * ONE_WRITE { 0 } else { word - ONE_WRITE });
+        let _ = self.writes.locate(self.token).0.fetch_update(Release, Relaxed, remove);
+        if self.writes.count.fetch_sub(1, SeqCst) == PENDING_COUNT_MAX / 2 {
+            self.writes.drained.notify(usize::MAX);
+        }
+    }
+}
+
+/// The result of an [enqueued write](Handle::enqueue_set). Await it, or pass it to
+/// [`Blocking::wait`](crate::Blocking::wait), for the acknowledgement. Dropping it does not cancel
+/// the write, but discards its error.
+pub struct Receipt<T> {
+    result: JobResult<T>,
+    /// Rung when the caller starts to wait, because the core may be waiting for more writes.
+    doorbell: Option<Arc<Doorbell>>,
+}
+
+impl<T> Future for Receipt<T> {
+    type Output = Result<T, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = Pin::new(&mut self.result).poll(context);
+        if let Some(doorbell) = self.doorbell.take_if(|_| result.is_pending()) {
+            doorbell.ring();
+        }
+        result.map(|result| result.unwrap_or(Err(Error::Interrupted)))
+    }
+}
+
+impl<T> std::fmt::Debug for Receipt<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Receipt").finish_non_exhaustive()
+    }
+}
+
+impl Handle {
+    /// Like [`Handle::set`], but returns as soon as the write is queued. It waits only while this
+    /// handle has about 1,000 unfinished writes, or the core's mailbox is full.
+    ///
+    /// Later single-key calls for `key` on this handle, and on clones made afterwards, run after
+    /// the write. For all others, it takes effect by the time its [`Receipt`] completes. Unless a
+    /// caller waits for it, the core may delay it by 0.2 ms to collect a batch. A handle allocates
+    /// 4 KiB for its first such write.
+    ///
+    /// [`Engine::shutdown`](crate::Engine::shutdown) applies and syncs queued writes, but gives up
+    /// on those that wait for a disk read or for replicas for more than a second.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
+    /// # let store = engine.handle();
+    /// # futures_lite::future::block_on(async {
+    /// let receipt = store.enqueue_set("key", "value").await?;
+    /// assert_eq!(store.get("key").await?.as_deref(), Some(&b"value"[..]));
+    /// receipt.await?;
+    /// # Ok::<(), gridkv::Error>(())
+    /// # })?;
+    /// # engine.shutdown()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Closed`] and [`Error::CoreStopped`]. The receipt has the errors of [`Handle::set`].
+    pub async fn enqueue_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<Receipt<()>, Error> {
+        let value = value.into();
+        let request = KeyRequest::write(key.as_ref().to_vec(), value.len());
+        self.enqueue(request, move |shard, key| shard.set(key, &value), ReplicationHooks::default())
+            .await
+    }
+
+    /// The [enqueued](Handle::enqueue_set) form of [`Handle::set_with`].
+    pub async fn enqueue_set_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<Receipt<SetOutcome>, Error> {
+        let (key, value) = (key.as_ref().to_vec(), value.into());
+        let hooks = self.set_hooks(&key, &value, &options);
+        let request = KeyRequest::write(key, value.len());
+        self.enqueue(request, move |shard, key| shard.set_with(key, &value, &options), hooks).await
+    }
+
+    /// The [enqueued](Handle::enqueue_set) form of [`Handle::delete`].
+    pub async fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error> {
+        let key = key.as_ref().to_vec();
+        let hooks = self.forwarding_hooks(|| Some(equivalent::delete(&key)), equivalent::to_bool);
+        self.enqueue(KeyRequest::write(key, 0), Shard::delete, hooks).await
+    }
+
+    /// The [enqueued](Handle::enqueue_set) form of [`Handle::increment`].
+    pub async fn enqueue_increment(
+        &self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+    ) -> Result<Receipt<i64>, Error> {
+        let key = key.as_ref().to_vec();
+        let hooks = self
+            .forwarding_hooks(|| Some(equivalent::increment(&key, delta)), equivalent::to_integer);
+        self.enqueue(
+            KeyRequest::write(key, 0),
+            move |shard, key| shard.increment(key, delta),
+            hooks,
+        )
+        .await
+    }
+
+    async fn enqueue<T: Send + 'static>(
+        &self,
+        request: KeyRequest,
+        mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
+        hooks: ReplicationHooks<T>,
+    ) -> Result<Receipt<T>, Error> {
+        self.check_usable()?;
+        let token = self.token_of(&request.key);
+        let pending = self.pending.get_or_init(PendingWrites::new).add(token).await;
+        let work = move |shard: &mut Shard, key: &[u8]| {
+            let _captured = &pending;
+            work(shard, key)
+        };
+        let (job, result) = self.keyed_job(token, request, work, hooks);
+        let core = self.node.layout.core_of(token);
+        self.post(core, Message::Enqueued(job)).await?;
+        Ok(Receipt { result, doorbell: Some(Arc::clone(self.node.ports[core].doorbell())) })
+    }
+
+    /// Returns true if an enqueued write of this key may be unfinished.
+    #[inline]
+    pub(super) fn is_pending(&self, token: Token) -> bool {
+        self.pending
+            .get()
+            .map(|it| it.locate(token))
+            .is_some_and(|(word, bits)| word.load(Acquire) & bits == bits)
+    }
+}
