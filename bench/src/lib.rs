@@ -22,6 +22,7 @@
 //! | [`responder`] | a no-op server for measuring the load generator itself |
 //! | [`sweep`] | parameter sweeps and capacity measurements |
 //! | `scenario` | scenario files, which combine the other commands |
+//! | `latency` | the latency of embedded calls, compared with in-process maps |
 //! | `transport` | benchmarks of the inter-node transports |
 //!
 //! # Invariants
@@ -38,6 +39,7 @@ mod compare;
 pub mod drivers;
 pub mod interrupt;
 pub mod keys;
+mod latency;
 pub mod options;
 pub mod pace;
 pub mod proc;
@@ -136,6 +138,7 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
         Command::Scenario(args) => Ok(scenario::run(args)?),
         Command::Respond(args) => Ok(run_responder(args)?),
         Command::Transport(args) => Ok(transport::run(args)?),
+        Command::Latency(args) => Ok(latency::run(args).map_err(|error| error.to_string())?),
         Command::Agent(args) => Ok(run_agent(args)?),
     }
 }

@@ -2,6 +2,7 @@
 
 mod capacity;
 mod cluster;
+mod latency;
 mod measure;
 mod output;
 mod respond;
@@ -20,6 +21,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 
 pub use capacity::{CapacityOptions, TuneMode, TuneOptions};
 pub use cluster::{Arguments, ClusterOptions};
+pub use latency::{LatencyOptions, LatencyPhase, LatencyStore};
 pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions, Routing};
 pub use output::OutputOptions;
 pub use respond::{AgentOptions, RespondOptions};
@@ -70,6 +72,8 @@ pub enum Command {
     /// Measure the inter-node transports, or monitor the traffic between a running node and its
     /// peers.
     Transport(TransportOptions),
+    /// Measure the latency of embedded calls during background work, compared with in-process maps.
+    Latency(LatencyOptions),
     /// Generate load from this machine on behalf of a remote gridkv-bench; see --agent.
     Agent(AgentOptions),
 }
@@ -84,7 +88,11 @@ impl Command {
             Self::Compare(it) => Some((&mut it.measure, &it.output)),
             Self::Cluster(it) => Some((&mut it.measure, &it.output)),
             Self::Sweep(it) => Some((&mut it.measure, &it.output)),
-            Self::Scenario(_) | Self::Respond(_) | Self::Transport(_) | Self::Agent(_) => None,
+            Self::Scenario(_)
+            | Self::Respond(_)
+            | Self::Transport(_)
+            | Self::Latency(_)
+            | Self::Agent(_) => None,
         }
     }
 
