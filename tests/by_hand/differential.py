@@ -199,6 +199,9 @@ KNOWN = {
         and re.search("time limit|ms of CPU time|takes too long|too many keys", it.ours)
         and max(len(it.before), *map(len, [*it.before, it.words])) > 100
     ),
+    "With a negative offset, Valkey's range depends on the encoding. GridKV's is empty.": (
+        lambda it: re.match(r"Z\w*RANGE.* LIMIT -\d", " ".join(it.words), re.S) and it.ours in ([], 0)
+    ),
     "Valkey accepts any argument in place of FIELDS.": (
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
         or is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL)", it.words[0]) and it.words[2] != "FIELDS"
