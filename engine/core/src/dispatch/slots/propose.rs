@@ -93,6 +93,7 @@ impl SlotDriver<'_> {
         let (slot, mut current) = (self.slot, std::mem::take(&mut self.leader().current));
         if matches!(current, Current::All) && self.shards.have_logs() && self.shard().is_corrupt() {
             current = Current::Fetched(Default::default());
+            self.share_lease(None);
         }
         self.shard().begin_batch(slot, current, std::mem::take(&mut scratch.writes));
         let execution = self.execute_groups(version, &mut scratch.reply);
