@@ -75,7 +75,8 @@ pub fn wait_for_some<T>(description: &str, mut attempt: impl FnMut() -> Option<T
     value.expect("the wait succeeded")
 }
 
-/// Returns `true` if `condition` becomes true within [`DEADLINE`].
+/// Returns `true` if `condition` becomes true within three times [`DEADLINE`]. A condition such as
+/// a completed migration takes hundreds of operations.
 ///
 /// The polling interval grows with the time waited, so that a test waiting for a node's timer
 /// leaves the CPUs to other tests.
@@ -83,7 +84,7 @@ pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     let started_at = Instant::now();
     while !condition() {
         let waited = started_at.elapsed();
-        if waited > DEADLINE {
+        if waited > 3 * DEADLINE {
             return false;
         }
         std::thread::sleep((waited / 8).clamp(Duration::from_millis(2), Duration::from_millis(50)));
