@@ -207,6 +207,8 @@ pub(super) struct Targets {
     current_count: usize,
     /// Bit `n` is set if `nodes[n]` is in the next set.
     next_mask: u32,
+    /// True if the slot has no other replica, targeted or not.
+    pub(super) is_sole_replica: bool,
     /// See [`ReplicaSet::epoch`].
     epoch: u64,
 }
@@ -227,6 +229,7 @@ impl Targets {
             nodes,
             current_count: set.current().len(),
             next_mask: set.next_mask(),
+            is_sole_replica: set.nodes().len() == 1,
             epoch: set.epoch(),
         }
     }
@@ -238,6 +241,7 @@ impl Targets {
             nodes: smallvec::smallvec![(node, Status::Unsent)],
             current_count: 1,
             next_mask: 0,
+            is_sole_replica: set.nodes().len() == 1,
             epoch: set.epoch(),
         }
     }

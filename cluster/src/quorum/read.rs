@@ -208,8 +208,9 @@ impl QuorumRead {
         }
         self.is_decided = true;
         assert!(self.replies.len() >= self.quorum.current.max(self.quorum.next));
+        // A sole replica can always lead, so waiting for its open batch costs no availability.
         if self.pending > self.rank.version
-            && self.meta.level != Level::One
+            && (self.meta.level != Level::One || self.targets.is_sole_replica)
             && self.awaited.is_none()
         {
             return ReadProgress::InDoubt;
@@ -324,6 +325,17 @@ mod tests {
 
     fn found(value: &[u8]) -> Summary {
         Found(Some(value.to_vec()))
+    }
+
+    #[test]
+    fn weak_read_awaits_only_a_sole_replica() {
+        for (nodes, expected) in [(&[1][..], InDoubt), (&[1, 2, 3], found(b"old"))] {
+            let mut read = sent_read(Level::One);
+            read.targets = Targets::single(NodeId(1), &stable_set(nodes, 1));
+            read.targets.set_status(NodeId(1), sent_targets().status(NodeId(1)).unwrap());
+            (read.quorum, read.pending) = (JointQuorum::stable(1), Version::MAX);
+            assert_eq!(deliver(&mut read, 1, 5, b"old"), expected);
+        }
     }
 
     #[test]

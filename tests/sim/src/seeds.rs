@@ -15,7 +15,8 @@ use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, 
 
 /// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
 /// the simulator changes, so each bug also has a unit test next to the affected state machine.
-const REGRESSION_SEEDS: [(u64, &str); 6] = [
+const REGRESSION_SEEDS: [(u64, &str); 7] = [
+    (0x1_3a4b, "a read at `one` ignored the open batch of a sole replica"),
     (0xd3c6_261e_8811_80f0, "a write above a snapshot's cut displaced part of a batch below it"),
     (0x49d, "a node never repeated an unanswered request for a newer topology"),
     (0x23c35670, "a node whose disk was full during a flush never served again"),
