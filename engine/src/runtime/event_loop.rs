@@ -41,6 +41,10 @@ const COLLECTION_WINDOW: Duration = Duration::from_micros(200);
 /// last message may exceed the request limit.
 const MESSAGE_COUNT_MAX: usize = 256;
 const REQUEST_COUNT_MAX: usize = 1_024;
+/// Maximum time for the messages of an iteration, and their number between checks of the time. In a
+/// growing table, many consecutive writes each rehash a segment.
+const MESSAGE_TIME_MAX: Duration = Duration::from_micros(300);
+const MESSAGES_PER_TIME_CHECK: usize = 8;
 
 /// Maximum number of messages deferred while the disk queue is full.
 const DEFERRED_COUNT_MAX: usize = 1_024;
@@ -439,8 +443,14 @@ impl<D: Driver> EventLoop<'_, D> {
         let (mut received, mut requests) = (0, 0);
         let budget = self.driver.state().core.budget().clone();
         budget.reset();
-        let is_budget_spent = |received, requests| {
-            received >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || budget.is_spent()
+        let mut started_at = None;
+        let mut is_budget_spent = |received: usize, requests| {
+            received >= MESSAGE_COUNT_MAX
+                || requests >= REQUEST_COUNT_MAX
+                || budget.is_spent()
+                || (received > 0
+                    && received.is_multiple_of(MESSAGES_PER_TIME_CHECK)
+                    && started_at.get_or_insert_with(Instant::now).elapsed() >= MESSAGE_TIME_MAX)
         };
         while !is_budget_spent(received, requests)
             && !self.driver.state().core.is_full()

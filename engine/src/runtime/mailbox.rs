@@ -1,8 +1,12 @@
 //! A core's mailbox, which carries everything that reaches it from other threads: API calls,
 //! requests and replies of other cores, and sockets.
 //!
-//! A mailbox is a bounded channel and a doorbell. A full mailbox applies backpressure: API callers
+//! A mailbox is a channel and a doorbell. A full mailbox applies backpressure: API callers
 //! wait, and a core holds its batch and stops reading the connections that the requests came from.
+//!
+//! Senders enforce the capacity, because crossbeam's bounded channel spins in `try_recv` while a send
+//! is incomplete. A core that had preempted the sender would spin for its whole time slice. The
+//! unbounded channel yields the CPU instead.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,7 +21,8 @@ use gridkv_net::ring::Doorbell;
 
 use super::state::{CoreMetrics, CoreState};
 
-/// Capacity of a mailbox. A message between cores carries an entire batch.
+/// Capacity of a mailbox, which each concurrent sender may exceed by one. A message between cores
+/// carries an entire batch.
 const CAPACITY: usize = 1_024;
 
 /// Work for a core, from any thread with a handle.
@@ -67,8 +72,7 @@ pub(crate) enum Message {
 /// The sending end of a core's mailbox.
 pub(crate) struct Port {
     sender: Sender<Message>,
-    /// Used to drop messages that will never be received. A bounded channel otherwise keeps them,
-    /// and their reply channels, for as long as a sender exists.
+    /// Used to drop messages that will never be received, and with them their reply channels.
     receiver: Receiver<Message>,
     doorbell: Arc<Doorbell>,
     /// Notified when a full mailbox has free capacity again.
@@ -90,7 +94,7 @@ pub(crate) type Mailbox = Receiver<Message>;
 #[expect(clippy::result_large_err, reason = "boxing a batch would allocate for each message")]
 impl Port {
     pub(crate) fn new(doorbell: Arc<Doorbell>) -> (Self, Mailbox) {
-        let (sender, receiver) = crossbeam_channel::bounded(CAPACITY);
+        let (sender, receiver) = crossbeam_channel::unbounded();
         let port = Self {
             sender,
             receiver: receiver.clone(),
@@ -129,6 +133,9 @@ impl Port {
     ) -> Result<(), TrySendError<Message>> {
         if self.is_stopped() {
             return Err(TrySendError::Disconnected(message));
+        }
+        if self.sender.len() >= CAPACITY {
+            return Err(TrySendError::Full(message));
         }
         self.sender.try_send(message)?;
         // Ringing includes a fence between the send above and the check below. See `set_stopped`.
