@@ -114,7 +114,10 @@ impl MemoryStorage {
     }
 
     fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
-        self.table.find(token, key).filter(|slot| is_live(self.table.item(*slot), now))
+        self.table
+            .find_item(token, key)
+            .filter(|(_, item)| is_live(*item, now))
+            .map(|(slot, _)| slot)
     }
 
     /// Reclaims an expired record by freeing its value or the whole item. Invalidates `slot`.
@@ -275,25 +278,25 @@ impl Records for MemoryStorage {
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.record(token);
         }
-        let found = self.table.find(token, key);
-        let Some(slot) = found.filter(|slot| is_live(self.table.item(*slot), now)) else {
+        let found = self.table.find_item(token, key);
+        let Some((slot, _)) = found.filter(|(_, item)| is_live(*item, now)) else {
             self.counters.miss_count += 1;
             if self.tombstones == Tombstones::Drop
-                && let Some(expired) = found
+                && let Some((expired, _)) = found
             {
                 self.expire(expired);
             }
             return Lookup::Absent;
         };
-        self.counters.hit_count += 1;
         let item = self.table.item(slot);
+        self.counters.hit_count += 1;
         self.table.touch(slot, stamp_at(now));
         Lookup::Found(record(item))
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
-        self.find_live(token, key, now)
-            .map_or(Lookup::Absent, |slot| Lookup::Found(record(self.table.item(slot))))
+        let found = self.table.find_item(token, key).filter(|(_, item)| is_live(*item, now));
+        found.map_or(Lookup::Absent, |(_, item)| Lookup::Found(record(item)))
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {

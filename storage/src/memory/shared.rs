@@ -30,6 +30,10 @@ impl SharedTable for TableReader {
         self.table.find(token, |item| item.has_key(key), visit);
     }
 
+    fn prefetch(&self, token: Token) {
+        self.table.prefetch(token);
+    }
+
     fn key_of(&self, token: Token, token_key: &TokenKey) -> Option<Vec<u8>> {
         self.table.find(
             token,

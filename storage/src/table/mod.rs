@@ -222,13 +222,19 @@ impl Table {
 
     #[inline(always)]
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<SlotRef> {
+        self.find_item(token, key).map(|(slot, _)| slot)
+    }
+
+    /// Like [`Table::find`], and saves the call of [`Table::item`].
+    #[inline(always)]
+    pub(crate) fn find_item(&self, token: Token, key: &[u8]) -> Option<(SlotRef, Item<'_>)> {
         debug_assert_eq!(token, (self.items.locator.token_of)(key));
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
-        let (location, slot) =
+        let (location, slot, item) =
             segment.find(position, Tag::from_token(token.0), key, &self.items.heap)?;
-        Some(SlotRef::new(index, location, slot))
+        Some((SlotRef::new(index, location, slot), item))
     }
 
     /// Looks up an item by its token alone.

@@ -11,6 +11,11 @@ RUSTDOCFLAGS='-D rustdoc::broken_intra_doc_links' cargo doc --workspace --no-dep
 RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 "#;
 
+/// The table packs addresses into integers. The arguments are flags of Miri.
+const MIRI: &str = r#"
+MIRIFLAGS="-Zmiri-permissive-provenance $*" cargo +nightly miri test -p gridkv-storage --lib reads_are_linearizable
+"#;
+
 const SOAK: &str = r#"
 cargo test --workspace --no-run
 built=$(realpath "${CARGO_TARGET_DIR:-target}")/debug
@@ -23,7 +28,7 @@ PATH=$(realpath "${CARGO_TARGET_DIR:-target}")/dist:$PATH gridkv-bench "$@"
 "#;
 
 /// The name, description and shell script of each task.
-const TASKS: [(&str, &str, &str); 8] = [
+const TASKS: [(&str, &str, &str); 9] = [
     ("fmt", "formats the code; --check only reports", r#"cargo fmt --all "$@""#),
     ("lint", "runs Clippy and checks the documentation, including private links", LINT),
     ("spell", "checks the spelling; requires `typos`", r#"typos "$@""#),
@@ -38,6 +43,7 @@ const TASKS: [(&str, &str, &str); 8] = [
         "checks that the tests catch each mutant: [SEEDS] [NAME..]",
         r#"tests/mutants.sh "${CARGO_TARGET_DIR:-target}/mutants" "$@""#,
     ),
+    ("miri", "checks concurrent reads of the table; requires nightly with Miri", MIRI),
     ("soak", "runs real nodes under load and faults; see --help", SOAK),
     ("bench", "runs gridkv-bench on a build with line tables; see --help", BENCH),
 ];

@@ -37,6 +37,9 @@ pub trait SharedTable: Send + Sync {
     /// store can tell. The lookup must acquire the write that it observes.
     fn find(&self, token: Token, key: &[u8], visit: &mut dyn FnMut(Option<&Record<'_>>, Version));
 
+    /// Starts loading the memory that a lookup of `token` reads first.
+    fn prefetch(&self, token: Token);
+
     /// Returns a key in memory that has this token.
     fn key_of(&self, token: Token, token_key: &TokenKey) -> Option<Vec<u8>>;
 }
@@ -53,6 +56,12 @@ impl SharedReader {
     /// returned for it.
     pub fn new(gate: &Gate, table: Arc<dyn SharedTable>) -> Self {
         Self { state: Arc::clone(&gate.state), table }
+    }
+
+    /// Announces a read, so that the checks before its lookup overlap with the first cache miss.
+    #[inline]
+    pub fn prefetch(&self, token: Token) {
+        self.table.prefetch(token);
     }
 
     /// Passes the live record of `key` to `extract`, or returns `None` if the read must go to the

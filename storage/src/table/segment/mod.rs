@@ -32,8 +32,8 @@ use super::item::Item;
 use super::shared::{Buckets, Garbage};
 use super::slot::{HeapSlot, STAMP_COUNT};
 
-/// A segment with this many buckets splits instead of growing.
-pub(super) const SPLIT_BUCKET_COUNT: usize = 127;
+/// A segment with this many buckets splits instead of growing. Miri is too slow to fill that many.
+pub(super) const SPLIT_BUCKET_COUNT: usize = if cfg!(miri) { 3 } else { 127 };
 /// A segment is clustered if, right after a rehash, the mean probe distance of its items exceeds
 /// this many buckets. With uniformly distributed positions, the mean is a third of a bucket.
 const CLUSTERED_DISTANCE: usize = 1;
@@ -240,20 +240,21 @@ impl Segment {
 
     /// Looks up the item of a key by probing from its home bucket.
     #[inline(always)]
-    pub(super) fn find(
+    pub(super) fn find<'h>(
         &self,
         position: u64,
         tag: Tag,
         key: &[u8],
-        heap: &Heap,
-    ) -> Option<(Location, HeapSlot)> {
+        heap: &'h Heap,
+    ) -> Option<(Location, HeapSlot, Item<'h>)> {
         let mut index = self.home(position);
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[index];
             for slot in bucket.candidates(tag) {
                 let heap_slot = bucket.slot(slot);
-                if heap.item(heap_slot).has_key(key) {
-                    return Some((Location::new(index, slot), heap_slot));
+                let item = heap.item(heap_slot);
+                if item.has_key(key) {
+                    return Some((Location::new(index, slot), heap_slot, item));
                 }
             }
             if bucket.overflow_count() == 0 {

@@ -15,7 +15,10 @@ impl Segment {
             let item = items.heap.item(slot);
             let tag = Tag::from_token(items.token_of(item).0);
             let position = items.position_of(slot);
-            assert_eq!(self.find(position, tag, item.key(), &items.heap), Some((location, slot)));
+            assert_eq!(
+                self.find(position, tag, item.key(), &items.heap).map(|it| (it.0, it.1)),
+                Some((location, slot))
+            );
             let last = self.probe_end(position, tag, &items.heap);
             let has_candidate = self.buckets[last].candidates(tag).next().is_some();
             assert!(last == location.bucket() || has_candidate, "the prefetch probe stopped early");
@@ -89,7 +92,7 @@ proptest! {
             let found = segment.find(token, tag, &key, &items.heap);
             prop_assert_eq!(found.is_some(), model.contains(&token));
             match found {
-                Some((location, _)) if !is_insertion => {
+                Some((location, ..)) if !is_insertion => {
                     let slot = segment.remove(location, &items);
                     items.heap.free(slot);
                     segment.shrink(&mut items);
@@ -207,7 +210,7 @@ fn age_saturates_and_never_wraps() {
     let mut segment = Segment::new(0);
     segment.grow(&mut items);
     assert_eq!(insert(&mut segment, &mut items, 7, None), 0);
-    let (location, _) =
+    let (location, ..) =
         segment.find(7, Tag::from_token(7), &7_u64.to_be_bytes(), &items.heap).unwrap();
     segment.set_slot(location, segment.slot(location).with_stamp(stamp_at(start)));
     for minutes in 0..60 * 24 {

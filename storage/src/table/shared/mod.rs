@@ -50,6 +50,14 @@ const LEN_SHIFT: u32 = 48;
 /// The route of an array that is too long to describe. Its keys are left to the writer.
 const NO_ROUTE: u64 = 0;
 
+/// Returns the address and the length of a route's array, and the home bucket of `position`.
+#[inline(always)]
+const fn follow(route: u64, position: u64) -> (usize, usize, usize) {
+    let (address, len) =
+        (route & ((1 << LEN_SHIFT) - 1) & !DEPTH_MASK, (route >> LEN_SHIFT) as usize);
+    (address as usize, len, bucket::home(position, (route & DEPTH_MASK) as u8, len))
+}
+
 /// An owned bucket array. Unlike a `Box`, it does not assert unique access when it is moved.
 pub(super) struct Buckets(NonNull<[Bucket]>);
 
@@ -95,11 +103,26 @@ pub(crate) struct Reader {
     epochs: Epochs,
     /// Null once the table has been dropped.
     index: AtomicPtr<Index>,
+    /// A copy of the latest routes. It needs no pin, because it is used only for prefetching.
+    hints: Routes,
 }
 
 impl Reader {
     pub(super) fn new(range: ShardRange) -> Self {
-        Self { range, epochs: Epochs::new(READER_COUNT_MAX), index: AtomicPtr::default() }
+        Self {
+            range,
+            epochs: Epochs::new(READER_COUNT_MAX),
+            index: AtomicPtr::default(),
+            hints: Routes::default(),
+        }
+    }
+
+    /// Starts loading the home bucket of `token` into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, token: Token) {
+        let position = self.range.position(token);
+        let (address, _, home) = follow(self.hints.get(position), position);
+        prefetch_line(address + home * size_of::<Bucket>());
     }
 
     /// Visits the item with the tag of `token` that satisfies `accept`, or its absence. Returns
@@ -119,11 +142,9 @@ impl Reader {
         let index = unsafe { self.index.load(Acquire).as_ref() }?;
         let position = self.range.position(token);
         let route = Some(index.routes.get(position)).filter(|route| *route != NO_ROUTE)?;
-        let first =
-            with_exposed_provenance((route & ((1 << LEN_SHIFT) - 1) & !DEPTH_MASK) as usize);
+        let (address, len, home) = follow(route, position);
         // SAFETY: the route describes an array that was linked during the pin.
-        let buckets = unsafe { std::slice::from_raw_parts(first, (route >> LEN_SHIFT) as usize) };
-        let home = bucket::home(position, (route & DEPTH_MASK) as u8, buckets.len());
+        let buckets = unsafe { std::slice::from_raw_parts(with_exposed_provenance(address), len) };
         Some(visit(bucket::find_shared(buckets, home, Tag::from_token(token.0), |slot| {
             // The acquiring load of the slot orders these loads.
             let address = if slot.is_large() {
@@ -166,6 +187,7 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(reader: Arc<Reader>) -> Self {
+        reader.hints.reset();
         let (index, garbage) = Default::default();
         Self {
             reader,
@@ -198,7 +220,9 @@ impl Publisher {
         let address = buckets.as_ptr().expose_provenance() as u64;
         let fits = address >> LEN_SHIFT == 0 && buckets.len() >> (63 - LEN_SHIFT) == 0;
         let route = (buckets.len() as u64) << LEN_SHIFT | address | u64::from(depth);
-        self.index.routes.set(position, depth.into(), if fits { route } else { NO_ROUTE });
+        for routes in [&self.index.routes, &self.reader.hints] {
+            routes.set(position, depth.into(), if fits { route } else { NO_ROUTE });
+        }
     }
 
     pub(super) fn set_page(&self, number: u32, page: Page) {

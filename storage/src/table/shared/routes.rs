@@ -14,17 +14,29 @@ const NODE_BITS: u32 = 4;
 const IS_CHILD: u64 = 1 << 63;
 
 /// An array of words, in chunks that double in size.
-#[derive(Default)]
-pub(super) struct Words([OnceLock<Box<[AtomicU64]>>; (u32::BITS - FIRST_CHUNK_BITS) as usize]);
+pub(super) struct Words {
+    /// Inline, because most lookups need no other chunk.
+    first: [AtomicU64; 1 << FIRST_CHUNK_BITS],
+    rest: [OnceLock<Box<[AtomicU64]>>; (u32::BITS - FIRST_CHUNK_BITS) as usize],
+}
+
+impl Default for Words {
+    fn default() -> Self {
+        Self { first: [const { AtomicU64::new(0) }; _], rest: Default::default() }
+    }
+}
 
 impl Words {
     /// Returns a word, which is initially 0. Readers use only indexes that the writer has used, so
     /// they neither allocate nor wait.
     #[inline(always)]
     pub(super) fn at(&self, index: u32) -> &AtomicU64 {
-        let number = index as usize + (1 << FIRST_CHUNK_BITS);
+        let number = index as usize;
+        if let Some(word) = self.first.get(number) {
+            return word;
+        }
         let len = 1 << number.ilog2();
-        let chunk = &self.0[(number.ilog2() - FIRST_CHUNK_BITS) as usize];
+        let chunk = &self.rest[(number.ilog2() - FIRST_CHUNK_BITS) as usize];
         &chunk.get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect())[number - len]
     }
 }
@@ -69,7 +81,26 @@ impl Routes {
         self.fill(node + ((rest >> (64 - bits)) as u32 & !(count - 1)), count, value);
     }
 
+    /// Assigns 0 to all positions, and reuses the nodes. A concurrent lookup may return any value. It
+    /// terminates, because a child always has a higher index than its parent.
+    pub(super) fn reset(&self) {
+        self.set(0, 0, 0);
+        self.node_count.store(0, Relaxed);
+    }
+
     fn fill(&self, first: u32, count: u32, entry: u64) {
         (first..first + count).for_each(|index| self.entries.at(index).store(entry, Release));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_distinct_across_chunks() {
+        let words = Words::default();
+        (0..10_000).for_each(|index| assert_eq!(words.at(index).swap(index.into(), Relaxed), 0));
+        (0..10_000).for_each(|index| assert_eq!(words.at(index).load(Relaxed), u64::from(index)));
     }
 }

@@ -12,6 +12,11 @@ use crate::{Durability, MemoryStorage, Options, Tombstones};
 
 const NOW: WallTime = WallTime::from_millis(1_000);
 
+/// Chooses a size that Miri can handle in a minute (`cargo xtask miri`).
+const fn scaled<T: Copy>(native: T, interpreted: T) -> T {
+    if cfg!(miri) { interpreted } else { native }
+}
+
 struct Writer {
     store: MemoryStorage,
     gate: Rc<Gate>,
@@ -188,7 +193,7 @@ impl Register {
     }
 
     fn value(&self, state: u64) -> Vec<u8> {
-        let count = if (state + u64::from(self.key[0])).is_multiple_of(251) {
+        let count = if (state + u64::from(self.key[0])).is_multiple_of(scaled(251, 23)) {
             1_500
         } else {
             1 + state % 3 * 4
@@ -206,7 +211,9 @@ impl Register {
             assert!(*value == self.value(state), "the value is torn");
             state
         };
-        let state = reader.read(token_key.token(&self.key), &self.key, || NOW, decode)?;
+        let token = token_key.token(&self.key);
+        reader.prefetch(token);
+        let state = reader.read(token, &self.key, || NOW, decode)?;
         assert!((min..=self.started.load(Acquire)).contains(&state), "{state} after {min}");
         self.observed.fetch_max(state, AcqRel);
         Some(())
@@ -236,12 +243,13 @@ fn migrate(writer: &mut Writer, registers: &[Register]) {
 /// number of reads.
 #[test]
 fn concurrent_reads_are_linearizable() {
-    let read_count = std::env::var("SHARED_READS").map_or(300_000, |it| it.parse().unwrap());
+    let read_count =
+        std::env::var("SHARED_READS").map_or(scaled(300_000, 1_500), |it| it.parse().unwrap());
     let key = |it: u16| {
         [&it.to_le_bytes()[..], if it.is_multiple_of(2) { b"{tag}" } else { b"plain" }].concat()
     };
     let registers: Arc<[Register]> =
-        (0..6_000).map(|it| Register { key: key(it), ..Register::default() }).collect();
+        (0..scaled(6_000, 80)).map(|it| Register { key: key(it), ..Register::default() }).collect();
     let ((mut writer, reader), mut rng) = (Writer::open(), Rng::with_seed(0));
     let evicted = Arc::clone(&registers);
     writer.store.set_observer(Rc::new(move |event| {
@@ -259,8 +267,11 @@ fn concurrent_reads_are_linearizable() {
         })
     });
     for round in (0..).take_while(|it| *it < 4 || !readers.iter().all(|it| it.is_finished())) {
-        writer.store.set_memory_limit((round % 4 == 1).then_some(400_000), Eviction::Random);
-        for _ in 0..20_000 {
+        writer.store.set_memory_limit(
+            (round % 4 == 1).then_some(scaled(400_000, 40_000)),
+            Eviction::Random,
+        );
+        for _ in 0..scaled(20_000, 150) {
             let register = choose(&registers, &mut rng);
             let has_value = (rng.u8(..16) == 0) == (round % 4 == 2);
             let value = register.value(register.start(has_value));
