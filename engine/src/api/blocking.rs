@@ -110,6 +110,15 @@ impl Blocking {
         self.read(self.handle.get(key))
     }
 
+    /// Blocking form of [`Handle::inspect`].
+    pub fn inspect<T>(
+        &self,
+        key: impl AsRef<[u8]>,
+        visit: impl Fn(&[u8]) -> T,
+    ) -> Result<Option<T>, Error> {
+        self.read(self.handle.inspect(key, visit))
+    }
+
     /// Blocking form of [`Handle::get_ref`].
     pub fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
         self.read(self.handle.get_ref(key))

@@ -257,6 +257,25 @@ impl Handle {
         }
     }
 
+    /// Returns the [names](ClusterMember::name) of the members that replicate `key`. The first one leads
+    /// the key's slot while it is available, so linearizable calls are cheapest there. Empty for a
+    /// standalone node. Costs one message to a core.
+    ///
+    /// # Errors
+    ///
+    /// As [`Handle::health`], and [`Error::NotApplied`] before the node has joined its cluster.
+    pub async fn replicas_of(&self, key: impl AsRef<[u8]>) -> Result<Vec<String>, Error> {
+        if !self.is_replicated() {
+            return Ok(Vec::new());
+        }
+        let state = self.cluster_state().await?;
+        let nodes = state.placement.replica_set(state.placement.token(key.as_ref())).current();
+        Ok(nodes
+            .iter()
+            .filter_map(|node| Some(state.topology.by_node(*node)?.name.clone()))
+            .collect())
+    }
+
     /// Returns all metrics in the Prometheus text format, as served at `/metrics`.
     ///
     /// # Errors

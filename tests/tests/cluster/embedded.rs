@@ -242,12 +242,15 @@ fn lease_holder_reads_on_the_calling_thread() {
         },
     );
     let stores = serving_stores([&one, &other]);
-    wait_for("the leader serves reads directly", || {
+    let name = stores[0].members().unwrap().into_iter().find(|it| it.is_self).unwrap().name;
+    wait_for("the first replica serves reads directly", || {
         for writer in stores.iter().cycle().take(50) {
             let sum = writer.increment("key", 1).unwrap().to_string().into_bytes();
             stores.iter().for_each(|it| assert_eq!(it.get("key").unwrap().as_ref(), Some(&sum)));
         }
-        stores.iter().any(|it| it.stats().unwrap().shared_read_count > 0)
+        let replicas = stores[0].wait(one.handle().replicas_of("key")).unwrap();
+        replicas.len() == 2
+            && stores[usize::from(replicas[0] != name)].stats().unwrap().shared_read_count > 0
     });
 }
 

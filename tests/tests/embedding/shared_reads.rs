@@ -197,3 +197,23 @@ fn reads_are_linearizable_during_eviction() {
     let builder = builder(SHAPES[1]).max_memory(600_000, Eviction::Random);
     check_registers(Node::open(builder), true);
 }
+
+#[test]
+fn inspected_value_outlasts_writes_and_a_flush() {
+    let node = Node::on_one_core();
+    let store = node.blocking();
+    for len in [100, 100_000] {
+        store.set("key", vec![0; len]).unwrap();
+        let result = store.inspect("key", |value| {
+            assert_eq!(store.inspect("key", <[u8]>::as_ptr), Ok(Some(value.as_ptr())), "a copy");
+            (1..=255).for_each(|byte| store.set("key", vec![byte; len]).unwrap());
+            assert!(store.stats().unwrap().retired_bytes >= 255 * len as u64);
+            store.clear().unwrap();
+            assert_eq!(store.inspect("key", <[u8]>::len), Ok(None));
+            store.set("key", vec![1; len]).unwrap();
+            value == vec![0; len]
+        });
+        assert_eq!(result, Ok(Some(true)));
+    }
+    node.stop();
+}

@@ -47,6 +47,23 @@ impl Handle {
         self.read(key, |it| it.map(|it| it.value.into()), get).await
     }
 
+    /// Passes the value of `key` to `visit` on the calling thread, and returns the result. A value in
+    /// memory is not copied, so the cost does not depend on its length. Fails like [`Handle::get`].
+    ///
+    /// Writers do not wait for `visit`, but the shard reuses no memory while it runs, and
+    /// [`Engine::shutdown`](crate::Engine::shutdown) waits for it. It may run twice while the node
+    /// joins a cluster.
+    pub async fn inspect<T>(
+        &self,
+        key: impl AsRef<[u8]>,
+        visit: impl Fn(&[u8]) -> T,
+    ) -> Result<Option<T>, Error> {
+        if let Some(result) = self.read_shared(key.as_ref(), |it| it.map(|it| visit(it.value))) {
+            return Ok(result);
+        }
+        Ok(self.get_ref(key).await?.as_deref().map(visit))
+    }
+
     /// Returns the value of `key` with its version, for a later compare-and-set.
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
         let copy = |it: &Record<'_>| Versioned::new(it.value.to_vec(), it.version, it.expires_at);
@@ -139,20 +156,22 @@ impl Handle {
         if !self.allows_shared_reads() {
             return None;
         }
-        self.check_usable().ok()?;
         let token_key = node.token_keys.current();
         let token = token_key.token(key);
-        if self.is_pending(token) {
+
+        let reader = node.shared_readers[usize::from(node.layout.shard_of(token))].get()?;
+        reader.prefetch(token);
+        if self.check_usable().is_err() || self.is_pending(token) {
             return None;
         }
-        let reader = node.shared_readers[usize::from(node.layout.shard_of(token))].get()?;
+        let is_sampled = should_sample();
         let value = if self.is_replicated() && self.level == Level::Linearizable {
             let clock = || Now::new(Instant::ZERO + node.started_at.elapsed(), wall_time());
             reader.read_leased(token, key, clock, extract)?
         } else {
             reader.read(token, key, wall_time, extract)?
         };
-        if should_sample() {
+        if is_sampled {
             reader.sample(token);
         }
         // The token is outdated if the node has joined a cluster in the meantime.
@@ -167,11 +186,10 @@ fn should_sample() -> bool {
     thread_local! {
         static SKIP_COUNT: Cell<u8> = const { Cell::new(SAMPLE_INTERVAL / 2) };
     }
-    if let Some(remaining) = SKIP_COUNT.get().checked_sub(1) {
-        SKIP_COUNT.set(remaining);
-        return false;
-    }
-    // The mean distance between samples is `SAMPLE_INTERVAL`.
-    SKIP_COUNT.set(fastrand::u8(..SAMPLE_INTERVAL * 2 - 1));
-    true
+    SKIP_COUNT.with(|count| {
+        // The mean distance between samples is `SAMPLE_INTERVAL`.
+        let next =
+            count.get().checked_sub(1).unwrap_or_else(|| fastrand::u8(..SAMPLE_INTERVAL * 2 - 1));
+        count.replace(next) == 0
+    })
 }
