@@ -12,6 +12,8 @@
 //!
 //! # Differences
 //!
+//! - GridKV has a leader per slot. Only in the rows "at the leader" does each call go to that node;
+//!   otherwise, two thirds of the calls are forwarded.
 //! - Each GridKV node has one dedicated thread. The other stores share tokio's threads with the
 //!   callers.
 //! - d-engine serves linearizable reads locally while its lease is valid. It is measured with fewer
@@ -144,12 +146,13 @@ fn median(rounds: &[Measurement], metric: fn(&Measurement) -> f64) -> f64 {
 async fn run_store(name: &str, dir: &str) -> Result<()> {
     let store = Store::open(name, Path::new(dir)).await.context("opening")?;
     let starts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
-    let loads: JoinSet<_> = starts.map(|it| store.clone().load(it..it + KEYS_PER_LOADER)).collect();
+    let loads: JoinSet<_> =
+        starts.map(|it| store.clone().into_linearizable().load(it..it + KEYS_PER_LOADER)).collect();
     loads.join_all().await.into_iter().collect::<Result<()>>().context("loading")?;
 
     let mut operations = Vec::new();
     // Only GridKV has a weaker consistency level, which is its default.
-    if matches!(store, Store::GridKv(_)) {
+    if name == "GridKV" {
         operations.push(("write, quorum", Call::Write, store.clone()));
     }
     let store = store.into_linearizable();

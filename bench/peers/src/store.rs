@@ -12,7 +12,9 @@ use gridkv::{Consistency, Engine, Handle};
 use hiqlite::{LogSync, Node, NodeConfig, Params};
 use tokio::task::JoinSet;
 
-pub const NAMES: [&str; 3] = ["GridKV", "d-engine", "hiqlite"];
+pub const NAMES: [&str; 5] =
+    ["GridKV", "GridKV, leases", "GridKV, leases, at the leader", "d-engine", "hiqlite"];
+const KEY_COUNT: u32 = 100_000;
 const NODE_COUNT: usize = 3;
 const VALUE: [u8; 64] = [b'v'; 64];
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,7 +26,8 @@ const SELECT: &str = "SELECT value FROM kv WHERE key = $1";
 #[derive(Clone)]
 pub enum Store {
     /// An acknowledged write is on disk on a majority of nodes.
-    GridKv(Handle),
+    /// The calls for each key go to the handle with the index in `routes`.
+    GridKv { handles: Arc<[Handle]>, routes: Arc<[usize]> },
     /// An acknowledged write is in memory on a majority of nodes. No setting makes it wait for the
     /// disk.
     DEngine(Arc<EmbeddedClient>),
@@ -37,7 +40,7 @@ impl Store {
     /// Starts the nodes of one of [`NAMES`], and waits until all three are members.
     pub async fn open(name: &str, dir: &Path) -> Result<Self> {
         match name {
-            "GridKV" => open_gridkv(dir).await,
+            _ if NAMES[..3].contains(&name) => open_gridkv(name, dir).await,
             "d-engine" => open_d_engine(dir).await,
             "hiqlite" => open_hiqlite(dir).await,
             _ => bail!("unknown store {name}: expected one of {NAMES:?}"),
@@ -47,18 +50,22 @@ impl Store {
     /// Returns the size of the data set. It is smaller for d-engine, whose file store rewrites all
     /// keys after every 1,000 writes.
     pub fn key_count(&self) -> u32 {
-        if matches!(self, Self::DEngine(_)) { 10_000 } else { 100_000 }
+        if matches!(self, Self::DEngine(_)) { KEY_COUNT / 10 } else { KEY_COUNT }
     }
 
     /// Makes the client linearizable. Only GridKV's is not by default.
     pub fn into_linearizable(self) -> Self {
-        let Self::GridKv(handle) = &self else { return self };
-        Self::GridKv(handle.with_consistency(Consistency::Linearizable))
+        let Self::GridKv { handles, routes } = self else { return self };
+        let handles =
+            handles.iter().map(|it| it.with_consistency(Consistency::Linearizable)).collect();
+        Self::GridKv { handles, routes }
     }
 
     pub async fn write(&self, number: u32) -> Result<()> {
         match self {
-            Self::GridKv(handle) => handle.set(key(number), VALUE).await?,
+            Self::GridKv { handles, routes } => {
+                handles[routes[number as usize]].set(key(number), VALUE).await?
+            }
             Self::DEngine(client) => client.put(key(number), VALUE).await?,
             Self::Hiqlite(client) => _ = client.execute(INSERT, row(number)).await?,
         }
@@ -69,7 +76,7 @@ impl Store {
     pub async fn read(&self, number: u32) -> Result<()> {
         let key = key(number);
         let value = match self {
-            Self::GridKv(handle) => handle.get(key).await?,
+            Self::GridKv { handles, routes } => handles[routes[number as usize]].get(key).await?,
             Self::DEngine(client) => client.get_linearizable(key).await?.map(Vec::from),
             Self::Hiqlite(client) => {
                 let mut rows = client.query_consistent(SELECT, vec![key.into()]).await?;
@@ -109,22 +116,38 @@ fn free_addresses() -> Result<Vec<SocketAddr>> {
     (0..NODE_COUNT).map(|_| Ok(gridkv_net::free_address(Ipv4Addr::LOCALHOST.into())?)).collect()
 }
 
-async fn open_gridkv(dir: &Path) -> Result<Store> {
+async fn open_gridkv(name: &str, dir: &Path) -> Result<Store> {
     let addresses = free_addresses()?;
     let mut handles = Vec::new();
     for (at, address) in addresses.iter().enumerate() {
         let builder = Engine::builder().cores(1).data(dir.join(at.to_string()));
+        let builder = builder
+            .set("node_id", &at.to_string())?
+            .set("read_leases", &name.contains("leases").to_string())?;
         let engine = builder.cluster(*address).join(addresses[..at].to_vec()).open()?;
         handles.push(engine.handle());
         std::mem::forget(engine);
     }
     for handle in &handles {
         handle.wait_ready().await?;
-        while handle.members().await?.iter().filter(|it| it.state == "alive").count() < NODE_COUNT {
+        while handle
+            .members()
+            .await?
+            .iter()
+            .filter(|it| it.state == "alive" && it.share >= 1.0)
+            .count()
+            < NODE_COUNT
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    Ok(Store::GridKv(handles.swap_remove(0)))
+    let mut routes = vec![0; KEY_COUNT as usize];
+    if name.ends_with("leader") {
+        for (number, route) in (0..).zip(&mut routes) {
+            *route = handles[0].replicas_of(key(number)).await?[0].parse()?;
+        }
+    }
+    Ok(Store::GridKv { handles: handles.into(), routes: routes.into() })
 }
 
 /// Starts d-engine with its file store instead of RocksDB, snapshots disabled, and a request
