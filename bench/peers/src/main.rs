@@ -160,6 +160,10 @@ async fn run_store(name: &str, dir: &str) -> Result<()> {
     operations.push(("read, linearizable", Call::Read, store));
     for (operation, call, store) in operations {
         for task_count in TASK_COUNTS {
+            // A warm-up, in which leases are acquired.
+            if matches!(call, Call::Read) {
+                measure(&store, call, task_count).await?;
+            }
             let values = measure(&store, call, task_count).await?.encode();
             println!("{RESULT_PREFIX}{name} | {operation} | {task_count} | {values}");
         }

@@ -209,6 +209,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "pipeline retried",
     "read under a lease",
     "shared read under a lease",
+    "a lease is renewed",
     "an election waits for a lease",
     "a batch is adopted",
     "a batch is abandoned",

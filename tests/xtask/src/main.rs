@@ -11,9 +11,10 @@ RUSTDOCFLAGS='-D rustdoc::broken_intra_doc_links' cargo doc --workspace --no-dep
 RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 "#;
 
-/// The table packs addresses into integers. The arguments are flags of Miri.
+/// The table packs addresses into integers, for which the aliasing model is imprecise and very slow.
+/// The arguments are flags of Miri.
 const MIRI: &str = r#"
-MIRIFLAGS="-Zmiri-permissive-provenance $*" cargo +nightly miri test -p gridkv-storage --lib reads_are_linearizable
+MIRIFLAGS="-Zmiri-permissive-provenance -Zmiri-disable-stacked-borrows $*" cargo +nightly miri test -p gridkv-storage --lib reads_are_linearizable
 "#;
 
 const SOAK: &str = r#"

@@ -35,6 +35,8 @@ const fn locate(Token(token): Token) -> (usize, u64) {
 pub(super) struct Samples {
     pub(super) count: AtomicU64,
     pub(super) tokens: [AtomicU64; SAMPLE_COUNT],
+    /// One bit for each slot whose lease has been used.
+    leased_slots: [AtomicU64; SLOT_COUNT / 64],
 }
 
 pub(super) struct State {
@@ -61,6 +63,17 @@ impl State {
             >> (usize::from(slot.number()) % 64)
             & 1
             != 0
+    }
+
+    /// Records whether the lease of a slot has been used, and returns the previous state.
+    #[inline]
+    pub(super) fn swap_lease_use(&self, slot: Slot, is_used: bool) -> bool {
+        let (word, bit) = (
+            &self.samples.leased_slots[usize::from(slot.number()) / 64],
+            1 << (slot.number() % 64),
+        );
+        let change = |old: u64| ((old & bit != 0) != is_used).then_some(old ^ bit);
+        word.fetch_update(Relaxed, Relaxed, change).is_ok() != is_used
     }
 
     #[inline]
@@ -102,7 +115,11 @@ impl Gate {
             slots: from_fn(|_| AtomicU64::new(u64::MAX)),
             leases: OnceLock::new(),
             now_millis: AtomicU64::new(0),
-            samples: Samples { count: AtomicU64::new(0), tokens: from_fn(|_| AtomicU64::new(0)) },
+            samples: Samples {
+                count: AtomicU64::new(0),
+                tokens: from_fn(|_| AtomicU64::new(0)),
+                leased_slots: from_fn(|_| AtomicU64::new(0)),
+            },
         };
         Self {
             holds: state.stripes.iter().map(|_| RefCell::default()).collect(),
@@ -213,6 +230,11 @@ impl Gate {
             let from = |slot: usize| u64::MAX.unbounded_shl(slot.saturating_sub(index * 64) as u32);
             self.state.slots[index].fetch_or(from(start) & !from(end), Release);
         }
+    }
+
+    /// Returns true if a thread has read under the lease of a slot since the last call.
+    pub fn take_lease_use(&self, slot: Slot) -> bool {
+        self.state.swap_lease_use(slot, false)
     }
 
     /// Grants or revokes linearizable reads of a slot, whose committed records the store must have.

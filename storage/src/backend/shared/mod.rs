@@ -98,6 +98,7 @@ impl SharedReader {
         if !lease.is_valid(now) {
             return None;
         }
+        self.state.swap_lease_use(token.slot(), true);
         self.find(token, key, |record, version| {
             let is_committed =
                 version == Version::ZERO || (version != Version::MAX && version.is_from_leader());

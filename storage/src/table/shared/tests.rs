@@ -12,7 +12,7 @@ use crate::{Durability, MemoryStorage, Options, Tombstones};
 
 const NOW: WallTime = WallTime::from_millis(1_000);
 
-/// Chooses a size that Miri can handle in a minute (`cargo xtask miri`).
+/// Chooses a size that Miri can handle in minutes (`cargo xtask miri`).
 const fn scaled<T: Copy>(native: T, interpreted: T) -> T {
     if cfg!(miri) { interpreted } else { native }
 }
@@ -157,6 +157,20 @@ fn gate_opens_after_the_last_hold() {
     for (index, (step, is_open)) in steps.into_iter().enumerate() {
         step();
         assert_eq!(reader.read(token, b"key", || NOW, |_| ()).is_some(), is_open, "step {index}");
+    }
+}
+
+#[test]
+fn lease_use_is_reported_once() {
+    let (Writer { store: _store, gate, .. }, reader) = Writer::open();
+    let (now, slot) = (gridkv_cluster::Now::new(Instant::ZERO, NOW), Token::MAX.slot());
+    gate.set_lease(
+        slot,
+        Some(gridkv_cluster::leader::Lease::new(now, std::time::Duration::from_secs(1))),
+    );
+    for read_count in [0, 1, 2, 0] {
+        (0..read_count).for_each(|_| reader.read_leased(Token::MAX, b"", || now, |_| ()).unwrap());
+        assert_eq!(gate.take_lease_use(slot), read_count > 0);
     }
 }
 

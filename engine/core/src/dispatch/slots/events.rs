@@ -19,6 +19,7 @@ use rkyv::util::AlignedVec;
 use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Sender};
 use super::state::{SlotRequest, SlotState, Work};
+use crate::account::WorkBudget;
 use crate::dispatch::{PeerShard, Replication, ReplicationOutput};
 use crate::shards::Shards;
 use crate::wait::Wait;
@@ -241,6 +242,14 @@ impl Replication {
             }
         } else if let Some(slots) = self.slots.watched.take_due(now.at) {
             slots.into_iter().for_each(|slot| self.maintain_slot(now, shards, slot));
+        } else if let Some(&renewal) = self.slots.renewals.front()
+            && renewal.due_at <= now.at
+            && self.slots.spent < WorkBudget::PER_ITERATION
+        {
+            self.slots.renewals.pop_front();
+            if self.slots.get(renewal.slot).is_some() {
+                self.with_slot(now, shards, renewal.slot, |driver| driver.renew(renewal.lease));
+            }
         } else if let Some((to, bytes)) = self.slots.outbox.pop() {
             self.deliver_envelope(now, shards, to, &bytes);
             self.slots.outbox.recycle(bytes);

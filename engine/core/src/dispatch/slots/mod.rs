@@ -11,6 +11,7 @@
 //! - `election`: starts and ends a term
 //! - `execute`, `propose`: run the waiting commands, and turn their effects into a round
 //! - `rounds`: collects votes and completes rounds
+//! - `renewal`: renews the leases that other threads use
 //! - `acceptor`: votes, and maintains the head
 //! - `events`: the entry points, timers and waits for the disk
 //! - `outbox`: packs the messages for each peer
@@ -25,6 +26,7 @@ mod execute;
 mod origin;
 mod outbox;
 mod propose;
+mod renewal;
 mod rounds;
 mod state;
 

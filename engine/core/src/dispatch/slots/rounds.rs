@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Batch, Decline, Lease, Message, Records, Witnesses};
+use gridkv_cluster::leader::{Ballot, Batch, Decline, Message, Records, Witnesses};
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::wire::message::Reason;
@@ -208,8 +208,7 @@ impl SlotDriver<'_> {
             Phase::Accept(_) if has_quorum => self.commit()?,
             &Phase::Confirm { lease_ms, has_value } if has_quorum => {
                 if self.work.keys.is_empty() || (round.votes.is_unanimous() && !has_value) {
-                    let lease = Lease::new(round.started, Duration::from_millis(lease_ms.into()));
-                    self.leader().lease = lease;
+                    self.on_lease(round.started, Duration::from_millis(lease_ms.into()));
                     self.complete_groups();
                 } else if has_value
                     || !round.votes.expects_votes(self.view)

@@ -59,11 +59,21 @@ pub(in crate::dispatch) struct Slots {
     pub(super) clock_check: Option<Result<(), OpError>>,
     /// The expiry of the last lease that this core has granted.
     pub(super) leases_expire_at: Instant,
+    /// The leases that this core has obtained, oldest first.
+    pub(super) renewals: VecDeque<Renewal>,
     /// Plain writes that a quorum is known to hold, and that can thus be read under a lease.
     pub(super) witnessed: FxHashMap<Token, Version>,
     /// The cut of this node's latest snapshot (G3).
     pub(super) snapshot_cut: Timestamp,
     pub(super) scratch: Option<Box<Scratch>>,
+}
+
+/// The time at which to renew a lease.
+#[derive(Clone, Copy)]
+pub(super) struct Renewal {
+    pub(super) due_at: Instant,
+    pub(super) slot: Slot,
+    pub(super) lease: Lease,
 }
 
 /// Slots that are visited together by a timer, which runs only while there are any.
@@ -339,6 +349,7 @@ impl Slots {
             found_leaders: Vec::new(),
             clock_check: None,
             leases_expire_at: Instant::ZERO,
+            renewals: VecDeque::new(),
             witnessed: FxHashMap::default(),
             snapshot_cut: Timestamp::ZERO,
             scratch: None,
@@ -377,7 +388,12 @@ impl Slots {
 
     pub(in crate::dispatch) fn next_deadline(&self) -> Option<Instant> {
         let deferred = (!self.deferred.is_empty()).then_some(Instant::ZERO);
-        let deadlines = [deferred, self.active.due_at, self.watched.due_at];
+        let deadlines = [
+            deferred,
+            self.active.due_at,
+            self.watched.due_at,
+            self.renewals.front().map(|it| it.due_at),
+        ];
         deadlines.into_iter().flatten().chain(self.avoided.values().copied()).min()
     }
 
