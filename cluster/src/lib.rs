@@ -14,6 +14,7 @@
 //! - [`quorum`]: coordinators and replicas for plain reads and writes
 //! - [`leader`]: consensus per slot, for read-modify-writes and transactions
 //! - [`anti_entropy`]: finds and repairs differences between replicas
+//! - [`catalog`]: the users and scripts that every member keeps
 //! - [`hlc`]: [`HybridClock`], the source of versions
 //! - [`identity`]: node identity, trust and authentication
 //! - [`swim`]: [`Swim`](swim::Swim), the failure detector
@@ -30,6 +31,7 @@
 )]
 
 pub mod anti_entropy;
+pub mod catalog;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;

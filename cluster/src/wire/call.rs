@@ -10,6 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::ports::PortAnnouncement;
 use super::{Malformed, aligned};
+use crate::catalog::Delta;
 
 const MALFORMED: Malformed = Malformed("malformed remote call");
 
@@ -38,6 +39,8 @@ pub enum Call {
     /// Return true if the node knows the fate of every batch that it had accepted this many
     /// milliseconds ago.
     IsSettled(u32),
+    /// Merge these users and scripts, and return those that the caller lacks.
+    Catalog(Box<Delta>),
 }
 
 /// A node's health report.
@@ -78,6 +81,8 @@ pub enum CallReply {
     Repair { pending: u64, problems: Vec<String> },
     /// The sequence number of the announcement that was received, and the node's own announcement.
     Ports(u64, Box<PortAnnouncement>),
+    /// The next step of a reconciliation of the catalog.
+    Catalog(Box<Delta>),
 }
 
 impl CallReply {

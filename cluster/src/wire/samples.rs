@@ -18,6 +18,7 @@ use super::ports::{NodePorts, PortAnnouncement, PortSet};
 use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
+use crate::catalog::{self, Catalog, Delta};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::time::WallTime;
@@ -190,6 +191,20 @@ fn ports() -> Vec<Vec<u8>> {
     vec![Call::Ports(announcement.clone()).encode(6), CallReply::Ports(8, announcement).encode(6)]
 }
 
+fn catalog() -> Vec<Vec<u8>> {
+    let mut catalog = Catalog::default();
+    let entry =
+        catalog.draft(crate::WallTime::EPOCH, catalog::Kind::User, "name", Some(b"on".to_vec()));
+    catalog.merge(vec![entry]);
+    let delta =
+        Box::new(catalog.delta(Some(&Delta { inventory: Some(Vec::new()), ..Delta::default() })));
+    vec![
+        Call::Catalog(delta.clone()).encode(6),
+        CallReply::Catalog(delta).encode(6),
+        catalog.encode_users(),
+    ]
+}
+
 fn samples() -> String {
     let mut frame = Vec::new();
     body::write(&mut FrameWriter::default(), Kind::Command, 5, b"body", &mut frame);
@@ -209,6 +224,7 @@ fn samples() -> String {
         ("range", ranges()),
         ("report", reports()),
         ("ports", ports()),
+        ("catalog", catalog()),
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
     ];
     let mut text = String::new();

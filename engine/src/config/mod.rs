@@ -177,6 +177,8 @@ pub struct Config {
     pub password: String,
     /// File of `user NAME RULE ...` lines that define additional users and their permissions.
     pub acl_file: Option<PathBuf>,
+    /// The name of the master that Sentinel clients ask for.
+    pub sentinel_name: String,
     /// Protected mode: a node without a password serves only local clients.
     pub is_protected: bool,
     /// Requires authentication on the admin port; `None` to do so if clients need a password.
@@ -254,6 +256,7 @@ impl Default for Config {
             tls: TlsConfig::default(),
             password: String::new(),
             acl_file: None,
+            sentinel_name: "mymaster".to_owned(),
             is_protected: true,
             admin_auth: None,
             admin_tls: false,
@@ -423,6 +426,7 @@ impl Config {
             "input_limit" => self.input_limit = size(text, 1 << 20, u64::MAX)?,
             "waiting_limit" => self.waiting_limit = size(text, 1 << 20, u64::MAX)?,
             "password" => text.clone_into(&mut self.password),
+            "sentinel_name" => text.clone_into(&mut self.sentinel_name),
             "acl_file" => self.acl_file = (!text.is_empty()).then(|| PathBuf::from(text)),
             "protected_mode" => self.is_protected = one_of(text, &[("yes", true), ("no", false)])?,
             "admin_auth" => self.admin_auth = keyword_or(text, "auto", boolean)?,
@@ -581,6 +585,7 @@ impl Config {
             "input_limit" => format_size(self.input_limit as u64),
             "waiting_limit" => format_size(self.waiting_limit as u64),
             "password" => self.password.clone(),
+            "sentinel_name" => self.sentinel_name.clone(),
             "acl_file" => or_keyword(self.acl_file.as_ref().map(|file| file.display()), ""),
             "protected_mode" => if self.is_protected { "yes" } else { "no" }.to_owned(),
             "admin_auth" => or_keyword(self.admin_auth, "auto"),

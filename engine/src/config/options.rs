@@ -33,8 +33,9 @@ impl OptionInfo {
     #[must_use]
     pub fn group(&self) -> &'static str {
         match self.name {
-            "listen" | "socket_mode" | "announce" | "admin" | "max_clients" | "client_timeout"
-            | "output_timeout" | "output_limit" | "input_limit" | "waiting_limit" => "Network",
+            "listen" | "socket_mode" | "announce" | "sentinel_name" | "admin" | "max_clients"
+            | "client_timeout" | "output_timeout" | "output_limit" | "input_limit"
+            | "waiting_limit" => "Network",
             "keyspace_events" => "Network",
             name if name.starts_with("core_ports") => "Network",
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
@@ -160,6 +161,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "maximum size of in-flight requests, and of unread replies, per core";
     "password": "TEXT" = "",
         "password that clients must send (empty: none)";
+    "sentinel_name": "NAME" = "mymaster",
+        "name of the master that Sentinel clients ask for";
     "acl_file": "FILE" = "",
         "file of users and permissions, with lines `user NAME RULE ...` (empty: none)";
     "protected_mode": "yes|no" = "yes",

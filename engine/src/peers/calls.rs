@@ -246,6 +246,9 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
         }
         Call::Count => key_count(handle).await,
+        Call::Catalog(delta) => Ok(super::catalog::on_delta(handle, *delta)
+            .await
+            .map_or_else(|error| CallReply::Failed(error.to_string()), CallReply::Catalog)),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |host: &mut PeerHost| {

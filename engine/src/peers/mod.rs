@@ -17,6 +17,7 @@
 //! - [`pubsub`]: published messages, and invalidations for client-side caches
 //! - [`redis_view`]: the cluster as presented to Redis clients
 //! - [`changes`]: topology changes requested by operators; [`ban`]: banned keys
+//! - [`catalog`]: the users and scripts of the cluster
 //! - [`spans`]: exports traced operations to the log and to OpenTelemetry
 //! - [`calls`]: other RPCs between nodes; [`reports`]: status reports from members
 //! - [`operations`], [`scan`], [`backup`], [`repair`], [`status`]: cluster-wide operations
@@ -32,6 +33,7 @@ mod acceptor;
 pub(crate) mod backup;
 mod ban;
 mod calls;
+pub(crate) mod catalog;
 pub(crate) mod changes;
 pub(crate) mod control;
 pub(crate) mod events;

@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -130,7 +131,8 @@ fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node:
 /// time, so the write usually succeeds even on a full disk.
 pub(super) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let spare = file.with_extension("tmp");
-    let mut output = OpenOptions::new().write(true).create(true).truncate(false).open(&spare)?;
+    let mut output =
+        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&spare)?;
     output.write_all(bytes)?;
     output.set_len(bytes.len() as u64)?;
     // If preallocation fails, a later version may run out of space.

@@ -19,6 +19,7 @@ use super::Server;
 use super::accept::{ClientSocket, post_or_return};
 use super::batch_sizer::BYTES_PER_COMMAND;
 use super::blocked_state::BlockedClients;
+use super::commands::sentinel::LossAnnouncer;
 use super::feed::Feed;
 use super::moves::MovedClient;
 use super::session::ParsedBatch;
@@ -38,6 +39,7 @@ pub(crate) struct ServerCore {
     // before it is freed.
     pub(crate) server: Server,
     pub(crate) state: ServerState,
+    losses: LossAnnouncer,
 }
 
 impl CallTarget for ServerCore {
@@ -85,13 +87,14 @@ impl Driver for ServerCore {
             ),
             blocked: BlockedClients::default(),
             scripts: ScriptCache::default(),
+            awaits_catalog: base.is_replicated(),
             delay_logged_at: None,
             batch: ParsedBatch::new(),
             known_token: None,
             checked_delay: None,
             base,
         };
-        Ok(Self { server: Server::new(ring, unread), state })
+        Ok(Self { server: Server::new(ring, unread), state, losses: LossAnnouncer::default() })
     }
 
     #[inline]
@@ -106,7 +109,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn serve(&mut self) -> bool {
-        let Self { server, state } = self;
+        let Self { server, state, .. } = self;
         state.base.recorder.requests.begin_iteration(state.base.now);
         state.drain_read_samples();
         let has_served = server.handle_events(state);
@@ -125,7 +128,7 @@ impl Driver for ServerCore {
         let mut undelivered = VecDeque::new();
         loop {
             while let Some(output) = self.state.core.poll_output() {
-                let Self { state, server } = self;
+                let Self { state, server, .. } = self;
                 match output {
                     CoreOutput::ReplyPart(reply_slot, part, bytes) => {
                         server.deliver(state, reply_slot, part, bytes);
@@ -154,7 +157,7 @@ impl Driver for ServerCore {
     // Inlined so that each call in the event loop compiles to one arm.
     #[inline(always)]
     fn handle(&mut self, event: DriverEvent) {
-        let Self { server, state } = self;
+        let Self { server, state, .. } = self;
         match event {
             DriverEvent::Replies(batch) => {
                 // The mailbox may be read before `serve`.
@@ -262,7 +265,7 @@ impl ServerCore {
     }
 
     fn on_timer(&mut self) {
-        let Self { server, state } = self;
+        let Self { server, state, .. } = self;
         // All cores share the ACL log and the waiters, so one of them drives their timers.
         if state.id == 0 {
             state.shared.users.acl_log.tick(state.now);
@@ -275,6 +278,12 @@ impl ServerCore {
             self.unpause();
         }
         self.peers().update_slot_map();
+        if self.state.is_replicated() {
+            self.tick_catalog();
+            if self.state.id == 0 {
+                self.losses.tick(&mut self.state);
+            }
+        }
     }
 
     /// Posts messages and invalidations to the cores of their subscribers.

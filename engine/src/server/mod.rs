@@ -16,6 +16,7 @@ pub(crate) mod accept;
 pub(crate) mod admin;
 mod batch_sizer;
 mod blocked_state;
+mod catalog;
 pub(crate) mod commands;
 mod core_ports;
 pub(crate) mod driver;

@@ -29,6 +29,7 @@ use super::tls::TlsListener;
 use crate::api::handle::Handle;
 use crate::config::Config;
 use crate::error::OpenError;
+use crate::peers::catalog::SharedCatalog;
 use crate::peers::events::EventLog;
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
@@ -67,7 +68,7 @@ impl Plugin for ServerPlugin {
         };
         let cluster_ip = cluster.as_ref().map(|cluster| cluster.address().ip());
         let core_ports = CorePorts::open(config, layout, &client_listeners, cluster_ip)?;
-        let server = ServerNode {
+        let server = Arc::new(ServerNode {
             loads: std::iter::repeat_with(CoreLoad::default).take(layout.core_count).collect(),
             config_overrides: ConfigOverrides::default(),
             client_listeners,
@@ -80,10 +81,11 @@ impl Plugin for ServerPlugin {
             next_client_id: AtomicU64::new(1),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
+            sentinel_use: Default::default(),
             users: config.load_users()?,
-        };
+        });
         let state: Vec<Arc<dyn Any + Send + Sync>> = vec![
-            Arc::new(server),
+            Arc::<ServerNode>::clone(&server),
             Arc::new(core_ports.router),
             Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
@@ -95,6 +97,9 @@ impl Plugin for ServerPlugin {
         if let Some(cluster) = cluster {
             resources.token_secret = cluster.persisted_token_secret();
             resources.cluster = Some(&ClusterOps);
+            let install =
+                Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
+            resources.state.push(Arc::new(SharedCatalog::open(&config.data, install)?));
             #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
                 let collector =
@@ -160,6 +165,12 @@ async fn reconfigure(
 ) -> Result<(), (usize, String)> {
     let node = handle.node();
     let position_of = |option_name: &str| names.iter().position(|name| *name == option_name);
+    if let Some(at) = position_of("password").filter(|_| node.server().users.is_default_shared()) {
+        return Err((
+            at,
+            "the cluster defines the default user; change it with ACL SETUSER".to_owned(),
+        ));
+    }
     if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
         let credentials =
             reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use gridkv_core::scripts::cache::ScriptRegistry;
 
@@ -34,6 +34,8 @@ pub(crate) struct ServerNode {
     /// The handlers of commands, by their positions in the command table.
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,
+    /// Whether a client has used Sentinel discovery, without and with TLS.
+    pub(crate) sentinel_use: [AtomicBool; 2],
     /// The users with their passwords and permissions, and the log of denied commands. Changes
     /// apply to all cores immediately.
     pub(crate) users: Users,

@@ -60,6 +60,8 @@ pub(crate) struct ServerState {
     pub(crate) feed: Feed,
     pub(crate) blocked: super::blocked_state::BlockedClients,
     pub(crate) scripts: ScriptCache,
+    /// True until a cluster node has fetched the users and scripts after its start.
+    pub(crate) awaits_catalog: bool,
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) delay_logged_at: Option<Instant>,
     /// The start and end of the latest wait that was compared with the slow log threshold.

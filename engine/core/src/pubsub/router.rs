@@ -29,6 +29,10 @@ use super::waiters::Waiter;
 use crate::account::WorkBudget;
 use crate::replies::shared::REFERENCE_BYTES;
 
+/// The channel that redirects Sentinel clients. Messages from clients are dropped, because they
+/// could make other clients send their passwords to any address.
+pub const SWITCH_MASTER: &[u8] = b"+switch-master";
+
 /// Maximum bytes of invalidations queued for one core.
 const INVALIDATION_BYTES_MAX: usize = 64 << 20;
 /// The fan-out never copies a longer message for each subscriber.
@@ -348,6 +352,9 @@ impl Router {
         channel: &[u8],
         payload: &[u8],
     ) -> usize {
+        if channel == SWITCH_MASTER {
+            return 0;
+        }
         // The events of earlier commands come first.
         self.send_events();
         let audience = self.send_local(publisher, kind, channel, payload);
@@ -361,6 +368,11 @@ impl Router {
             self.dropped_count += 1;
         }
         audience.count
+    }
+
+    /// Sends a message from the server itself to the subscribers on this node.
+    pub fn announce(&mut self, channel: &[u8], payload: &str) {
+        self.send_local(&mut Publisher::default(), TopicKind::Channel, channel, payload.as_bytes());
     }
 
     fn send_to_peers(&mut self, audience: &Audience, entry: Entry<'_>, bytes: usize) {

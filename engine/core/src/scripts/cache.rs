@@ -11,6 +11,8 @@ use crate::commands::failure::Failure;
 
 /// Maximum total size of the registered scripts, in bytes. The oldest are evicted first.
 const SCRIPT_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of scripts that [`ScriptRegistry::take_recent`] returns.
+const RECENT_COUNT_MAX: usize = 500;
 /// The length of a SHA-1 in hexadecimal.
 const DIGEST_LEN: usize = 40;
 
@@ -33,6 +35,8 @@ struct Sources {
     /// Oldest first.
     digests: VecDeque<Vec<u8>>,
     bytes: usize,
+    /// The digests of the latest scripts from clients of this node, newest first.
+    recent: VecDeque<Vec<u8>>,
 }
 
 impl ScriptRegistry {
@@ -40,12 +44,27 @@ impl ScriptRegistry {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Registers a script from a client of this node.
     fn add(&self, source: &Arc<[u8]>) {
+        let digest = self.insert(source);
+        let recent = &mut self.sources().recent;
+        recent.truncate(RECENT_COUNT_MAX - 1);
+        recent.push_front(digest);
+    }
+
+    /// Returns the latest scripts that clients have added since the last call, oldest first.
+    pub fn take_recent(&self) -> Vec<Arc<[u8]>> {
+        let Sources { recent, by_digest, .. } = &mut *self.sources();
+        recent.drain(..).rev().filter_map(|digest| by_digest.get(&digest).cloned()).collect()
+    }
+
+    /// Registers a script for all cores, and returns its digest.
+    pub fn insert(&self, source: &Arc<[u8]>) -> Vec<u8> {
         let digest = digest(source).into_bytes();
         let mut sources = self.sources();
         if sources.by_digest.insert(digest.clone(), Arc::clone(source)).is_none() {
             sources.bytes += source.len();
-            sources.digests.push_back(digest);
+            sources.digests.push_back(digest.clone());
         }
         while sources.bytes > SCRIPT_BYTES_MAX
             && let Some(oldest) = sources.digests.pop_front()
@@ -53,6 +72,7 @@ impl ScriptRegistry {
             sources.bytes -= sources.by_digest.remove(&oldest).map_or(0, |source| source.len());
             self.generation.fetch_add(1, Ordering::Release);
         }
+        digest
     }
 
     /// Removes all scripts, on all cores.

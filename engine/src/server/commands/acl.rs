@@ -1,5 +1,8 @@
-//! `ACL`: management of the node's users.
+//! `ACL`: management of users. In a cluster, changes go through the catalog.
 
+use std::collections::BTreeSet;
+
+use gridkv_cluster::catalog::Kind;
 use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::acl::rules::{self, Selector, matching_commands};
@@ -9,7 +12,10 @@ use gridkv_core::commands::{Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
 
 use super::reply::ReplyExt as _;
-use super::{Result, SessionCall};
+use super::{Result, SessionCall, TaskCall};
+use crate::peers::catalog::{Goal, persist, reconcile};
+use crate::runtime::clock::wall_time;
+use crate::server::users::{Change, Users};
 
 /// Replies OK to a successful change of the user table.
 fn reply_outcome(call: &mut SessionCall<'_, '_>, outcome: Result<(), String>) -> Result {
@@ -18,8 +24,8 @@ fn reply_outcome(call: &mut SessionCall<'_, '_>, outcome: Result<(), String>) ->
 
 /// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
 /// of names and rules.
-fn parse_utf8<'a>(args: &[&'a [u8]]) -> Result<Vec<&'a str>> {
-    let texts: Result<Vec<_>, _> = args.iter().copied().map(std::str::from_utf8).collect();
+fn parse_utf8(args: &[impl AsRef<[u8]>]) -> Result<Vec<&str>> {
+    let texts: Result<Vec<_>, _> = args.iter().map(|it| std::str::from_utf8(it.as_ref())).collect();
     texts.map_err(|_| Failure::text("ERR Names, passwords and rules of users must be UTF-8"))
 }
 
@@ -30,12 +36,17 @@ pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
     reply_outcome(call, outcome)
 }
 
-/// `ACL DELUSER name [name ...]`. Also disconnects the users' clients.
-pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
-    let names: Vec<String> = call.arguments[2..].iter().map(|arg| text(arg)).collect();
-    if names.iter().any(|name| name == DEFAULT_USER) {
+fn deletable_names(args: &[impl AsRef<[u8]>]) -> Result<BTreeSet<String>> {
+    let names: BTreeSet<String> = args.iter().map(|arg| text(arg.as_ref())).collect();
+    if names.contains(DEFAULT_USER) {
         return Err(Failure::text("ERR The 'default' user cannot be removed"));
     }
+    Ok(names)
+}
+
+/// `ACL DELUSER name [name ...]`. Also disconnects the users' clients.
+pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
+    let names = deletable_names(&call.arguments[2..])?;
     let count = names.iter().filter(|name| call.state.shared.users.remove(name)).count();
     call.reply.number(count);
     Ok(())
@@ -100,7 +111,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
     let matching: Vec<String> = match call.arguments[2..] {
         [] => {
             let all = all().iter().flat_map(rules::categories);
-            let names: std::collections::BTreeSet<&str> = all.collect();
+            let names: BTreeSet<&str> = all.collect();
             names.into_iter().map(|name| name.trim_start_matches('@').to_owned()).collect()
         }
         [category] => {
@@ -173,7 +184,7 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
         None => 10,
     };
     let entries = acl_log.recent(count);
-    let now = crate::runtime::clock::wall_time().as_millis();
+    let now = wall_time().as_millis();
     call.reply.array(entries.len());
     for entry in &entries {
         let age_seconds = now.saturating_sub(entry.updated_at_ms) / 1_000;
@@ -203,4 +214,60 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
     let outcome = call.state.shared.users.save();
     reply_outcome(call, outcome)
+}
+
+/// Changes the users of all members. Reading from a majority first ensures that `plan` sees every
+/// acknowledged change, so it cannot restore a password that was removed through another node.
+async fn change_in_cluster(
+    call: &TaskCall,
+    plan: impl FnOnce(&Users) -> Result<Vec<Change>, String>,
+) -> Result {
+    let (node, mut problem) = (call.handle.node(), None);
+    if !reconcile(&call.handle, Goal::Read).await {
+        return Err(Failure::text("NOQUORUM changing users needs a majority of the members"));
+    }
+    node.server().users.set_current();
+    node.catalog().update(|catalog| {
+        let changes =
+            plan(&node.server().users).map_err(|it| problem = Some(it)).unwrap_or_default();
+        let draft = |(name, rules): Change| {
+            catalog.draft(wall_time(), Kind::User, &name, rules.map(String::into_bytes))
+        };
+        let entries: Vec<_> = changes.into_iter().map(draft).collect();
+        if catalog.has_space_for(&entries) {
+            return entries;
+        }
+        problem = Some("a cluster holds at most 16384 user names and 4 MiB of rules".to_owned());
+        Vec::new()
+    });
+    if let Some(problem) = problem {
+        return Err(Failure::text(format!("ERR {problem}")));
+    }
+    if persist(&call.handle).await.is_ok() && reconcile(&call.handle, Goal::Commit).await {
+        return Ok(());
+    }
+    Err(Failure::text(
+        "UNKNOWN the change is in effect on this node, but a majority has not stored it",
+    ))
+}
+
+pub(super) async fn set_user_in_cluster(call: TaskCall) -> Result {
+    let args = parse_utf8(&call.arguments[2..])?;
+    change_in_cluster(&call, |users| users.plan_set(args[0], &args[1..]))
+        .await
+        .map(|()| call.reply_ok())
+}
+
+/// Also deletes names that this node does not know, because another member's file may define them.
+pub(super) async fn delete_user_in_cluster(call: TaskCall) -> Result {
+    let names = deletable_names(&call.arguments[2..])?;
+    change_in_cluster(&call, |users| {
+        call.reply(|reply| reply.number(names.iter().filter_map(|name| users.get(name)).count()));
+        Ok(names.into_iter().map(|name| (name, None)).collect())
+    })
+    .await
+}
+
+pub(super) async fn load_in_cluster(call: TaskCall) -> Result {
+    change_in_cluster(&call, Users::plan_load).await.map(|()| call.reply_ok())
 }

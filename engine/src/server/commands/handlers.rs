@@ -6,7 +6,7 @@ use gridkv_core::commands::{Command, Run, table};
 use super::Handler::{self, Session};
 use super::{
     acl, client_pause, cluster, docs, info, key_reports, latency, multi_key, node, persistence,
-    pubsub, scan, scripts, session, sync, transactions,
+    pubsub, scan, scripts, sentinel, session, sync, transactions,
 };
 use crate::runtime::executor::Priority;
 
@@ -21,18 +21,24 @@ macro_rules! task {
     };
 }
 
+macro_rules! shared {
+    ($local:path, $in_cluster:path) => {
+        Handler::Shared($local, |call| Box::pin($in_cluster(call)))
+    };
+}
+
 /// A multi-key command is listed if a task can run it on keys of several slots of a cluster.
 const BY_NAME: &[(&str, Handler)] = &[
     ("acl|cat", Session(acl::categories)),
-    ("acl|deluser", Session(acl::delete_user)),
+    ("acl|deluser", shared!(acl::delete_user, acl::delete_user_in_cluster)),
     ("acl|dryrun", Session(acl::dry_run)),
     ("acl|genpass", Session(acl::generate_password)),
     ("acl|getuser", Session(acl::get_user)),
     ("acl|list", Session(acl::list)),
-    ("acl|load", Session(acl::load)),
+    ("acl|load", shared!(acl::load, acl::load_in_cluster)),
     ("acl|log", Session(acl::log)),
     ("acl|save", Session(acl::save)),
-    ("acl|setuser", Session(acl::set_user)),
+    ("acl|setuser", shared!(acl::set_user, acl::set_user_in_cluster)),
     ("acl|users", Session(acl::user_names)),
     ("acl|whoami", Session(acl::who_am_i)),
     ("asking", Session(cluster::ignore_routing_hint)),
@@ -125,12 +131,19 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("renamenx", task!(multi_key::renamenx)),
     ("replconf", Session(sync::replconf)),
     ("reset", Session(session::reset)),
+    ("role", Session(sentinel::role)),
     ("save", task!(persistence::save)),
     ("scan", task!(scan::list_keys)),
     ("script|exists", Session(scripts::exists)),
-    ("script|flush", Session(scripts::flush)),
-    ("script|load", Session(scripts::load)),
+    ("script|flush", shared!(scripts::flush, scripts::flush_in_cluster)),
+    ("script|load", shared!(scripts::load, scripts::load_in_cluster)),
     ("select", Session(session::select)),
+    ("sentinel|get-master-addr-by-name", Session(sentinel::master_address)),
+    ("sentinel|master", Session(sentinel::masters)),
+    ("sentinel|masters", Session(sentinel::masters)),
+    ("sentinel|replicas", Session(sentinel::other_nodes)),
+    ("sentinel|sentinels", Session(sentinel::other_nodes)),
+    ("sentinel|slaves", Session(sentinel::other_nodes)),
     ("shutdown", task!(node::shutdown)),
     ("slowlog|get", task!(latency::slowlog_get)),
     ("slowlog|len", task!(latency::log_len)),
@@ -160,7 +173,9 @@ mod tests {
     fn handlers_match_the_table() {
         for (command, handler) in table::all().iter().zip(by_table_index()) {
             let is_expected = match command.run {
-                Run::Container | Run::Session => matches!(handler, Some(Session(_))),
+                Run::Container | Run::Session => {
+                    matches!(handler, Some(Session(_) | Handler::Shared(..)))
+                }
                 Run::Task => matches!(handler, Some(Handler::Task(..))),
                 Run::MultiKey(_) => !matches!(handler, Some(Session(_))),
                 _ => handler.is_none(),

@@ -18,6 +18,7 @@ mod reply;
 mod scan;
 pub(crate) mod scope;
 mod scripts;
+pub(crate) mod sentinel;
 mod session;
 mod sync;
 pub(crate) mod transactions;
@@ -53,6 +54,8 @@ pub(crate) type TaskHandler = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result
 pub(crate) enum Handler {
     Session(SessionHandler),
     Task(TaskHandler, Priority),
+    /// Changes users or scripts. A cluster node runs the task, except within a transaction.
+    Shared(SessionHandler, TaskHandler),
 }
 
 /// The context of a connection or node command, which runs on the client's own core.

@@ -1,10 +1,17 @@
 //! The `SCRIPT` subcommands, and the rejection of a cross-slot `EVAL` in a cluster. Scripts run in
 //! [`gridkv_core::scripts`].
 
+use gridkv_cluster::catalog::Kind;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::scripts::cache::digest;
 
 use super::{Result, SessionCall, TaskCall};
+use crate::peers::catalog::{Goal, reconcile};
+use crate::runtime::clock::wall_time;
+use crate::runtime::node::Node;
+use crate::server::catalog::draft_script;
+use crate::server::driver::ServerCore;
+use crate::server::state::ServerState;
 
 /// Rejects a cross-slot `EVAL` in a cluster, where the keys cannot be modified atomically.
 pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
@@ -13,12 +20,30 @@ pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
 
 /// `SCRIPT LOAD script`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let source = call.arguments[2];
-    #[cfg(feature = "scripts")]
-    gridkv_core::scripts::lua::check(call.state.core.budget().clock(), source)?;
-    call.state.scripts.add(&call.state.shared.scripts, source);
-    call.reply.bulk(digest(source).as_bytes());
+    register(call.state, call.arguments[2]).map(|digest| call.reply.bulk(digest.as_bytes()))
+}
+
+pub(super) async fn load_in_cluster(mut call: TaskCall) -> Result {
+    let source = call.arguments.swap_remove(2);
+    let load = move |host: &mut ServerCore| register(&mut host.state, &source);
+    let digest = call.handle.on_core(call.core, load).await??;
+    reconcile(&call.handle, Goal::Publish).await;
+    call.reply(|reply| reply.bulk(digest.as_bytes()));
     Ok(())
+}
+
+/// Compiles and caches a script, and returns its digest.
+fn register(state: &mut ServerState, source: &[u8]) -> Result<String> {
+    #[cfg(feature = "scripts")]
+    gridkv_core::scripts::lua::check(state.core.budget().clock(), source)?;
+    if state.is_replicated() {
+        state
+            .node
+            .catalog()
+            .update(|it| Vec::from_iter(draft_script(it, Kind::LoadedScript, source)));
+    }
+    state.scripts.add(&state.shared.scripts, source);
+    Ok(digest(source))
 }
 
 /// `SCRIPT EXISTS digest [digest ...]`
@@ -33,7 +58,23 @@ pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`. The mode is ignored: the flush always completes before the reply.
 pub(super) fn flush(call: &mut SessionCall<'_, '_>) -> Result {
-    call.state.shared.scripts.clear();
+    clear(&call.state.node);
     call.reply.ok();
     Ok(())
+}
+
+pub(super) async fn flush_in_cluster(call: TaskCall) -> Result {
+    clear(call.handle.node());
+    reconcile(&call.handle, Goal::Publish).await;
+    call.reply_ok();
+    Ok(())
+}
+
+fn clear(node: &Node) {
+    if node.is_replicated() {
+        node.catalog()
+            .update(|it| vec![it.draft(wall_time(), Kind::ScriptFlush, "", Some(Vec::new()))]);
+    } else {
+        node.server().scripts.clear();
+    }
 }

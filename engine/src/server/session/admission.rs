@@ -19,11 +19,25 @@ const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
 const PREVIEW_BYTES_MAX: usize = 128;
 
 impl ServerState {
+    /// Returns true if a starting member must learn the current users and scripts before `command`.
+    #[cold]
+    fn needs_catalog(&self, command: &Command) -> bool {
+        let is_affected = match command.name {
+            "auth" | "evalsha" | "evalsha_ro" | "script|exists" => true,
+            "hello" => !self.shared.users.allows_anonymous(),
+            _ => false,
+        };
+        is_affected && !self.is_joining()
+    }
+
     /// Returns the reason why a command on a key cannot start yet. Commands without keys are not
     /// held back by load, so a core with a slow disk or neighbour still reports its state.
     #[inline]
     pub(super) fn admission_pause(&self, command: &Command, token: Token) -> Option<Pause> {
         if self.client_pause.is_some_and(|pause| pause.delays(command)) {
+            return Some(Pause::Blocked);
+        }
+        if self.awaits_catalog && self.needs_catalog(command) {
             return Some(Pause::Blocked);
         }
         if command.keys.first == 0 {

@@ -588,9 +588,10 @@ impl Session {
 
     #[cold]
     fn reload_user(&mut self, state: &ServerState) {
-        self.client.users_version = state.shared.users.version();
-        match state.shared.users.get(&self.client.user.name) {
-            Some(user) if user.is_enabled => {
+        let users = &state.shared.users;
+        let known = std::mem::replace(&mut self.client.users_version, users.version());
+        match users.get(&self.client.user.name) {
+            Some(user) if user.is_enabled && !users.is_revoked_since(&user.name, known) => {
                 self.client.user = user;
                 if !state.feed.permits_subscriptions(&self.client) {
                     let message = "NOPERM the user no longer has access to a channel";

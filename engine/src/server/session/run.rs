@@ -158,7 +158,10 @@ impl Session {
             return self.reject(state, &Failure::text(text));
         };
         let (run, priority) = match handler {
-            Handler::Session(run) => return self.run_session(state, args, run),
+            Handler::Shared(_, run) if state.is_replicated() => (run, Priority::Client),
+            Handler::Session(run) | Handler::Shared(run, _) => {
+                return self.run_session(state, args, run);
+            }
             Handler::Task(run, priority) => (run, priority),
         };
         let protocol = self.client.protocol;
@@ -197,7 +200,7 @@ impl Session {
     }
 
     /// Runs a session command. On failure, replaces its partial reply with the error.
-    fn run_session(
+    pub(super) fn run_session(
         &mut self,
         state: &mut ServerState,
         args: &[&[u8]],

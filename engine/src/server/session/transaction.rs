@@ -9,7 +9,7 @@ use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::scope::PermissionCheck;
-use gridkv_core::commands::table::resolve;
+use gridkv_core::commands::table::{index_of, resolve};
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::reply_to::PartOutcome;
@@ -20,8 +20,8 @@ use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
 use super::slot_transaction::leader_key;
-use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, bypasses_queue, may_be_queued};
+use crate::server::commands::{Handler, parse_level};
 use crate::server::state::ServerState;
 
 /// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
@@ -125,7 +125,9 @@ impl Session {
             // This error does not abort the transaction.
             return self.reply(|reply| reply.error("ERR WATCH inside MULTI is not allowed"));
         }
-        if !may_be_queued(command) {
+        // In a cluster, these wait for the other members.
+        let changes_users = || matches!(command.name, "acl|setuser" | "acl|deluser" | "acl|load");
+        if !may_be_queued(command) || (state.is_replicated() && changes_users()) {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
         }
@@ -310,6 +312,8 @@ impl Session {
             if is_over_budget && !command.has(Flag::Fast) {
                 let text = "ERR not run: the keyless commands of this transaction take too long";
                 Reply::new(self.replies.buffer(), self.client.protocol).error(text);
+            } else if let Some(Handler::Shared(run, _)) = state.shared.handlers[index_of(command)] {
+                self.run_session(state, &transaction.args(index), run);
             } else {
                 self.run(state, self.header(command, Token::MIN), &transaction.args(index));
             }

@@ -5,6 +5,7 @@
 //! its user again before it is served.
 
 mod acl_log;
+mod cluster;
 #[cfg(test)]
 mod fuzz;
 
@@ -21,16 +22,22 @@ use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
 use gridkv_core::commands::text;
 
 pub(crate) use self::acl_log::AclLog;
+pub(crate) use self::cluster::Change;
+use self::cluster::Layers;
+
+type Table = BTreeMap<String, Arc<User>>;
 
 /// The user table, shared by all cores. Errors are messages for the client or the operator.
 #[derive(Debug)]
 pub(crate) struct Users {
-    users: RwLock<BTreeMap<String, Arc<User>>>,
+    users: RwLock<Table>,
     /// Incremented on every change.
     version: AtomicU64,
     /// The configured password. It applies to the default user unless the ACL file defines that
     /// user.
     password: Mutex<Option<PasswordDigest>>,
+    /// Locked after `password` and before `users`.
+    layers: Mutex<Layers>,
     pub(crate) acl_log: AclLog,
     /// The ACL file, if one is configured.
     file: Option<PathBuf>,
@@ -56,12 +63,11 @@ impl Users {
     pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
         let password = configured_digest(password);
         let users = match file {
-            Some(file) => read_acl_file(file, password)?,
-            None => {
-                BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::default_user(password)))])
-            }
+            Some(file) => with_default(read_acl_file(file)?, password),
+            None => with_default(Table::new(), password),
         };
         Ok(Self {
+            layers: Mutex::new(Layers::new(users.clone())),
             users: RwLock::new(users),
             version: AtomicU64::new(1),
             password: Mutex::new(password),
@@ -99,16 +105,8 @@ impl Users {
 
     /// Creates or modifies a user. Either all rules are applied or none.
     pub(crate) fn set(&self, name: &str, rules: &[&str]) -> Result<(), String> {
-        if name.is_empty() || has_whitespace(name) {
-            return Err("Usernames can't contain spaces or null characters".to_owned());
-        }
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
-        let mut user = users.get(name).map_or_else(|| User::new(name), |user| User::clone(user));
-        for rule in &join_selectors(rules.iter().copied())? {
-            user.apply(rule)
-                .map_err(|problem| format!("Error in ACL SETUSER modifier '{rule}': {problem}"))?;
-        }
-        warn_unsupported_rules([&user].into_iter());
+        let user = edit(users.get(name), name, rules)?;
         users.insert(name.to_owned(), Arc::new(user));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
@@ -120,6 +118,11 @@ impl Users {
         let password = configured_digest(password);
         let mut stored = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         *stored = password;
+        let mut layers = self.layers();
+        layers
+            .configured
+            .entry(DEFAULT_USER.to_owned())
+            .and_modify(|it| Arc::make_mut(it).set_password(password));
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(user) = users.get_mut(DEFAULT_USER) {
             Arc::make_mut(user).set_password(password);
@@ -139,9 +142,7 @@ impl Users {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        let loaded = read_acl_file(self.file()?, *password)?;
-        *self.users.write().unwrap_or_else(PoisonError::into_inner) = loaded;
-        self.version.fetch_add(1, Ordering::Release);
+        self.configure(with_default(read_acl_file(self.file()?)?, *password));
         Ok(())
     }
 
@@ -175,11 +176,22 @@ impl Users {
     }
 }
 
+/// Returns a copy of a user, or a new one, with the rules applied.
+fn edit(current: Option<&Arc<User>>, name: &str, rules: &[&str]) -> Result<User, String> {
+    if name.is_empty() || has_whitespace(name) {
+        return Err("Usernames can't contain spaces or null characters".to_owned());
+    }
+    let mut user = current.map_or_else(|| User::new(name), |user| User::clone(user));
+    for rule in &join_selectors(rules.iter().copied())? {
+        user.apply(rule)
+            .map_err(|problem| format!("Error in ACL SETUSER modifier '{rule}': {problem}"))?;
+    }
+    warn_unsupported_rules([&user].into_iter());
+    Ok(user)
+}
+
 /// Parses an ACL file, which consists of `user NAME RULE ...` lines.
-fn read_acl_file(
-    file: &Path,
-    password: Option<PasswordDigest>,
-) -> Result<BTreeMap<String, Arc<User>>, String> {
+fn read_acl_file(file: &Path) -> Result<Table, String> {
     let lines = std::fs::read_to_string(file)
         .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
     let mut users = BTreeMap::new();
@@ -203,13 +215,17 @@ fn read_acl_file(
         }
     }
     warn_unsupported_rules(users.values());
-    if !users.contains_key(DEFAULT_USER) {
-        users.insert(DEFAULT_USER.to_owned(), User::default_user(password));
-    } else if password.is_some() {
-        let file = file.display();
-        tracing::warn!(%file, "the ACL file defines the default user: `password` is ignored");
-    }
     Ok(users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect())
+}
+
+/// Adds the default user, unless the ACL file has defined it.
+fn with_default(mut users: Table, password: Option<PasswordDigest>) -> Table {
+    if !users.contains_key(DEFAULT_USER) {
+        users.insert(DEFAULT_USER.to_owned(), Arc::new(User::default_user(password)));
+    } else if password.is_some() {
+        tracing::warn!("the ACL file defines the default user: `password` is ignored");
+    }
+    users
 }
 
 #[cfg(test)]

@@ -1,0 +1,246 @@
+//! Reconciles the [catalog](gridkv_cluster::catalog) with the other members, and persists its users.
+//!
+//! A node calls each reachable member that has not confirmed its current digest. A restarted node
+//! has no confirmations, so it calls all of them. Nothing is sent while nothing changes.
+//!
+//! # Invariants
+//!
+//! - A node reports an exchange as successful only when its users are durable.
+//! - A damaged file prevents the start, because a deleted user could otherwise log in again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures_lite::FutureExt as _;
+use gridkv_cluster::NodeId;
+use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
+use gridkv_cluster::wire::call::{Call, CallReply};
+
+use super::calls::call;
+use super::host::PeerHost;
+use super::state_writer::write_durably;
+use crate::api::handle::Handle;
+use crate::error::OpenError;
+use crate::runtime::executor::{Priority, sleep};
+use crate::runtime::node::{CONTROL_CORE, Node};
+
+const USERS_FILE: &str = "users";
+/// Minimum interval between exchanges with one member in the background.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// How long a change waits for reachable members that it does not need.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a starting member waits for a majority before it relies on its own copy.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of calls in one exchange. A full catalog takes about 70.
+const STEP_COUNT_MAX: usize = 256;
+
+/// Puts new entries into effect. Runs while the catalog is locked.
+type Installer = Box<dyn Fn(&Catalog, &[Entry]) + Send + Sync>;
+
+#[derive(Default)]
+struct Peer {
+    /// The latest local digest whose entries the member is known to have.
+    confirmed: Option<u64>,
+    retry_at: Option<Instant>,
+}
+
+#[derive(Default)]
+struct State {
+    catalog: Catalog,
+    peers: BTreeMap<NodeId, Peer>,
+    member_since: Option<Instant>,
+    /// The number of changes of users, and how many of them are durable.
+    change_count: u64,
+    durable_count: u64,
+}
+
+/// The catalog of a cluster node, shared by its cores.
+pub(crate) struct SharedCatalog {
+    state: Mutex<State>,
+    /// Locked while it is written.
+    file: Mutex<PathBuf>,
+    install: Installer,
+}
+
+impl SharedCatalog {
+    /// Loads and installs the users that are stored in a data directory.
+    pub(crate) fn open(directory: &Path, install: Installer) -> Result<Self, OpenError> {
+        let file = directory.join(USERS_FILE);
+        let damaged = || io::Error::other("the file is damaged; copy it from another member");
+        let users = match std::fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),
+        };
+        let users =
+            users.map_err(|source| OpenError::Data { path: file.display().to_string(), source })?;
+        let mut state = State::default();
+        let users = state.catalog.merge(users);
+        install(&state.catalog, &users);
+        Ok(Self { state: Mutex::new(state), file: Mutex::new(file), install })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Merges and installs the entries that `draft` returns, atomically.
+    pub(crate) fn update(&self, draft: impl FnOnce(&mut Catalog) -> Vec<Entry>) {
+        let State { catalog, change_count, .. } = &mut *self.lock();
+        let entries = draft(catalog);
+        let entries = catalog.merge(entries);
+        *change_count += u64::from(entries.iter().any(|it| it.kind == Kind::User));
+        (self.install)(catalog, &entries);
+    }
+
+    fn is_durable(&self) -> bool {
+        let state = self.lock();
+        state.durable_count == state.change_count
+    }
+
+    fn is_confirmed_by(&self, node: NodeId) -> bool {
+        let state = self.lock();
+        state.peers.get(&node).is_some_and(|it| it.confirmed == Some(state.catalog.digest()))
+    }
+
+    fn write_users(&self) -> io::Result<()> {
+        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_durable() {
+            let state = self.lock();
+            let (bytes, count) = (state.catalog.encode_users(), state.change_count);
+            drop(state);
+            write_durably(&file, &bytes)?;
+            self.lock().durable_count = count;
+        }
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Panics outside a cluster.
+    pub(crate) fn catalog(&self) -> &SharedCatalog {
+        self.extension().expect("a cluster node has a catalog")
+    }
+}
+
+/// Makes the users durable. A thread does that, because a sync takes milliseconds.
+pub(crate) async fn persist(handle: &Handle) -> io::Result<()> {
+    if handle.node().catalog().is_durable() {
+        return Ok(());
+    }
+    let (node, (sender, receiver)) = (Arc::clone(handle.node()), oneshot::async_channel());
+    let write = move || drop(sender.send(node.catalog().write_users()));
+    std::thread::Builder::new().name("gridkv-users".to_owned()).spawn(write)?;
+    let result = receiver.await.map_err(|_| io::ErrorKind::Interrupted)?;
+    result.inspect_err(|error| tracing::error!(%error, "cannot persist the users"))
+}
+
+/// Merges a peer's message, and returns the next one for it.
+pub(super) async fn on_delta(handle: &Handle, mut received: Delta) -> io::Result<Box<Delta>> {
+    let shared = handle.node().catalog();
+    shared.update(|_| std::mem::take(&mut received.entries));
+    let delta = shared.lock().catalog.delta(Some(&received));
+    persist(handle).await.map(|()| Box::new(delta))
+}
+
+/// Returns true once both nodes have the entries that either had at the start.
+async fn exchange(handle: &Handle, node: NodeId) -> bool {
+    let shared = handle.node().catalog();
+    let mut request = Box::new(shared.lock().catalog.delta(None));
+    for _ in 0..STEP_COUNT_MAX {
+        let Delta { digest, is_complete, .. } = *request;
+        let Ok(CallReply::Catalog(reply)) = call(handle, node, Call::Catalog(request)).await else {
+            break;
+        };
+        let is_done = reply.digest == digest || (is_complete && reply.is_complete);
+        let Ok(next) = on_delta(handle, *reply).await else { break };
+        if is_done {
+            shared.lock().peers.entry(node).or_default().confirmed = Some(digest);
+            return true;
+        }
+        request = next;
+    }
+    false
+}
+
+/// What [`reconcile`] waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// This node has the entries of a majority.
+    Read,
+    /// The reachable members have this node's entries, unless they are slow.
+    Publish,
+    /// The same, and so has a majority.
+    Commit,
+}
+
+/// Exchanges entries with all live members concurrently. Returns true if a majority took part.
+pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
+    let survey = |host: &mut PeerHost| {
+        let replication = host.replication()?;
+        let state = replication.state().filter(|it| it.local.is_some())?;
+        Some((state.clone(), replication.readable_nodes()))
+    };
+    let Ok(Some((state, reachable))) = handle.on_core(CONTROL_CORE, survey).await else {
+        return false;
+    };
+    let run = async |node| {
+        (goal != Goal::Read && handle.node().catalog().is_confirmed_by(node))
+            || exchange(handle, node).await
+    };
+    let peers = state.alive.iter().filter(|node| Some(**node) != state.local);
+    let mut pending: Vec<_> = peers.map(|node| (node, Box::pin(run(*node)))).collect();
+    let (mut timeout, mut is_late, mut count) =
+        (Box::pin(sleep(STRAGGLER_TIMEOUT)), goal == Goal::Read, 1);
+    std::future::poll_fn(|context| {
+        pending.retain_mut(|(_, it)| {
+            it.poll(context).map(|is_ok| count += usize::from(is_ok)).is_pending()
+        });
+        is_late = is_late || timeout.poll(context).is_ready();
+        let has_majority = count * 2 > state.topology.members.len();
+        let is_awaited = |node| {
+            (!has_majority && goal != Goal::Publish) || (!is_late && reachable.contains(node))
+        };
+        if pending.iter().any(|(node, _)| is_awaited(*node)) {
+            Poll::Pending
+        } else {
+            Poll::Ready(has_majority)
+        }
+    })
+    .await
+}
+
+impl PeerHost {
+    /// Starts the exchanges that are due, if this is the control core. Returns true if the node has
+    /// caught up with a majority since it started, or has stopped waiting for one.
+    pub(crate) fn advance_catalog(&self) -> bool {
+        let (core, Some(replication)) = (self.state(), self.replication()) else { return true };
+        let Some(cluster) = replication.state().filter(|it| it.local.is_some()) else {
+            return false;
+        };
+        let State { catalog, peers, member_since, .. } = &mut *core.node.catalog().lock();
+        if core.id == CONTROL_CORE {
+            peers.retain(|node, _| cluster.topology.by_node(*node).is_some());
+            for node in
+                replication.readable_nodes().into_iter().filter(|it| Some(*it) != cluster.local)
+            {
+                let peer = peers.entry(node).or_default();
+                if peer.confirmed != Some(catalog.digest()) && peer.retry_at <= Some(core.now) {
+                    peer.retry_at = Some(core.now + RETRY_INTERVAL);
+                    let handle = Handle::for_command(&core.node);
+                    core.tasks.spawn_detached(Priority::Background, async move {
+                        // An executor may poll a new task at once, while the catalog is locked.
+                        futures_lite::future::yield_now().await;
+                        exchange(&handle, node).await;
+                    });
+                }
+            }
+        }
+        let count = 1 + peers.values().filter(|it| it.confirmed.is_some()).count();
+        count * 2 > cluster.topology.members.len()
+            || core.now >= *member_since.get_or_insert(core.now) + STARTUP_TIMEOUT
+    }
+}

@@ -1,0 +1,59 @@
+//! Connects the users and the script cache of a cluster node to the
+//! [catalog](gridkv_cluster::catalog).
+
+use std::sync::Arc;
+
+use gridkv_cluster::catalog::{Catalog, Entry, Kind};
+use gridkv_core::scripts::cache::digest;
+
+use super::driver::ServerCore;
+use super::shared::ServerNode;
+use crate::peers::host::PeerHost;
+use crate::runtime::clock::wall_time;
+use crate::runtime::node::CONTROL_CORE;
+
+/// Longer scripts do not compile.
+const SOURCE_BYTES_MAX: usize = 256 << 10;
+
+/// Puts the entries that are new in `catalog` into effect.
+pub(super) fn install(server: &ServerNode, catalog: &Catalog, entries: &[Entry]) {
+    let (users, mut scripts): (Vec<_>, Vec<_>) =
+        entries.iter().partition(|it| it.kind == Kind::User);
+    if !users.is_empty() {
+        server.users.install(&users);
+    }
+    if scripts.iter().any(|it| it.kind == Kind::ScriptFlush) {
+        server.scripts.clear();
+        scripts =
+            catalog.all(Kind::EvaluatedScript).chain(catalog.all(Kind::LoadedScript)).collect();
+    }
+    for source in scripts.iter().filter_map(|it| it.value.as_deref()) {
+        server.scripts.insert(&Arc::from(source));
+    }
+}
+
+/// Returns the entry for a script, unless the catalog has it.
+pub(super) fn draft_script(catalog: &mut Catalog, kind: Kind, source: &[u8]) -> Option<Entry> {
+    let name = (source.len() <= SOURCE_BYTES_MAX).then(|| digest(source))?;
+    let is_new = [kind, Kind::LoadedScript].iter().all(|it| catalog.get(*it, &name).is_none());
+    is_new.then(|| catalog.draft(wall_time(), kind, &name, Some(source.to_vec())))
+}
+
+impl ServerCore {
+    /// Does the periodic work of a cluster node, and resumes the clients that wait for the catalog.
+    pub(super) fn tick_catalog(&mut self) {
+        let state = &self.state;
+        if state.id == CONTROL_CORE {
+            state.node.catalog().update(|catalog| {
+                let sources = state.shared.scripts.take_recent().into_iter();
+                sources.filter_map(|it| draft_script(catalog, Kind::EvaluatedScript, &it)).collect()
+            });
+        } else if !state.awaits_catalog {
+            return;
+        }
+        if PeerHost::advance_catalog(self) && std::mem::take(&mut self.state.awaits_catalog) {
+            self.state.shared.users.set_current();
+            self.server.wake_stalled(&mut self.state);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The users of a cluster node: the entries of the catalog, over those of the node's configuration.
+//!
+//! A tombstone hides a configured user. The default user cannot be deleted, so its tombstone
+//! restores the configured one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use gridkv_cluster::catalog::Entry;
+use gridkv_core::acl::{DEFAULT_USER, User};
+use gridkv_core::commands::text;
+
+use super::{Table, Users, edit, read_acl_file, with_default};
+
+/// The name of a user with all of its rules, or `None` to delete it.
+pub(crate) type Change = (String, Option<String>);
+
+#[derive(Debug, Default)]
+struct SharedUser {
+    user: Option<Arc<User>>,
+    generation: u64,
+    /// Logins from before this version of the table were checked against an outdated definition.
+    revoked_at: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Layers {
+    /// The users of the ACL file and the `password` option.
+    pub(super) configured: Table,
+    shared: BTreeMap<String, SharedUser>,
+    /// True once the node has caught up with its cluster.
+    is_current: bool,
+}
+
+impl Layers {
+    pub(super) fn new(configured: Table) -> Self {
+        Self { configured, ..Self::default() }
+    }
+}
+
+/// A user with a rule that this version does not know is disabled.
+fn parse(name: &str, rules: &[u8]) -> Arc<User> {
+    let user = edit(None, name, &text(rules).split_ascii_whitespace().collect::<Vec<_>>());
+    Arc::new(user.unwrap_or_else(|problem| {
+        tracing::error!(
+            name,
+            problem,
+            "cannot use the rules from another member; disabling the user"
+        );
+        User::new(name)
+    }))
+}
+
+impl Users {
+    pub(super) fn layers(&self) -> MutexGuard<'_, Layers> {
+        self.layers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the configured users.
+    pub(super) fn configure(&self, users: Table) {
+        let mut layers = self.layers();
+        layers.configured = users;
+        self.rebuild(&layers);
+        self.warn_of_overrides(&layers);
+    }
+
+    /// Puts entries of the catalog into effect.
+    pub(crate) fn install(&self, entries: &[&Entry]) {
+        let layers = &mut *self.layers();
+        for Entry { name, generation, value, .. } in entries {
+            let user = value.as_ref().map(|rules| parse(name, rules));
+            let shared = layers.shared.entry(name.clone()).or_default();
+            let has_missed_deletion = shared.generation != *generation && name != DEFAULT_USER;
+            let has_other_passwords =
+                self.get(name).zip(user.as_ref()).is_some_and(|(old, new)| {
+                    !new.is_nopass
+                        && (old.is_nopass || old.password_digests() != new.password_digests())
+                });
+            if has_missed_deletion || (!layers.is_current && has_other_passwords) {
+                shared.revoked_at = self.version() + 1;
+            }
+            (shared.user, shared.generation) = (user, *generation);
+        }
+        self.rebuild(layers);
+    }
+
+    fn rebuild(&self, layers: &Layers) {
+        let mut users = layers.configured.clone();
+        users.retain(|name, _| name == DEFAULT_USER || !layers.shared.contains_key(name));
+        users.extend(
+            layers.shared.iter().filter_map(|(name, it)| Some((name.clone(), it.user.clone()?))),
+        );
+        *self.users.write().unwrap_or_else(PoisonError::into_inner) = users;
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    fn warn_of_overrides(&self, layers: &Layers) {
+        let differs = |name: &&String| {
+            self.get(name).map(|it| it.describe())
+                != layers.configured.get(*name).map(|it| it.describe())
+        };
+        let is_relevant = |name: &&String| self.file.is_some() || *name == DEFAULT_USER;
+        let names: Vec<_> =
+            layers.shared.keys().filter(is_relevant).filter(differs).take(20).collect();
+        if !names.is_empty() {
+            tracing::warn!(
+                ?names,
+                "users of the cluster override this node's configuration; see ACL SAVE and ACL LOAD"
+            );
+        }
+    }
+
+    /// Records that the node has caught up. From now on, a new password disconnects no client.
+    pub(crate) fn set_current(&self) {
+        let mut layers = self.layers();
+        if !std::mem::replace(&mut layers.is_current, true) {
+            self.warn_of_overrides(&layers);
+        }
+    }
+
+    /// Returns true if a login at this version of the table is no longer valid.
+    pub(crate) fn is_revoked_since(&self, name: &str, version: u64) -> bool {
+        self.layers().shared.get(name).is_some_and(|it| it.revoked_at > version)
+    }
+
+    /// Returns true if the catalog overrides the `password` option.
+    pub(crate) fn is_default_shared(&self) -> bool {
+        self.layers().shared.get(DEFAULT_USER).is_some_and(|it| it.user.is_some())
+    }
+
+    /// Returns the effect of `ACL SETUSER`.
+    pub(crate) fn plan_set(&self, name: &str, rules: &[&str]) -> Result<Vec<Change>, String> {
+        Ok(vec![(name.to_owned(), Some(edit(self.get(name).as_ref(), name, rules)?.describe()))])
+    }
+
+    /// Reads the ACL file, and returns the changes that leave only its users.
+    pub(crate) fn plan_load(&self) -> Result<Vec<Change>, String> {
+        let loaded = read_acl_file(self.file()?)?;
+        let mut changes: BTreeMap<_, _> =
+            self.all().iter().map(|it| (it.name.clone(), None)).collect();
+        changes.extend(loaded.iter().map(|(name, user)| (name.clone(), Some(user.describe()))));
+        // The file may no longer define the default user.
+        let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        let default = with_default(loaded, *password).remove_entry(DEFAULT_USER);
+        self.layers().configured.extend(default);
+        Ok(changes.into_iter().collect())
+    }
+}

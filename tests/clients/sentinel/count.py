@@ -1,0 +1,13 @@
+"""Increments a counter through Sentinel discovery. See run.py."""
+
+import sys
+import time
+from contextlib import suppress
+
+import redis
+
+store = redis.Sentinel([("127.0.0.1", int(port)) for port in sys.argv[1:]]).master_for("mymaster")
+while True:
+    with suppress(redis.RedisError):
+        print(store.incr("python"), flush=True)
+    time.sleep(0.05)

@@ -1,0 +1,37 @@
+//! Discovery by clients of Redis Sentinel. `tests/clients/sentinel` uses real libraries.
+
+use gridkv_tests::client::{flatten, items};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::{assert_contains, wait_for};
+
+#[test]
+fn sentinel_names_a_node_with_a_quorum() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--sentinel-name jobs"));
+    cluster.wait_until_ready();
+    cluster.wait_for_masters(3);
+    let [own, second, third] = [0, 1, 2].map(|it| cluster.members[it].program().address.port());
+    let (mut client, mut subscriber) = (cluster.members[0].connect(), cluster.members[0].connect());
+    let mut ask = |request: &str| flatten(&client.cmd(&format!("SENTINEL {request}")));
+    assert_eq!(ask("get-master-addr-by-name jobs"), format!("127.0.0.1 {own}"));
+    assert_contains(&ask("MASTERS"), &["name jobs flags master", "num-other-sentinels 2"]);
+    for (request, flags) in [("SENTINELS jobs", "flags sentinel"), ("REPLICAS jobs", "flags slave")]
+    {
+        assert_contains(
+            &ask(request),
+            &[flags, &format!("port {second}"), &format!("port {third}")],
+        );
+    }
+    client.assert_error("SENTINEL MASTER other", "ERR No such master");
+    assert_eq!(flatten(&items(&client.cmd("ROLE"))[0]), "master");
+
+    subscriber.cmd("SUBSCRIBE +switch-master");
+    assert_eq!(client.cmd_text("PUBLISH +switch-master forged"), "0");
+    cluster.members[1].kill();
+    let event = format!("message +switch-master jobs 127.0.0.1 {second} 127.0.0.1 {own}");
+    assert_eq!(flatten(&subscriber.reply()), event);
+    cluster.members[2].kill();
+    wait_for("the loss of the quorum", || {
+        flatten(&client.cmd("SENTINEL MASTERS")).contains("s_down")
+    });
+    client.assert_error("SENTINEL get-master-addr-by-name jobs", "MASTERDOWN");
+}
