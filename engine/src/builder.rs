@@ -144,7 +144,8 @@ impl Builder {
     }
 
     /// Calls `listener` for each key that is removed by expiry or eviction. In a cluster it is
-    /// called on each replica. Use [`Handle::changes`] for writes and deletions.
+    /// called on each replica for an expiry, and on one for an eviction.
+    /// Use [`Handle::changes`] for writes and deletions.
     ///
     /// The listener runs on the key's core and blocks it, so send the key to a channel and do the
     /// work elsewhere. A panic in the listener is logged. With `file`, a listener makes the engine

@@ -249,6 +249,8 @@ pub enum Message<'a> {
     Declined { reason: Decline, is_in_doubt: bool },
     /// The group is running, or queued behind, a command that takes many steps. A response follows.
     Working,
+    /// Clients have read the keys with these tokens, of any slots. There is no response.
+    Accessed(List<'a, u64>),
 }
 packed!(enum Message<'a> {
     0 => Prepare(term),
@@ -269,6 +271,7 @@ packed!(enum Message<'a> {
     15 => Done { committed, count, results },
     16 => Declined { reason, is_in_doubt },
     17 => Working,
+    18 => Accessed(tokens),
 });
 
 packed!(Digest { count, sum });

@@ -108,6 +108,7 @@ fn messages() -> Vec<Message<'static>> {
         declined(Decline::TooLarge(9)),
         declined(Decline::Expired),
         Message::Working,
+        Message::Accessed(List::new(&[1; 8])),
     ]
 }
 

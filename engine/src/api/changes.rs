@@ -190,7 +190,7 @@ impl Handle {
     ///
     /// Changes to one key arrive in order. Changes in different shards are unordered. A change that
     /// a crash could undo is not reported until it is on disk, which may be shortly after the write
-    /// was acknowledged. Expiry and eviction are not reported.
+    /// was acknowledged. Expiry is not reported, and eviction only in a cluster, as a deletion.
     ///
     /// Up to `change_log` bytes of recent changes are kept in memory ([`Builder::change_log`]). The
     /// cores never wait for a slow consumer.

@@ -46,7 +46,7 @@ const SWEEP_BATCH: usize = 256;
 #[derive(Default)]
 pub(crate) struct Keyspaces {
     /// The catalog as last written by this process. It is the fallback if the catalog key was
-    /// evicted, which can happen only on a standalone node.
+    /// evicted from a standalone node.
     fallback: Arc<Mutex<Option<String>>>,
     /// Number of sweeps requested and not yet completed.
     pending_sweeps: AtomicUsize,

@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 
 use futures_lite::future::block_on;
 use gridkv_core::error::Error;
-use gridkv_storage::{Durability, Eviction};
+use gridkv_storage::Durability;
 
 use crate::api::engine::Engine;
 use crate::api::handle::Handle;
@@ -147,10 +147,6 @@ impl Engine {
 
 /// Returns the reason why a running node cannot switch to these settings, if there is one.
 fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
-    if requested.eviction != Eviction::Refuse && initial.cluster.address.is_some() {
-        let reason = "eviction requires a standalone node: replicas would restore evicted keys";
-        return Some(reason.to_owned());
-    }
     // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (initial.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,

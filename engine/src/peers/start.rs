@@ -16,9 +16,9 @@ use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::dispatch;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
+use gridkv_storage::Durability;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::disk::is_out_of_space;
-use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::control::{Control, ControlSetup};
@@ -428,14 +428,6 @@ fn validate_options(config: &Config) -> Result<(), OpenError> {
         let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` \
                        must be longer";
         return Err(invalid_option("read_leases", problem));
-    }
-    if config.eviction != Eviction::Refuse {
-        let is_cache = config.retention == Retention::Cache;
-        let (option, description) =
-            if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
-        let problem =
-            format!("{description} evicts keys that replicas would restore; use a standalone node");
-        return Err(invalid_option(option, &problem));
     }
     if options.probe_timeout * 2 > options.probe_interval {
         return Err(invalid_option("probe_timeout", "must be at most half of `probe_interval`"));

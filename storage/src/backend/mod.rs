@@ -551,6 +551,24 @@ pub trait Replicable {
     /// purged entries after a restart.
     fn purge_tombstones(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
 
+    /// Returns the bytes that count towards the memory limit, or `None` if the caller need not evict.
+    /// A store with [`Tombstones::Keep`] must not evict by itself, or an older value could return.
+    fn charged_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Proposes a key to evict, other than those that are `excluded`. Changes no record.
+    fn victim(
+        &mut self,
+        _now: WallTime,
+        _excluded: &dyn Fn(Token) -> bool,
+    ) -> Option<Mutation<'_>> {
+        None
+    }
+
+    /// Counts a read that any replica has served as an access to the key.
+    fn record_access(&mut self, _token: Token, _now: WallTime) {}
+
     /// Changes the hash key used to compute tokens. Returns false, changing nothing, if the store
     /// holds keys or tombstones. A disk-backed store accepts any hash key when it is opened.
     fn rekey(&mut self, _token_key: &TokenKey) -> bool {

@@ -11,7 +11,8 @@
 //! - A version at or below the floor does not create a record.
 //! - Every change updates the statistics, which are sums over the items in the table.
 //! - After a successful write, memory use is within the limit. The exceptions are a limit that was
-//!   lowered, a write that did not enlarge the record, a deletion, and a repair; see [`Reserve`].
+//!   lowered, a write that did not enlarge the record, a deletion, a repair (see [`Reserve`]), and
+//!   a replica whose caller evicts.
 
 mod cache;
 mod eviction;
@@ -197,14 +198,16 @@ impl MemoryStorage {
         now: WallTime,
     ) -> Result<(), Error> {
         let slot = self.reserve_memory(token, mutation, slot, now)?;
+        if let Some(lfu) = &mut self.lfu
+            && slot.is_none_or(|it| !self.is_cache && self.table.item(it).is_tombstone())
+        {
+            lfu.admit(mutation.version.timestamp, self.table.totals().key_count + 1);
+        }
         if let Some(slot) = slot {
             let slot = self.table.overwrite(slot, mutation);
             self.table.touch(slot, stamp_at(now));
         } else {
             self.table.insert(token, mutation, stamp_at(now));
-            if let Some(lfu) = &mut self.lfu {
-                lfu.admit(mutation.version.timestamp, self.table.totals().key_count);
-            }
         }
         Ok(())
     }
@@ -508,6 +511,22 @@ impl Replicable for MemoryStorage {
             self.remove_record(token, &key);
         }
         next
+    }
+
+    fn charged_bytes(&self) -> Option<u64> {
+        self.replica_limit().map(|limit| self.replica_charge(limit))
+    }
+
+    fn victim(&mut self, now: WallTime, excluded: &dyn Fn(Token) -> bool) -> Option<Mutation<'_>> {
+        let slot = (self.candidate_count() > 0).then(|| self.choose_victim(excluded, now))??;
+        Some(self.table.item(slot).mutation())
+    }
+
+    fn record_access(&mut self, token: Token, now: WallTime) {
+        self.lfu.iter_mut().for_each(|lfu| lfu.sketch.record(token));
+        if let Some(slot) = self.table.find_token(token) {
+            self.table.touch(slot, stamp_at(now));
+        }
     }
 
     fn rekey(&mut self, token_key: &TokenKey) -> bool {

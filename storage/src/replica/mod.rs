@@ -302,6 +302,11 @@ impl<S> ReplicaStore<S> {
         self.rejected_bytes = Some(needed_bytes);
     }
 
+    /// Resets [`ReplicaStore::rejected_bytes`], because eviction is freeing memory.
+    pub const fn forget_rejection(&mut self) {
+        self.rejected_bytes = None;
+    }
+
     /// Returns true if the store has neither values nor tombstones.
     pub fn is_empty(&self) -> bool {
         let stats = self.store.stats();

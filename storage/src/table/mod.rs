@@ -108,6 +108,8 @@ pub(crate) struct Totals {
     /// Excludes hidden records.
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
+    /// The part of `item_bytes` that tombstones use.
+    pub(crate) tombstone_bytes: u64,
     /// Bytes of keys and values, excluding tombstones.
     pub(crate) payload_bytes: u64,
     /// Memory used by the items, including tombstones.
@@ -129,6 +131,7 @@ impl Totals {
             expiring_hidden_count: u64::from(is_hidden && slot.has_expiry()),
             expiry_sum_ms: expires_at.map_or(0, |it| it.as_millis().into()),
             tombstone_count: u64::from(is_tombstone),
+            tombstone_bytes: if is_tombstone { heap.bytes_of(slot) as u64 } else { 0 },
             payload_bytes: if is_tombstone { 0 } else { item.payload_bytes() },
             item_bytes: heap.bytes_of(slot) as u64,
         }
@@ -142,6 +145,7 @@ impl Totals {
         self.expiring_hidden_count += other.expiring_hidden_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
         self.tombstone_count += other.tombstone_count;
+        self.tombstone_bytes += other.tombstone_bytes;
         self.payload_bytes += other.payload_bytes;
         self.item_bytes += other.item_bytes;
     }
@@ -155,6 +159,7 @@ impl Totals {
         self.expiring_hidden_count -= other.expiring_hidden_count;
         self.expiry_sum_ms -= other.expiry_sum_ms;
         self.tombstone_count -= other.tombstone_count;
+        self.tombstone_bytes -= other.tombstone_bytes;
         self.payload_bytes -= other.payload_bytes;
         self.item_bytes -= other.item_bytes;
     }

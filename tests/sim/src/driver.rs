@@ -130,6 +130,10 @@ impl Core {
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }
 
+    pub(crate) fn set_memory_limit(&mut self, bytes: u64, policy: gridkv_storage::Eviction) {
+        self.machine.shards.iter_mut().for_each(|it| it.set_memory_limit(Some(bytes), policy));
+    }
+
     pub(crate) fn replication(&self) -> &Replication {
         self.machine.replication.as_ref().expect("a simulated node is in a cluster")
     }

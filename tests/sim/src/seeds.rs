@@ -111,6 +111,12 @@ fn slot_survives_adversarial_schedules() {
 }
 
 #[test]
+fn cache_survives_adversarial_schedules() {
+    let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(100));
+    crate::schedules::assert_coverage(&report, count);
+}
+
+#[test]
 fn same_seed_produces_the_same_run() {
     if replay_seed().is_some() {
         return;

@@ -15,6 +15,7 @@ mod changes;
 mod clients;
 mod core_ports;
 mod embedded;
+mod eviction;
 mod faults;
 mod forming;
 mod full;

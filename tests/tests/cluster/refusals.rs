@@ -126,10 +126,3 @@ fn later_duplicate_identity_exits() {
     assert_eq!(cluster.members[2].connect().cmd("GET key"), bulk("value"));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(3));
 }
-
-#[test]
-fn member_rejects_an_eviction_policy() {
-    let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
-    let error = cluster.members[0].connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lfu");
-    assert_contains(&error, &["standalone node"]);
-}

@@ -24,8 +24,11 @@ struct Entry {
 #[derive(Default)]
 struct State {
     entries: BTreeMap<Id, Entry>,
-    /// The IDs that are known to be in use, by the token of their root.
-    live: BTreeMap<Token, Id>,
+    /// The IDs that are known to be in use, by the token of their root, with the bytes of their pages.
+    live: BTreeMap<Token, (Id, u64)>,
+    /// The bytes of the collections that have lost their roots but not yet all pages, and their sum.
+    orphans: BTreeMap<Id, u64>,
+    orphan_bytes: u64,
     suspects: VecDeque<Id>,
 }
 
@@ -38,12 +41,25 @@ impl State {
     }
 
     fn on_root(&mut self, token: Token, root: Option<Record<'_>>) {
-        if let Some(&id) = self.live.get(&token)
-            && root.and_then(Paging::of).is_none_or(|paging| paging.id != id)
-        {
+        let Some(live) = self.live.get_mut(&token) else { return };
+        let (id, bytes) = *live;
+        if let Some(paging) = root.and_then(Paging::of).filter(|it| it.id == id) {
+            live.1 = paging.bytes;
+        } else {
             self.live.remove(&token);
             self.suspect(id);
+            self.forget_orphan(id);
+            if !self.entries.contains_key(&id) {
+                return;
+            }
+            self.orphans.insert(id, bytes);
+            // The size in a damaged root may be arbitrary.
+            self.orphan_bytes = self.orphan_bytes.wrapping_add(bytes);
         }
+    }
+
+    fn forget_orphan(&mut self, id: Id) {
+        self.orphan_bytes = self.orphan_bytes.wrapping_sub(self.orphans.remove(&id).unwrap_or(0));
     }
 
     fn on_hidden(&mut self, key: &[u8], value: Option<&[u8]>) {
@@ -57,6 +73,9 @@ impl State {
             }
             (Some(id), None) => {
                 self.entries.entry(id).and_modify(|it| it.has_deleted_page = true);
+                if is_owner(key) {
+                    self.forget_orphan(id);
+                }
             }
             _ => {}
         }
@@ -96,12 +115,17 @@ impl Owners {
     pub(crate) fn on_cleared(&self, range: impl RangeBounds<Token>) {
         let state = &mut *self.state.borrow_mut();
         let cleared: Vec<_> = state.live.extract_if(range, |_, _| true).collect();
-        cleared.into_iter().for_each(|(_, id)| state.suspect(id));
+        cleared.into_iter().for_each(|(_, (id, _))| state.suspect(id));
     }
 
     #[inline]
     pub(crate) fn has_suspects(&self) -> bool {
         self.has_entries.get() && !self.state.borrow().suspects.is_empty()
+    }
+
+    /// Returns about how many bytes the sweep is going to free.
+    pub(crate) fn orphan_bytes(&self) -> u64 {
+        self.state.borrow().orphan_bytes
     }
 
     /// Returns an ID that may have lost its root. The caller must eventually resolve it.
@@ -120,12 +144,13 @@ impl Owners {
         entries.get_mut(&id).is_some_and(|it| std::mem::take(&mut it.has_deleted_page))
     }
 
-    /// Records that a suspect is in use by the root with this token, or that nothing is left of it.
-    pub(crate) fn resolve(&self, id: Id, root: Option<Token>) {
+    /// Records that a suspect is in use by the root with this token and size, or that it is gone.
+    pub(crate) fn resolve(&self, id: Id, root: Option<(Token, u64)>) {
         let state = &mut *self.state.borrow_mut();
-        if let Some(token) = root {
+        state.forget_orphan(id);
+        if let Some((token, bytes)) = root {
             state.entries.entry(id).and_modify(|it| it.is_suspect = false);
-            state.live.insert(token, id);
+            state.live.insert(token, (id, bytes));
         } else {
             state.entries.remove(&id);
             self.has_entries.set(!state.entries.is_empty());

@@ -1,7 +1,8 @@
 //! Single-key commands that apply to any value type: expiry, TYPE, OBJECT and MEMORY USAGE.
 
 use gridkv_cluster::hash::{Field, Fields};
-use gridkv_cluster::{ValueType, WallTime};
+use gridkv_cluster::wire::codec::Packed as _;
+use gridkv_cluster::{ValueType, Version, WallTime};
 
 use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
@@ -23,6 +24,13 @@ const EMBSTR_BYTES_MAX: usize = 44;
 pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
     let record = call.shard.peek(call.key)?;
     call.reply.simple(record.map_or("none", |it| type_name(it.value_type, it.value)));
+    Ok(())
+}
+
+/// `GRIDKV EVICT key version`, which a replica sends to the leader of the slot.
+pub(super) fn evict(call: &mut KeyCall<'_, '_>) -> Result {
+    let version = Version::unpack(&mut { call.args[3] }).ok_or(Failure::Syntax)?;
+    call.reply.integer(call.shard.evict(call.key, version)?.into());
     Ok(())
 }
 

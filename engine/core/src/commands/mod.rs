@@ -304,7 +304,7 @@ impl Command {
     /// by the part's own arguments.
     pub(crate) fn forwarded_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         let part_args = if matches!(self.run, Run::PerKey(_)) { &args[1..] } else { args };
-        args[..1].iter().chain(part_args).copied().collect()
+        std::iter::once(self.name.as_bytes()).chain(part_args.iter().copied()).collect()
     }
 
     /// Returns the position of the key in the arguments of a single-key part.

@@ -13,6 +13,7 @@
 //! - `reads`: starts plain reads, speculatively if possible
 //! - `client_order`: keeps a client's requests in order across those paths
 //! - `slots`: slot leaders, their acceptors, and forwarding to them
+//! - `eviction`: deletes keys while a replica is above its memory limit
 //! - `flush`: applies a cluster-wide flush to the local shards
 //! - `incoming`, `outgoing`: decode and encode the messages of peers
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
@@ -34,6 +35,7 @@
 
 mod client_order;
 mod commands;
+mod eviction;
 mod flush;
 mod incoming;
 mod outgoing;
@@ -133,6 +135,7 @@ pub struct Replication {
     /// Peers without an established link, including the failing ones.
     unconnected: BTreeSet<NodeId>,
     flush: FlushProgress,
+    evictor: eviction::Evictor,
     slot_cleanup: SlotCleanup,
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
@@ -205,6 +208,7 @@ impl Replication {
             failing: BTreeSet::new(),
             unconnected: BTreeSet::new(),
             flush: FlushProgress::default(),
+            evictor: eviction::Evictor::default(),
             slot_cleanup: SlotCleanup::default(),
             tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
@@ -289,6 +293,7 @@ impl Replication {
             self.slots.next_deadline(),
             self.watermarks.next_deadline(),
             self.flush.next_deadline(),
+            self.evictor.next_deadline(),
             self.slot_cleanup.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -363,6 +368,7 @@ impl Replication {
         self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
         self.advance_tombstone_gc(shards);
+        self.advance_eviction(now, shards);
         self.advance_watermarks(now, shards);
         self.drain(now, shards);
         has_started || has_expired

@@ -33,6 +33,7 @@ impl Replication {
         level: Level,
     ) {
         let token = request.token();
+        shards.by_token(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
         if let OpKind::Verify { pending, record: archive, .. } = &mut kind
             && let record =

@@ -72,6 +72,8 @@ pub struct ChangedKeys {
     pub(crate) writes: RefCell<Option<Vec<Write>>>,
     /// Encoded keyspace events of applied writes and removals.
     pub(crate) events: RefCell<Vec<u8>>,
+    /// The same for events that no other node of the cluster generates.
+    pub(crate) cluster_events: RefCell<Vec<u8>>,
     /// The changed keys for which clients wait, with their new types. `None` stands for all keys.
     pub(super) awaited: RefCell<BTreeMap<Option<Vec<u8>>, &'static str>>,
 }
@@ -206,6 +208,7 @@ impl ChangedKeys {
         !self.pending.borrow().is_empty()
             || !self.awaited.borrow().is_empty()
             || !self.events.borrow().is_empty()
+            || !self.cluster_events.borrow().is_empty()
             || self.timers.borrow().is_due(now)
     }
 

@@ -407,11 +407,13 @@ impl Router {
         }
     }
 
-    /// Sends the keyspace events that were not attached to a reply. In a cluster those are removals,
-    /// which each replica reports to the subscribers of its own node.
+    /// Sends the keyspace events that were not attached to a reply. In a cluster, each replica
+    /// reports an expiry to its own node, and the one that has evicted a key reports that to all.
     fn send_events(&mut self) {
         let entries = self.changed_keys.events.take();
         self.on_peer_messages(&entries);
+        let entries = self.changed_keys.cluster_events.take();
+        self.publish_all(&mut Publisher::default(), &entries);
     }
 
     /// Passes the messages of a peer to this node's subscribers.

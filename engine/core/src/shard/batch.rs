@@ -227,6 +227,7 @@ impl Shard {
             (version, record)
         };
         if std::mem::take(&mut batch.is_read_counted) {
+            self.evictions.on_read(key.token);
             batch.hit_count += u64::from(record.is_some());
             batch.miss_count += u64::from(record.is_none());
         }

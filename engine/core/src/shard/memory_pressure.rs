@@ -15,7 +15,8 @@ impl Shard {
             None if eviction == Eviction::Refuse => 0,
             None => return false,
         };
-        self.resident_bytes() + needed_bytes > max_bytes
+        self.replica.store().charged_bytes().unwrap_or_else(|| self.resident_bytes()) + needed_bytes
+            > max_bytes
     }
 
     /// Returns true if the disk is full or three quarters of the memory limit are in use.

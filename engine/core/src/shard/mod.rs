@@ -20,6 +20,7 @@ pub(crate) mod collections;
 mod databases;
 mod dependencies;
 pub(crate) mod dry_run;
+pub(crate) mod eviction;
 mod hashes;
 mod memory_pressure;
 mod once;
@@ -243,6 +244,7 @@ pub struct Shard {
     value_bytes_max: usize,
     /// The store's memory limit in bytes and its eviction policy, if it has a limit.
     memory_limit: Option<(u64, Eviction)>,
+    pub(crate) evictions: eviction::Evictions,
     /// The length of the longest value ever written to any shard of the node, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
@@ -378,6 +380,7 @@ impl Shard {
             now: WallTime::EPOCH,
             value_bytes_max,
             memory_limit: None,
+            evictions: eviction::Evictions::default(),
             longest_value,
             budget,
             scratch: Vec::new(),
@@ -648,6 +651,7 @@ impl Shard {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let mut stats = self.replica.store().stats();
+        stats.evicted_count += self.evictions.count;
         self.sharing.iter().for_each(|it| it.add_stats(&mut stats));
         stats
     }

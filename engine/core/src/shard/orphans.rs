@@ -60,7 +60,7 @@ impl Shard {
         let root = match self.peek_store(&key)?.and_then(Paging::of).filter(|it| it.id == id) {
             // The owner record is damaged.
             _ if token.slot() != Token(id.token).slot() => None,
-            Some(paging) if paging.created_at > self.flushed_at => Some(token),
+            Some(paging) if paging.created_at > self.flushed_at => Some((token, paging.bytes)),
             None if self.peek_store(&id.owner_key())?.is_none() => None,
             _ => return Ok(false),
         };

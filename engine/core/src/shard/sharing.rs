@@ -86,6 +86,7 @@ impl Shard {
             sharing.miss_count += u64::from(bytes.is_none());
             if let Some(key) = bytes.as_ref().map(|bytes| Key::new(&self.token_key, bytes)) {
                 self.replica.store_mut().get(key.token, key.bytes, self.now);
+                self.evictions.on_read(key.token);
                 visit(key);
             }
         }

@@ -396,12 +396,14 @@ impl Shard {
     pub fn reset_stats(&mut self) {
         self.sharing.iter_mut().for_each(|it| it.reset_stats());
         self.replica.store_mut().reset_stats();
+        self.evictions.count = 0;
     }
 
     pub fn set_memory_limit(&mut self, node_bytes_max: Option<u64>, eviction: Eviction) {
         let shard_bytes_max = node_bytes_max.map(|bytes| bytes / u64::from(self.shard_count));
         self.memory_limit = shard_bytes_max.map(|bytes| (bytes, eviction));
         self.replica.store_mut().set_memory_limit(shard_bytes_max, eviction);
+        self.evictions.configure(self.replica.store().charged_bytes().map(|_| eviction));
     }
 }
 

@@ -20,6 +20,8 @@
 //! Only the root of a collection is evicted, and the caller then deletes its pages. Eviction pauses
 //! while that makes progress, or one write could evict every collection for the size of its root.
 
+mod replica;
+
 use std::collections::VecDeque;
 
 use gridkv_cluster::token::hidden::{has_pages, is_hidden};
@@ -182,6 +184,9 @@ impl MemoryStorage {
     /// Checks that a tombstone for an unknown key fits into the reserve. Unlike other deletions, it
     /// frees nothing.
     pub(super) fn check_new_tombstone(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
+        if let Some(limit) = self.replica_limit() {
+            return self.check_headroom(Table::item_bytes(mutation), limit, || true);
+        }
         let (used_bytes, needed_bytes) = (self.memory_bytes(), Table::item_bytes(mutation));
         match self.memory_bytes_max {
             Some(max_bytes) if used_bytes + needed_bytes > Reserve::limit(max_bytes) => {
@@ -212,6 +217,10 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
+        if let Some(limit) = self.replica_limit() {
+            let can_evict = || self.can_free(needed_bytes, protected);
+            return self.check_headroom(needed_bytes, limit, can_evict).map(|()| false);
+        }
         let count_max = EVICTIONS_PER_CALL
             .max(protected.len())
             .div_ceil(1 + self.extra_bucket_count() / SAMPLE_BUCKETS_MAX);
@@ -240,17 +249,22 @@ impl MemoryStorage {
         }
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
         let bytes_min = needed_bytes + sketch_bytes + protected_bytes;
+        let count = self.candidate_count();
+        self.eviction != Eviction::Refuse
+            && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
+            && (count > protected_count || !self.teardowns.is_empty() || self.waiters.pause > 0)
+    }
+
+    /// Returns the number of records that the policy may evict.
+    pub(super) fn candidate_count(&self) -> u64 {
         let totals = self.table.totals();
-        let count = if is_volatile(self.eviction) {
+        if is_volatile(self.eviction) {
             totals.volatile_key_count
         } else if self.is_cache {
             totals.key_count + totals.tombstone_count
         } else {
             totals.key_count - totals.hidden_count
-        };
-        self.eviction != Eviction::Refuse
-            && self.memory_bytes_max.is_none_or(|max_bytes| bytes_min < max_bytes)
-            && (count > protected_count || !self.teardowns.is_empty() || self.waiters.pause > 0)
+        }
     }
 
     /// Converts an out-of-memory error into a ticket if later event loop iterations can free enough
@@ -263,7 +277,7 @@ impl MemoryStorage {
         now: WallTime,
     ) -> Error {
         let Error::OutOfMemory { needed_bytes, .. } = error else { return error };
-        if !self.can_free(needed_bytes, protected) {
+        if self.replica_limit().is_some() || !self.can_free(needed_bytes, protected) {
             return error;
         }
         self.waiters.last_ticket += 1;
@@ -302,20 +316,16 @@ impl MemoryStorage {
         if self.waiters.pause > 0 {
             return false;
         }
-        let Some(slot) = self.sample_victim(protected, now) else { return false };
-        if let Some(lfu) = &mut self.lfu {
-            let absent_count = if self.is_cache { self.table.totals().tombstone_count } else { 0 };
-            lfu.sketch.set_key_count(self.table.totals().key_count + absent_count);
-        }
+        let is_protected = |token| protected.binary_search(&token).is_ok();
+        let Some(slot) = self.choose_victim(is_protected, now) else { return false };
         let item = self.table.item(slot);
         if !self.is_cache && has_pages(item.value_type(), item.value().unwrap_or_default()) {
             self.waiters.pause = PAUSE_TICKS;
         }
         let cause =
             if is_expired(item, now) { RemovalCause::Expired } else { RemovalCause::Evicted };
-        if self.tombstones == Tombstones::Drop {
-            self.floor = self.floor.max(item.version());
-        }
+        assert_eq!(self.tombstones, Tombstones::Drop, "a replica removes no record by itself");
+        self.floor = self.floor.max(item.version());
         self.record_removal(slot, cause);
         self.table.remove(slot);
         true
@@ -347,15 +357,15 @@ impl MemoryStorage {
     }
 
     /// Returns the token of an item if it may be evicted.
-    fn evictable_token(&self, item: Item<'_>, protected: &[Token]) -> Option<Token> {
+    fn evictable_token(&self, item: Item<'_>, excluded: impl Fn(Token) -> bool) -> Option<Token> {
         let token = self.is_candidate(item).then(|| self.table.token_of(item))?;
-        protected.binary_search(&token).is_err().then_some(token)
+        (!excluded(token)).then_some(token)
     }
 
-    /// Returns the number of further buckets that a sample needs because pages dilute it.
+    /// Returns the number of further buckets that a sample needs because pages or tombstones dilute it.
     fn extra_bucket_count(&self) -> usize {
         let totals = self.table.totals();
-        if self.is_cache || totals.hidden_count == 0 {
+        if self.is_cache || (totals.hidden_count == 0 && self.tombstones == Tombstones::Drop) {
             return 0;
         }
         let key_count = (totals.key_count - totals.hidden_count).max(1);
@@ -364,13 +374,21 @@ impl MemoryStorage {
     }
 
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
-    fn sample_victim(&mut self, protected: &[Token], now: WallTime) -> Option<SlotRef> {
+    pub(super) fn choose_victim(
+        &mut self,
+        excluded: impl Fn(Token) -> bool,
+        now: WallTime,
+    ) -> Option<SlotRef> {
+        if let Some(lfu) = &mut self.lfu {
+            let absent_count = if self.is_cache { self.table.totals().tombstone_count } else { 0 };
+            lfu.sketch.set_key_count(self.table.totals().key_count + absent_count);
+        }
         let mut lowest: Option<(Rank, SlotRef)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX + self.extra_bucket_count() {
             for slot in self.table.sample_bucket(&mut self.rng) {
                 let item = self.table.item(slot);
-                let Some(token) = self.evictable_token(item, protected) else { continue };
+                let Some(token) = self.evictable_token(item, &excluded) else { continue };
                 if is_expired(item, now) {
                     return Some(slot);
                 }
@@ -386,7 +404,7 @@ impl MemoryStorage {
         }
         lowest.map(|(_, slot)| slot).or_else(|| {
             let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
-            let is_evictable = |item: Item<'_>| self.evictable_token(item, protected).is_some();
+            let is_evictable = |item: Item<'_>| self.evictable_token(item, &excluded).is_some();
             self.table.find_first(segment, bucket, SEARCH_SLOTS, is_evictable)
         })
     }

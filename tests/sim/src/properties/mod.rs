@@ -5,6 +5,7 @@ pub mod acknowledged_writes_survive;
 pub mod backups_contain_acknowledged_writes;
 pub mod deleted_values_stay_deleted;
 pub mod each_epoch_has_one_topology;
+pub mod evicted_values_stay_evicted;
 pub mod flush_preserves_later_writes;
 pub mod flush_removes_earlier_writes;
 pub mod increments_add_up;

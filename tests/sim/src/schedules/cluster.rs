@@ -19,6 +19,7 @@ use gridkv_storage::disk::{Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
+use super::cache;
 use super::workload::Workload;
 use crate::driver::{Call, Core, Effect};
 use crate::effect::Completion;
@@ -90,7 +91,11 @@ impl Cluster {
         let mut rng = stream(seed, "cluster");
         let count = if rng.u8(..4) == 0 { 5 } else { 3 };
         let options = Options {
-            backend: if rng.u8(..3) == 0 { Backend::File } else { Backend::Memory },
+            backend: if rng.u8(..3) == 0 && !cache::SEEDS.contains(&seed) {
+                Backend::File
+            } else {
+                Backend::Memory
+            },
             durability: Durability::Commit,
             drift_max: DRIFT_MAX,
             section_slots: 16_384,
@@ -297,6 +302,9 @@ impl Cluster {
             &self.options,
             seed,
         ));
+        if let Some((core, cache)) = host.core.as_mut().zip(self.workload.cache.as_ref()) {
+            core.set_memory_limit(cache::limit(node), cache.policy);
+        }
         self.send_state(node);
         for peer in (0..self.nodes.len()).filter(|peer| *peer != node) {
             self.drive(peer, |core, now, _| core.on_peer_lost(now, node_id(node)));
@@ -327,6 +335,35 @@ impl Cluster {
 
     pub(super) fn start_operation(&mut self, node: usize) {
         self.drive(node, |core, now, workload| workload.start(now.at, node, core));
+    }
+
+    pub(super) fn use_cache(&mut self, node: usize) {
+        self.drive(node, |core, now, workload| {
+            workload.cache.iter_mut().for_each(|it| it.start(now, core))
+        });
+    }
+
+    /// Checks that all members get within their limits and lose their tombstones. That takes several
+    /// rounds of anti-entropy, which therefore cannot be restoring evicted keys.
+    pub(super) fn settle_cache(&mut self, timeout: Duration) {
+        let end = self.now + timeout;
+        loop {
+            self.run_until(self.now + Duration::from_secs(1), |_| false);
+            let mut unsettled = Vec::new();
+            for member in self.topology().members.clone() {
+                let node = usize::from(member.node().0) - 1;
+                for (_, store) in self.nodes[node].core.iter_mut().flat_map(Core::stores_mut) {
+                    let (stats, is_over) =
+                        (store.stats(), store.charged_bytes() > Some(cache::limit(node)));
+                    unsettled
+                        .extend((is_over || stats.tombstone_count > 0).then_some((node, stats)));
+                }
+            }
+            if unsettled.is_empty() {
+                return;
+            }
+            assert!(self.now < end, "a cache does not settle: {unsettled:?}");
+        }
     }
 
     pub(super) fn use_queue(&mut self, node: usize) {

@@ -3,7 +3,10 @@
 //! A run of a whole cluster spends most of its time on membership, and rarely interrupts an election
 //! at the worst moment. Here the cores run alone. The schedule decides the topology, and delays or
 //! drops single messages, so a short run has dozens of overlapping terms.
+//!
+//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict.
 
+pub(crate) mod cache;
 mod cluster;
 mod queue;
 mod workload;
@@ -15,6 +18,7 @@ use fastrand::Rng;
 use gridkv_cluster::probe;
 
 use self::cluster::Cluster;
+use crate::properties::evicted_values_stay_evicted;
 use crate::report::Report;
 use crate::stream::stream;
 use crate::{Failure, RunSummary, eprint_line, panic_message};
@@ -64,11 +68,17 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     let mut cluster = Cluster::new(seed);
     let mut actions = ACTIONS.to_vec();
     let has_collection = seed % COLLECTION_PERIOD == COLLECTION_PERIOD - 1;
-    if has_collection {
+    let has_cache = cluster.workload.cache.is_some();
+    if has_cache {
+        actions[0] = (Cluster::use_cache, 250);
+        if has_collection {
+            actions.push((Cluster::use_collection, 100));
+        }
+    } else if has_collection {
         actions[0].0 = Cluster::use_collection;
         actions.push((Cluster::flush, 5));
     }
-    let has_queue = seed % QUEUE_PERIOD == QUEUE_PERIOD - 2;
+    let has_queue = !has_cache && seed % QUEUE_PERIOD == QUEUE_PERIOD - 2;
     if has_queue {
         actions[0].0 = Cluster::use_queue;
     }
@@ -96,6 +106,10 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         cluster.drain_queue();
         cluster.workload.queue.check(&mut report);
     }
+    if let Some(cache) = &cluster.workload.cache {
+        report.add("checked: evicted keys", evicted_values_stay_evicted::check(&cache.history));
+        cluster.settle_cache(3 * RECOVERY_TIMEOUT);
+    }
     cluster.workload.check(&mut report);
     for (name, count) in probe::take() {
         report.add(&format!("probe: {name}"), count);
@@ -109,6 +123,12 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
 ///
 /// Panics with the name of the first event that was too rare.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
+    if report.sum("checked: appends") == 0 {
+        return assert!(
+            report.sum("checked: evicted keys") >= seed_count,
+            "too few evictions:\n{report}"
+        );
+    }
     for name in [
         "checked: appends",
         "checked: audits",

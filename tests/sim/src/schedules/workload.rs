@@ -9,6 +9,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Outcome;
 
+use super::cache::{self, Cache};
 use super::queue::{self, Queue};
 use crate::driver::{Call, CallResult, Core};
 use crate::effect::Completion;
@@ -64,6 +65,7 @@ pub(super) struct Workload {
     operations: Vec<Operation>,
     pub(super) bank: Bank,
     pub(super) queue: Queue,
+    pub(super) cache: Option<Cache>,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }
@@ -78,6 +80,7 @@ impl Workload {
             operations: Vec::new(),
             bank: Bank::new(seed),
             queue: Queue::new(seed),
+            cache: Cache::new(seed),
             final_reads: None,
             ignores_results: false,
         }
@@ -164,6 +167,9 @@ impl Workload {
     pub(super) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
         if self.ignores_results {
             return;
+        }
+        if let Some(cache) = self.cache.as_mut().filter(|_| cache::TAGS.contains(&tag)) {
+            return cache.complete(now, tag, completion);
         }
         if tag >= FIRST_TAG {
             return self.bank.complete(now, tag, completion);

@@ -167,6 +167,8 @@ pub(super) const ROWS: &[Command] = &[
         "Runs reads of one slot atomically. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, READS),
     command("gridkv|consistency", -2, CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for."),
+    command("gridkv|evict", 4, INTERNAL, "server", "1.0.0", Run::Key(keys::evict),
+        "Deletes a key unless it is newer than a version. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
     command("gridkv|hotkeys", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the most frequently accessed keys."),
     command("gridkv|once", -5, SECRET_WRITE, "server", "1.0.0", Run::Once,

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::state::SlotRequest;
 use crate::commands::events::attach_deletion;
-use crate::commands::table::resolve;
+use crate::commands::table::lookup;
 use crate::dispatch::request::ReplicatedRequest;
 use crate::equivalent;
 use crate::error::{Error, Result};
@@ -44,7 +44,7 @@ impl SlotRequest {
             ReplicatedRequest::Job(job) => {
                 let args = job.command().unwrap_or_default();
                 let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
-                if let Some(command) = args.first().and_then(|name| resolve(name, || None)) {
+                if let Some(command) = lookup(&args) {
                     Command::pack_client(
                         equivalent::PROTOCOL == Protocol::Resp3,
                         true,

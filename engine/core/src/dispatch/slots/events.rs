@@ -7,7 +7,7 @@ use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::{Decline, Head, HeadState, Message};
 use gridkv_cluster::quorum::{OpError, OpId, admit_anti_entropy};
-use gridkv_cluster::wire::codec::{Packed, pack_all};
+use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::wire::comparison::{ComparisonRequest, ReplyWriter, first_token};
 use gridkv_cluster::wire::message::{
     DecodeError, Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, carrier,
@@ -416,6 +416,14 @@ impl Replication {
         id: u64,
         message: &Message<'_>,
     ) {
+        if let Message::Accessed(tokens) = message {
+            for token in tokens.iter().map(Token) {
+                if shards.owns(token) {
+                    shards.by_token(token).store_mut().record_access(token, now.wall);
+                }
+            }
+            return;
+        }
         if self.coordinator.view().is_some() && shards.owns(slot.first()) {
             self.with_slot(now, shards, slot, |driver| driver.receive(sender, id, message));
             return;
@@ -433,6 +441,26 @@ impl Replication {
             _ => return,
         };
         self.slots.outbox.push(sender.reply_to, slot, id, &rejection);
+    }
+
+    /// Reports reads to all responsive replicas of their keys, for their eviction policies.
+    pub(in crate::dispatch) fn report_reads(&mut self, tokens: &[Token]) {
+        let Some(view) = self.coordinator.view() else { return };
+        let mut reports = Vec::<(Address, Slot, Vec<u8>)>::new();
+        for token in tokens {
+            for node in view.placement.replicas(*token).iter().filter(|it| view.is_responsive(**it))
+            {
+                let to = Address::of_replica(view, *node, token.slot());
+                let index = reports.iter().position(|it| it.0 == to).unwrap_or_else(|| {
+                    reports.push((to, token.slot(), Vec::new()));
+                    reports.len() - 1
+                });
+                token.0.pack(&mut reports[index].2);
+            }
+        }
+        for (to, slot, bytes) in reports {
+            self.slots.outbox.push(to, slot, 0, &Message::Accessed(List::new(&bytes)));
+        }
     }
 
     /// Handles the loss of messages to or from `node`.

@@ -1,0 +1,95 @@
+//! A shard's part in eviction from a cluster. See `dispatch/eviction.rs`.
+
+use gridkv_cluster::{Mutation, Token, Version};
+use gridkv_storage::{Eviction, Record, RemovalCause};
+
+use super::{Key, Shard};
+use crate::collections::root::Paging;
+use crate::error::Result;
+use crate::pubsub::events::Event;
+
+/// Approximate memory of a record, excluding its key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 32;
+
+#[derive(Default)]
+pub(crate) struct Evictions {
+    /// True for a replica with a memory limit and an eviction policy.
+    pub(crate) is_enabled: bool,
+    ranks_by_use: bool,
+    /// The reads that have not been reported to the replicas of their keys.
+    pub(crate) reads: Vec<Token>,
+    /// The number of keys that this shard has had evicted since the last reset.
+    pub(super) count: u64,
+}
+
+impl Evictions {
+    pub(super) fn configure(&mut self, policy: Option<Eviction>) {
+        use Eviction::{Lfu, Lru, VolatileLfu, VolatileLru};
+        self.is_enabled = policy.is_some();
+        self.ranks_by_use = matches!(policy, Some(Lfu | Lru | VolatileLfu | VolatileLru));
+    }
+
+    #[inline]
+    pub(crate) fn on_read(&mut self, token: Token) {
+        if self.ranks_by_use {
+            self.reads.push(token);
+        }
+    }
+}
+
+/// A record that the store has proposed for eviction.
+pub(crate) struct Victim {
+    pub(crate) key: Vec<u8>,
+    pub(crate) token: Token,
+    pub(crate) version: Version,
+    /// The estimated memory of the record and its pages.
+    pub(crate) bytes: u64,
+}
+
+impl Shard {
+    /// Returns the bytes by which the shard exceeds its limit, apart from pages that are being deleted.
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        let charge = self.replica.store().charged_bytes().zip(self.memory_limit);
+        let excess = charge.map_or(0, |(bytes, (limit, _))| bytes.saturating_sub(limit));
+        excess.saturating_sub(self.owners.orphan_bytes())
+    }
+
+    pub(crate) fn choose_victim(&mut self, excluded: &dyn Fn(Token) -> bool) -> Option<Victim> {
+        let mutation @ Mutation { key, version, .. } =
+            self.replica.store_mut().victim(self.now, excluded)?;
+        let record = Record::from_mutation(&mutation)?;
+        let page_bytes = Paging::of(record).map_or(0, |it| it.bytes.min(u32::MAX.into()));
+        let bytes = (key.len() + record.value.len()) as u64 + RECORD_OVERHEAD_BYTES + page_bytes;
+        Some(Victim { key: key.to_vec(), token: self.token_key.token(key), version, bytes })
+    }
+
+    /// Deletes a key as the leader, unless it was written after `version` and may thus no longer be
+    /// eligible. Returns true if that removed a value.
+    pub(crate) fn evict(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
+        key.check_writable()?;
+        let current = self.version_of(key)?;
+        if current > Some(version) {
+            return Ok(false);
+        }
+        // Even if the leader has no value, the replica that chose the key has one.
+        self.apply(key.token, Mutation::new(key.bytes, None, Version::ZERO))?;
+        Ok(current.is_some())
+    }
+
+    /// Counts and reports an eviction that this shard has requested.
+    pub(crate) fn on_evicted(&mut self, key: &[u8]) {
+        self.evictions.count += 1;
+        self.replica.forget_rejection();
+        if self.changed_keys.directory().wants_events() {
+            Event { class: b'e', name: b"evicted", key }
+                .encode(&mut self.changed_keys.cluster_events.borrow_mut());
+        }
+        if let Some(views) = &self.views {
+            views
+                .borrow()
+                .listener
+                .iter()
+                .for_each(|listener| listener(key, RemovalCause::Evicted));
+        }
+    }
+}
