@@ -281,6 +281,28 @@ mod tests {
     }
 
     #[test]
+    fn corrupted_deltas_cause_no_panic() {
+        use crate::wire::call::Call;
+        let (mut catalog, mut rng) = (Catalog::default(), fastrand::Rng::with_seed(1));
+        put(&mut catalog, 1, Kind::User, "u", Some(b"on"));
+        let empty = Delta { inventory: Some(Vec::new()), ..Delta::default() };
+        let valid = Call::Catalog(Box::new(catalog.delta(Some(&empty)))).encode(1);
+        for _ in 0..2_000 {
+            let (mut bytes, byte) = (valid.clone(), [rng.u8(..4), u8::MAX][rng.usize(..2)]);
+            bytes
+                .iter_mut()
+                .skip(rng.usize(..valid.len()))
+                .take(rng.usize(1..=8))
+                .for_each(|it| *it = byte);
+            if let Ok((_, Call::Catalog(delta))) = Call::decode(&bytes) {
+                catalog.merge(delta.entries.clone());
+                catalog.delta(Some(&delta));
+                catalog.draft(WallTime::EPOCH, Kind::User, "u", None);
+            }
+        }
+    }
+
+    #[test]
     fn damaged_file_is_rejected() {
         let mut catalog = Catalog::default();
         put(&mut catalog, 1, Kind::User, "u", Some(b"on"));

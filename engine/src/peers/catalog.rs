@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -19,9 +19,11 @@ use futures_lite::FutureExt as _;
 use gridkv_cluster::NodeId;
 use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
 use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_storage::directory::TOPOLOGY;
 
 use super::calls::call;
 use super::host::PeerHost;
+use super::start::ClusterNode;
 use super::state_writer::write_durably;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
@@ -68,11 +70,15 @@ pub(crate) struct SharedCatalog {
 
 impl SharedCatalog {
     /// Loads and installs the users that are stored in a data directory.
-    pub(crate) fn open(directory: &Path, install: Installer) -> Result<Self, OpenError> {
-        let file = directory.join(USERS_FILE);
+    pub(crate) fn open(cluster: &ClusterNode, install: Installer) -> Result<Self, OpenError> {
+        let file = cluster.directory().join(USERS_FILE);
         let damaged = || io::Error::other("the file is damaged; copy it from another member");
         let users = match std::fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            // Without its topology, the node may join a cluster to which these users do not belong.
+            Ok(_) if matches!(cluster.directory().join(TOPOLOGY).try_exists(), Ok(false)) => {
+                std::fs::remove_file(&file).map(|()| Vec::new())
+            }
             read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),
         };
         let users =

@@ -99,7 +99,7 @@ impl Plugin for ServerPlugin {
             resources.cluster = Some(&ClusterOps);
             let install =
                 Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
-            resources.state.push(Arc::new(SharedCatalog::open(&config.data, install)?));
+            resources.state.push(Arc::new(SharedCatalog::open(&cluster, install)?));
             #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
                 let collector =

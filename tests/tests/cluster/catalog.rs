@@ -109,6 +109,11 @@ fn concurrent_changes_of_users_converge() {
         wait_for_reply(&mut cluster, "ACL LIST", &flatten(&clients[0].cmd("ACL LIST")));
         clients[0].cmd_ok("AUTH a any");
         assert_eq!(clients[0].cmd_text("ACL DELUSER a"), "1");
+        let digest = "bc70ae583496ef68242126e5f723b4224435af02";
+        let run = format!("EVALSHA {digest} 0");
+        let requests = ["SCRIPT LOAD return(7)", &run, "ACL SETUSER p on >p", "AUTH p p"];
+        let replies = clients[2].pipeline(requests.map(str::to_owned));
+        assert_eq!(replies.iter().map(flatten).collect::<Vec<_>>(), [digest, "7", "OK", "OK"]);
         clients[1].cmd_ok("MULTI");
         clients[1].assert_error("ACL DELUSER b", "ERR Command not allowed");
     });
@@ -122,6 +127,12 @@ fn joining_node_revokes_anonymous_connections() {
     assert_contains(&admin.cmd_error("CONFIG SET requirepass other"), &["ACL SETUSER"]);
     cluster.members[0].pause();
     cluster.add_joiner();
+    // This node also has the users of another cluster.
+    let mut other = Cluster::start(1, &Spec::memory());
+    other.members[0].connect().cmd_ok("ACL SETUSER foreign on nopass");
+    cluster.members[1].keygen();
+    std::fs::copy(other.members[0].data.join("users"), cluster.members[1].data.join("users"))
+        .unwrap();
     cluster.members[1].start();
     let mut early = cluster.members[1].connect();
     assert_eq!(early.cmd_text("PING"), "PONG");
@@ -129,4 +140,5 @@ fn joining_node_revokes_anonymous_connections() {
     assert_contains(&String::from_utf8_lossy(&early.read_to_end().0), &["was removed"]);
     cluster.members[1].connect().assert_error("GET k", "NOAUTH");
     assert!(accepts(&mut cluster.members[1], "secret"));
+    assert!(!accepts(&mut cluster.members[1], "foreign any"));
 }
