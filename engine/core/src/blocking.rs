@@ -166,6 +166,11 @@ impl BlockingCommand {
         }
     }
 
+    /// Like [`BlockingCommand::interrupt`], but the reply is empty.
+    pub fn cancel(&mut self) {
+        self.interruption.get_or_insert_default();
+    }
+
     /// Holds back further requests while `is_delayed` returns true for the command.
     pub fn pause_if(&mut self, is_delayed: impl FnOnce(&Command) -> bool) {
         self.is_paused = is_delayed(self.command);

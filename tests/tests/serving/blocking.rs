@@ -69,7 +69,24 @@ fn unblock_and_shutdown_end_a_wait() {
     assert_eq!([admin.cmd_text(&unblock), waiter.reply_text()], ["1", "-"]);
     wait_for_blocked(&mut admin, 1);
     node.stop();
-    assert!(error_text(&waiter.reply()).starts_with("UNBLOCKED"));
+    assert_eq!(waiter.read_to_end().0, b"");
+}
+
+/// ioredis disconnects in this way, and would report any reply to the application.
+#[test]
+fn half_closed_waiter_gets_no_reply() {
+    let node = Node::on_two_cores();
+    let [mut waiter] = block(&node, ["BZPOPMIN z 0"]);
+    waiter.shutdown_write();
+    assert_eq!(waiter.read_to_end().0, b"");
+
+    let mut client = node.connect();
+    let lines = ["RPUSH l 1", "BLPOP l 0", "BLPOP l 0", "RPUSH l 2"];
+    client.send_raw(&lines.map(encode_line).concat());
+    client.shutdown_write();
+    assert_eq!([client.reply_text(), client.reply_text()], ["1", "l 1"]);
+    assert_eq!(client.read_to_end().0, b"");
+    assert_eq!(node.connect().cmd_text("LLEN l"), "0");
 }
 
 #[test]

@@ -73,7 +73,8 @@ impl Session {
         let pause = state.client_pause.filter(|_| !is_closing);
         blocked.command.pause_if(|command| pause.is_some_and(|it| it.delays(command)));
         if is_closing {
-            blocked.command.interrupt(Some("UNBLOCKED the connection is closing"));
+            // Libraries reconnect after a closed connection, but treat an error reply as fatal.
+            blocked.command.cancel();
         } else if !self.client.user.is_unrestricted()
             && let (command, args) = blocked.command.request()
             && let Err(denial) = self.client.user.check(command, &args)
@@ -103,6 +104,10 @@ impl Session {
                     self.leave_queues(state, &blocked);
                     (self.barrier, self.client.is_blocked) = (None, false);
                     self.client.active_at = state.now;
+                    if reply.is_empty() {
+                        // The reply to a later request would be mistaken for this one.
+                        self.begin_close();
+                    }
                     let start = self.replies.buffer().len();
                     if !blocked.is_muted {
                         self.replies.buffer().extend(reply);
