@@ -196,7 +196,7 @@ KNOWN = {
     "A debug build can reach GridKV's time limits with a large collection.": (
         lambda it: IS_DEBUG_BUILD
         and type(it.ours) is Error
-        and re.search("time limit|ms of CPU time|takes too long|too many keys", it.ours)
+        and re.search("time limit|of CPU time|takes too long|too many keys", it.ours)
         and max(len(it.before), *map(len, [*it.before, it.words])) > 100
     ),
     "With a negative offset, Valkey's range depends on the encoding. GridKV's is empty.": (

@@ -60,6 +60,7 @@ impl Account {
 pub struct WorkBudget {
     spent: Account,
     clock: Rc<dyn Clock>,
+    script_time_max: Rc<Cell<Duration>>,
 }
 
 impl WorkBudget {
@@ -70,7 +71,14 @@ impl WorkBudget {
 
     /// Creates a counter at zero. `clock` measures long-running work.
     pub fn new(clock: Rc<dyn Clock>) -> Self {
-        Self { spent: Account::default(), clock }
+        let script_time_max = Rc::new(Cell::new(Duration::from_millis(50)));
+        Self { spent: Account::default(), clock, script_time_max }
+    }
+
+    /// Returns the CPU time limit of a script, or of a transaction that cannot yield. Clones share
+    /// it. It is 50 ms until the driver sets it.
+    pub fn script_time_max(&self) -> &Cell<Duration> {
+        &self.script_time_max
     }
 
     /// Returns the clock that measures long-running work.

@@ -12,7 +12,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 17] = [
+const DYNAMIC_OPTIONS: [&str; 18] = [
     "client_timeout",
     "cluster_secret",
     "durability",
@@ -26,6 +26,7 @@ const DYNAMIC_OPTIONS: [&str; 17] = [
     "max_memory",
     "password",
     "protected_mode",
+    "script_timeout",
     "slowlog_len",
     "slowlog_threshold",
     "trace_sample",
@@ -168,6 +169,7 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
     if let Some(replication) = &mut state.core.replication {
         replication.set_trace_sample(settings.cluster.trace_sample);
     }
+    state.core.budget().script_time_max().set(settings.script_timeout);
     state.recorder.stalls.spike_min.set(settings.latency_threshold);
     for shard in state.core.shards.iter_mut() {
         shard.set_durability(settings.durability);

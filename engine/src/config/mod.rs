@@ -144,6 +144,8 @@ pub struct Config {
     pub eviction: Eviction,
     /// Maximum value size, in bytes.
     pub max_value: usize,
+    /// CPU time limit of a script, and of a transaction in a cluster.
+    pub script_timeout: Duration,
     /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
     /// The keyspace events that this node's clients can subscribe to.
@@ -240,6 +242,7 @@ impl Default for Config {
             max_memory: None,
             eviction: Eviction::Refuse,
             max_value: 0,
+            script_timeout: Duration::ZERO,
             change_log: None,
             keyspace_events: EventFlags::default(),
             has_shared_reads: false,
@@ -420,6 +423,7 @@ impl Config {
         let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
         match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
+            "script_timeout" => self.script_timeout = positive_duration(text)?,
             "client_timeout" => self.client_timeout = duration(text)?,
             "output_timeout" => self.output_timeout = duration(text)?,
             "output_limit" => self.output_limit = size(text, 64 << 10, u64::MAX)?,
@@ -579,6 +583,7 @@ impl Config {
     fn service_option_text(&self, name: &str) -> Option<String> {
         Some(match name {
             "max_clients" => self.max_clients.to_string(),
+            "script_timeout" => format_duration(self.script_timeout),
             "client_timeout" => format_duration(self.client_timeout),
             "output_timeout" => format_duration(self.output_timeout),
             "output_limit" => format_size(self.output_limit as u64),

@@ -41,7 +41,7 @@ impl OptionInfo {
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
-            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "CPU",
+            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" | "script_timeout" => "CPU",
             "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval" => "Storage",
             name if name.starts_with("snapshot_") => "Storage",
             "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
@@ -130,6 +130,9 @@ pub const OPTIONS: &[OptionInfo] = options! {
          expiry";
     "max_value": "SIZE" = "16MiB",
         "maximum value size, at most 512MiB";
+    "script_timeout": "TIME" = "250ms",
+        "CPU time after which a script, or a transaction in a cluster, is rolled back; its core \
+         serves no other request meanwhile";
     "change_log": "SIZE|off" = "off",
         "buffer of recent changes, for the change stream of the API";
     "keyspace_events": "FLAGS|off" = "off",

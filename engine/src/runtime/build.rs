@@ -118,6 +118,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         clock: Rc::new(SystemClock),
         replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
+    core.budget().script_time_max().set(config.script_timeout);
     core.with_replication(|replication, _| {
         replication.set_trace_sample(config.cluster.trace_sample);
     });

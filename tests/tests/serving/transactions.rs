@@ -155,7 +155,7 @@ fn unexecuted_transactions_use_bounded_memory() {
 /// Every script terminates quickly, and a script that fails has no effect.
 #[test]
 fn endless_script_is_aborted_without_effect() {
-    let node = Node::on_two_cores();
+    let node = Node::start_with(SHAPES[1], &[("script_timeout", "50ms")]);
     let mut client = node.connect();
     let keys = node.key_per_shard();
     let prefix = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
@@ -186,6 +186,19 @@ fn endless_script_is_aborted_without_effect() {
     // The failed scripts have left the Lua state intact.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);
     assert_eq!(after, Value::Integer(1));
+}
+
+#[test]
+fn script_timeout_is_configurable() {
+    let node = Node::start_with(SHAPES[1], &[("script_timeout", "5ms")]);
+    let mut client = node.connect();
+    // `os.clock` is CPU time, like the limit.
+    let spin = "local start = os.clock() while os.clock() - start < ARGV[1] / 1000 do end return 1";
+    assert!(matches!(client.call(&["EVAL", spin, "0", "40"]), Value::Error(_)));
+    client.cmd_ok("CONFIG SET script-timeout 1h");
+    for key in node.key_per_shard() {
+        assert_eq!(client.call(&["EVAL", spin, "1", &key, "70"]), Value::Integer(1));
+    }
 }
 
 /// A short request can name a large value many times.

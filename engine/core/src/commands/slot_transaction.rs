@@ -10,7 +10,6 @@
 
 use std::borrow::Cow;
 use std::rc::Rc;
-use std::time::Duration;
 
 use gridkv_cluster::{NodeId, Slot, Timestamp, Version, WallTime};
 
@@ -27,9 +26,6 @@ use crate::resp::Protocol;
 use crate::shard::{RequestId, Shard};
 use crate::time_limit::TimeLimit;
 use crate::transaction::{Transaction, Watch};
-
-/// CPU time limit of a transaction, unless it runs in steps.
-const CPU_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Reply size in bytes beyond which a transaction reads no more values.
 const REPLY_BYTES_MAX: usize = 64 << 20;
@@ -204,11 +200,11 @@ fn run_requests(
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<Vec<u8>> {
-    let limit = (!shard.is_in_task()).then(|| Rc::new(TimeLimit::new(CPU_TIME_MAX)));
+    let limit = (!shard.is_in_task()).then(Rc::<TimeLimit>::default);
     let is_one_step = requests.iter().any(Step::needs_one_step);
     let mut scope = TxnScope::for_shard(shard)
         .with_permissions(user.map(|user| -> &dyn PermissionCheck { user }));
-    limit.iter().for_each(|limit| limit.start(&**scope.budget().clock()));
+    limit.iter().for_each(|limit| limit.start(scope.budget()));
     scope.time_limit.clone_from(&limit);
     scope.reply_bytes_max = REPLY_BYTES_MAX;
     for request in requests {
@@ -231,8 +227,7 @@ fn run_requests(
         coroutine::pause();
     }
     if scope.has_timed_out {
-        let text =
-            "ERR the transaction exceeded the limit of 50 ms of CPU time and changed nothing";
+        let text = "ERR the transaction exceeded its limit of CPU time and changed nothing (script_timeout)";
         return Err(Failure::text(text));
     }
     Ok(scope.published)

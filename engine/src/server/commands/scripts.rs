@@ -35,7 +35,7 @@ pub(super) async fn load_in_cluster(mut call: TaskCall) -> Result {
 /// Compiles and caches a script, and returns its digest.
 fn register(state: &mut ServerState, source: &[u8]) -> Result<String> {
     #[cfg(feature = "scripts")]
-    gridkv_core::scripts::lua::check(state.core.budget().clock(), source)?;
+    gridkv_core::scripts::lua::check(state.core.budget(), source)?;
     if state.is_replicated() {
         state
             .node

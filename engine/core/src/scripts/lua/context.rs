@@ -8,14 +8,11 @@ use std::time::Duration;
 
 use mlua::{Error, Lua, Result};
 
+use crate::account::WorkBudget;
 use crate::clock::Clock;
 use crate::resp::Protocol;
 use crate::time_limit::TimeLimit;
 
-/// CPU time after which a script is aborted. The interpreter checks it on every loop iteration, on
-/// every call and during pattern matching. The work between two checks is bounded only by the
-/// length of the script times the length of its strings.
-const TIME_MAX: Duration = Duration::from_millis(50);
 /// Memory limit of one core's interpreter in bytes, which also bounds the size of a string.
 pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Amount of garbage in bytes beyond which it is collected after a script.
@@ -26,11 +23,15 @@ const UNCHECKED_BYTES_MAX: usize = 4 << 10;
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
 pub(super) const MEMORY_EXCEEDED: &str = "ERR the script needs too much memory";
-const TIME_EXCEEDED: &str = "ERR the script exceeded its time limit and was rolled back";
+const TIME_EXCEEDED: &str =
+    "ERR the script exceeded its time limit and was rolled back (script_timeout)";
 
 #[derive(Debug)]
 pub(super) struct Context {
     clock: RefCell<Rc<dyn Clock>>,
+    /// The interpreter checks it on every loop iteration, on every call and during pattern matching.
+    /// The work between two checks is bounded only by the length of the script times the length of
+    /// its strings.
     pub(super) time_limit: Rc<TimeLimit>,
     output_bytes_left: Cell<usize>,
     /// The error for the limit that the script has exceeded. The script fails with it even if it
@@ -48,7 +49,7 @@ impl Context {
     pub(super) fn new(clock: &Rc<dyn Clock>) -> Self {
         Self {
             clock: RefCell::new(Rc::clone(clock)),
-            time_limit: Rc::new(TimeLimit::new(TIME_MAX)),
+            time_limit: Rc::default(),
             output_bytes_left: Cell::new(0),
             limit_error: Cell::new(None),
             protocol: Cell::new(Protocol::Resp2),
@@ -58,9 +59,9 @@ impl Context {
     }
 
     /// Resets the state for a new script.
-    pub(super) fn reset(&self, clock: &Rc<dyn Clock>) {
-        self.clock.replace(Rc::clone(clock));
-        self.time_limit.start(&**clock);
+    pub(super) fn reset(&self, budget: &WorkBudget) {
+        self.clock.replace(Rc::clone(budget.clock()));
+        self.time_limit.start(budget);
         self.output_bytes_left.set(OUTPUT_BYTES_MAX);
         self.limit_error.set(None);
         self.protocol.set(Protocol::Resp2);
@@ -133,11 +134,13 @@ mod tests {
         let step = Duration::from_millis(1);
         let clock: Rc<dyn Clock> = Rc::new(ManualClock { step, ..ManualClock::default() });
         let context = Context::new(&clock);
-        for _ in 0..2 {
-            context.reset(&clock);
-            assert_eq!((1..99).find(|_| context.check().is_err()), Some(50));
+        let budget = WorkBudget::new(clock);
+        for millis in [50, 70] {
+            budget.script_time_max().set(Duration::from_millis(millis));
+            context.reset(&budget);
+            assert_eq!((1..99).find(|_| context.check().is_err()), Some(millis));
             assert!(context.check().is_err(), "a script may catch the first error");
-            context.reset(&clock);
+            context.reset(&budget);
             assert!(context.charge_output(OUTPUT_BYTES_MAX).is_ok());
             assert!(context.charge_output(1).is_err() && context.check().is_err());
         }

@@ -44,6 +44,7 @@ use self::source::split_shebang;
 use self::values::{ReplyWriter, string_field};
 use super::Result;
 use super::cache::digest;
+use crate::account::WorkBudget;
 use crate::clock::Clock;
 use crate::commands::databases::is_anchor;
 use crate::commands::failure::Failure;
@@ -156,15 +157,15 @@ impl Interpreter {
 
 /// Runs `work` with this core's interpreter.
 fn with_lua<T>(
-    clock: &Rc<dyn Clock>,
+    budget: &WorkBudget,
     work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>,
 ) -> Result<T> {
     LUA.with_borrow_mut(|slot| {
         let mut interpreter = match slot.take() {
             Some(interpreter) => interpreter,
-            None => Box::new(Interpreter::new(clock).map_err(|error| to_failure(&error))?),
+            None => Box::new(Interpreter::new(budget.clock()).map_err(|error| to_failure(&error))?),
         };
-        interpreter.context.reset(clock);
+        interpreter.context.reset(budget);
         let result = work(&mut interpreter).map_err(|error| to_failure(&error));
         let result =
             interpreter.context.limit_error().map_or(result, |error| Err(Failure::text(error)));
@@ -181,9 +182,9 @@ fn with_lua<T>(
 /// # Errors
 ///
 /// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
-pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
+pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
-    with_lua(clock, |interpreter| interpreter.compile(source).map(drop))
+    with_lua(budget, |interpreter| interpreter.compile(source).map(drop))
 }
 
 /// Runs a script. Its only lasting effects are its writes and its reply or error.
@@ -195,11 +196,11 @@ pub(super) fn run(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (access, source) = split_shebang(script)?;
-    let clock = Rc::clone(scope.budget().clock());
+    let budget = scope.budget().clone();
     let mut commands = CommandRunner::new(scope, keys, access);
     let names: Args<'_> =
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
-    let result = with_lua(&clock, |interpreter| {
+    let result = with_lua(&budget, |interpreter| {
         let function = interpreter.compile(source)?;
         let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
         interpreter.arguments.set(lua, globals, [&names, arguments])?;
@@ -208,8 +209,13 @@ pub(super) fn run(
         if let Undeclared::Copied(attempts) = &commands.scope.undeclared {
             context.random_state.set(Some(fastrand::Rng::with_seed(attempts.seed).u64(..1 << 48)));
         }
+        let outcome = HOST.set(&mut commands, || runner.call(&function));
+        if commands.must_wait {
+            // The script runs again. Its error message would cost a digest of the source.
+            return runner.take_error_line().map(|_| Ok(()));
+        }
         let writer = ReplyWriter { context, next };
-        HOST.set(&mut commands, || match &runner.call(&function) {
+        HOST.set(&mut commands, || match &outcome {
             // Writing a table allocates only the names of the fields that it looks up.
             Ok((true, table @ Value::Table(_))) => {
                 allocate(lua, 0, || writer.write(reply, table, 0)).map(Ok)

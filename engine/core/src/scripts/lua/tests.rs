@@ -13,7 +13,8 @@ use crate::machine::tests::{store_options, token_key};
 use crate::resp::Protocol;
 use crate::shard::{Shard, ShardOptions};
 
-const TOO_SLOW: &str = "-ERR the script exceeded its time limit and was rolled back|";
+const TOO_SLOW: &str =
+    "-ERR the script exceeded its time limit and was rolled back (script_timeout)|";
 const TOO_LARGE: &str = "-ERR the script needs too much memory|";
 
 /// Creates a shard whose clock advances only by `step` on each reading.
