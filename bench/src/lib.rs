@@ -6,6 +6,7 @@
 //! | [`keys`], [`workload`] | request generation, as a pure function of the seed |
 //! | [`pace`] | the intended start time of each request |
 //! | [`record`] | latency histograms and error counts |
+//! | [`jobs`] | lost, duplicated and reordered jobs of queue workloads |
 //! | [`timeline`], `progress`, `prometheus` | time series, the progress line, live metrics |
 //! | [`drivers`] | drivers for the supported stores |
 //! | [`server`] | starting and stopping server processes |
@@ -38,6 +39,7 @@ pub mod cluster;
 mod compare;
 pub mod drivers;
 pub mod interrupt;
+pub mod jobs;
 pub mod keys;
 mod latency;
 pub mod options;
@@ -170,10 +172,14 @@ fn run_cluster(options: &ClusterOptions, command_line: String) -> Result<Cluster
         return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
     }
     prometheus::set_target("cluster");
-    let run = cluster::run(options, &workload).map_err(error_text)?;
+    let run = cluster::run(options, None, &workload).map_err(error_text)?;
     let setup =
         Setup::new(command_line, &workload, &options.measure, std::slice::from_ref(&run.target));
-    Ok(ClusterReport::new(setup, options, run))
+    let beside = options.beside.as_ref().filter(|_| !interrupt::is_set()).map(|command| {
+        prometheus::set_target("sentinel");
+        cluster::run(options, Some(&command.0), &workload).map_err(error_text)
+    });
+    Ok(ClusterReport::new(setup, options, run, beside.transpose()?))
 }
 
 fn serve_metrics(address: Option<std::net::SocketAddr>) -> Result<(), String> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
+use crate::jobs::JobCounts;
 use crate::timeline::TimelineWriter;
 use crate::workload::Operation;
 
@@ -278,6 +279,9 @@ pub struct Recorder {
     pub missing: u64,
     /// The error counts.
     pub errors: ErrorCounts,
+    /// The result of a queue workload, which is set after the threads have been merged.
+    #[serde(skip)]
+    pub jobs: Option<JobCounts>,
     /// `None` if all requests start and complete within the window.
     replies: Option<ReplyCounts>,
     /// Set together with `replies`, but neither merged nor sent by an agent.

@@ -1,4 +1,5 @@
-//! Polls each node's `/readyz`, as a load balancer does, to find the nodes that accept clients.
+//! Polls each node's `/readyz`, as a load balancer does, or its Sentinel, to find the nodes that
+//! accept clients.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,16 +23,24 @@ pub(super) struct HealthChecker {
 
 impl HealthChecker {
     /// Starts polling the admin addresses in `nodes` and publishes the results in `readiness`, by
-    /// node index.
-    pub(super) fn start(nodes: Vec<SocketAddr>, readiness: Readiness) -> Self {
+    /// node index. The first results are published before this returns.
+    pub(super) fn start(
+        nodes: Vec<SocketAddr>,
+        is_ready: fn(&SocketAddr) -> io::Result<bool>,
+        readiness: Readiness,
+    ) -> Self {
+        let poll = move || {
+            for (index, node) in nodes.iter().enumerate() {
+                readiness.set(index, is_ready(node).unwrap_or(false));
+            }
+        };
+        poll();
         let stop = Arc::new(AtomicBool::new(false));
         let should_stop = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
-                for (index, node) in nodes.iter().enumerate() {
-                    readiness.set(index, is_ready(node).unwrap_or(false));
-                }
                 thread::sleep(POLL_INTERVAL);
+                poll();
             }
         });
         Self { stop, thread: Some(thread) }
@@ -48,7 +57,7 @@ impl Drop for HealthChecker {
     }
 }
 
-fn is_ready(node: &SocketAddr) -> io::Result<bool> {
+pub(super) fn is_ready(node: &SocketAddr) -> io::Result<bool> {
     let mut stream = TcpStream::connect_timeout(node, PROBE_TIMEOUT)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n")?;

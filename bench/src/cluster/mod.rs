@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`faults`] | the fault schedule |
 //! | `nodes` | the node processes |
+//! | `sentinel` | Valkey with Sentinel, for comparison |
 //! | `health_check` | readiness polling, as a load balancer does it |
 //! | [`effects`] | the effect of each fault on throughput and latency |
 //!
@@ -14,6 +15,7 @@ pub mod effects;
 pub mod faults;
 mod health_check;
 pub(crate) mod nodes;
+mod sentinel;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -81,17 +83,25 @@ impl FaultInjector {
 }
 
 /// Starts the nodes and applies the load while injecting the faults. The nodes are stopped on
-/// return, even after an error.
-pub(crate) fn run(options: &ClusterOptions, workload: &Workload) -> Result<ClusterRun, Error> {
-    let nodes = LocalCluster::start(options)?;
-    let url = nodes.url(options.consistency.as_deref());
-    let measure = with_fault_tolerance(&options.measure);
+/// return, even after an error. `valkey` is as for [`LocalCluster::start`].
+pub(crate) fn run(
+    options: &ClusterOptions,
+    valkey: Option<&[String]>,
+    workload: &Workload,
+) -> Result<ClusterRun, Error> {
+    let nodes = LocalCluster::start(options, valkey)?;
+    let url = nodes.url(options.consistency.as_deref().filter(|_| valkey.is_none()));
+    let mut measure = with_fault_tolerance(&options.measure);
+    if valkey.is_some() {
+        // No server replies from a pause of the primary until the failover.
+        (measure.routing, measure.reply_timeout) = (Routing::Plain, Duration::MAX);
+    }
     let mut target = RemoteTarget::open(&url, workload.clone(), measure)?;
-    let preparation = target.prepare()?;
     let faults = options.faults()?;
-    let has_drain = faults.has_drain_event();
-    let _health_checker =
-        has_drain.then(|| HealthChecker::start(nodes.admin_addresses(), target.readiness()));
+    let is_ready = if valkey.is_some() { sentinel::is_primary } else { health_check::is_ready };
+    let _health_checker = (valkey.is_some() || faults.has_drain_event())
+        .then(|| HealthChecker::start(nodes.admin_addresses(), is_ready, target.readiness()));
+    let preparation = target.prepare()?;
     let injector =
         Rc::new(RefCell::new(FaultInjector { nodes, faults, injected: Vec::new(), failure: None }));
     let shared = Rc::clone(&injector);

@@ -15,6 +15,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::faults::Action;
+use super::sentinel::{self, Addresses};
 use crate::options::ClusterOptions;
 use crate::server::{self, Process};
 use crate::{error_text, interrupt};
@@ -51,6 +52,8 @@ struct Node {
     log_path: PathBuf,
     /// `None` while the node is not running.
     process: Option<Process>,
+    /// The Sentinel of a Valkey node, which listens on the admin port.
+    sentinel: Option<Process>,
 }
 
 /// All nodes of the cluster. Dropping this value stops them and removes their directory.
@@ -64,15 +67,22 @@ pub(crate) struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts all nodes and waits until each is serving and sees all the others.
-    pub(crate) fn start(options: &ClusterOptions) -> Result<Self, Error> {
+    /// Starts all nodes and waits until each is serving and sees all the others. `valkey` is a
+    /// server command to run with Sentinel instead of GridKV.
+    pub(crate) fn start(
+        options: &ClusterOptions,
+        valkey: Option<&[String]>,
+    ) -> Result<Self, Error> {
         let binary = find_binary(options.gridkv.as_deref())?;
         let directory = TempDir::with_prefix_in("gridkv-bench-cluster-", options.server.base_dir())
             .map_err(Error::Prepare)?;
         let subnet = free_subnet(options.nodes.into()).map_err(Error::Prepare)?;
         let nodes = (1..=usize::from(options.nodes))
-            .map(|number| Node::new(number, subnet, &binary, directory.path(), options))
-            .collect();
+            .map(|number| match valkey {
+                Some(command) => Node::valkey(number, subnet, command, directory.path(), options),
+                None => Ok(Node::new(number, subnet, &binary, directory.path(), options)),
+            })
+            .collect::<Result<_, _>>()?;
         let mut cluster = Self {
             upgrade_binary: options.upgrade_to.clone().unwrap_or_else(|| binary.clone()),
             binary,
@@ -114,15 +124,15 @@ impl LocalCluster {
             (Action::Stop, Some(process)) => process.request_stop(),
             (Action::Pause, Some(process)) => process.signal(Signal::STOP),
             (Action::Resume, Some(process)) => process.signal(Signal::CONT),
-            (Action::Drain, Some(_)) => {
+            (Action::Drain, Some(_)) if node.sentinel.is_none() => {
                 node.run_admin(&self.binary, &["drain", "--wait", "0s"]).map_err(Error::Drain)?;
             }
-            (Action::Upgrade, _) => {
+            (Action::Upgrade, _) if node.sentinel.is_none() => {
                 node.argv[0] = self.upgrade_binary.display().to_string();
                 self.start_node(index)?;
             }
-            (Action::Restart, _) => self.start_node(index)?,
-            (_, None) => {}
+            (Action::Restart | Action::Upgrade, _) => self.start_node(index)?,
+            (Action::Drain, _) | (_, None) => {}
         }
         Ok(())
     }
@@ -147,8 +157,8 @@ impl LocalCluster {
     fn await_ready(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + self.start_timeout;
         loop {
-            for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
-                process.check_running()?;
+            for Node { process, sentinel, .. } in &mut self.nodes {
+                process.iter_mut().chain(sentinel).try_for_each(Process::check_running)?;
             }
             let count = self.nodes.len();
             let unready =
@@ -194,7 +204,29 @@ impl Node {
         }
         argv.extend(options.node_arguments());
         let log_path = directory.join(format!("node-{number}.log"));
-        Self { address, argv, log_path, process: None }
+        Self { address, argv, log_path, process: None, sentinel: None }
+    }
+
+    /// Configures a Valkey node, and starts its Sentinel.
+    fn valkey(
+        number: usize,
+        subnet: u8,
+        command: &[String],
+        directory: &Path,
+        options: &ClusterOptions,
+    ) -> Result<Self, Error> {
+        let (address, data) = (node_address(subnet, number), directory.join(number.to_string()));
+        let addresses = Addresses {
+            server: (address, CLIENT_PORT).into(),
+            sentinel: (address, ADMIN_PORT).into(),
+            primary: (node_address(subnet, 1), CLIENT_PORT).into(),
+        };
+        let [argv, sentinel] =
+            sentinel::configure(command, &data, addresses, options).map_err(Error::Prepare)?;
+        let sentinel =
+            Process::spawn(&sentinel, data.join("sentinel.log"), &options.server.cpus())?;
+        let log_path = data.join("server.log");
+        Ok(Self { address, argv, log_path, process: None, sentinel: Some(sentinel) })
     }
 
     /// Runs a `gridkv` subcommand against this node's admin port and returns its standard output.
@@ -212,6 +244,10 @@ impl Node {
 /// Checks that a node is serving, sees `count` live members and has no slot migration in progress.
 /// Otherwise returns a description of its state.
 fn check_ready(binary: &Path, node: &Node, count: usize) -> Result<(), String> {
+    if node.sentinel.is_some() {
+        return sentinel::check_ready(&(node.address, ADMIN_PORT).into(), count)
+            .map_err(error_text);
+    }
     let json = node.run_admin(binary, &["status", "--json"])?;
     let status: serde_json::Value = serde_json::from_slice(&json).map_err(error_text)?;
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();

@@ -87,6 +87,8 @@ pub enum TargetError {
     Protocol { target: String, cause: String },
     #[error("{target} refused {refused} of {keys} writes while loading: {first_error}")]
     Loading { target: String, refused: u64, keys: u64, first_error: String },
+    #[error("cannot access the queues on {target}: {source}")]
+    Queues { target: String, source: io::Error },
     #[error("the engine failed: {0}")]
     Engine(String),
     #[error("the agent at {agent} failed: {}", reason.escape_debug())]

@@ -34,6 +34,13 @@ pub struct ClusterOptions {
     /// Options for all nodes, such as `--node '--durability none --cores 1'`. May be repeated.
     #[arg(long, value_name = "OPTIONS", value_parser = parse_arguments, allow_hyphen_values = true)]
     pub node: Vec<Arguments>,
+    /// Repeat the run with Valkey or Redis 7 and Sentinel, such as `valkey-server` or
+    /// `'valkey-server --appendonly yes'`. Node 1 starts as the primary.
+    #[arg(long, value_name = "COMMAND", value_parser = parse_arguments)]
+    pub beside: Option<Arguments>,
+    /// A setting for the Sentinels, such as `'down-after-milliseconds 5000'`. May be repeated.
+    #[arg(long, value_name = "SETTING", requires = "beside")]
+    pub sentinel: Vec<String>,
     /// Server startup options.
     #[command(flatten)]
     pub server: ServerOptions,

@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use super::{long_options, parse_fraction, parse_positive};
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
-    CustomCommand, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
+    CustomCommand, Mix, Operation, PRESET_NAMES, Preset, Queue, ROW_BYTES, Sizes, Trace, Workload,
 };
 
 /// The default value size in bytes, unless a preset or an option overrides it.
@@ -23,7 +23,8 @@ const SCAN_ROWS_MAX: usize = 10_000;
 pub struct WorkloadOptions {
     /// A preset workload with values of 1000 B: ycsb-a (50 % reads, 50 % writes), ycsb-b (95 %
     /// reads), ycsb-c (read-only), ycsb-d (reads of the latest keys, inserts), ycsb-e (scans,
-    /// inserts) or ycsb-f (reads, read-modify-writes). Other options override the preset.
+    /// inserts) or ycsb-f (reads, read-modify-writes). Or up to 16 job queues, with a count of
+    /// lost jobs: queue-list, queue-zset or queue-stream. Other options override the preset.
     #[arg(long, value_name = "NAME", value_parser = parse_preset)]
     pub workload: Option<Preset>,
     /// Number of keys.
@@ -130,26 +131,33 @@ impl WorkloadOptions {
             return Err(format!("--command can be given at most {CUSTOM_COMMANDS_MAX} times"));
         }
         let preset = self.workload.as_ref();
+        let queue = preset.and_then(|it| Queue::from_name(it.name));
+        let commands = queue.map_or_else(|| self.custom_commands.clone(), Queue::commands);
         let mix = match (&self.mix, self.reads, preset) {
-            (Some(mix), ..) => self.parse_mix(mix)?,
+            (Some(mix), ..) => Self::parse_mix(mix, &commands)?,
             (None, Some(reads), _) => Mix::from_read_share(reads),
             (None, None, Some(preset)) => preset.mix.clone(),
             (None, None, None) => Mix::from_read_share(0.5),
         };
+        let is_foreign = |it| it != Queue::PUSH && it != Queue::POP;
+        if queue.is_some() && (mix.operations().any(is_foreign) || !self.custom_commands.is_empty())
+        {
+            return Err("a queue workload has only the operations push and pop".to_owned());
+        }
         for (command, index) in self.custom_commands.iter().zip(0..) {
             if !mix.contains(Operation::Command(index)) {
                 return Err(format!("--command {} is not part of --mix", command.name));
             }
         }
-        let value_bytes = if preset.is_some() { ROW_BYTES } else { VALUE_BYTES };
+        let value_bytes = if preset.is_some() && queue.is_none() { ROW_BYTES } else { VALUE_BYTES };
         let workload = Workload {
             name: preset.map(|it| it.name),
-            key_count: self.keys,
+            key_count: queue.map_or(self.keys, |_| self.keys.min(Queue::COUNT_MAX)),
             key_sizes: self.key_size.clone(),
             value_sizes: self.value_size.clone().unwrap_or(Sizes::Fixed(value_bytes)),
             is_distinct: self.distinct,
             mix,
-            commands: self.custom_commands.clone(),
+            commands,
             distribution: match (self.distribution, preset) {
                 (Some(name), _) => self.build_distribution(name),
                 (None, Some(preset)) => preset.distribution,
@@ -224,7 +232,7 @@ impl WorkloadOptions {
         }
     }
 
-    fn parse_mix(&self, text: &str) -> Result<Mix, String> {
+    fn parse_mix(text: &str, commands: &[CustomCommand]) -> Result<Mix, String> {
         let mut weights = Vec::new();
         for part in text.split(',') {
             let (name, weight) =
@@ -232,7 +240,7 @@ impl WorkloadOptions {
             let weight =
                 weight.parse().map_err(|_| format!("--mix: {weight:?} is not a number"))?;
             let custom = || {
-                let index = self.custom_commands.iter().position(|it| it.name == name)?;
+                let index = commands.iter().position(|it| it.name == name)?;
                 u8::try_from(index).ok().map(Operation::Command)
             };
             let operation = Operation::from_name(name).or_else(custom).ok_or_else(|| {

@@ -202,10 +202,29 @@ pub struct ClusterReport {
     pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<FaultEffect>,
+    /// The same run with `--beside`.
+    pub beside: Option<SentinelRun>,
+}
+
+/// The results of Valkey or Redis with Sentinel.
+#[derive(Clone, Debug, Serialize)]
+pub struct SentinelRun {
+    /// The display name, with the server's version.
+    pub name: String,
+    /// The measurement.
+    #[serde(rename = "figures")]
+    pub metrics: RunMetrics,
+    /// The effects of the faults on the load.
+    pub effects: Vec<FaultEffect>,
 }
 
 impl ClusterReport {
-    pub(crate) fn new(setup: Setup, options: &ClusterOptions, run: ClusterRun) -> Self {
+    pub(crate) fn new(
+        setup: Setup,
+        options: &ClusterOptions,
+        run: ClusterRun,
+        beside: Option<ClusterRun>,
+    ) -> Self {
         let offered_rate = options.measure.rate;
         Self {
             setup,
@@ -218,6 +237,11 @@ impl ClusterReport {
             metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
             events: run.events,
             effects: run.effects,
+            beside: beside.map(|run| SentinelRun {
+                name: run.preparation.program.unwrap_or_default() + " with Sentinel",
+                metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
+                effects: run.effects,
+            }),
         }
     }
 }
@@ -353,12 +377,15 @@ impl Report for ClusterReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        vec![(&self.target, std::slice::from_ref(&self.metrics))]
+        let beside = self.beside.iter().map(|it| (&it.name, &it.metrics));
+        let runs = [(&self.target, &self.metrics)].into_iter().chain(beside);
+        runs.map(|(name, run)| (name.as_str(), std::slice::from_ref(run))).collect()
     }
 
     fn failure(&self) -> Option<String> {
         let errors = || self.metrics.too_many_errors(self.setup.load.errors_max);
-        self.metrics.abort_reason.clone().or_else(errors)
+        let beside = || self.beside.as_ref()?.metrics.abort_reason.clone();
+        self.metrics.abort_reason.clone().or_else(beside).or_else(errors)
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {

@@ -35,6 +35,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 
 use crate::drivers::{GeneratorUsage, Measurement};
+use crate::jobs::JobCounts;
 use crate::options::{CallStyle, MeasureOptions, TargetName};
 use crate::pace::Arrivals;
 use crate::proc::Machine;
@@ -43,7 +44,8 @@ use crate::timeline::TimelinePoint;
 use crate::workload::{Operation, Workload};
 
 pub use kinds::{
-    BaselineReport, ClusterReport, CompareReport, Comparison, RunReport, SweepReport, TuneReport,
+    BaselineReport, ClusterReport, CompareReport, Comparison, RunReport, SentinelRun, SweepReport,
+    TuneReport,
 };
 pub use notes::{Note, NoteCode, NoteKind};
 pub use publish::{Report, print, print_failure, publish, write_json};
@@ -266,6 +268,8 @@ pub struct RunMetrics {
     pub errors: ErrorCounts,
     /// Number of reads that found no key.
     pub missing_keys: u64,
+    /// The result of a queue workload.
+    pub jobs: Option<JobCounts>,
     /// Latency of all requests. In an open loop this is the response time, from the intended start.
     pub latency: Option<LatencySummary>,
     /// Service time in an open loop, from the actual start.
@@ -357,6 +361,7 @@ impl RunMetrics {
             noisy_neighbor: None,
             errors: recorder.errors.clone(),
             missing_keys: recorder.missing,
+            jobs: recorder.jobs,
             latency: all.summary(),
             latency_service: recorder.service.as_ref().and_then(|it| it.summary()),
             operations: operation_metrics(measurement),

@@ -88,6 +88,7 @@ pub enum NoteCode {
     NoisyNeighbor,
     SharedCpus,
     MissingKeys,
+    LostJobs,
     ConditionsDiffer,
     NoDisk,
     DebugBuild,
@@ -115,6 +116,7 @@ impl NoteCode {
             | Self::NoisyNeighbor
             | Self::SharedCpus
             | Self::MissingKeys
+            | Self::LostJobs
             | Self::ConditionsDiffer
             | Self::NoDisk
             | Self::DebugBuild => NoteKind::Warning,
@@ -241,7 +243,14 @@ fn row_findings(setup: &Setup, row: &Row) -> Vec<Finding> {
             findings.extend(precision_findings(run));
         }
         findings.extend(placement_findings(setup, run));
-        findings.extend(miss_finding(setup, row, run));
+        match run.jobs {
+            None => findings.extend(miss_finding(setup, row, run)),
+            Some(jobs) if jobs.lost + jobs.duplicated + jobs.reordered > 0 => {
+                let text = "Jobs were lost, duplicated or reordered.";
+                findings.push(finding(NoteCode::LostJobs, text, Some(jobs.to_string())));
+            }
+            Some(_) => {}
+        }
     }
     findings
 }

@@ -369,9 +369,20 @@ fn cluster_json_schema_is_stable() {
         target: "resp://host:1".to_owned(),
         preparation: preparation(),
         effects: effects::analyze(&events, &metrics.timeline),
-        metrics,
+        beside: Some(SentinelRun {
+            name: "Valkey".to_owned(),
+            metrics: metrics.clone(),
+            effects: effects::analyze(&events, &metrics.timeline),
+        }),
+        metrics: RunMetrics {
+            jobs: Some(JobCounts { lost: 7, ..JobCounts::default() }),
+            ..metrics
+        },
         events,
     };
+    let summary = report.page().summary.join(" ");
+    assert!(summary.contains("7 lost") && summary.contains("Valkey served"), "{summary}");
+    assert!(warnings(&report).contains(&NoteCode::LostJobs));
     assert_fields(&report, "cluster_fields.txt");
 }
 

@@ -211,7 +211,7 @@ impl<'a> Runner<'a> {
         options.server.dir.get_or_insert_with(|| self.directory.path().to_owned());
         let mut hosts = vec!["127.0.0.1".to_owned(); options.nodes.into()];
         if self.mode == Mode::Run {
-            let nodes = LocalCluster::start(&options).map_err(error_text)?;
+            let nodes = LocalCluster::start(&options, None).map_err(error_text)?;
             hosts = nodes.admin_addresses().iter().map(|it| it.ip().to_string()).collect();
             self.clusters.push(nodes);
         }

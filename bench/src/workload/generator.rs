@@ -7,7 +7,9 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::values::{ValueId, ValuePool};
-use super::{CustomCommand, Mix, Operation, Partition, Sizes, Trace, Workload, stream_rng};
+use super::{
+    CustomCommand, Job, Mix, Operation, Partition, Queue, Sizes, Trace, Workload, stream_rng,
+};
 use crate::keys::{KeyBuffer, KeySampler};
 
 /// The run number is shifted by this many bits into the stream index, beyond the streams of
@@ -37,6 +39,11 @@ impl RequestSpec {
         step: None,
         time_to_live: None,
     };
+
+    /// Returns the index of the queue, and the number of the job if this is a [`Queue::PUSH`].
+    pub(crate) fn queue_and_job(&self) -> (u64, u64) {
+        (self.key_index, self.value_id.seed)
+    }
 }
 
 /// One request.
@@ -50,7 +57,7 @@ pub struct Request<'a> {
     pub key: &'a [u8],
     /// The value to write; empty for an operation that does not write.
     pub value: &'a [u8],
-    /// The recorded RESP encoding of a replayed request; empty for a synthetic one.
+    /// The RESP encoding of a replayed request or of one for a queue; otherwise empty.
     pub recorded: &'a [u8],
     /// The keys of a scan, starting with `key`; empty for other operations.
     pub rows: &'a [Vec<u8>],
@@ -89,6 +96,11 @@ pub struct Generator {
     values: ValuePool,
     rows: Vec<Vec<u8>>,
     inserted: InsertedKeys,
+    queue: Option<&'static Queue>,
+    /// The number of the latest job. Numbers increase, and differ between threads and runs.
+    job_number: u64,
+    /// Buffer for the latest request for a queue.
+    encoded: Vec<u8>,
 }
 
 /// The keys inserted beyond the initial ones. Each of n threads inserts every n-th key and reads
@@ -160,6 +172,9 @@ impl Generator {
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
             inserted: InsertedKeys { initial_count: workload.key_count, partition, count: 0 },
+            queue: workload.queue(),
+            job_number: stream,
+            encoded: Vec::new(),
         }
     }
 
@@ -191,7 +206,8 @@ impl Generator {
         let value_id = if operation.carries_value() {
             // Sizes are bounded far below 4 GiB, so the cast is lossless.
             let len = recorded_len.unwrap_or_else(|| self.value_sizes.draw(&mut self.rng) as u32);
-            ValueId { seed: self.rng.u64(..), len }
+            let seed = if self.queue.is_some() { self.next_job() } else { self.rng.u64(..) };
+            ValueId { seed, len }
         } else {
             ValueId::default()
         };
@@ -216,8 +232,14 @@ impl Generator {
             None => self.key.format(key_index),
         };
         let recorded = self.trace.as_ref().zip(spec.step).map(|(trace, step)| trace.command(step));
-        let recorded = recorded.unwrap_or_default();
+        let mut recorded = recorded.unwrap_or_default();
         let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
+        if let Some(queue) = self.queue {
+            let command = if operation == Queue::PUSH { queue.push } else { queue.claim };
+            self.encoded.clear();
+            Job::new(value_id.seed, value).encode(command, key_index, &mut self.encoded);
+            recorded = &self.encoded;
+        }
         let rows = &self.rows[..row_count];
         Request { operation, key_index, key, value, recorded, rows, time_to_live }
     }
@@ -232,6 +254,11 @@ impl Generator {
         let Operation::Command(index) = spec.operation else { return key };
         self.commands[usize::from(index)].write_key(key, &mut self.command_key);
         &self.command_key
+    }
+
+    fn next_job(&mut self) -> u64 {
+        self.job_number += self.inserted.partition.count;
+        self.job_number
     }
 
     /// Returns the number of the next key, or of the next step of a trace.

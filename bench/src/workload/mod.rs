@@ -7,6 +7,7 @@ mod command;
 mod generator;
 mod mix;
 mod preset;
+mod queue;
 mod sizes;
 mod trace;
 mod values;
@@ -23,6 +24,8 @@ pub use command::CustomCommand;
 pub use generator::{Generator, Request, RequestSpec};
 pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
+pub(crate) use queue::Job;
+pub use queue::Queue;
 pub use sizes::Sizes;
 pub use trace::Trace;
 
@@ -111,6 +114,11 @@ impl Workload {
             u64::try_from(key).expect("the bound does not exceed the key count")
         };
         bound(part)..bound(part + 1)
+    }
+
+    /// Returns the kind of queue, if this is a queue workload. Each key is then one queue.
+    pub fn queue(&self) -> Option<&'static Queue> {
+        self.name.and_then(Queue::from_name)
     }
 
     /// Returns the seed for the arrival schedule.

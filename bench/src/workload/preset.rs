@@ -1,10 +1,10 @@
-//! Preset workloads from the *Yahoo! Cloud Serving Benchmark* (Cooper et al., SoCC 2010), as
-//! defined in its files `workloads/workload[a-f]`.
+//! Preset workloads: job queues, and those of the *Yahoo! Cloud Serving Benchmark* (Cooper et al.,
+//! SoCC 2010), as defined in its files `workloads/workload[a-f]`.
 //!
 //! A YCSB row has ten fields of 100 B. Here it is one value of 1000 B, and an update writes the
 //! entire row.
 
-use super::{Mix, Operation};
+use super::{Mix, Operation, Queue};
 use crate::keys::Distribution;
 
 /// A named workload.
@@ -27,7 +27,17 @@ pub const ROW_BYTES: usize = 1000;
 const THETA: f64 = 0.99;
 
 /// The names that [`Preset::from_name`] accepts.
-pub const NAMES: [&str; 6] = ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", "ycsb-f"];
+pub const NAMES: [&str; 9] = [
+    "ycsb-a",
+    "ycsb-b",
+    "ycsb-c",
+    "ycsb-d",
+    "ycsb-e",
+    "ycsb-f",
+    "queue-list",
+    "queue-zset",
+    "queue-stream",
+];
 
 impl Preset {
     /// Looks up a preset by name, ignoring case.
@@ -43,7 +53,8 @@ impl Preset {
             "ycsb-d" => ("read latest", [(Get, 95.0), (Insert, 5.0)], latest),
             "ycsb-e" => ("short ranges", [(Scan, 95.0), (Insert, 5.0)], zipfian),
             "ycsb-f" => ("read-modify-write", [(Get, 50.0), (ReadModifyWrite, 50.0)], zipfian),
-            _ => return None,
+            // The backlog grows, so that there are always undelivered jobs to lose.
+            _ => ("job queues", [(Queue::PUSH, 55.0), (Queue::POP, 45.0)], Distribution::Uniform),
         };
         let mix = Mix::new(&weights).expect("the preset weights are valid");
         Some(Self { name, summary, mix, distribution })

@@ -499,6 +499,7 @@ fn cluster_report() -> ClusterReport {
         effects: effects::analyze(&events, &metrics.timeline),
         metrics,
         events,
+        beside: None,
     }
 }
 

@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gridkv_core::resp::{ReplyKind, ReplyScanner, ScannedReply};
+use gridkv_core::resp::{ReplyKind, ReplyScanner, ScannedReply, parse_reply};
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use socket2::{Socket, Type};
@@ -21,7 +21,7 @@ use super::address::{Address, Endpoint, Protocol};
 use super::encode::{encode, encode_set, encode_wait};
 use super::memcached;
 use super::tls::Stream;
-use crate::workload::{CustomCommand, Generator, Operation, RequestSpec};
+use crate::workload::{CustomCommand, Generator, Job, Operation, Queue, RequestSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -39,7 +39,7 @@ pub(super) enum Stage {
     Single,
     /// The read of a read-modify-write.
     Read,
-    /// The write of a read-modify-write.
+    /// The write of a read-modify-write, or the acknowledgement of a job.
     Write,
 }
 
@@ -216,6 +216,12 @@ impl Connection {
         self.in_flight.push_back(entry);
     }
 
+    /// Appends the acknowledgement of the job that `claim` has delivered.
+    pub(super) fn push_acknowledgement(&mut self, claim: InFlight, kind: &Queue, job: &Job) {
+        job.encode(kind.acknowledge, claim.spec.queue_and_job().0, &mut self.output);
+        self.in_flight.push_back(InFlight { stage: Stage::Write, ..claim });
+    }
+
     /// Sets the start time of the last `count` requests, which form one batch.
     #[inline]
     pub(super) fn stamp_batch(&mut self, count: usize, now: Instant) {
@@ -316,6 +322,13 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Returns the job in the reply that [`Connection::next_reply`] returned last.
+    pub(super) fn reply_job(&self, reply: ScannedReply) -> Option<Job> {
+        let (value, _) =
+            parse_reply(&self.input[self.consumed - reply.len..self.consumed]).ok()??;
+        Job::all_in(&value).pop()
     }
 
     /// Returns the text of the reply that [`Connection::next_reply`] returned last.

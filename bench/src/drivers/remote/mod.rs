@@ -10,6 +10,7 @@ mod lanes;
 mod memcached;
 mod probe;
 mod profile;
+mod queues;
 mod tls;
 
 use std::cell::RefCell;
@@ -24,19 +25,21 @@ use address::{Address, Protocol};
 use connection::Connection;
 use driver::{Driver, Limit, Plan, ThreadResult};
 use probe::Probe;
+use queues::Queues;
 
 use super::{
     GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Measurement, Preparation, ServerUsage,
     Target, TargetError, ThreadTime, pin_load_thread,
 };
 use crate::interrupt;
+use crate::jobs::JobHistory;
 use crate::options::MeasureOptions;
 use crate::pace::{LoadShare, Schedule};
 use crate::proc::{CpuUsage, ProcessSet, online_cpus, raise_open_file_limit};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::Timeline;
-use crate::workload::{Generator, Operation, Partition, Workload};
+use crate::workload::{Generator, Operation, Partition, Queue, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use profile::WorkloadProfile;
@@ -69,6 +72,7 @@ pub type TickCallback = Box<dyn FnMut(Duration)>;
 /// The merged results of all load threads.
 struct PhaseResult {
     recorder: Recorder,
+    jobs: JobHistory,
     timeline: Arc<Timeline>,
     window: Duration,
     failure: Option<TargetError>,
@@ -270,6 +274,7 @@ impl RemoteTarget {
             let plan = Plan {
                 address: Arc::clone(&self.address),
                 commands: self.workload.commands.clone(),
+                queue: self.workload.queue(),
                 connections,
                 pipeline,
                 schedule,
@@ -334,6 +339,26 @@ impl RemoteTarget {
         Some(after?.since(before?))
     }
 
+    /// Runs a queue workload on empty queues, and accounts for its jobs.
+    fn run_queues(&self, kind: &'static Queue) -> Result<PhaseResult, TargetError> {
+        let Self { address, options, workload, .. } = self;
+        if address.routes_by_slot() || !options.agents.is_empty() {
+            let reason = "queues support neither routing by slot nor --agent".to_owned();
+            return Err(TargetError::Unsupported { target: address.name(), reason });
+        }
+        let (count, reconnect_for) = (workload.key_count, options.reconnect_for);
+        let queues = Queues { address, kind, count, reconnect_for };
+        queues.reset()?;
+        let mut result = self.run_load(interrupt::flag(), &|| Ok(()))?;
+        let mut history = std::mem::take(&mut result.jobs);
+        result.failure = result.failure.or_else(|| queues.read_into(&mut history).err());
+        // After an interruption, abandoned requests may still be changing the queues.
+        if result.failure.is_none() && !interrupt::is_set() {
+            result.recorder.jobs = Some(history.count(options.threads as u64));
+        }
+        Ok(result)
+    }
+
     /// Generates this machine's share of the load.
     fn run_load(
         &self,
@@ -371,11 +396,13 @@ impl PhaseResult {
     ) -> Self {
         let measure_at = timeline.origin();
         let mut recorder = Recorder::default();
+        let mut jobs = JobHistory::default();
         let mut failure = None;
         let mut time = ThreadTime::default();
         let mut finished_at = measure_at;
         for result in results {
             recorder.merge(&result.recorder);
+            jobs.merge(result.jobs);
             failure = failure.or(result.failure);
             time.merge(result.time);
             finished_at = finished_at.max(result.finished_at);
@@ -387,13 +414,14 @@ impl PhaseResult {
             None => measured,
         };
         let (busy_share, starved_share) = (time.busy_share(), time.starved_share());
-        Self { recorder, timeline, window, failure, server, busy_share, starved_share }
+        Self { recorder, jobs, timeline, window, failure, server, busy_share, starved_share }
     }
 }
 
 impl Target for RemoteTarget {
     fn prepare(&mut self) -> Result<Preparation, TargetError> {
-        let loading = if self.options.load { Some(self.load()?) } else { None };
+        let needs_keys = self.options.load && self.workload.queue().is_none();
+        let loading = if needs_keys { Some(self.load()?) } else { None };
         let idle_count = self.options.idle_connections;
         let idle_connections = idle_count.map(|count| self.open_idle(count)).transpose()?;
         let primaries = self.address.routes_by_slot().then_some(self.address.endpoints.len());
@@ -403,7 +431,9 @@ impl Target for RemoteTarget {
     fn measure(&mut self) -> Result<Measurement, TargetError> {
         let options = &self.options;
         let is_local = options.agents.is_empty();
-        let result = if is_local {
+        let result = if let Some(kind) = self.workload.queue() {
+            self.run_queues(kind)?
+        } else if is_local {
             self.run_load(interrupt::flag(), &|| Ok(()))?
         } else {
             agent::run_load(self)?

@@ -5,8 +5,9 @@ use super::run;
 use crate::cluster::effects::FaultEffect;
 use crate::report::html::{Mark, Page, Plot, Scale, Table};
 use crate::report::units::{count, number, or_absent, time};
-use crate::report::{ClusterReport, NoteCode, facts, tables};
+use crate::report::{ClusterReport, NoteCode, SentinelRun, facts, tables};
 use crate::rounds::Row;
+use crate::timeline::TimelinePoint;
 
 pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     let metrics = &report.metrics;
@@ -20,6 +21,10 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     };
     let mut page = Page::new(name, &report.setup, &[], metrics.abort_reason.as_deref(), &[&row]);
     page.summary = run::summary(&row, metrics);
+    if let Some(SentinelRun { name, metrics, .. }) = &report.beside {
+        let row = Row { name: name.clone(), runs: vec![metrics.clone()], ..Row::default() };
+        page.summary.extend(run::summary(&row, metrics));
+    }
     page.notes.push(NoteCode::OneMachine.note(
         "All nodes and the load generator shared the CPUs and the disk of this machine. A cluster \
          on separate machines gives different results.",
@@ -33,6 +38,10 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     page.facts.push(facts::fact("nodes", nodes));
     if !report.effects.is_empty() {
         page.add_table(effects_table(&report.effects));
+        if let Some(SentinelRun { name, effects, .. }) = &report.beside {
+            let caption = format!("The same for {name}");
+            page.add_table(Table { caption, ..effects_table(effects) });
+        }
         let width = metrics.timeline.first().map_or(0.0, |it| it.seconds);
         page.add_text(format!(
             "Recovery means 90 % of the throughput before the fault, measured in \
@@ -76,17 +85,17 @@ fn over_time_plots(report: &ClusterReport) -> Vec<Plot> {
     let marks = report.events.iter().map(|it| Mark { at: it.at_seconds, label: it.action.clone() });
     let marks: Vec<Mark> = marks.collect();
     let timeline = &report.metrics.timeline;
-    let rate = solid("throughput", time_series(timeline, |it| Some(it.rate)));
-    let mut plots = vec![rate_over_time(vec![rate], &marks), latency_over_time(timeline, &marks)];
-    if timeline.iter().any(|it| it.errors > 0) {
-        let errors = time_series(timeline, |it| Some(it.errors as f64 / it.seconds));
+    let mut timelines = vec![("GridKV", timeline)];
+    timelines.extend(report.beside.iter().map(|it| (it.name.as_str(), &it.metrics.timeline)));
+    let series = |metric: fn(&TimelinePoint) -> Option<f64>| {
+        timelines.iter().map(|(name, it)| solid(*name, time_series(it, metric))).collect()
+    };
+    let rates = series(|it| Some(it.rate));
+    let mut plots = vec![rate_over_time(rates, &marks), latency_over_time(timeline, &marks)];
+    if timelines.iter().flat_map(|(_, it)| *it).any(|it| it.errors > 0) {
+        let errors = series(|it| Some(it.errors as f64 / it.seconds));
         let y = axis("errors", "1/s", Scale::Linear);
-        plots.push(time_plot(
-            "Failed requests over time",
-            y,
-            vec![solid("errors", errors)],
-            &marks,
-        ));
+        plots.push(time_plot("Failed requests over time", y, errors, &marks));
     }
     plots
 }

@@ -48,7 +48,8 @@ pub(super) fn summary(row: &Row, run: &RunMetrics) -> Vec<String> {
     let latencies = get(Metric::P50).zip(get(Metric::P99)).map(|(p50, p99)| {
         format!("Latency was {} at p50 and {} at p99.", estimate(p50, time), estimate(p99, time))
     });
-    [throughput].into_iter().chain(latencies).collect()
+    let jobs = run.jobs.map(|jobs| format!("Jobs: {jobs}."));
+    [throughput].into_iter().chain(latencies).chain(jobs).collect()
 }
 
 /// Builds the percentile plots: one for all requests, and one by operation if the mix has several.

@@ -37,10 +37,11 @@ use super::address::Address;
 use super::connection::{Connection, InFlight, ReadResult, Stage};
 use super::lanes::Lanes;
 use crate::drivers::{TargetError, ThreadTime, thread_cpu_time};
+use crate::jobs::{JobEvent, JobHistory};
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::{Recorder, RequestOutcome, Sample};
-use crate::workload::{CustomCommand, Generator, Operation};
+use crate::workload::{CustomCommand, Generator, Operation, Queue};
 
 /// How long after the end of the run an open loop keeps sending overdue requests.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -72,6 +73,7 @@ pub(super) enum Limit {
 pub(super) struct Plan {
     pub(super) address: Arc<Address>,
     pub(super) commands: Vec<CustomCommand>,
+    pub(super) queue: Option<&'static Queue>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,
     /// `None` for a closed loop.
@@ -90,6 +92,7 @@ pub(super) struct Plan {
 /// The results of one thread.
 pub(super) struct ThreadResult {
     pub(super) recorder: Recorder,
+    pub(super) jobs: JobHistory,
     pub(super) failure: Option<TargetError>,
     /// The time of the last reply to a measured request, or of the failure.
     pub(super) finished_at: Instant,
@@ -132,6 +135,7 @@ pub(super) struct Driver<'a> {
     /// The latest group of completed requests and its size, not yet recorded.
     pending_group: Option<(Completion, u32)>,
     recorder: Recorder,
+    jobs: JobHistory,
 }
 
 impl<'a> Driver<'a> {
@@ -155,6 +159,7 @@ impl<'a> Driver<'a> {
             retry_states: vec![RetryState::default(); plan.connections.len()],
             generations: vec![0; plan.connections.len()],
             recorder,
+            jobs: JobHistory::default(),
             plan,
             stop,
             epoll,
@@ -187,7 +192,8 @@ impl<'a> Driver<'a> {
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait_before),
             wall: now - start,
         };
-        ThreadResult { recorder: self.recorder, failure, finished_at: self.finished_at, time }
+        let Self { recorder, jobs, finished_at, .. } = self;
+        ThreadResult { recorder, jobs, failure, finished_at, time }
     }
 
     fn drive(&mut self) -> Result<(), TargetError> {
@@ -486,6 +492,17 @@ impl<'a> Driver<'a> {
                     continue;
                 }
                 self.recorder.errors.first_error_reply.get_or_insert(text);
+            } else if let Some(kind) = self.plan.queue
+                && request.stage == Stage::Single
+            {
+                let ((queue, job), time) = (request.spec.queue_and_job(), request.sent_at..now);
+                if request.spec.operation == Queue::PUSH {
+                    self.jobs.pushes.push(JobEvent { job, queue, time });
+                } else if let Some(job) = connection.reply_job(reply) {
+                    self.jobs.deliveries.push(JobEvent { job: job.number, queue, time });
+                    connection.push_acknowledgement(request, kind, &job);
+                    continue;
+                }
             }
             self.on_reply(index, request, outcome, now);
         }
@@ -494,7 +511,7 @@ impl<'a> Driver<'a> {
         self.push_deferred(index);
         self.mark_ready(index);
         self.flush_pushed()?;
-        // The TLS session may have produced output of its own.
+        // Acknowledgements of jobs may remain, or output of the TLS session.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
     }
 

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod protocols;
+mod queues;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
