@@ -68,15 +68,17 @@ impl WorkBudget {
     pub const PER_ITERATION: usize = 8 << 20;
     /// The fixed cost of a request, in addition to its bytes.
     pub const REQUEST: usize = 4 << 10;
+    /// The default of [`WorkBudget::script_time_max`], so that no script blocks a core for 100 ms.
+    pub const SCRIPT_TIME_DEFAULT: Duration = Duration::from_millis(90);
 
     /// Creates a counter at zero. `clock` measures long-running work.
     pub fn new(clock: Rc<dyn Clock>) -> Self {
-        let script_time_max = Rc::new(Cell::new(Duration::from_millis(50)));
+        let script_time_max = Rc::new(Cell::new(Self::SCRIPT_TIME_DEFAULT));
         Self { spent: Account::default(), clock, script_time_max }
     }
 
     /// Returns the CPU time limit of a script, or of a transaction that cannot yield. Clones share
-    /// it. It is 50 ms until the driver sets it.
+    /// it.
     pub fn script_time_max(&self) -> &Cell<Duration> {
         &self.script_time_max
     }

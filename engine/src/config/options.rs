@@ -130,7 +130,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
          expiry";
     "max_value": "SIZE" = "16MiB",
         "maximum value size, at most 512MiB";
-    "script_timeout": "TIME" = "250ms",
+    "script_timeout": "TIME" = "90ms",
         "CPU time after which a script, or a transaction in a cluster, is rolled back; its core \
          serves no other request meanwhile";
     "change_log": "SIZE|off" = "off",

@@ -155,7 +155,7 @@ fn unexecuted_transactions_use_bounded_memory() {
 /// Every script terminates quickly, and a script that fails has no effect.
 #[test]
 fn endless_script_is_aborted_without_effect() {
-    let node = Node::start_with(SHAPES[1], &[("script_timeout", "50ms")]);
+    let node = Node::on_two_cores();
     let mut client = node.connect();
     let keys = node.key_per_shard();
     let prefix = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
@@ -190,6 +190,9 @@ fn endless_script_is_aborted_without_effect() {
 
 #[test]
 fn script_timeout_is_configurable() {
+    let default = gridkv_core::account::WorkBudget::SCRIPT_TIME_DEFAULT;
+    let reported = Node::on_one_core().connect().cmd_text("CONFIG GET script-timeout");
+    assert_eq!(reported, format!("script-timeout {default:?}"));
     let node = Node::start_with(SHAPES[1], &[("script_timeout", "5ms")]);
     let mut client = node.connect();
     // `os.clock` is CPU time, like the limit.
@@ -197,7 +200,7 @@ fn script_timeout_is_configurable() {
     assert!(matches!(client.call(&["EVAL", spin, "0", "40"]), Value::Error(_)));
     client.cmd_ok("CONFIG SET script-timeout 1h");
     for key in node.key_per_shard() {
-        assert_eq!(client.call(&["EVAL", spin, "1", &key, "70"]), Value::Integer(1));
+        assert_eq!(client.call(&["EVAL", spin, "1", &key, "110"]), Value::Integer(1));
     }
 }
 

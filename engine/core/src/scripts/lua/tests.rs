@@ -22,7 +22,9 @@ fn shard(step: Duration) -> Shard {
     let store = MemoryStorage::new(&store_options(ShardRange::new(0, 1)));
     let options = ShardOptions::new(token_key(), 16 << 20);
     let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
-    Shard::new(0, 1, Box::new(store), options, WorkBudget::new(clock))
+    let budget = WorkBudget::new(clock);
+    budget.script_time_max().set(Duration::from_millis(50));
+    Shard::new(0, 1, Box::new(store), options, budget)
 }
 
 /// Runs a request, and returns its reply in the notation of `cases.txt`.
