@@ -23,6 +23,7 @@ put 644 "$dist/gridkv.sysusers" usr/lib/sysusers.d/gridkv.conf
 put 755 "$dist/to-directory.sh" usr/share/gridkv/to-directory.sh
 put 755 "$dist/to-rclone.sh" usr/share/gridkv/to-rclone.sh
 put 644 "$dist/alerts.yaml" usr/share/doc/gridkv/alerts.yaml
+put 644 "$dist/haproxy.cfg" usr/share/doc/gridkv/haproxy.cfg
 put 644 "$dist/grafana.json" usr/share/doc/gridkv/grafana.json
 put 644 "$dist/../../LICENSE" usr/share/doc/gridkv/copyright
 mkdir -p "$root"/usr/share/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}

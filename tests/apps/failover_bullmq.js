@@ -1,0 +1,24 @@
+// The BullMQ clients of failover.py: failover_bullmq.js add|work|list ADDRESS...
+// Several addresses are those of Sentinels.
+const { appendFileSync } = require('node:fs');
+const { setTimeout } = require('node:timers/promises');
+const { Queue, Worker } = require('bullmq');
+
+const [role, ...addresses] = process.argv.slice(2);
+const sentinels = addresses.map(address => address.split(':')).map(([host, port]) => ({ host, port: Number(port) }));
+const options = { connection: { db: 1, ...(sentinels.length > 1 ? { name: 'mymaster', sentinels } : sentinels[0]) } };
+const record = (kind, i) => appendFileSync(`bullmq.${kind}`, `${i} ${Date.now() / 1000}\n`);
+const report = error => console.error(new Date(), error.message);
+
+(async () => {
+  if (role === 'work') return new Worker('jobs', async job => record('ran', job.data.i), options).on('error', report);
+  const queue = new Queue('jobs', options).on('error', report);
+  if (role === 'list') {
+    for (const job of await queue.getJobs(['waiting', 'active', 'delayed'])) record('stored', job.data.i);
+    process.exit(0);
+  }
+  for (let i = 0; ; i++) {
+    await queue.add('job', { i }, { delay: i % 2 ? 3600000 : 0 }).then(() => record('added', i), report);
+    await setTimeout(100);
+  }
+})();

@@ -1,0 +1,85 @@
+#!/usr/bin/env python3
+"""Runs a short program for each library (with_*) in these setups:
+
+  node      one node with two cores, database 0
+  database  three nodes behind HAProxy, with a numbered database for each library
+  tag       three nodes, database 0, with a hash tag for the libraries that need one
+  valkey    Valkey, to check the programs themselves
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import time
+
+from harness import HERE, PYTHON, Testbed, install
+
+INTERPRETERS = {".py": PYTHON, ".js": "node", ".rb": "ruby"}
+PROGRAMS = {path.stem.removeprefix("with_"): path for path in sorted(HERE.glob("with_*"))}
+# In a cluster, these libraries use a numbered database.
+UNTAGGED = ("rq", "sidekiq")
+# These allow for a debug build on a busy machine.
+TIMEOUTS = ("--request-timeout", "30s", "--script-timeout", "10s")
+
+
+def serve(testbed, setup, binary):
+    """Starts the servers, and returns the one that clients connect to."""
+    if setup == "valkey":
+        return testbed.valkey()
+    if setup == "node":
+        return testbed.node(binary, "--cores", min(2, len(os.sched_getaffinity(0))), *TIMEOUTS)
+    nodes = testbed.cluster(binary, "--cores", 1, *TIMEOUTS)
+    if setup == "database":
+        if shutil.which("haproxy"):
+            # A slow health check must not disconnect the clients.
+            return testbed.haproxy(nodes, "fall 1000")
+        print("no haproxy: the clients connect to a node")
+    return nodes[0]
+
+
+def passes(testbed, server, setup, name, jobs):
+    database = 1 + list(PROGRAMS).index(name) if setup == "database" else 0
+    variables = dict(REDIS_URL=f"redis://{server.host}:{server.port}/{database}", JOBS=str(jobs), PYTHONPATH=str(HERE))
+    variables |= dict(TAG=f"{{{name}}}" if setup == "tag" else "")
+    path, directory, started = PROGRAMS[name], testbed.directory / name, time.monotonic()
+    directory.mkdir()
+    program = testbed.start(name, INTERPRETERS[path.suffix], path, cwd=directory, env=os.environ | variables)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        program.child.wait(180)
+    program.kill()
+    status = program.child.returncode
+    outcome = f"FAILED with status {status}\n{program.log.read_text()[-2000:]}" if status else "ok"
+    print(f"{setup:9} {name:9} {time.monotonic() - started:3.0f} s  {outcome}", flush=True)
+    return status == 0
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("binary")
+    setups = ["node", "database", "tag"]
+    parser.add_argument("--setups", nargs="+", choices=[*setups, "valkey"], default=setups)
+    parser.add_argument("--libraries", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
+    parser.add_argument("--jobs", type=int, default=200)
+    options = parser.parse_args()
+    try:
+        install()
+    except (OSError, subprocess.CalledProcessError) as error:
+        return print(f"the libraries are NOT tested: {error}")
+    if "sidekiq" in options.libraries and subprocess.run("ruby -rsidekiq -e0", shell=True, capture_output=True).returncode:
+        print("Sidekiq is NOT tested: install ruby-sidekiq")
+        options.libraries.remove("sidekiq")
+    results = []
+    for setup in options.setups:
+        names = [name for name in options.libraries if setup != "tag" or name not in UNTAGGED]
+        with concurrent.futures.ThreadPoolExecutor(3) as pool, Testbed() as testbed:
+            server = serve(testbed, setup, options.binary)
+            results += pool.map(lambda name: passes(testbed, server, setup, name, options.jobs), names)
+    return not all(results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,63 @@
+#!/usr/bin/env python3
+"""Measures BullMQ's jobs per second, and the CPU time of all servers per job, for GridKV and Valkey in alternate rounds.
+
+  memory   one in-memory node; Valkey without persistence
+  disk     one durable node; Valkey with `appendfsync always`
+  durable  three durable nodes; a Valkey primary and two replicas with `appendfsync always`
+
+One process adds and runs the jobs. Successive rounds connect to successive GridKV nodes, of which one is the leader.
+"""
+
+import argparse
+import statistics
+import subprocess
+
+from harness import HERE, LOCAL, PORT, Testbed, call, install, run, until
+
+
+def serve(testbed, setup, *gridkv):
+    port = PORT + 20
+    if setup == "memory":
+        node = testbed.node(*gridkv, "--storage", "memory")
+        return dict(gridkv=[node], valkey=[testbed.valkey("--save", "", port=port)])
+    durable = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+    valkey = [testbed.valkey(*durable, port=port)]
+    if setup == "disk":
+        return dict(gridkv=[testbed.node(*gridkv)], valkey=valkey)
+    valkey += [testbed.valkey(*durable, "--replicaof", LOCAL, port, port=port + i) for i in (1, 2)]
+    nodes = testbed.cluster(*gridkv)
+    until(lambda: call(LOCAL, port, "INFO replication").count("state=online") == 2, "Valkey's replicas")
+    return dict(gridkv=nodes, valkey=valkey)
+
+
+def measure(servers, entry, options):
+    """Returns jobs per second, and microseconds of server CPU time per job."""
+    before = sum(server.cpu_seconds() for server in servers)
+    load = [entry.port, options.database, options.jobs, options.concurrency]
+    seconds = float(run("node", HERE / "throughput.js", *load, stdout=subprocess.PIPE).stdout)
+    return options.jobs / seconds, (sum(server.cpu_seconds() for server in servers) - before) * 1e6 / options.jobs
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("binary")
+    parser.add_argument("setup", choices=["memory", "disk", "durable"])
+    for name, default in dict(rounds=5, jobs=10000, concurrency=50, cores=1, database=1).items():
+        parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
+    options = parser.parse_args()
+    install()
+    ratios = []
+    with Testbed() as testbed:
+        stores = serve(testbed, options.setup, options.binary, "--cores", options.cores)
+        for i in range(options.rounds):
+            results = {}
+            for name, servers in sorted(stores.items(), reverse=bool(i % 2)):
+                results[name] = measure(servers, servers[i % len(servers) if name == "gridkv" else 0], options)
+            print(*(f"{name} {rate:5.0f} jobs/s {cpu:5.0f} us/job  " for name, (rate, cpu) in sorted(results.items())), flush=True)
+            ratios.append([ours / theirs for ours, theirs in zip(results["gridkv"], results["valkey"])])
+    for name, values in zip(("jobs per second", "CPU time per job"), zip(*ratios)):
+        print(f"{name}, GridKV over Valkey: {statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,13 @@
+"""The three strategies of `limits`, which tags its own keys where necessary."""
+
+from limits import parse, storage, strategies
+
+import tally
+
+store, limit = storage.storage_from_string(tally.URL), parse(f"{tally.JOBS // 4}/year")
+for name, strategy in strategies.STRATEGIES.items():
+    limiter = strategy(store)
+    assert sum(limiter.hit(limit, name) for _ in range(tally.JOBS)) == limit.amount, name
+    assert limiter.get_window_stats(limit, name).remaining == 0, name
+    limiter.clear(limit, name)
+    assert limiter.hit(limit, name), name
