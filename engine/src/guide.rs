@@ -20,6 +20,14 @@ macro_rules! links {
 [limits]: crate::guide::consistency#what-is-not-guaranteed
 [gossip]: crate::guide::gossip
 [clients]: crate::guide::clients#transactions-scripts-notifications
+[address]: crate::guide::cluster#one-address-for-a-cluster
+[backends]: crate::guide::backends
+[starting]: crate::guide::cluster#starting-a-cluster
+[databases]: crate::guide::clients#numbered-databases
+[expiry]: crate::guide::consistency#expiry
+[import]: crate::guide::clients#migrating-from-redis-or-valkey
+[buffers]: crate::guide::clients#limits
+[retries]: crate::guide::clients#restarts-and-retries
 [hashes]: crate::guide::hashes
 [collections]: crate::guide::collections
 [hidden records]: crate::guide::backends
@@ -92,6 +100,8 @@ macro_rules! links {
 [`tests/releases`]: ../../../../../tests/releases
 [`SECURITY.md`]: ../../../../../.github/SECURITY.md
 [`engine/dist`]: ../../../../../engine/dist
+[`haproxy.cfg`]: ../../../../../engine/dist/haproxy.cfg
+[`tests/apps`]: ../../../../../tests/apps/README.md
 [`compose.yaml`]: ../../../../../engine/dist/compose.yaml
 [`kubernetes.yaml`]: ../../../../../engine/dist/kubernetes.yaml
 [`seccomp.json`]: ../../../../../engine/dist/seccomp.json
@@ -143,6 +153,7 @@ chapters! {
     backends "../docs/backends.md"
     transports "../docs/transports.md"
     clients "../docs/clients.md"
+    guides "../docs/guides.md"
     hashes "../docs/hashes.md"
     collections "../docs/collections.md"
     messages "../docs/messages.md"
