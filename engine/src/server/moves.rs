@@ -1,7 +1,7 @@
 //! Moves a connection to the core that owns most of its keys. See [`gridkv_core::affinity`].
 //!
-//! The old core stops reading, sends all outstanding replies, and then posts the socket with the
-//! client's settings. The client notices nothing.
+//! The old core starts no further request, sends all outstanding replies, and then posts the socket
+//! with the client's settings and its buffered input. The client notices nothing.
 //!
 //! # Invariants
 //!

@@ -1,6 +1,6 @@
 //! Tests that a connection moves to the core that owns its keys, unnoticed by its client.
 
-use gridkv_tests::client::{Client, bulk, encode, integer, text};
+use gridkv_tests::client::{Client, bulk, encode, integer, report_field, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::wait_for;
 
@@ -38,6 +38,22 @@ fn connection_follows_its_keys_with_its_settings() {
         assert_eq!(info(&mut client, "connected_clients"), 1);
     }
     assert!(info(&mut client, "moved_connections") >= 5);
+}
+
+/// Scripts for another core run one at a time, so waiting for all of them could time out every move.
+#[test]
+fn connection_moves_before_its_buffered_requests() {
+    let node = Node::on_two_cores();
+    wait_for("a move within a pipeline", || {
+        let mut client = node.connect();
+        node.key_per_shard().iter().any(|key| {
+            let before = info(&mut client, "moved_connections");
+            let scripts = format!("EVAL return 1 {key}\r\n").repeat(280);
+            client.send_raw((scripts + "INFO stats\r\n").as_bytes());
+            (0..280).for_each(|_| assert_eq!(client.reply_text(), "-"));
+            before < report_field(&text(&client.reply()), "moved_connections")
+        })
+    });
 }
 
 #[test]

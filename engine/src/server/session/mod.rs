@@ -363,7 +363,9 @@ impl Session {
             return None;
         }
         let waiting_count = self.replies.waiting_count();
-        let must_wait = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
+        let must_wait = self.barrier.is_some()
+            || (self.awaits_all && waiting_count > 0)
+            || (self.is_moving && !self.is_replaying && self.incremental.is_none());
         if must_wait || self.is_full(state) {
             return Some(if self.client.is_blocked {
                 Pause::NeedsInput
