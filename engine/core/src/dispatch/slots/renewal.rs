@@ -30,7 +30,8 @@ impl SlotDriver<'_> {
 
     /// Starts to renew `lease`, unless it is unused or replaced, or the slot is busy.
     pub(super) fn renew(&mut self, lease: Lease) {
-        self.node.slots.spent += WorkBudget::REQUEST;
+        // This also accounts for the votes, and allows 256 renewals per event loop iteration.
+        self.node.slots.spent += 8 * WorkBudget::REQUEST;
         let (slot, mut is_used) = (self.slot, false);
         if self.state.leader.as_ref().is_some_and(|it| it.is_serving && it.lease == lease) {
             self.shard().with_gate(|gate| is_used = gate.take_lease_use(slot));
