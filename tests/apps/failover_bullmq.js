@@ -1,12 +1,13 @@
 // The BullMQ clients of failover.py: failover_bullmq.js add|work|list ADDRESS...
-// Several addresses are those of Sentinels.
+// Several addresses are those of Sentinels. If FAILOVER_DETECTOR is set, the client follows their events.
 const { appendFileSync } = require('node:fs');
 const { setTimeout } = require('node:timers/promises');
 const { Queue, Worker } = require('bullmq');
 
 const [role, ...addresses] = process.argv.slice(2);
 const sentinels = addresses.map(address => address.split(':')).map(([host, port]) => ({ host, port: Number(port) }));
-const options = { connection: { db: 1, ...(sentinels.length > 1 ? { name: 'mymaster', sentinels } : sentinels[0]) } };
+const discovery = { name: 'mymaster', sentinels, failoverDetector: 'FAILOVER_DETECTOR' in process.env };
+const options = { connection: { db: 1, ...(sentinels.length > 1 ? discovery : sentinels[0]) } };
 const record = (kind, i) => appendFileSync(`bullmq.${kind}`, `${i} ${Date.now() / 1000}\n`);
 const report = error => console.error(new Date(), error.message);
 
