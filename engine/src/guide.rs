@@ -113,6 +113,7 @@ macro_rules! links {
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs
 [`routing.py`]: ../../../../../tests/clients/routing.py
+[`tests/clients/sentinel`]: ../../../../../tests/clients/sentinel/run.py
 [`tests/clients`]: ../../../../../tests/clients
 [commands]: ../../../src/gridkv_core/dispatch/commands.rs.html
 [machine]: ../../../src/gridkv_core/machine/mod.rs.html

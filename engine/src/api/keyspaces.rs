@@ -31,7 +31,7 @@ use crate::api::handle::Handle;
 use crate::api::scan::Entries;
 use crate::runtime::data::random_secret;
 
-const CATALOG_KEY: &str = "gridkv:keyspaces";
+const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
 const KEY_PREFIX: &str = "gridkv:keyspace:";
 const ID_DIGITS: usize = 16;
 
@@ -46,7 +46,7 @@ const SWEEP_BATCH: usize = 256;
 #[derive(Default)]
 pub(crate) struct Keyspaces {
     /// The catalog as last written by this process. It is the fallback if the catalog key was
-    /// evicted from a standalone node.
+    /// evicted, which can happen only on a standalone node.
     fallback: Arc<Mutex<Option<String>>>,
     /// Number of sweeps requested and not yet completed.
     pending_sweeps: AtomicUsize,

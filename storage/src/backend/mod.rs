@@ -39,7 +39,7 @@ pub use self::eviction::Eviction;
 pub use self::key_range::KeyRange;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
-pub use self::record::{Patch, Record, SHARED_VALUE_BYTES_MIN};
+pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::reserve::Reserve;
 use self::shared::{Gate, SharedTable};
 pub use self::stats::{LogStats, Stats};
@@ -160,19 +160,6 @@ pub enum Step<T> {
     /// Records must be read from disk first. When the ticket is ready, repeat the call with the
     /// same arguments and then release the ticket.
     Loading(Ticket),
-}
-
-/// A key visited by a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
-    /// Token of the key.
-    pub token: Token,
-    /// The key.
-    pub key: &'a [u8],
-    /// Version of the key's record.
-    pub version: Version,
-    /// Time at which the record expires.
-    pub expires_at: Option<WallTime>,
 }
 
 /// The result of applying a mutation.

@@ -1,6 +1,6 @@
 //! The borrowed view of a stored record, and in-place updates.
 
-use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
+use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 
 /// From this length on, in bytes, passing a value by reference is cheaper than copying it.
 pub const SHARED_VALUE_BYTES_MIN: usize = 32 << 10;
@@ -34,6 +34,19 @@ impl<'a> Record<'a> {
         let Self { value, value_type, version, expires_at } = self;
         Mutation { key, value: Some(value), value_type, version, expires_at }
     }
+}
+
+/// A key visited by a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry<'a> {
+    /// Token of the key.
+    pub token: Token,
+    /// The key.
+    pub key: &'a [u8],
+    /// Version of the key's record.
+    pub version: Version,
+    /// Time at which the record expires.
+    pub expires_at: Option<WallTime>,
 }
 
 /// An in-place update of a value. See [`Records::patch`](super::Records::patch).

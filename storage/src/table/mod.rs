@@ -144,8 +144,10 @@ impl Totals {
         self.hidden_count += other.hidden_count;
         self.expiring_hidden_count += other.expiring_hidden_count;
         self.expiry_sum_ms += other.expiry_sum_ms;
-        self.tombstone_count += other.tombstone_count;
-        self.tombstone_bytes += other.tombstone_bytes;
+        if other.tombstone_count > 0 {
+            self.tombstone_count += other.tombstone_count;
+            self.tombstone_bytes += other.tombstone_bytes;
+        }
         self.payload_bytes += other.payload_bytes;
         self.item_bytes += other.item_bytes;
     }
@@ -158,8 +160,10 @@ impl Totals {
         self.hidden_count -= other.hidden_count;
         self.expiring_hidden_count -= other.expiring_hidden_count;
         self.expiry_sum_ms -= other.expiry_sum_ms;
-        self.tombstone_count -= other.tombstone_count;
-        self.tombstone_bytes -= other.tombstone_bytes;
+        if other.tombstone_count > 0 {
+            self.tombstone_count -= other.tombstone_count;
+            self.tombstone_bytes -= other.tombstone_bytes;
+        }
         self.payload_bytes -= other.payload_bytes;
         self.item_bytes -= other.item_bytes;
     }

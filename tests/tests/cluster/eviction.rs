@@ -76,6 +76,7 @@ fn every_policy_evicts_only_eligible_keys() {
             (cluster.members[0].connect(), cluster.members[1].connect());
         subscriber.cmd("SUBSCRIBE __keyevent@0__:evicted");
         write(&mut client, 1_000..1_020, "a", "");
+        client.cmd_ok("SET gridkv:keyspaces 0 EX 900");
         for (policy, _) in gridkv::Eviction::NAMED[1..].iter().rev() {
             for mut admin in cluster.connect_all() {
                 admin.cmd_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
@@ -85,6 +86,7 @@ fn every_policy_evicts_only_eligible_keys() {
             let kept = client.pipeline((1_000..1_020).map(|key| format!("EXISTS k{key}")));
             assert!(policy.starts_with("allkeys") || kept.iter().all(|it| flatten(it) == "1"));
         }
+        assert_eq!(client.cmd_text("GET gridkv:keyspaces"), "0");
         assert!(flatten(&subscriber.reply()).contains("evicted k"));
         client.assert_error(&format!("SETRANGE large {LIMIT} x"), "OOM");
     });

@@ -8,6 +8,8 @@ use crate::collections::root::Paging;
 use crate::error::Result;
 use crate::pubsub::events::Event;
 
+/// The key that lists the named keyspaces. A cluster never evicts it, which would drop them all.
+pub const KEYSPACES_KEY: &str = "gridkv:keyspaces";
 /// Approximate memory of a record, excluding its key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
@@ -55,6 +57,8 @@ impl Shard {
     }
 
     pub(crate) fn choose_victim(&mut self, excluded: &dyn Fn(Token) -> bool) -> Option<Victim> {
+        let kept = self.token_key.token(KEYSPACES_KEY.as_bytes());
+        let excluded = &|token| token == kept || excluded(token);
         let mutation @ Mutation { key, version, .. } =
             self.replica.store_mut().victim(self.now, excluded)?;
         let record = Record::from_mutation(&mutation)?;

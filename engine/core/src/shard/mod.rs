@@ -54,6 +54,7 @@ use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
 use self::dependencies::Dependencies;
+pub use self::eviction::KEYSPACES_KEY;
 pub use self::hashes::{FieldMap, ShardHash};
 pub use self::once::RequestId;
 pub use self::sharing::SAMPLE_INTERVAL;
@@ -245,8 +246,7 @@ pub struct Shard {
     /// The store's memory limit in bytes and its eviction policy, if it has a limit.
     memory_limit: Option<(u64, Eviction)>,
     pub(crate) evictions: eviction::Evictions,
-    /// The length of the longest value ever written to any shard of the node, unless all were
-    /// small.
+    /// The length of the longest value ever written to the node, unless all were small.
     longest_value: Arc<AtomicUsize>,
     changed_keys: Rc<ChangedKeys>,
     rng: fastrand::Rng,
@@ -264,8 +264,7 @@ pub struct Shard {
     task_reads: Option<Box<task_reads::TaskReads>>,
     /// The cut of the cluster's latest flush.
     flushed_at: Timestamp,
-    /// An aligned copy of the last value that was requested aligned but is not aligned in the
-    /// store.
+    /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     aligned: AlignedVec,
     /// True if the store has a write-ahead log and may keep values on disk. Otherwise the
     /// log-related fields below are unused.
