@@ -193,8 +193,7 @@ fn ports() -> Vec<Vec<u8>> {
 
 fn catalog() -> Vec<Vec<u8>> {
     let mut catalog = Catalog::default();
-    let entry =
-        catalog.draft(crate::WallTime::EPOCH, catalog::Kind::User, "name", Some(b"on".to_vec()));
+    let entry = catalog.draft(WallTime::EPOCH, catalog::Kind::User, "name", Some(b"on".to_vec()));
     catalog.merge(vec![entry]);
     let delta =
         Box::new(catalog.delta(Some(&Delta { inventory: Some(Vec::new()), ..Delta::default() })));

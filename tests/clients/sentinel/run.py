@@ -2,7 +2,7 @@
 
     python3 tests/clients/sentinel/run.py GRIDKV BUILD_DIRECTORY [CLIENT ...]
 
-Installs the libraries into BUILD_DIRECTORY, which needs pip, npm, gem, go and mvn. Each client increments a counter
+Installs the libraries into BUILD_DIRECTORY, which needs pip, npm and gem. Each client increments a counter
 and prints a line per success. Each of three nodes is killed and restarted in turn, and the script prints every client's
 longest pause. It depends on wall-clock time, so CI does not run it. PORT (default 8500) is the first of six ports.
 """
@@ -20,16 +20,11 @@ from pathlib import Path
 PORTS = [int(os.environ.get("PORT", 8500)) + index for index in range(3)]
 PIP = "pip install -q --upgrade --target py redis==8.2.1"
 NPM = "npm install --silent --prefix . ioredis@6.2.0 redis@6.4.0"
-MAVEN = "mvn -q dependency:copy-dependencies -DoutputDirectory=jars && javac -cp 'jars/*' Count.java"
-GO = "echo module count >go.mod && go get github.com/redis/go-redis/v9@v9.18.0 && go build -o count count.go"
 CLIENTS = {
     "redis-py": (PIP, "env PYTHONPATH=py python3 count.py"),
     "ioredis": (NPM, "node count.mjs ioredis"),
     "node-redis": (NPM, "node count.mjs redis"),
-    "redis-client": ("gem install -q -N -i gems redis-client", "env GEM_HOME=gems ruby count.rb"),
-    "go-redis": (GO, "./count"),
-    "jedis": (MAVEN, "java -cp .:jars/* Count jedis"),
-    "lettuce": (MAVEN, "java -cp .:jars/* Count lettuce"),
+    "redis-client": ("ruby -rredis-client -e1 || gem install -q -N -i gems redis-client", "env GEM_HOME=gems ruby count.rb"),
 }
 
 

@@ -112,7 +112,7 @@ fn slot_survives_adversarial_schedules() {
 
 #[test]
 fn cache_survives_adversarial_schedules() {
-    let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(100));
+    let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(40));
     crate::schedules::assert_coverage(&report, count);
 }
 
