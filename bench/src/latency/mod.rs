@@ -181,7 +181,13 @@ impl<'a> Trial<'a> {
     }
 
     fn call<const IS_TIMED: bool>(&self, seed: u64, stop: &AtomicBool) -> Result<(u64, Latencies)> {
-        let (store, mut rng) = (self.store.clone(), Rng::with_seed(seed));
+        let store = match (&self.store, &self.engine) {
+            // With its own handle, a thread does not wait for the enqueued writes of the others.
+            (Store::Gridkv(_), Some(engine)) => Store::Gridkv(engine.handle().blocking()),
+            (Store::Enqueued(_), Some(engine)) => Store::Enqueued(engine.handle().blocking()),
+            (store, _) => store.clone(),
+        };
+        let mut rng = Rng::with_seed(seed);
         let (mut count, mut latencies) = (0, new_latencies());
         while !stop.load(Ordering::Relaxed) {
             let (call, key) = match (rng.u8(..100), self.phase) {

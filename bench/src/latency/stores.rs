@@ -82,8 +82,7 @@ impl Store {
         mut keys: impl Iterator<Item = [u8; 16]>,
         expiry: Expiry,
     ) -> Result<()> {
-        // The handle is cloned, so that the callers do not share its pending writes.
-        let (Self::Gridkv(store) | Self::Enqueued(store)) = self.clone() else {
+        let (Self::Gridkv(store) | Self::Enqueued(store)) = self else {
             return keys.try_for_each(|key| self.set(&key));
         };
         let options = SetOptions::default().with_expiry(expiry);

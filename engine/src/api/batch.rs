@@ -104,7 +104,8 @@ impl Handle {
 
     /// Returns the values of `keys` in order, using one message per core instead of one per key.
     /// In a cluster, up to 32,767 keys that share a slot are read atomically and linearizably,
-    /// except at [`Consistency::One`](crate::Consistency::One).
+    /// except at [`Consistency::One`](crate::Consistency::One). Otherwise, **also on a standalone
+    /// engine**, each key is read separately; use [`Handle::transaction`] for an atomic read.
     ///
     /// # Errors
     ///

@@ -11,7 +11,8 @@ fn handle_reads_its_own_writes() {
     let node = Node::on_one_core();
     let (store, other) = (node.handle(), node.handle());
     let release = block_core(&store, "");
-    block_on(store.enqueue_set("key", "value")).unwrap();
+    store.blocking().enqueue_set("key", "value").unwrap();
+    assert_eq!(block_on(poll_once(store.get("key"))), None, "clones share their pending writes");
     let failed = block_on(store.enqueue_increment("key", 1)).unwrap();
     assert_eq!(block_on(poll_once(other.get("key"))), Some(Ok(None)));
     let mut read = Box::pin(store.get("key"));

@@ -117,10 +117,12 @@ impl Handle {
     /// Like [`Handle::set`], but returns as soon as the write is queued. It waits only while this
     /// handle has about 1,000 unfinished writes, or the core's mailbox is full.
     ///
-    /// Later single-key calls for `key` on this handle, and on clones made afterwards, run after
-    /// the write. For all others, it takes effect by the time its [`Receipt`] completes. Unless a
-    /// caller waits for it, the core may delay it by 0.2 ms to collect a batch. A handle allocates
-    /// 4 KiB for its first such write.
+    /// Later single-key calls for `key` on this handle and all its clones, blocking ones included,
+    /// run after the write. For all others, it takes effect by the time its [`Receipt`] completes.
+    /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch.
+    ///
+    /// Clones share the limit and 4 KiB of state. Threads that need not see each other's unfinished
+    /// writes wait less with separate handles from [`Engine::handle`](crate::Engine::handle).
     ///
     /// [`Engine::shutdown`](crate::Engine::shutdown) applies and syncs queued writes, but gives up
     /// on those that wait for a disk read or for replicas for more than a second.

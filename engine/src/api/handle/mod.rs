@@ -65,7 +65,8 @@ pub struct Handle {
     /// True if the handle serves a client command, which runs to completion even during shutdown.
     survives_shutdown: bool,
     level: Level,
-    pending: OnceLock<Arc<enqueue::PendingWrites>>,
+    /// Shared by all clones, and allocated for the first enqueued write.
+    pending: Arc<OnceLock<Arc<enqueue::PendingWrites>>>,
 }
 
 impl std::fmt::Debug for Handle {
@@ -81,7 +82,7 @@ impl Handle {
             node: Arc::clone(node),
             survives_shutdown: false,
             level: Level::Quorum,
-            pending: OnceLock::new(),
+            pending: Arc::default(),
         }
     }
 
