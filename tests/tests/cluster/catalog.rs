@@ -130,7 +130,8 @@ fn joining_node_revokes_anonymous_connections() {
     // This node also has the users of another cluster.
     let mut other = Cluster::start(1, &Spec::memory());
     other.members[0].connect().cmd_ok("ACL SETUSER foreign on nopass");
-    cluster.members[1].keygen();
+    cluster.members[1].start();
+    cluster.members[1].kill();
     std::fs::copy(other.members[0].data.join("users"), cluster.members[1].data.join("users"))
         .unwrap();
     cluster.members[1].start();
