@@ -55,6 +55,7 @@ struct State {
     catalog: Catalog,
     peers: BTreeMap<NodeId, Peer>,
     member_since: Option<Instant>,
+    resuming_since: Option<Instant>,
     /// The number of changes of users, and how many of them are durable.
     change_count: u64,
     durable_count: u64,
@@ -66,6 +67,8 @@ pub(crate) struct SharedCatalog {
     /// Locked while it is written.
     file: Mutex<PathBuf>,
     install: Installer,
+    /// True if an earlier process has stored a topology.
+    was_member: bool,
 }
 
 impl SharedCatalog {
@@ -73,12 +76,11 @@ impl SharedCatalog {
     pub(crate) fn open(cluster: &ClusterNode, install: Installer) -> Result<Self, OpenError> {
         let file = cluster.directory().join(USERS_FILE);
         let damaged = || io::Error::other("the file is damaged; copy it from another member");
+        let was_member = !matches!(cluster.directory().join(TOPOLOGY).try_exists(), Ok(false));
         let users = match std::fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             // Without its topology, the node may join a cluster to which these users do not belong.
-            Ok(_) if matches!(cluster.directory().join(TOPOLOGY).try_exists(), Ok(false)) => {
-                std::fs::remove_file(&file).map(|()| Vec::new())
-            }
+            Ok(_) if !was_member => std::fs::remove_file(&file).map(|()| Vec::new()),
             read => read.and_then(|bytes| Catalog::decode_users(&bytes).ok_or_else(damaged)),
         };
         let users =
@@ -86,7 +88,13 @@ impl SharedCatalog {
         let mut state = State::default();
         let users = state.catalog.merge(users);
         install(&state.catalog, &users);
-        Ok(Self { state: Mutex::new(state), file: Mutex::new(file), install })
+        Ok(Self { state: Mutex::new(state), file: Mutex::new(file), install, was_member })
+    }
+
+    /// Returns true for a while after the restart of a member, which does not know at first whether
+    /// it still is one.
+    pub(crate) fn is_resuming(&self, now: Instant) -> bool {
+        self.was_member && now < *self.lock().resuming_since.get_or_insert(now) + STARTUP_TIMEOUT
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

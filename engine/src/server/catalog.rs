@@ -51,8 +51,11 @@ impl ServerCore {
         } else if !state.awaits_catalog {
             return;
         }
+        let was_waiting = state.awaits_catalog;
         if PeerHost::advance_catalog(self) && std::mem::take(&mut self.state.awaits_catalog) {
             self.state.shared.users.set_current();
+        }
+        if was_waiting {
             self.server.wake_stalled(&mut self.state);
         }
     }

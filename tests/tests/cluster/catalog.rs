@@ -143,3 +143,18 @@ fn joining_node_revokes_anonymous_connections() {
     assert!(accepts(&mut cluster.members[1], "secret"));
     assert!(!accepts(&mut cluster.members[1], "foreign any"));
 }
+
+#[test]
+fn restarted_member_delays_authentication() {
+    retry_on_stall(|| {
+        let mut cluster = start(&Spec::memory());
+        let mut admin = cluster.members[0].connect();
+        admin.cmd_ok("ACL SETUSER old on >a");
+        cluster.members[2].kill();
+        assert_eq!(admin.cmd_text("ACL DELUSER old"), "1");
+        let started_at = std::time::Instant::now();
+        cluster.members[2].start();
+        // After two seconds, the member may rely on its own copy.
+        assert!(!accepts(&mut cluster.members[2], "old a") || started_at.elapsed().as_secs() >= 2);
+    });
+}

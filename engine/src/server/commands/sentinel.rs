@@ -105,9 +105,9 @@ pub(super) fn master_address(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn masters(call: &mut SessionCall<'_, '_>) -> Result {
     let (local, others) = discover(call)?;
     if call.arguments.len() == 2 {
-        call.reply.array(1)
+        call.reply.array(1);
     } else {
-        check_eligible(call.state)?
+        check_eligible(call.state)?;
     }
     let count = others.len().to_string();
     let fields = [
