@@ -480,6 +480,8 @@ impl<D: Driver> EventLoop<'_, D> {
 
     fn handle_message(&mut self, message: Message) {
         let (state, ring) = self.driver.parts();
+        // The message may have been sent after the iteration started, and after a key expired.
+        state.refresh_wall_time();
         if state.settings.cluster.has_read_leases {
             state.last_message_at = Instant::now();
         }

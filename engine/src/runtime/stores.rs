@@ -18,7 +18,7 @@ impl CoreState {
         Now::precise(self.instant(), since_epoch())
     }
 
-    /// Updates the wall clock time of the shards and the router for this iteration.
+    /// Updates the wall clock time of the shards and the router.
     pub(super) fn refresh_wall_time(&mut self) {
         self.routing.wall = wall_time();
         self.core.shards.set_now(self.routing.wall);
