@@ -52,10 +52,10 @@ pub trait Job: Send {
         true
     }
 
-    /// Returns true if the job must take effect after earlier ordered jobs for its key, as the
-    /// operations of a batch do.
-    fn is_ordered(&self) -> bool {
-        false
+    /// Jobs for one key that return the same level take effect in order, as the operations of a batch
+    /// do. It may differ from the job's own level.
+    fn ordered_at(&self) -> Option<Level> {
+        None
     }
 
     /// Returns the consistency level.
@@ -102,8 +102,8 @@ pub struct JobHeader {
     pub level: Level,
     /// The memory used by the job's other data, in bytes.
     pub payload_bytes: usize,
-    /// See [`Job::is_ordered`].
-    pub is_ordered: bool,
+    /// See [`Job::ordered_at`].
+    pub ordered_at: Option<Level>,
 }
 
 /// Stores the version of a write in the result.
@@ -130,7 +130,7 @@ impl JobHeader {
         key: Vec::new(),
         level: Level::Quorum,
         payload_bytes: 0,
-        is_ordered: false,
+        ordered_at: None,
     };
     /// The header of a job that may access any key.
     pub const ANY_KEY: Self = Self {
@@ -138,7 +138,7 @@ impl JobHeader {
         key: Vec::new(),
         level: Level::Quorum,
         payload_bytes: 0,
-        is_ordered: false,
+        ordered_at: None,
     };
 }
 
@@ -187,8 +187,8 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
         self.kind != JobKind::ScanStep || !self.sender.is_closed()
     }
 
-    fn is_ordered(&self) -> bool {
-        self.header.is_ordered
+    fn ordered_at(&self) -> Option<Level> {
+        self.header.ordered_at
     }
 
     fn level(&self) -> Level {

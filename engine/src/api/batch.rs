@@ -332,8 +332,8 @@ impl Job for DeferredItem {
         size_of::<Self>() + self.item.key.len() + value_bytes
     }
 
-    fn is_ordered(&self) -> bool {
-        true
+    fn ordered_at(&self) -> Option<Level> {
+        Some(self.level())
     }
 
     fn level(&self) -> Level {

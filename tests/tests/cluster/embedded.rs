@@ -268,6 +268,10 @@ fn enqueued_writes_keep_their_order() {
             store.enqueue_set("key", number.to_string()).unwrap();
             store.enqueue_increment("key", 100).unwrap();
             assert_eq!(store.get("key"), Ok(Some((number + 100).to_string().into())));
+            // A transaction has another consistency level.
+            store.enqueue_set("key", "0").unwrap();
+            store.enqueue_increment("key", 1).unwrap();
+            assert_eq!(store.transaction("key", |shard| shard.increment(b"key", 1)), Ok(2));
         }
     }
 }

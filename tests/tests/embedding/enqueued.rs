@@ -1,7 +1,9 @@
 //! Writes that return a receipt.
 
+use std::time::{Duration, SystemTime};
+
 use futures_lite::future::{block_on, poll_once};
-use gridkv::Error;
+use gridkv::{Error, Expiry, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
 
 use crate::block_core;
@@ -47,4 +49,35 @@ fn shutdown_completes_writes_without_receipts() {
     node.stop();
     assert_eq!(store.enqueue_delete("key").err(), Some(Error::Closed));
     assert_eq!(open().blocking().get("key"), Ok(Some(b"3000".to_vec())));
+}
+
+#[test]
+fn large_values_apply_backpressure() {
+    let node = Node::on_one_core();
+    let store = node.handle();
+    let release = block_core(&store, "");
+    let enqueue = || Box::pin(store.enqueue_set("key", vec![0; 1 << 20]));
+    assert_eq!(std::iter::from_fn(|| block_on(poll_once(enqueue()))).take(99).count(), 16);
+    let (mut waiting, mut release) = (enqueue(), Some(release));
+    // Only a notification polls the call again.
+    let receipt = std::future::poll_fn(|context| {
+        let result = waiting.as_mut().poll(context);
+        drop(release.take());
+        result
+    });
+    assert_eq!(block_on(block_on(receipt).unwrap()), Ok(()));
+}
+
+#[test]
+fn call_behind_slow_work_gets_current_time() {
+    let node = Node::on_one_core();
+    let store = node.blocking();
+    let release = block_core(&node.handle(), "");
+    let (start, hour) = (SystemTime::now() + Duration::from_millis(2), Duration::from_secs(3_600));
+    gridkv_tests::wait_for("the clock advances", || SystemTime::now() > start);
+    store
+        .enqueue_set_with("key", "", SetOptions::default().with_expiry(Expiry::After(hour)))
+        .unwrap();
+    drop(release);
+    assert!(store.get_versioned("key").unwrap().unwrap().expires_at >= Some((start + hour).into()));
 }

@@ -33,7 +33,7 @@ impl ReplicatedRequest {
     pub(super) fn client(&self) -> ClientId {
         let level = match self {
             Self::Client { request, .. } => return ClientId(request.client),
-            Self::Job(job) => job.level(),
+            Self::Job(job) => job.ordered_at().unwrap_or_else(|| job.level()),
         };
         // These IDs count down from the maximum, so that they cannot collide with a connection's.
         ClientId(match level {
@@ -50,7 +50,7 @@ impl ReplicatedRequest {
     pub(super) fn ordering_key(&self) -> Option<OrderingKey> {
         let is_ordered = match self {
             Self::Client { .. } => true,
-            Self::Job(job) => job.is_ordered(),
+            Self::Job(job) => job.ordered_at().is_some(),
         };
         is_ordered.then(|| (self.token().slot(), self.client()))
     }

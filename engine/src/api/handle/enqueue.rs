@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 
 use event_listener::Event;
 use gridkv_cluster::Token;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::equivalent;
 use gridkv_core::error::Error;
 use gridkv_core::job::{JobResult, ReplicationHooks};
@@ -26,6 +27,8 @@ use crate::runtime::mailbox::Message;
 
 /// Maximum number of unfinished writes of a handle. A caller at the limit resumes at half of it.
 const PENDING_COUNT_MAX: usize = 1_024;
+/// A write counts once more for each multiple of this size, so they hold about 16 MiB at most.
+const BYTES_PER_COUNT: usize = 16 << 10;
 const WORD_COUNT: usize = 512;
 const ONE_WRITE: u64 = 1 << 48;
 
@@ -34,12 +37,14 @@ pub(super) struct PendingWrites {
     filter: [AtomicU64; WORD_COUNT],
     count: AtomicUsize,
     drained: Event,
+    /// The level of the first write. Calls at all levels are ordered as if they had this one.
+    pub(super) level: Level,
 }
 
 impl PendingWrites {
-    fn new() -> Arc<Self> {
+    fn new(level: Level) -> Arc<Self> {
         let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
-        Arc::new(Self { filter, count: AtomicUsize::new(0), drained: Event::new() })
+        Arc::new(Self { filter, count: AtomicUsize::new(0), drained: Event::new(), level })
     }
 
     #[inline]
@@ -48,19 +53,19 @@ impl PendingWrites {
         (&self.filter[(token >> 12) as usize % WORD_COUNT], bits)
     }
 
-    fn try_add(self: &Arc<Self>, token: Token) -> Option<PendingWrite> {
+    fn try_add(self: &Arc<Self>, token: Token, count: usize) -> Option<PendingWrite> {
         self.count
-            .fetch_update(SeqCst, SeqCst, |it| (it < PENDING_COUNT_MAX).then_some(it + 1))
+            .fetch_update(SeqCst, SeqCst, |it| (it < PENDING_COUNT_MAX).then_some(it + count))
             .ok()?;
         let (word, bits) = self.locate(token);
         let _ = word.fetch_update(Relaxed, Relaxed, |it| Some((it | bits) + ONE_WRITE));
-        Some(PendingWrite { writes: Arc::clone(self), token })
+        Some(PendingWrite { writes: Arc::clone(self), token, count })
     }
 
-    async fn add(self: &Arc<Self>, token: Token) -> PendingWrite {
+    async fn add(self: &Arc<Self>, token: Token, bytes: usize) -> PendingWrite {
         let mut listener = None;
         loop {
-            match (self.try_add(token), listener.take()) {
+            match (self.try_add(token, 1 + bytes / BYTES_PER_COUNT), listener.take()) {
                 (Some(write), _) => return write,
                 // Register and then retry, so that a notification in between is not missed.
                 (None, None) => listener = Some(self.drained.listen()),
@@ -74,13 +79,15 @@ impl PendingWrites {
 struct PendingWrite {
     writes: Arc<PendingWrites>,
     token: Token,
+    count: usize,
 }
 
 impl Drop for PendingWrite {
     fn drop(&mut self) {
         let remove = |word| Some(if word < 2 * ONE_WRITE { 0 } else { word - ONE_WRITE });
         let _ = self.writes.locate(self.token).0.fetch_update(Release, Relaxed, remove);
-        if self.writes.count.fetch_sub(1, SeqCst) == PENDING_COUNT_MAX / 2 {
+        let before = self.writes.count.fetch_sub(self.count, SeqCst);
+        if (before - self.count..before).contains(&(PENDING_COUNT_MAX / 2)) {
             self.writes.drained.notify(usize::MAX);
         }
     }
@@ -115,11 +122,12 @@ impl<T> std::fmt::Debug for Receipt<T> {
 
 impl Handle {
     /// Like [`Handle::set`], but returns as soon as the write is queued. It waits only while this
-    /// handle has about 1,000 unfinished writes, or the core's mailbox is full.
+    /// handle has about 1,000 unfinished writes or 16 MiB in them, or the core's mailbox is full.
     ///
     /// Later single-key calls for `key` on this handle and all its clones, blocking ones included,
     /// run after the write. For all others, it takes effect by the time its [`Receipt`] completes.
-    /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch.
+    /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch. In a cluster,
+    /// a read at [`Consistency::One`](crate::Consistency::One) may miss it like any other write.
     ///
     /// Clones share the limit and 4 KiB of state. Threads that need not see each other's unfinished
     /// writes wait less with separate handles from [`Engine::handle`](crate::Engine::handle).
@@ -201,7 +209,11 @@ impl Handle {
     ) -> Result<Receipt<T>, Error> {
         self.check_usable()?;
         let token = self.token_of(&request.key);
-        let pending = self.pending.get_or_init(PendingWrites::new).add(token).await;
+        let pending = self
+            .pending
+            .get_or_init(|| PendingWrites::new(self.level))
+            .add(token, request.key.len() + request.payload_bytes)
+            .await;
         let work = move |shard: &mut Shard, key: &[u8]| {
             let _captured = &pending;
             work(shard, key)

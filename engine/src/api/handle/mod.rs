@@ -412,8 +412,9 @@ impl Handle {
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
     ) -> (Box<dyn Job>, JobResult<T>) {
-        let (level, is_ordered) = (self.level, self.is_pending(token));
-        let header = JobHeader { access, key: key.clone(), level, payload_bytes, is_ordered };
+        let (level, ordered_at) =
+            (self.level, self.pending.get().filter(|_| self.is_pending(token)).map(|it| it.level));
+        let header = JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at };
         let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
         retryable_with_key(header, Some(token), work, hooks)
     }
