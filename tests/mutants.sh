@@ -65,7 +65,7 @@ for patch in "$here"/mutants/*.patch; do
     echo "$name"
     echo "    unit tests: ${by_test:-survived}"
     echo "    simulator:  ${by_seed:-survived $seeds seeds}"
-    # The simulator does not measure the cost of copying.
+    # The simulator does not observe everything, such as the cost of copying or the events of a store.
     ! grep -q '^Breaks, as only a unit test shows' "$patch" || by_seed=$by_test
     [ -n "$by_seed" ] || survived=1
 done

@@ -161,16 +161,20 @@ fn gate_opens_after_the_last_hold() {
 }
 
 #[test]
-fn lease_use_is_reported_once() {
+fn lease_reports_its_use_and_expires() {
     let (Writer { store: _store, gate, .. }, reader) = Writer::open();
     let (now, slot) = (gridkv_cluster::Now::new(Instant::ZERO, NOW), Token::MAX.slot());
-    gate.set_lease(
-        slot,
-        Some(gridkv_cluster::leader::Lease::new(now, std::time::Duration::from_secs(1))),
-    );
+    gate.set_lease(slot, Some(gridkv_cluster::leader::Lease::new(now, Duration::from_secs(1))));
     for read_count in [0, 1, 2, 0] {
         (0..read_count).for_each(|_| reader.read_leased(Token::MAX, b"", || now, |_| ()).unwrap());
         assert_eq!(gate.take_lease_use(slot), read_count > 0);
+    }
+    let second = Duration::from_secs(1);
+    for (at, wall) in [(now.at + second, NOW), (now.at, NOW + second)] {
+        assert_eq!(
+            reader.read_leased(Token::MAX, b"", || gridkv_cluster::Now::new(at, wall), |_| ()),
+            None
+        );
     }
 }
 

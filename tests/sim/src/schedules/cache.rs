@@ -64,7 +64,7 @@ impl Cache {
                     Action::Read(value.first_chunk().copied().map(usize::from_le_bytes));
             }
             Err(error) if error.outcome() == Outcome::NotApplied => {
-                request.action = Action::Rejected
+                request.action = Action::Rejected;
             }
             _ => {}
         }

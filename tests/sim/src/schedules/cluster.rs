@@ -339,7 +339,7 @@ impl Cluster {
 
     pub(super) fn use_cache(&mut self, node: usize) {
         self.drive(node, |core, now, workload| {
-            workload.cache.iter_mut().for_each(|it| it.start(now, core))
+            workload.cache.iter_mut().for_each(|it| it.start(now, core));
         });
     }
 
