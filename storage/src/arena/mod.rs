@@ -115,7 +115,7 @@ impl Chunk {
         let page_bytes = rustix::param::page_size();
         let start = (units.start * UNIT_BYTES).next_multiple_of(page_bytes);
         let end = units.end * UNIT_BYTES / page_bytes * page_bytes;
-        // Miri does not emulate all advices.
+        // Miri does not emulate every kind of advice.
         if start < end && !cfg!(miri) {
             let base = with_exposed_provenance_mut(self.mapping.address + start);
             // SAFETY: the range lies in this mapping. Only `purge` passes an advice that changes
