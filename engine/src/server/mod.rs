@@ -475,7 +475,8 @@ impl Server {
         }
         if let Some(session) = self.session_mut(id)
             && session.is_paused
-            && session.can_resume(state)
+            // A wait for slow readers must be registered, because the send may never complete.
+&& (session.can_resume(state) || (!session.is_stalled && session.awaits_slow_readers(state)))
         {
             self.resume(state, id);
         }

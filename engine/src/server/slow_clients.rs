@@ -80,6 +80,7 @@ impl Server {
             let Some(session) = self.session_mut(id) else { continue };
             session.is_stalled = !session.can_resume(state);
             if session.is_stalled {
+                self.awaits_slow_readers |= session.awaits_slow_readers(state);
                 self.awaits_capacity = true;
                 self.stalled.push(id);
             } else {
@@ -90,6 +91,10 @@ impl Server {
 
     /// Closes clients that have been idle, or have not read their replies, for too long.
     pub(crate) fn check_timeouts(&mut self, state: &mut ServerState) {
+        // A stalled session may have reached the limit since it was last checked.
+        if !self.awaits_slow_readers && state.is_unread_limit_reached() {
+            self.wake_stalled(state);
+        }
         if self.awaits_slow_readers
             && let Some(cutoff) = state.now.checked_sub(BLOCKING_READER_TIMEOUT)
         {

@@ -383,6 +383,11 @@ impl Session {
         self.pause_reason(state).is_none()
     }
 
+    /// Returns true if only the unread replies of the core's clients keep this session paused.
+    pub(super) fn awaits_slow_readers(&self, state: &ServerState) -> bool {
+        self.pause_reason(state) == Some(Pause::UnreadLimit)
+    }
+
     /// Returns true if the buffered and outstanding replies allow no further request.
     #[inline]
     fn is_full(&self, state: &ServerState) -> bool {
