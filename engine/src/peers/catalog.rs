@@ -180,7 +180,8 @@ async fn exchange(handle: &Handle, node: NodeId) -> bool {
     false
 }
 
-/// What [`reconcile`] waits for.
+/// What [`reconcile`] waits for. It also returns if the goal cannot be reached, and undoes nothing:
+/// entries that a majority lacks stay in effect on this node, and spread in the background.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
     /// This node has the entries of a majority.
