@@ -10,6 +10,7 @@
 //! | file | content |
 //! |---|---|
 //! | `writer`, `listener` | the clients, which check each reply against a `model` |
+//! | `queues` | producers and blocking consumers, which account for each job |
 //! | `history` | optional clients that record histories for a linearizability checker |
 //! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
@@ -21,6 +22,7 @@
 
 mod certificate;
 mod clock;
+mod collections;
 mod disk;
 mod faults;
 mod growth;
@@ -28,6 +30,7 @@ mod history;
 mod listener;
 mod model;
 mod monitor;
+mod queues;
 mod samples;
 mod testbed;
 mod writer;
@@ -46,6 +49,7 @@ use self::faults::{FAULTS, Fault, Injector};
 use self::history::Histories;
 use self::listener::Listener;
 use self::monitor::Monitor;
+use self::queues::Queue;
 use self::samples::Samples;
 use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
@@ -57,6 +61,9 @@ const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
 const LISTENER_COUNT: u16 = 2;
 const HISTORY_CLIENT_COUNT: usize = 4;
+/// The number of consumers of each queue.
+const CONSUMER_COUNT: usize = 2;
+const PRODUCER_PAUSE: Duration = Duration::from_millis(100);
 const LISTENER_PAUSE: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -125,10 +132,12 @@ pub fn run(
         |number: u16| Listener::new(number, testbed.endpoints(number.into()), rng.fork());
     let numbers = WRITER_COUNT..WRITER_COUNT + LISTENER_COUNT;
     let mut listeners: Vec<Listener> = numbers.map(listener).collect();
+    let queues = Queue::create_all(&monitor, &mut FailoverClient::new(testbed.endpoints(0), None))?;
     let started_at = Instant::now();
     let mut soak = Soak {
         options,
         monitor: &monitor,
+        job_queues: &queues,
         print_line,
         testbed,
         rng,
@@ -151,6 +160,7 @@ pub fn run(
 struct Soak<'a> {
     options: &'a Options,
     monitor: &'a Monitor,
+    job_queues: &'a [Queue],
     print_line: fn(&str),
     testbed: Testbed,
     rng: Rng,
@@ -203,6 +213,18 @@ impl Soak<'_> {
                         listener.drain(monitor)
                     });
                 });
+            }
+            for (index, queue) in self.job_queues.iter().enumerate() {
+                for number in 0..=CONSUMER_COUNT {
+                    let mut client =
+                        FailoverClient::new(self.testbed.endpoints(index + number), None);
+                    let mut step = move || match number {
+                        0 => queue.produce(monitor, &mut client),
+                        _ => queue.consume(monitor, &mut client, number).map(drop),
+                    };
+                    let pause = if number == 0 { PRODUCER_PAUSE } else { options.pause };
+                    scope.spawn(move || supervise(monitor, || repeat(pause, &mut step)));
+                }
             }
             for (number, histories) in
                 histories.iter().cycle().take(HISTORY_CLIENT_COUNT).enumerate()
@@ -295,6 +317,8 @@ impl Soak<'_> {
     /// Verifies every key on every node against the clients' models.
     fn check_all(&mut self, writers: &mut [Writer]) -> Result<(), String> {
         let monitor = self.monitor;
+        let mut client = FailoverClient::new(self.testbed.endpoints(0), None);
+        self.job_queues.iter().try_for_each(|queue| queue.check(monitor, &mut client))?;
         let mut key_count = 0;
         for site in self.testbed.running() {
             let member = self.testbed.member(site);

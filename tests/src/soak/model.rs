@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_core::resp::Value;
 
-use crate::client::{bulk, ok};
+use super::collections::{Action, Element, Kind};
+use crate::client::{bulk, ok, text};
 
 /// An expiry time that no run reaches, in seconds.
 const LONG_TTL: &str = "100000000";
@@ -45,6 +46,7 @@ pub(super) enum Op {
     SetField(String, String),
     IncrementField(String, i64),
     DeleteField(String),
+    Collection(Kind, Action),
     Delete,
     Expire,
     Persist,
@@ -74,6 +76,7 @@ impl Op {
             Self::SetField(field, value) => format!("HSET {key} {field} {value}"),
             Self::IncrementField(field, number) => format!("HINCRBY {key} {field} {number}"),
             Self::DeleteField(field) => format!("HDEL {key} {field}"),
+            Self::Collection(kind, action) => kind.command_line(action, key),
             Self::Delete => format!("DEL {key}"),
             Self::Expire => format!("EXPIRE {key} {LONG_TTL}"),
             Self::Persist => format!("PERSIST {key}"),
@@ -83,6 +86,20 @@ impl Op {
 }
 
 impl Request {
+    /// Sorts a reply whose order is unspecified.
+    fn normalize(&self, mut reply: Value) -> Value {
+        match (self, &mut reply) {
+            (Self::Single(Op::Collection(Kind::Set, _)), Value::Array(members)) => {
+                members.sort_by_cached_key(text)
+            }
+            (Self::Single(Op::GetFields), Value::Array(items)) => {
+                items.as_chunks_mut().0.sort_by_cached_key(|[name, _]| text(name))
+            }
+            _ => {}
+        }
+        reply
+    }
+
     /// Returns the commands to send. The reply to the last one is the reply to the request.
     pub(super) fn commands(&self, key: &str) -> Vec<Vec<String>> {
         match self {
@@ -104,17 +121,18 @@ impl Request {
     }
 }
 
-/// The content of a key: a string or hash fields, never both.
+/// The content of a key: either a string, hash fields or the elements of another collection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Content {
     string: Option<Vec<u8>>,
     fields: BTreeMap<String, String>,
+    elements: Vec<Element>,
     expires: bool,
 }
 
 impl Content {
     fn exists(&self) -> bool {
-        self.string.is_some() || !self.fields.is_empty()
+        self.string.is_some() || !self.fields.is_empty() || !self.elements.is_empty()
     }
 
     /// Returns the content after a request, and the expected reply.
@@ -144,6 +162,11 @@ impl Content {
             Op::GetFields => {
                 let args = self.fields.iter().flat_map(|(name, value)| [bulk(name), bulk(value)]);
                 return Value::Array(args.collect());
+            }
+            Op::Collection(kind, action) => {
+                let reply = kind.apply(action, &mut self.elements);
+                self.expires &= self.exists();
+                return reply;
             }
             _ => return Value::Integer(self.edit(op)),
         };
@@ -219,6 +242,7 @@ impl Register {
 
     /// Checks the reply to a linearizable request, and narrows the possible contents accordingly.
     pub(super) fn check_reply(&mut self, request: &Request, reply: &Value) -> Result<(), String> {
+        let reply = &request.normalize(reply.clone());
         let outcomes: Vec<_> = self.0.iter().map(|old| (old, old.execute(request))).collect();
         let matching = || outcomes.iter().filter(|(_, (_, expected))| expected == reply);
         let Some(first) = outcomes.iter().position(|(_, (_, expected))| expected == reply) else {

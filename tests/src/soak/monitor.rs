@@ -87,7 +87,21 @@ impl Monitor {
     ) -> Result<CallOutcome, String> {
         let bytes: Vec<u8> = commands.iter().flat_map(|args| encode(args)).collect();
         let sent_at = Instant::now();
-        let outcome = match caller.pipeline(&bytes, commands.len()) {
+        let outcome = caller.pipeline(&bytes, commands.len());
+        if matches!(outcome, CallOutcome::Value(_)) {
+            let micros = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            self.state().latencies.record(micros).expect("the histogram grows");
+        }
+        self.record(family, outcome)
+    }
+
+    /// Counts and checks an outcome like [`Self::request`], without recording a latency.
+    pub(super) fn record(
+        &self,
+        family: &'static str,
+        outcome: CallOutcome,
+    ) -> Result<CallOutcome, String> {
+        let outcome = match outcome {
             CallOutcome::Unknown(error) if self.is_disk_failure(&error) => {
                 CallOutcome::Refused(error)
             }
@@ -95,8 +109,6 @@ impl Monitor {
         };
         let code = match &outcome {
             CallOutcome::Value(_) => {
-                let micros = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-                self.state().latencies.record(micros).expect("the histogram grows");
                 self.count(family);
                 return Ok(outcome);
             }

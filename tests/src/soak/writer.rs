@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
+use super::collections::{Action, Kind};
 use super::model::{Op, Register, Request};
 use super::monitor::Monitor;
 use crate::client::{bulk, encode, ok, text};
@@ -25,7 +26,8 @@ const QUORUM_KEY_COUNT: usize = 150;
 const WRITE_ONCE_KEY_COUNT: usize = 20;
 const MODEL_KEY_COUNT: usize = 80;
 /// The command families of the `model:*` keys, assigned round-robin.
-const FAMILIES: [&str; 4] = ["strings", "counters", "bits", "hashes"];
+const FAMILIES: [&str; 8] =
+    ["strings", "counters", "bits", "hashes", "lists", "sets", "sorted sets", "streams"];
 
 /// A generous bound on the clock difference between serving nodes. At `quorum`, a write may lose to
 /// an earlier write within this margin, and a key may expire this much early or late.
@@ -189,10 +191,17 @@ impl Writer {
     }
 
     fn random_op(&mut self, family: &str) -> Op {
-        // Some hashes exceed 4 KiB, above which they are replicated as deltas.
+        self.serial += 1;
+        let choice = self.rng.u8(..40);
+        if let Some(kind) = Kind::of_family(family)
+            && choice >= 6
+        {
+            return Op::Collection(kind, kind.random_action(&mut self.rng, self.serial));
+        }
+        // Some hashes are too large for one record.
         let value = format!("{}{}", self.serial, ".".repeat(self.rng.usize(..1_000)));
         let (field, number) = (self.rng.u8(..16), self.rng.i64(1..100));
-        match (family, self.rng.u8(..40)) {
+        match (family, choice) {
             (_, 0) => Op::Delete,
             (_, 1..3) => Op::Expire,
             (_, 3..6) => Op::Persist,
@@ -397,6 +406,10 @@ pub(super) fn scan_all(
 }
 
 fn full_read(key: usize) -> Request {
-    let is_hash = FAMILIES[key % FAMILIES.len()] == "hashes";
-    Request::Single(if is_hash { Op::GetFields } else { Op::Get })
+    let family = FAMILIES[key % FAMILIES.len()];
+    Request::Single(match Kind::of_family(family) {
+        Some(kind) => Op::Collection(kind, Action::ReadAll),
+        None if family == "hashes" => Op::GetFields,
+        None => Op::Get,
+    })
 }
