@@ -222,8 +222,10 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
     if matches!(call, Call::Scan { .. } | Call::Range { .. } | Call::Count) {
         let call = call.clone();
         let list_pending = move |host: &mut PeerHost| {
-            let serving =
-                host.replication().filter(|it| it.replica_state() == ReplicaState::Serving);
+            let serving = host.replication().filter(|it| match call {
+                Call::Count => it.replica_state() == ReplicaState::Serving,
+                _ => it.can_scan(host.state().time()),
+            });
             serving.map(|it| pending_keys(&call, it.pending_records()))
         };
         match handle.on_all_cores(list_pending).await {

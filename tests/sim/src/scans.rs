@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::quorum::{QuorumConfig, ReplicaState};
+use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Instant, NodeId, Token};
@@ -95,9 +95,9 @@ impl World {
         if self.nodes[node].is_paused || self.network.is_cut(caller, node) {
             return None;
         }
-        let wall = self.node_now(node).wall;
+        let now = self.node_now(node);
         let process = self.nodes[node].process.as_mut()?;
-        if process.replica_state() != ReplicaState::Serving {
+        if !process.replications().all(|it| it.can_scan(now)) {
             return Some(CallReply::NotServing);
         }
         let pending = process
@@ -107,7 +107,9 @@ impl World {
         let (from, mut keys) = (Token(from), Vec::new());
         let after_shard = process.shard_range(from).last().next();
         let store = process.store_mut(from);
-        match store.scan(from, budget as usize, wall, &mut |entry| keys.push(entry.key.to_vec())) {
+        match store
+            .scan(from, budget as usize, now.wall, &mut |entry| keys.push(entry.key.to_vec()))
+        {
             Step::Done(next) => {
                 keys.retain(|key| crate::token_of(key).0 <= to);
                 let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);

@@ -15,7 +15,8 @@ use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, 
 
 /// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
 /// the simulator changes, so each bug also has a unit test next to the affected state machine.
-const REGRESSION_SEEDS: [(u64, &str); 7] = [
+const REGRESSION_SEEDS: [(u64, &str); 8] = [
+    (0x8bfc_f381_afb7_f608, "a checker expected a sole member to know that its clock was wrong"),
     (0x1_3a4b, "a read at `one` ignored the open batch of a sole replica"),
     (0xd3c6_261e_8811_80f0, "a write above a snapshot's cut displaced part of a batch below it"),
     (0x49d, "a node never repeated an unanswered request for a newer topology"),

@@ -47,6 +47,13 @@ fn weak_read_of_expired_key_writes_nothing() {
     assert_eq!(replica_versions(&cluster, b"k"), before);
 }
 
+/// Returns the nodes that know their clock to be wrong, and therefore take no part in scans.
+fn wrong_clocks(cluster: &Cluster) -> Vec<u16> {
+    let wrong =
+        cluster.nodes.iter().filter(|(id, it)| it.coordinator.has_wrong_clock(cluster.now(**id)));
+    wrong.map(|(id, _)| id.0).collect()
+}
+
 /// A read does not hide a key that has expired only on a wrong clock.
 #[test]
 fn wrong_clock_expires_no_key() {
@@ -60,6 +67,7 @@ fn wrong_clock_expires_no_key() {
     cluster.begin(1, b"other", Level::All, OpKind::Read);
     cluster.run_briefly();
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
+    assert_eq!(wrong_clocks(&cluster), [1]);
     // Node 2 has an older record than node 1, whose clock is an hour ahead.
     cluster.down.insert(NodeId(3));
     assert_eq!(read(&mut cluster, 2, Level::Quorum), text("1"));
@@ -131,6 +139,7 @@ fn lagging_clock_shows_no_expired_value() {
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.ahead_ms.insert(NodeId(1), -120_000);
     assert_eq!(read(&mut cluster, 1, Level::Quorum), text("1"), "not expired on any clock");
+    assert_eq!(wrong_clocks(&cluster), [1]);
     cluster.advance(Duration::from_millis(59_600));
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {

@@ -327,6 +327,12 @@ impl Replication {
         self.coordinator.expiry_horizon(now)
     }
 
+    /// Returns true if this core can list its keys. With a wrong clock, it would omit keys that have not
+    /// expired, or list some that have.
+    pub fn can_scan(&self, now: Now) -> bool {
+        self.replica_state() == ReplicaState::Serving && !self.coordinator.has_wrong_clock(now)
+    }
+
     /// Traces one in `one_in` keys. 0 disables tracing.
     pub fn set_trace_sample(&mut self, one_in: u64) {
         self.traces.set_sample(one_in);

@@ -30,9 +30,12 @@ fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let Some((write, version)) = newest.and_then(|it| Some((it, it.written_version()?))) else {
         return false;
     };
+    // A node cannot tell that its clock is wrong without readings from a majority of correct ones.
+    let may_trust_wrong_clock = world.options.faults.wild_jump.is_some();
     let may_remove = |op: &&Operation| {
         // A read-modify-write preserves the existing expiry time.
-        let may_expire = op.may_expire_by(scan.completed_at + world.options.drift_max);
+        let may_expire = op.may_expire_by(scan.completed_at + world.options.drift_max)
+            || (op.expires_at.is_some() && may_trust_wrong_clock);
         op.invoked_at < scan.completed_at
             && op.may_have_written()
             && (may_expire || may_delete(op, version))
