@@ -65,6 +65,18 @@ fn qualify_all<'a>(
     args: &mut SmallVec<[&'a [u8]; 8]>,
     buffer: &'a mut Vec<u8>,
 ) -> Result {
+    // The most common case needs no search for keys.
+    if matches!(command.run, Run::Key(_))
+        && let Some(name) = args.get_mut(command.keys.first)
+        && !is_reserved(name)
+        && database.prefix().len() + name.len() <= KEY_BYTES_MAX
+    {
+        buffer.clear();
+        buffer.extend_from_slice(database.prefix());
+        buffer.extend_from_slice(name);
+        *name = buffer;
+        return Ok(());
+    }
     let Some((start, command)) = innermost(command, args) else { return Ok(()) };
     let request = &args[start..];
     if command.key_positions(request).any(|at| is_reserved(request[at])) {

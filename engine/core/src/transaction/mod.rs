@@ -149,6 +149,8 @@ impl Transaction {
 
     /// Adds a request. `command` is the command to run, and `original` the one the client sent.
     pub fn push(&mut self, command: &'static Command, original: &'static Command, args: &[&[u8]]) {
+        self.bytes.reserve(args.iter().map(|arg| arg.len()).sum());
+        self.ends.reserve(args.len());
         for arg in args {
             self.bytes.extend_from_slice(arg);
             self.ends.push(self.bytes.len());

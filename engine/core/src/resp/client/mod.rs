@@ -158,23 +158,23 @@ impl ReplyScanner {
 
 /// A value without children, or the header of a value with children.
 #[derive(Clone, Debug)]
-pub(super) struct Element {
+pub(crate) struct Element {
     /// The type byte.
-    pub(super) tag: u8,
+    pub(crate) tag: u8,
     /// The range of the element's text, excluding the number in a header.
-    pub(super) text: Range<usize>,
+    pub(crate) text: Range<usize>,
     /// True for a null bulk string or null array.
-    pub(super) is_null: bool,
+    pub(crate) is_null: bool,
     /// The number of nested values.
-    pub(super) child_count: u64,
+    pub(crate) child_count: u64,
     /// The start of the next element.
-    pub(super) end: usize,
+    pub(crate) end: usize,
 }
 
 type ReadResult = Result<ReadOutcome, ReplyError>;
 
 /// The result of reading an element that may be incomplete.
-pub(super) enum ReadOutcome {
+pub(crate) enum ReadOutcome {
     Complete(Element),
     Incomplete {
         /// Input shorter than this is also incomplete.
@@ -187,7 +187,7 @@ pub(super) enum ReadOutcome {
 impl Element {
     /// Reads the element at `position`, whose line does not end before `line_end_min`.
     #[inline]
-    pub(super) fn read(input: &[u8], position: usize, line_end_min: usize) -> ReadResult {
+    pub(crate) fn read(input: &[u8], position: usize, line_end_min: usize) -> ReadResult {
         if let Some((header_len, bulk_len)) = parse_short_bulk_header(&input[position..]) {
             return Self::bulk(input, b'$', position + header_len, bulk_len, position);
         }
@@ -257,7 +257,7 @@ impl Element {
 
     /// Returns true for an attribute, which annotates the next value and is not a value itself.
     #[inline]
-    pub(super) const fn is_attribute(&self) -> bool {
+    pub(crate) const fn is_attribute(&self) -> bool {
         self.tag == b'|'
     }
 

@@ -17,7 +17,7 @@ use crate::resp::{Protocol, Reply};
 use crate::transaction::Args;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
-const LINEAR_SEARCH_MAX: usize = 8;
+const LINEAR_SEARCH_MAX: usize = 32;
 
 /// The keys that a script has declared.
 struct DeclaredKeys<'a, K: ?Sized> {
@@ -49,6 +49,8 @@ pub(super) struct CommandRunner<'a, 's> {
     write_set_bytes_max: usize,
     /// True if a command needs a record that is not in memory. The script is then retried.
     pub(super) must_wait: bool,
+    /// Holds the stored keys of one command.
+    key_buffer: Vec<u8>,
 }
 
 /// The interface of [`CommandRunner`] for the interpreter, without its lifetimes.
@@ -71,7 +73,16 @@ impl<'a, 's> CommandRunner<'a, 's> {
         let keys = DeclaredKeys { keys, sorted: None };
         let time =
             if let Undeclared::Copied(it) = &scope.undeclared { Some(it.time) } else { None };
-        Self { scope, keys, database, access, time, write_set_bytes_max, must_wait: false }
+        Self {
+            scope,
+            keys,
+            database,
+            access,
+            time,
+            write_set_bytes_max,
+            must_wait: false,
+            key_buffer: Vec::new(),
+        }
     }
 
     fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
@@ -91,9 +102,8 @@ impl<'a, 's> CommandRunner<'a, 's> {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Err(Failure::text(text));
         }
-        let mut buffer = Vec::new();
         let args = &mut Args::from_slice(args);
-        qualify(self.database, command, args, &mut buffer)?;
+        qualify(self.database, command, args, &mut self.key_buffer)?;
         let are_declared = match command.run {
             Run::Key(_) => self.keys.contains(args[command.keys.first]),
             _ => command.key_args(args).iter().all(|key| self.keys.contains(key)),

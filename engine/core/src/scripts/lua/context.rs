@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use mlua::{Error, Lua, Result};
+use mlua::{Error, Result};
 
 use crate::account::WorkBudget;
 use crate::clock::Clock;
@@ -17,8 +17,6 @@ use crate::time_limit::TimeLimit;
 pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Amount of garbage in bytes beyond which it is collected after a script.
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
-/// The largest input for which [`allocate`] lifts the memory limit, in bytes.
-const UNCHECKED_BYTES_MAX: usize = 4 << 10;
 /// Maximum total size in bytes of a script's command arguments and its reply.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
@@ -84,6 +82,22 @@ impl Context {
         Error::runtime(error)
     }
 
+    /// Runs `push`, and aborts the script if that runs out of memory. The script could otherwise
+    /// catch the error and commit a command whose reply it has never seen.
+    #[inline]
+    pub(super) fn abort_if_raised<T>(&self, push: impl FnOnce() -> T) -> T {
+        struct Guard<'c>(&'c Context);
+        impl Drop for Guard<'_> {
+            fn drop(&mut self) {
+                self.0.abort(MEMORY_EXCEEDED);
+            }
+        }
+        let guard = Guard(self);
+        let result = push();
+        let _ = std::mem::ManuallyDrop::new(guard);
+        result
+    }
+
     /// Counts bytes that are copied out of the interpreter. Aborts the script beyond
     /// [`OUTPUT_BYTES_MAX`].
     pub(super) fn charge_output(&self, len: usize) -> Result<()> {
@@ -108,20 +122,6 @@ impl Context {
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
         if len > MEMORY_BYTES_MAX { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
     }
-}
-
-/// Runs `make`, which creates Lua values from `bytes` bytes of input. Under a memory limit, mlua
-/// wraps each allocation in a protected call, which costs more than a short script. The limit is
-/// therefore lifted for values that cannot reach it.
-pub(super) fn allocate<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
-    if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
-        return make();
-    }
-    // In mlua, a limit of 0 means no limit.
-    lua.set_memory_limit(0)?;
-    let created = make();
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    created
 }
 
 #[cfg(test)]

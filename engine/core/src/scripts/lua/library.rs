@@ -13,8 +13,8 @@ use super::native::{Call, RESULT_COUNT_MAX, Registrar, error_message};
 use super::runner::Runner;
 use super::{binary, json, msgpack, server, source};
 
-/// Returns the globals, and the runner of scripts.
-pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Runner)> {
+/// Returns the runner of scripts, with their globals.
+pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<Runner> {
     let (natives, globals) = (Registrar::new(lua, context)?, lua.create_table()?);
     globals.raw_set("redis", server::library(lua, &natives)?)?;
     globals.raw_set("cjson", json::library(lua, &natives)?)?;
@@ -24,15 +24,15 @@ pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Ru
     natives.add(lua, &globals, "collectgarbage", collect_garbage)?;
     let environment = globals.clone();
     natives.add(lua, &globals, "loadstring", move |call| load_string(call, &environment))?;
-    let helpers = lua.create_table_from(server::call_functions(lua, context)?)?;
+    let helpers = lua.create_table()?;
     helpers.raw_set("result_count_max", RESULT_COUNT_MAX)?;
     natives.add(lua, &helpers, "find", find_plain)?;
     natives.add(lua, &helpers, "clock", |call| Ok(call.context.cpu_time().as_secs_f64()))?;
     natives.add(lua, &helpers, "randomseed", seed_random)?;
     natives.add(lua, &helpers, "seeded_random", |call| Ok(next_random(call.context)))?;
-    let (xpcall, error_handler, error_line) =
+    let handler =
         lua.load(include_str!("prelude.luau")).set_name("=prelude").call((&globals, helpers))?;
-    Ok((globals, Runner { xpcall, error_handler, error_line }))
+    Runner::new(lua, globals, handler)
 }
 
 /// Implements `string.find` for plain text in linear time. The interpreter's version is quadratic

@@ -12,7 +12,6 @@
 //!   their core.
 //! - A script that exceeds a limit fails, even if it catches the error.
 
-mod arguments;
 mod binary;
 mod commands;
 mod context;
@@ -23,6 +22,8 @@ mod native;
 mod runner;
 mod server;
 mod source;
+#[expect(unsafe_code, reason = "uses the C API of the interpreter")]
+mod stack;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -32,16 +33,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use gridkv_cluster::token::database::name_of;
-use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
 
-use self::arguments::ArgumentTables;
 use self::commands::CommandRunner;
-use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_BYTES_MAX, MEMORY_EXCEEDED, allocate};
+use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
 use self::runner::Runner;
 use self::server::HOST;
 use self::source::split_shebang;
-use self::values::{ReplyWriter, string_field};
+use self::stack::Stack;
+use self::values::ReplyWriter;
 use super::Result;
 use super::cache::digest;
 use crate::account::WorkBudget;
@@ -65,11 +66,6 @@ thread_local! {
 struct Interpreter {
     lua: Lua,
     runner: Runner,
-    /// The `next` function of the base library.
-    next: Function,
-    /// Read-only while a script runs.
-    globals: Table,
-    arguments: ArgumentTables,
     /// Scripts by their source, without the shebang.
     compiled: BTreeMap<Box<[u8]>, Rc<Function>>,
     compiled_bytes: usize,
@@ -98,9 +94,9 @@ fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Resu
                 .replace("attempt to modify a readonly", "Attempt to modify a readonly");
             format!("ERR {message}")
         }
-        (Value::Table(table), _) => match string_field(table, "err")? {
-            Some(message) => text(&message.as_bytes()),
-            None => "ERR unknown error".to_owned(),
+        (Value::Table(table), _) => match table.raw_get("err")? {
+            Value::String(message) => text(&message.as_bytes()),
+            _ => "ERR unknown error".to_owned(),
         },
         (Value::Boolean(value), _) => format!("ERR {value}"),
         (_, Some(number)) => format!("ERR {}", format_number(number, PRECISION)),
@@ -118,9 +114,7 @@ impl Interpreter {
             StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::COROUTINE | StdLib::DEBUG;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let context = Rc::new(Context::new(clock));
-        let (globals, runner) = library::environment(&lua, &context)?;
-        let arguments = ArgumentTables::new(&lua, &globals)?;
-        let next = globals.raw_get("next")?;
+        let runner = library::environment(&lua, &context)?;
         // The sandbox also protects tables that scripts can reach indirectly, such as the string
         // metatable.
         lua.sandbox(true)?;
@@ -128,14 +122,15 @@ impl Interpreter {
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         let compiled = BTreeMap::new();
-        Ok(Self { lua, runner, next, globals, arguments, compiled, compiled_bytes: 0, context })
+        Ok(Self { lua, runner, compiled, compiled_bytes: 0, context })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Rc<Function>> {
         if let Some(function) = self.compiled.get(source) {
             return Ok(Rc::clone(function));
         }
-        let function = Rc::new(source::compile(&self.lua, source, "@user_script", &self.globals)?);
+        let function =
+            Rc::new(source::compile(&self.lua, source, "@user_script", &self.runner.globals)?);
         if self.compiled_bytes + source.len() > COMPILED_BYTES_MAX {
             self.compiled.clear();
             self.compiled_bytes = 0;
@@ -149,7 +144,7 @@ impl Interpreter {
     fn trim(&mut self) -> bool {
         let is_small = || self.lua.used_memory() <= GARBAGE_BYTES_MAX;
         is_small()
-            || (self.arguments.set(&self.lua, &self.globals, [&[], &[]]).is_ok()
+            || (self.runner.release_arguments().is_ok()
                 && self.lua.gc_collect().is_ok()
                 && is_small())
     }
@@ -202,28 +197,21 @@ pub(super) fn run(
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result = with_lua(&budget, |interpreter| {
         let function = interpreter.compile(source)?;
-        let Interpreter { lua, runner, next, globals, context, .. } = interpreter;
-        interpreter.arguments.set(lua, globals, [&names, arguments])?;
+        let Interpreter { runner, context, .. } = interpreter;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
         commands.scope.run_in_one_step(Some(&context.time_limit));
         if let Undeclared::Copied(attempts) = &commands.scope.undeclared {
             context.random_state.set(Some(fastrand::Rng::with_seed(attempts.seed).u64(..1 << 48)));
         }
-        let outcome = HOST.set(&mut commands, || runner.call(&function));
-        if commands.must_wait {
-            // The script runs again. Its error message would cost a digest of the source.
-            return runner.take_error_line().map(|_| Ok(()));
-        }
-        let writer = ReplyWriter { context, next };
-        HOST.set(&mut commands, || match &outcome {
-            // Writing a table allocates only the names of the fields that it looks up.
-            Ok((true, table @ Value::Table(_))) => {
-                allocate(lua, 0, || writer.write(reply, table, 0)).map(Ok)
-            }
-            Ok((true, value)) => writer.write(reply, value, 0).map(Ok),
-            Ok((false, error)) => raised_failure(script, error, runner.take_error_line()?).map(Err),
-            Err(error) => Ok(Err(to_failure(error))),
-        })
+        let write = |stack: &mut Stack| {
+            let result = stack.top();
+            ReplyWriter { stack, reply, context }.write(result, 0)
+        };
+        let raised = HOST.set(&mut commands, || runner.call(&function, [&names, arguments], write));
+        let Some(error) = raised? else { return Ok(Ok(())) };
+        let line = runner.take_error_line()?;
+        // If the script runs again, its error message would waste a digest of the source.
+        if commands.must_wait { Ok(Ok(())) } else { raised_failure(script, &error, line).map(Err) }
     });
     commands.scope.script_time_limit = None;
     commands.scope.run_in_one_step(None);

@@ -1,9 +1,15 @@
 //! The Lua library `cmsgpack`: MessagePack with the rules of lua-cmsgpack 0.4, as in Valkey.
 
-use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
+use std::rc::Rc;
+
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use rmp::{Marker, encode};
 
-use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number, truncate};
+use super::context::Context;
+use super::native::{
+    Call, PRECISION, RESULT_COUNT_MAX, Registrar, as_number, format_number, truncate,
+};
+use super::stack::{self, Item, Position, Stack};
 
 /// Tables at this depth are packed as nil, which also ends cycles.
 const PACK_DEPTH_MAX: usize = 16;
@@ -13,11 +19,10 @@ pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
     let library =
         lua.create_table_from([("_NAME", "cmsgpack"), ("_VERSION", "lua-cmsgpack 0.4.0")])?;
     natives.add(lua, &library, "pack", pack)?;
-    natives.add(lua, &library, "unpack", |call| unpack(call, 0, 0))?;
-    natives.add(lua, &library, "unpack_one", |call| unpack(call, 1, call.integer_or(2, 0)?))?;
-    natives.add(lua, &library, "unpack_limit", |call| {
-        unpack(call, call.integer(2)?, call.integer_or(3, 0)?)
-    })?;
+    for name in ["unpack", "unpack_one", "unpack_limit"] {
+        let context = Rc::clone(&natives.context);
+        library.raw_set(name, stack::function(lua, move |stack| unpack(stack, &context, name))?)?;
+    }
     Ok(library)
 }
 
@@ -82,11 +87,52 @@ fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -
     })
 }
 
+/// Returns the limit and the offset for the unpacking function `name`.
+fn unpack_arguments(stack: &Stack, name: &str) -> Result<(i64, i64)> {
+    let wrong_type = |at: Position, expected: &str| {
+        let found = match stack.get(at) {
+            _ if at > stack.top() => "no value",
+            Item::Nil => "nil",
+            Item::Boolean(_) => "boolean",
+            Item::Number(_) => "number",
+            Item::String(_) => "string",
+            Item::Table => "table",
+            Item::Other(name) => name,
+        };
+        Error::runtime(format!("bad argument #{at} to '{name}' ({expected} expected, got {found})"))
+    };
+    let integer = |at| stack.number(at).map(truncate).ok_or_else(|| wrong_type(at, "number"));
+    let offset = |at| if stack.get(at) == Item::Nil { Ok(0) } else { integer(at) };
+    let (limit, offset) = match name {
+        "unpack_one" => (1, offset(2)?),
+        "unpack_limit" => (integer(2)?, offset(3)?),
+        _ => (0, 0),
+    };
+    match stack.get(1) {
+        Item::String(_) | Item::Number(_) => Ok((limit, offset)),
+        _ => Err(wrong_type(1, "string")),
+    }
+}
+
 /// Unpacks up to `limit` values starting at byte `offset`. Returns the next offset, or -1 at the
 /// end of the input, followed by the values. If both arguments are 0, unpacks all values and
 /// returns no offset.
-fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
-    let bytes = call.string(1)?.as_bytes();
+fn unpack(stack: &mut Stack, context: &Context, name: &str) -> Result<i32> {
+    let (limit, offset) = unpack_arguments(stack, name)?;
+    if let Item::Number(number) = stack.get(1) {
+        stack.push_string(format_number(number, PRECISION).as_bytes());
+        stack.replace(1);
+    }
+    stack.with_string(1, |stack, bytes| unpack_bytes(stack, context, bytes, limit, offset))
+}
+
+fn unpack_bytes(
+    stack: &mut Stack,
+    context: &Context,
+    bytes: &[u8],
+    limit: i64,
+    offset: i64,
+) -> Result<i32> {
     let (Ok(limit), Ok(offset)) = (usize::try_from(limit), usize::try_from(offset)) else {
         return Err(Error::runtime(format!(
             "Invalid request to unpack with offset of {offset} and limit of {limit}."
@@ -97,25 +143,27 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
         return Err(Error::runtime(message));
     };
     let unpacks_all = limit == 0 && offset == 0;
-    let mut input = Decoder { call, rest };
-    let mut values = MultiValue::new();
-    while !input.rest.is_empty() && (unpacks_all || values.len() < limit) {
-        if values.len() == RESULT_COUNT_MAX {
+    stack.push_number(-1.0);
+    let (next_offset, mut count) = (stack.top(), 0);
+    let mut input = Decoder { stack, context, rest };
+    while !input.rest.is_empty() && (unpacks_all || count < limit) {
+        if count == RESULT_COUNT_MAX {
             let message = "too many return values at once; use unpack_one or unpack_limit instead.";
             return Err(Error::runtime(message));
         }
-        values.push_back(input.value(0)?);
+        input.value(0)?;
+        count += 1;
     }
-    if !unpacks_all {
-        let next =
-            if input.rest.is_empty() { -1.0 } else { (bytes.len() - input.rest.len()) as f64 };
-        values.push_front(Value::Number(next));
+    if let remaining @ 1.. = input.rest.len() {
+        stack.push_number((bytes.len() - remaining) as f64);
+        stack.replace(next_offset);
     }
-    Ok(values)
+    Ok(stack.top() - next_offset + i32::from(!unpacks_all))
 }
 
 struct Decoder<'a> {
-    call: &'a Call<'a>,
+    stack: &'a mut Stack,
+    context: &'a Context,
     rest: &'a [u8],
 }
 
@@ -133,16 +181,22 @@ impl<'a> Decoder<'a> {
         Ok(self.take(len)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value> {
-        self.call.context.check()?;
+    /// Pushes the next value.
+    fn value(&mut self, depth: usize) -> Result<()> {
+        self.context.check()?;
         if depth > UNPACK_DEPTH_MAX {
             let message = format!("More than {UNPACK_DEPTH_MAX} nested tables in input.");
             return Err(Error::runtime(message));
         }
         let number = match Marker::from_u8(self.array::<1>()?[0]) {
-            Marker::Null => return Ok(Value::Nil),
-            Marker::True => return Ok(Value::Boolean(true)),
-            Marker::False => return Ok(Value::Boolean(false)),
+            Marker::Null => {
+                self.stack.push_nil();
+                return Ok(());
+            }
+            marker @ (Marker::True | Marker::False) => {
+                self.stack.push_boolean(marker == Marker::True);
+                return Ok(());
+            }
             Marker::FixPos(number) => number.into(),
             Marker::FixNeg(number) => number.into(),
             Marker::U8 => u8::from_be_bytes(self.array()?).into(),
@@ -157,11 +211,12 @@ impl<'a> Decoder<'a> {
             Marker::F64 => f64::from_be_bytes(self.array()?),
             marker => return self.length_prefixed(marker, depth),
         };
-        Ok(Value::Number(number))
+        self.stack.push_number(number);
+        Ok(())
     }
 
     /// Reads a string, array or map. `bin` is accepted because GridKV 0.2.0 wrote it.
-    fn length_prefixed(&mut self, marker: Marker, depth: usize) -> Result<Value> {
+    fn length_prefixed(&mut self, marker: Marker, depth: usize) -> Result<()> {
         let count = match marker {
             Marker::FixStr(count) | Marker::FixArray(count) | Marker::FixMap(count) => count.into(),
             Marker::Str8 | Marker::Bin8 => self.unsigned(1)?,
@@ -171,16 +226,23 @@ impl<'a> Decoder<'a> {
         };
         let is_array = matches!(marker, Marker::FixArray(_) | Marker::Array16 | Marker::Array32);
         if !is_array && !matches!(marker, Marker::FixMap(_) | Marker::Map16 | Marker::Map32) {
-            return self.call.lua.create_string(self.take(count)?).map(Value::String);
+            return self.take(count).map(|bytes| self.stack.push_string(bytes));
         }
-        let table = self.call.lua.create_table()?;
-        for index in 1..=count {
-            let key = if is_array { Value::Number(index as f64) } else { self.value(depth + 1)? };
-            if key.is_nil() || as_number(&key).is_some_and(f64::is_nan) {
+        // With preallocation, the length of a sparse table would differ from Valkey's.
+        let table = self.stack.push_table(0, 0);
+        for index in (1..).take(count) {
+            self.value(depth + 1)?;
+            if is_array {
+                self.stack.set_element(table, index);
+                continue;
+            }
+            let key = self.stack.get(table + 1);
+            if key == Item::Nil || matches!(key, Item::Number(number) if number.is_nan()) {
                 return Err(Error::runtime("table index is nil or NaN"));
             }
-            table.raw_set(key, self.value(depth + 1)?)?;
+            self.value(depth + 1)?;
+            self.stack.set_entry(table);
         }
-        Ok(Value::Table(table))
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 
 local globals, helpers = ...
 
-local error, pcall, xpcall, select, type, tostring = error, pcall, xpcall, select, type, tostring
+local error, pcall, select, type, tostring = error, pcall, select, type, tostring
 local tonumber, rawget, rawlen, unpack, pack, concat = tonumber, rawget, rawlen, unpack, table.pack, table.concat
 local find, format, gmatch, gsub, match = string.find, string.format, string.gmatch, string.gsub, string.match
 local sign, floor, log, random, frame_info = math.sign, math.floor, math.log, math.random, debug.info
@@ -238,7 +238,7 @@ globals.os = { clock = helpers.clock }
 
 -- redis
 
-local redis, call, call_with_key = globals.redis, helpers.call, helpers.call_with_key
+local redis = globals.redis
 globals.server = redis
 
 -- The functions of this table raise errors in the form of error replies.
@@ -253,20 +253,6 @@ for name, native in only(redis, "acl_check_cmd log set_repl setresp sha1hex", {}
     redis[name] = function(...)
         return as_reply(pcall(native, ...))
     end
-end
-
-function redis.call(...)
-    local name, key = ...
-    local reply, is_error = (if type(name) == "string" and type(key) == "string" then call_with_key else call)(...)
-    if is_error then
-        error(reply)
-    end
-    return reply
-end
-
-function redis.pcall(...)
-    local name, key = ...
-    return ((if type(name) == "string" and type(key) == "string" then call_with_key else call)(...))
 end
 
 local function is_one_string(...)
@@ -328,4 +314,4 @@ local function find_error_line(failure)
     return failure
 end
 
-return xpcall, find_error_line, error_line
+return find_error_line, error_line

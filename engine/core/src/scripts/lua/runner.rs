@@ -1,20 +1,74 @@
 //! Calls scripts in protected mode. Unlike a plain call through mlua, this preserves the value that
 //! a script raises.
 
-use mlua::{Function, Result, Table, Value};
+use mlua::{Function, Lua, Result, Table, Value};
+use scoped_tls_hkt::scoped_thread_local;
 
-/// The values that `prelude.luau` returns.
+use super::stack::{self, Position, Stack};
+
+const GLOBALS: Position = 1;
+const ERROR_HANDLER: Position = 2;
+
+// The body of `Runner::entry`.
+scoped_thread_local!(static mut BODY: for<'a> &'a mut (dyn FnMut(&mut Stack) + 'a));
+
 pub(super) struct Runner {
-    pub(super) xpcall: Function,
-    pub(super) error_handler: Function,
+    /// Read-only while a script runs.
+    pub(super) globals: Table,
+    entry: Function,
+    error_handler: Function,
     /// The handler stores the line of an error at index 1.
-    pub(super) error_line: Table,
+    error_line: Table,
 }
 
 impl Runner {
-    /// Returns whether the script has succeeded, and its result or error.
-    pub(super) fn call(&self, script: &Function) -> Result<(bool, Value)> {
-        self.xpcall.call((script, &self.error_handler))
+    /// Takes the values that `prelude.luau` returns.
+    pub(super) fn new(
+        lua: &Lua,
+        globals: Table,
+        (error_handler, error_line): (Function, Table),
+    ) -> Result<Self> {
+        let entry = stack::function(lua, |stack| {
+            BODY.with(|body| body(stack));
+            Ok(1)
+        })?;
+        Ok(Self { globals, entry, error_handler, error_line })
+    }
+
+    /// Runs a script with `lists` as `KEYS` and `ARGV`. If it succeeds, calls `on_result` with its
+    /// result at the top of the stack. Otherwise returns the value that it has raised.
+    pub(super) fn call(
+        &self,
+        script: &Function,
+        lists: [&[&[u8]]; 2],
+        mut on_result: impl FnMut(&mut Stack) -> Result<()>,
+    ) -> Result<Option<Value>> {
+        let mut outcome = None;
+        let mut body = |stack: &mut Stack| {
+            stack.set_read_only(GLOBALS, false);
+            for (name, list) in [c"KEYS", c"ARGV"].into_iter().zip(lists) {
+                let table = stack.push_table(list.len(), 0);
+                for (index, arg) in (1..).zip(list) {
+                    stack.push_string(arg);
+                    stack.set_element(table, index);
+                }
+                stack.set_field(GLOBALS, name);
+            }
+            stack.set_read_only(GLOBALS, true);
+            if stack.call(ERROR_HANDLER) {
+                outcome = Some(on_result(stack));
+                stack.truncate(0);
+            }
+        };
+        let args = (&self.globals, &self.error_handler, script);
+        let raised = BODY.set(&mut body, || self.entry.call(args))?;
+        outcome.map_or(Ok(Some(raised)), |result| result.map(|()| None))
+    }
+
+    /// Lets the garbage collector free the arguments of the last script.
+    pub(super) fn release_arguments(&self) -> Result<()> {
+        self.globals.set_readonly(false);
+        ["KEYS", "ARGV"].into_iter().try_for_each(|name| self.globals.raw_set(name, false))
     }
 
     /// Returns the line at which the last script failed, if it is known.

@@ -4,19 +4,18 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{
-    BString, BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as LuaValue,
-};
+use mlua::{Error, Function, Lua, Result, Table};
 use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
 use super::commands::Host;
-use super::context::{Context, MEMORY_EXCEEDED, allocate};
-use super::native::{Call, RESULT_COUNT_MAX, Registrar, as_number};
-use super::values::{Scalar, tagged, to_lua};
+use super::context::{Context, MEMORY_EXCEEDED};
+use super::native::{Call, RESULT_COUNT_MAX, Registrar};
+use super::stack::{self, Item, Stack};
+use super::values::{push_reply, push_tagged};
 use crate::commands::{REDIS_VERSION, text};
+use crate::resp::Protocol;
 use crate::resp::reply::write_double;
-use crate::resp::{Protocol, parse_reply};
 use crate::scripts::cache::digest;
 
 /// Maximum number of arguments of a command. Lua 5.1 can pass only slightly more than
@@ -30,112 +29,73 @@ const RETAINED_BYTES_MAX: usize = 4 << 10;
 // Set while a script runs.
 scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a));
 
-/// An argument of a command.
-enum CommandArg {
-    String(BorrowedBytes),
-    Number(Vec<u8>),
-}
-
-impl CommandArg {
-    fn from_lua(value: &LuaValue) -> Option<Self> {
-        if let LuaValue::String(string) = value {
-            return Some(Self::String(string.as_bytes()));
-        }
-        let mut digits = Vec::new();
-        // Adding 0 turns -0 into 0.
-        write_double(&mut digits, as_number(value)? + 0.0);
-        Some(Self::Number(digits))
-    }
-
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Self::String(bytes) => bytes,
-            Self::Number(digits) => digits,
-        }
-    }
-}
-
-/// Calls `visit` with the arguments of a command, which are `head` followed by `tail`. Returns the
-/// error reply if they are invalid.
+/// Calls `visit` with the values on the stack as the arguments of a command. Returns the error reply
+/// if they are invalid.
 fn with_args<T>(
-    head: &[&[u8]],
-    tail: &MultiValue,
+    stack: &Stack,
     visit: impl FnOnce(&[&[u8]]) -> T,
 ) -> std::result::Result<T, &'static str> {
-    if tail.is_empty() {
-        return Ok(visit(head));
-    }
-    if head.len() + tail.len() > ARG_COUNT_MAX {
+    if stack.top().unsigned_abs() as usize > ARG_COUNT_MAX {
         return Err("ERR Too many arguments for a command in a script");
     }
-    let mut converted = SmallVec::<[CommandArg; 6]>::new();
-    for value in tail {
-        let arg = CommandArg::from_lua(value);
-        converted.push(arg.ok_or("ERR Command arguments must be strings or integers")?);
+    let (mut digits, mut numbers) = (Vec::new(), SmallVec::<[_; 8]>::new());
+    let mut args = SmallVec::<[&[u8]; 24]>::new();
+    for at in 1..=stack.top() {
+        match stack.get(at) {
+            Item::String(bytes) => args.push(bytes),
+            Item::Number(number) => {
+                let start = digits.len();
+                digits.reserve(32);
+                // Adding 0 turns -0 into 0.
+                write_double(&mut digits, number + 0.0);
+                numbers.push((args.len(), start..digits.len()));
+                args.push(&[]);
+            }
+            _ => return Err("ERR Command arguments must be strings or integers"),
+        }
     }
-    let mut args = SmallVec::<[&[u8]; 8]>::from_slice(head);
-    args.extend(converted.iter().map(CommandArg::bytes));
+    for (index, range) in &numbers {
+        args[*index] = &digits[range.clone()];
+    }
     Ok(visit(&args))
 }
 
-/// Creates the functions behind `redis.call` and `redis.pcall`, with their names. `call_with_key`
-/// requires that the first two arguments are strings. It copies them, which is cheaper than the
-/// handles that mlua needs to borrow them.
-pub(super) fn call_functions(
-    lua: &Lua,
-    context: &Rc<Context>,
-) -> Result<[(&'static str, Function); 2]> {
-    let [general, keyed] =
-        [(); 2].map(|()| Caller { context: Rc::clone(context), buffer: Cell::default() });
-    let call = lua.create_function(move |lua, args: MultiValue| general.call(lua, &[], &args))?;
-    let call_with_key =
-        lua.create_function(move |lua, (name, key, tail): (BString, BString, MultiValue)| {
-            keyed.call(lua, &[name.as_slice(), key.as_slice()], &tail)
-        })?;
-    Ok([("call", call), ("call_with_key", call_with_key)])
-}
-
-/// Passes the commands of a script to its [`Host`].
-struct Caller {
-    context: Rc<Context>,
-    /// Receives the reply of each command.
-    buffer: Cell<Vec<u8>>,
-}
-
-impl Caller {
-    /// Runs a command. Returns the reply and whether that is an error. The interpreter checks the
-    /// time limit when the wrapper in Lua returns.
-    fn call(&self, lua: &Lua, head: &[&[u8]], tail: &MultiValue) -> Result<(LuaValue, bool)> {
-        let (context, mut out) = (&*self.context, self.buffer.take());
-        let outcome = with_args(head, tail, |args| {
-            context.charge_output(args.iter().map(|arg| arg.len()).sum())?;
-            let fits = HOST.with(|host| host.call(args, context.protocol.get(), &mut out));
-            if fits { Ok(()) } else { Err(context.abort(MEMORY_EXCEEDED)) }
-        });
-        match outcome {
-            Ok(result) => result?,
-            Err(error) => return Ok((tagged(lua, "err", error)?, true)),
-        }
-        let is_error = matches!(out[..], [b'-' | b'!', ..]);
-        let converted = match Scalar::parse(&out) {
-            Some(Scalar::Null) => Ok(LuaValue::Boolean(false)),
-            Some(Scalar::Integer(number)) => Ok(LuaValue::Number(number as f64)),
-            Some(Scalar::Bulk(bytes)) => {
-                allocate(lua, bytes.len(), || lua.create_string(bytes)).map(LuaValue::String)
-            }
-            None => {
-                context.check()?;
-                let (value, bytes) =
-                    parse_reply(&out).ok().flatten().expect("a command writes one complete reply");
-                allocate(lua, bytes, || to_lua(lua, value, context))
-            }
-        };
+/// Creates `redis.call` if `raises_errors` is true, and otherwise `redis.pcall`.
+fn call_function(lua: &Lua, context: &Rc<Context>, raises_errors: bool) -> Result<Function> {
+    let (context, buffer) = (Rc::clone(context), Cell::new(Vec::new()));
+    stack::function(lua, move |stack| {
+        let mut out = buffer.take();
+        let is_error = run_command(stack, &context, &mut out)?;
         if out.capacity() <= RETAINED_BYTES_MAX {
-            self.buffer.set(out);
+            buffer.set(out);
         }
-        // mlua would raise a userdata, which the script could catch but not inspect.
-        converted.map(|value| (value, is_error)).map_err(|_| context.abort(MEMORY_EXCEEDED))
+        if is_error && raises_errors { stack.raise() } else { Ok(1) }
+    })
+}
+
+/// Runs the command on the stack, and pushes its reply. Returns true if that is an error.
+fn run_command(stack: &mut Stack, context: &Context, out: &mut Vec<u8>) -> Result<bool> {
+    let outcome = with_args(stack, |args| {
+        context.charge_output(args.iter().map(|arg| arg.len()).sum())?;
+        let fits = HOST.with(|host| host.call(args, context.protocol.get(), out));
+        if fits { context.check() } else { Err(context.abort(MEMORY_EXCEEDED)) }
+    });
+    match outcome {
+        Ok(result) => result?,
+        Err(error) => {
+            push_tagged(stack, c"err", |it| it.push_string(error.as_bytes()));
+            return Ok(true);
+        }
     }
+    context.abort_if_raised(|| push_reply(stack, &mut &out[..], context))?;
+    Ok(matches!(out[..], [b'-' | b'!', ..]))
+}
+
+fn check_permission(stack: &mut Stack) -> Result<i32> {
+    let checked = with_args(stack, |args| HOST.with(|host| host.is_permitted(args)));
+    let to_error = |message: &str| Error::runtime(message.trim_start_matches("ERR "));
+    stack.push_boolean(checked.map_err(to_error)?.map_err(|it| to_error(&it.to_string()))?);
+    Ok(1)
 }
 
 /// Creates the table with its constants and native functions.
@@ -175,11 +135,9 @@ pub(super) fn library(lua: &Lua, natives: &Registrar) -> Result<Table> {
             "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
         )),
     })?;
-    natives.add(lua, &library, "acl_check_cmd", |call| {
-        let checked = with_args(&[], &call.args, |args| HOST.with(|host| host.is_permitted(args)));
-        let to_error = |message: &str| Error::runtime(message.trim_start_matches("ERR "));
-        checked.map_err(to_error)?.map_err(|failure| to_error(&failure.to_string()))
-    })?;
+    library.raw_set("call", call_function(lua, &natives.context, true)?)?;
+    library.raw_set("pcall", call_function(lua, &natives.context, false)?)?;
+    library.raw_set("acl_check_cmd", stack::function(lua, check_permission)?)?;
     natives.add(lua, &library, "log", log)?;
     Ok(library)
 }

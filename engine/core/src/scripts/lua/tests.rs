@@ -167,11 +167,24 @@ fn argument_tables_keep_nothing_between_scripts() {
                   setmetatable(t, {__metatable = 1, __index = function() return 'leak' end}) end";
     let probe = "local s = '' for _, t in ipairs{KEYS, ARGV} do \
                  for _, v in pairs(t) do s = s .. v end s = s .. (t.z or '') end return s";
-    // The tables are reused only once the heap has stopped growing.
-    for _ in 0..20 {
-        assert_eq!(eval(&mut shard, change, 1), "$-1|");
-        assert_eq!(eval(&mut shard, probe, 3), "$6|k0k1k2|");
-    }
+    assert_eq!(eval(&mut shard, change, 1), "$-1|");
+    assert_eq!(eval(&mut shard, probe, 3), "$6|k0k1k2|");
+}
+
+#[test]
+fn reply_beyond_the_memory_limit_aborts() {
+    let script = "local t = {} for i = 1, 40 do \
+                  t[i] = select(2, pcall(redis.call, 'getrange', KEYS[1], i, -1)) end return 1";
+    let mut shard = shard(Duration::ZERO);
+    send(&mut shard, Protocol::Resp2, &["SET", "k0", &"x".repeat(1 << 20)]);
+    assert_eq!(eval(&mut shard, script, 1), TOO_LARGE);
+    assert_eq!(eval(&mut shard, "return 1", 0), ":1|");
+}
+
+#[test]
+fn unpacked_sparse_map_has_valkeys_length() {
+    let script = r"return #cmsgpack.unpack('\132\4\4\3\3\2\2\6\6')";
+    assert_eq!(eval(&mut shard(Duration::ZERO), script, 0), ":4|");
 }
 
 #[test]

@@ -9,209 +9,219 @@
 //! | double, big number | `{double = 1.5}`, `{big_number = text}` |
 //! | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
 
-use mlua::{Error, Function, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
+use std::ffi::CStr;
+
+use mlua::{Error, Result};
 
 use super::context::Context;
-use super::native::{as_number, truncate};
+use super::native::truncate;
+use super::stack::{Item, Position, Stack};
+use crate::resp::client::{Element, ReadOutcome};
 use crate::resp::header::parse_integer;
-use crate::resp::{Protocol, Reply, Value};
+use crate::resp::{Protocol, Reply};
 
 /// Largest depth of nested tables in the result of a script.
 const DEPTH_MAX: usize = 32;
 /// An upper bound for the framing of one reply element, in bytes.
 const FRAMING_BYTES: usize = 16;
+/// The number of elements that are converted between two checks of the time limit.
+const CHECK_INTERVAL: i32 = 16;
 
-/// Creates a table with one field.
-pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<LuaValue> {
-    lua.create_table_from([(tag, value)]).map(LuaValue::Table)
+/// Pushes a table with one field, whose value `push` provides.
+pub(super) fn push_tagged<T>(
+    stack: &mut Stack,
+    tag: &CStr,
+    push: impl FnOnce(&mut Stack) -> T,
+) -> T {
+    let table = stack.push_table(0, 1);
+    let result = push(stack);
+    stack.set_field(table, tag);
+    result
 }
 
-/// One of the most common replies, which are converted without building a [`Value`].
-pub(super) enum Scalar<'a> {
-    /// The null of RESP2.
-    Null,
-    Integer(i64),
-    Bulk(&'a [u8]),
+/// Pushes the reply at the start of `input`, which a command has written, and advances past it.
+pub(super) fn push_reply(stack: &mut Stack, input: &mut &[u8], context: &Context) -> Result<()> {
+    let Ok(ReadOutcome::Complete(element)) = Element::read(input, 0, 0) else {
+        unreachable!("a command writes one complete reply");
+    };
+    let text = &input[element.text.clone()];
+    *input = &input[element.end..];
+    match element.tag {
+        _ if element.is_null && context.protocol.get() == Protocol::Resp3 => stack.push_nil(),
+        _ if element.is_null => stack.push_boolean(false),
+        b'$' => stack.push_string(text),
+        b':' => stack.push_number(parse_integer(text).unwrap_or(0) as f64),
+        b'#' => stack.push_boolean(text == b"t"),
+        b'+' => push_tagged(stack, c"ok", |it| it.push_string(text)),
+        b'-' | b'!' => push_tagged(stack, c"err", |it| it.push_string(text)),
+        b'(' => push_tagged(stack, c"big_number", |it| it.push_string(text)),
+        b',' => {
+            let number = String::from_utf8_lossy(text).parse().unwrap_or(f64::NAN);
+            push_tagged(stack, c"double", |it| it.push_number(number));
+        }
+        b'=' => push_tagged(stack, c"verbatim_string", |stack| {
+            let table = stack.push_table(0, 2);
+            for (name, part) in
+                [c"format", c"string"].into_iter().zip(text.splitn(2, |it| *it == b':'))
+            {
+                stack.push_string(part);
+                stack.set_field(table, name);
+            }
+        }),
+        b'%' => push_tagged(stack, c"map", |it| push_children(it, &element, input, context))?,
+        b'~' => push_tagged(stack, c"set", |it| push_children(it, &element, input, context))?,
+        _ => push_children(stack, &element, input, context)?,
+    }
+    Ok(())
 }
 
-impl<'a> Scalar<'a> {
-    /// Parses exactly one well-formed reply. Returns `None` if it has another type.
-    pub(super) fn parse(reply: &'a [u8]) -> Option<Self> {
-        match reply.strip_suffix(b"\r\n")? {
-            b"$-1" => Some(Self::Null),
-            [b':', digits @ ..] => parse_integer(digits).map(Self::Integer),
-            [b'$', rest @ ..] => rest.splitn(2, |byte| *byte == b'\n').nth(1).map(Self::Bulk),
-            _ => None,
+/// Pushes a table with the contents of an array, a map or a set.
+fn push_children(
+    stack: &mut Stack,
+    parent: &Element,
+    input: &mut &[u8],
+    context: &Context,
+) -> Result<()> {
+    let count = usize::try_from(parent.child_count).unwrap_or(0);
+    let table = stack.push_table(if parent.tag == b'*' { count } else { 0 }, 0);
+    for index in (1..).take(count) {
+        if index % CHECK_INTERVAL == 0 {
+            context.check()?;
+        }
+        push_reply(stack, input, context)?;
+        match parent.tag {
+            b'%' if index % 2 == 1 => {}
+            b'%' => stack.set_entry(table),
+            b'~' => {
+                stack.push_boolean(true);
+                stack.set_entry(table);
+            }
+            _ => stack.set_element(table, index),
         }
     }
-}
-
-/// Converts the reply to a command of a script.
-pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<LuaValue> {
-    let convert = |value| context.check().and_then(|()| to_lua(lua, value, context));
-    match value {
-        Value::Null if context.protocol.get() == Protocol::Resp3 => Ok(LuaValue::Nil),
-        Value::Null => Ok(LuaValue::Boolean(false)),
-        Value::Boolean(value) => Ok(LuaValue::Boolean(value)),
-        Value::Integer(number) => Ok(LuaValue::Number(number as f64)),
-        Value::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
-        Value::Simple(text) => tagged(lua, "ok", lua.create_string(text)?),
-        Value::Error(text) => tagged(lua, "err", lua.create_string(text)?),
-        Value::Double(number) => tagged(lua, "double", number),
-        Value::BigNumber(digits) => tagged(lua, "big_number", lua.create_string(digits)?),
-        Value::Verbatim(format, text) => {
-            let fields =
-                [("format", lua.create_string(format)?), ("string", lua.create_string(text)?)];
-            tagged(lua, "verbatim_string", lua.create_table_from(fields)?)
-        }
-        Value::Array(values) | Value::Push(values) => {
-            let table = lua.create_table_with_capacity(values.len(), 0)?;
-            for (index, value) in (1..).zip(values) {
-                table.raw_seti(index, convert(value)?)?;
-            }
-            Ok(LuaValue::Table(table))
-        }
-        Value::Map(pairs) => {
-            let table = lua.create_table()?;
-            for (key, value) in pairs {
-                table.raw_set(convert(key)?, convert(value)?)?;
-            }
-            tagged(lua, "map", table)
-        }
-        Value::Set(members) => {
-            let table = lua.create_table()?;
-            members.into_iter().try_for_each(|member| table.raw_set(convert(member)?, true))?;
-            tagged(lua, "set", table)
-        }
-    }
+    Ok(())
 }
 
 /// Writes the result of a script, within its limits.
-pub(super) struct ReplyWriter<'a> {
+pub(super) struct ReplyWriter<'a, 'r> {
+    pub(super) stack: &'a mut Stack,
+    pub(super) reply: &'a mut Reply<'r>,
     pub(super) context: &'a Context,
-    /// The `next` function of the base library.
-    pub(super) next: &'a Function,
 }
 
-impl ReplyWriter<'_> {
-    /// Writes a value that is nested in `depth` tables.
-    pub(super) fn write(
-        &self,
-        reply: &mut Reply<'_>,
-        value: &LuaValue,
-        depth: usize,
-    ) -> Result<()> {
-        let context = self.context;
+impl ReplyWriter<'_, '_> {
+    /// Writes a value that is nested in `depth` tables. May leave further values on the stack.
+    pub(super) fn write(&mut self, at: Position, depth: usize) -> Result<()> {
+        let Self { stack, reply, context } = self;
         context.charge_output(FRAMING_BYTES)?;
-        match value {
-            LuaValue::Integer(number) => reply.integer(*number),
-            LuaValue::Number(number) => reply.integer(truncate(*number)),
-            LuaValue::String(bytes) => {
-                let bytes = bytes.as_bytes();
+        match stack.get(at) {
+            Item::Number(number) => reply.integer(truncate(number)),
+            Item::String(bytes) => {
                 context.charge_output(bytes.len())?;
-                reply.bulk(&bytes);
+                reply.bulk(bytes);
             }
-            LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
-                reply.boolean(*value);
+            Item::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
+                reply.boolean(value)
             }
-            LuaValue::Boolean(true) => reply.integer(1),
-            LuaValue::Table(_) if depth >= DEPTH_MAX => {
+            Item::Boolean(true) => reply.integer(1),
+            Item::Table if depth >= DEPTH_MAX => {
                 return Err(Error::runtime("reached lua stack limit"));
             }
-            LuaValue::Table(table) => self.write_table(reply, table, depth + 1)?,
+            Item::Table => self.write_table(at, depth + 1)?,
             _ => reply.null(),
         }
         Ok(())
     }
 
-    /// Returns false if the table has no named fields, which saves looking up seven names. Luau keeps
-    /// the indexes up to the length in an array, and `next` visits all other keys after those.
-    fn may_have_fields(&self, table: &Table) -> Result<bool> {
-        let last_index = Some(table.raw_len()).filter(|len| *len > 0);
-        Ok(!self.next.call::<LuaValue>((table, last_index))?.is_nil())
-    }
-
-    fn write_table(&self, reply: &mut Reply<'_>, table: &Table, depth: usize) -> Result<()> {
-        let (context, may_have_fields) = (self.context, self.may_have_fields(table)?);
-        if may_have_fields && write_scalar(reply, table, context)? {
+    fn write_table(&mut self, table: Position, depth: usize) -> Result<()> {
+        self.context.check()?;
+        // Most tables have only elements, which saves looking up seven names.
+        let has_fields = self.stack.push_entry(table, self.stack.table_len(table)).is_some();
+        if has_fields && self.write_scalar(table)? {
             return Ok(());
         }
-        let field = |name| if may_have_fields { table.raw_get(name) } else { Ok(LuaValue::Nil) };
-        let write_element = |reply: &mut Reply<'_>, value: &LuaValue| {
-            context.check().and_then(|()| self.write(reply, value, depth))
-        };
         // The header needs the element count, which is known only afterwards. Moving the elements is
         // cheaper than a second pass.
-        let (start, mut count) = (reply.buffer().len(), 0);
-        let write_header = if let LuaValue::Table(map) = field("map")? {
-            for pair in map.pairs::<LuaValue, LuaValue>() {
-                let (key, value) = pair?;
-                write_element(reply, &key).and_then(|()| write_element(reply, &value))?;
-                count += 1;
-            }
+        let start = self.reply.buffer().len();
+        let count;
+        let write_header = if has_fields && self.stack.push_field(table, c"map") == Item::Table {
+            count = self.write_entries(true, depth)?;
             Reply::map
-        } else if let LuaValue::Table(set) = field("set")? {
-            for pair in set.pairs::<LuaValue, LuaValue>() {
-                write_element(reply, &pair?.0)?;
-                count += 1;
-            }
+        } else if has_fields && self.stack.push_field(table, c"set") == Item::Table {
+            count = self.write_entries(false, depth)?;
             Reply::set
         } else {
-            for value in table.sequence_values::<LuaValue>() {
-                write_element(reply, &value?)?;
-                count += 1;
-            }
+            count = self.write_elements(table, depth)?;
             Reply::array
         };
-        context.check()?;
-        let end = reply.buffer().len();
-        write_header(reply, count);
-        let written = &mut reply.buffer()[start..];
-        written.rotate_left(end - start);
+        self.context.check()?;
+        let end = self.reply.buffer().len();
+        write_header(self.reply, count);
+        self.reply.buffer()[start..].rotate_left(end - start);
         Ok(())
     }
-}
 
-/// Writes a table that represents a single value. Returns false for any other table.
-fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Result<bool> {
-    let single_line = |text: &LuaString| -> Result<Vec<u8>> {
-        let text = text.as_bytes();
-        context.charge_output(text.len())?;
-        let line = text.iter().take_while(|byte| **byte != 0);
-        Ok(line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect())
-    };
-    let mut write_line =
-        |kind: &[u8], text: &[u8]| reply.buffer().extend([kind, text, b"\r\n"].concat());
-    if let Some(error) = string_field(table, "err")? {
-        write_line(b"-", &single_line(&error)?);
-    } else if let Some(status) = string_field(table, "ok")? {
-        write_line(b"+", &single_line(&status)?);
-    } else if let Some(number) = as_number(&table.raw_get("double")?) {
-        reply.double(number);
-    } else if let Some(digits) = string_field(table, "big_number")? {
-        let digits = single_line(&digits)?;
-        match reply.protocol() {
-            Protocol::Resp2 => reply.bulk(&digits),
-            Protocol::Resp3 => reply.buffer().extend([b"(", &digits[..], b"\r\n"].concat()),
+    /// Writes the elements of a table up to the first nil, and returns their number.
+    fn write_elements(&mut self, table: Position, depth: usize) -> Result<usize> {
+        let (top, mut count) = (self.stack.top(), 0);
+        while !matches!(self.stack.push_element(table, count + 1), Item::Nil) {
+            self.write(top + 1, depth)?;
+            self.stack.truncate(top);
+            count += 1;
+            if count % CHECK_INTERVAL == 0 {
+                self.context.check()?;
+            }
         }
-    } else if let LuaValue::Table(verbatim) = table.raw_get("verbatim_string")?
-        && let (Some(format), Some(text)) =
-            (string_field(&verbatim, "format")?, string_field(&verbatim, "string")?)
-    {
-        let format = single_line(&format)?;
-        context.charge_output(text.as_bytes().len())?;
-        let padded_format = std::array::from_fn(|at| *format.get(at).unwrap_or(&b' '));
-        reply.verbatim(padded_format, &text.as_bytes());
-    } else {
-        return Ok(false);
+        Ok(count.unsigned_abs() as usize)
     }
-    Ok(true)
-}
 
-/// Returns the string in a table field, if any.
-pub(super) fn string_field(table: &Table, name: &str) -> Result<Option<LuaString>> {
-    Ok(match table.raw_get(name)? {
-        LuaValue::String(text) => Some(text),
-        _ => None,
-    })
+    /// Writes the keys of the table at the top of the stack, and returns their number.
+    fn write_entries(&mut self, with_values: bool, depth: usize) -> Result<usize> {
+        let (table, mut cursor, mut count) = (self.stack.top(), 0, 0);
+        while let Some(next) = self.stack.push_entry(table, cursor) {
+            self.context.check()?;
+            self.write(table + 1, depth)?;
+            if with_values {
+                self.write(table + 2, depth)?;
+            }
+            self.stack.truncate(table);
+            (cursor, count) = (next, count + 1);
+        }
+        Ok(count)
+    }
+
+    /// Writes a table that represents a single value. Returns false for any other table.
+    fn write_scalar(&mut self, table: Position) -> Result<bool> {
+        let Self { stack, reply, context } = self;
+        let line_field = |stack: &mut Stack, table, name| -> Result<Option<Vec<u8>>> {
+            let Item::String(text) = stack.push_field(table, name) else { return Ok(None) };
+            context.charge_output(text.len())?;
+            let line = text.iter().take_while(|byte| **byte != 0);
+            Ok(Some(line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect()))
+        };
+        let mut write_line =
+            |kind: &[u8], text: &[u8]| reply.buffer().extend([kind, text, b"\r\n"].concat());
+        if let Some(error) = line_field(stack, table, c"err")? {
+            write_line(b"-", &error);
+        } else if let Some(status) = line_field(stack, table, c"ok")? {
+            write_line(b"+", &status);
+        } else if let Item::Number(number) = stack.push_field(table, c"double") {
+            reply.double(number);
+        } else if let Some(digits) = line_field(stack, table, c"big_number")? {
+            match reply.protocol() {
+                Protocol::Resp2 => reply.bulk(&digits),
+                Protocol::Resp3 => reply.buffer().extend([b"(", &digits[..], b"\r\n"].concat()),
+            }
+        } else if stack.push_field(table, c"verbatim_string") == Item::Table
+            && let verbatim = stack.top()
+            && let Some(format) = line_field(stack, verbatim, c"format")?
+            && let Item::String(text) = stack.push_field(verbatim, c"string")
+        {
+            context.charge_output(text.len())?;
+            reply.verbatim(std::array::from_fn(|at| *format.get(at).unwrap_or(&b' ')), text);
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
 }
