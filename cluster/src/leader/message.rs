@@ -7,6 +7,8 @@
 //! The messages for one peer travel as the value of one replication message. A response repeats the
 //! ID of its request. [`HeadState`] is also the format of a head on disk.
 
+use std::ops::Range;
+
 use crate::anti_entropy::Digest;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Mutation;
@@ -138,7 +140,7 @@ packed!(Group<'a> { origin, deadline, clock, needs_receipt, needs_space, exclude
 pub enum Command<'a> {
     /// A name in the command table, followed by the arguments. If it stands for an API call, a
     /// failure ends the group, because the origin repeats the call to obtain a typed error.
-    Client { is_resp3: bool, is_call: bool, args: List<'a, &'a [u8]> },
+    Client { is_resp3: bool, is_call: bool, args: List<'a, Argument<'a>> },
     /// The effect of a closure that ran on the origin. If all `reads` still have their versions,
     /// `writes` are applied. Otherwise the current records are returned, which ends the group unless
     /// the closure only reads. [`Version::MAX`] marks a key that the origin has not read yet.
@@ -149,13 +151,79 @@ packed!(enum Command<'a> {
     1 => Conditional { is_read_only, reads, writes },
 });
 
-impl Command<'_> {
-    /// Packs a [`Command::Client`] without copying the arguments into a list first.
-    pub fn pack_client(is_resp3: bool, is_call: bool, args: &[&[u8]], out: &mut Vec<u8>) {
-        Command::Client { is_resp3, is_call, args: List::EMPTY }.pack(out);
-        out.truncate(out.len() - size_of::<u32>());
-        args.iter().map(|arg| size_of::<u32>() + arg.len()).sum::<usize>().pack(out);
-        args.iter().for_each(|arg| arg.pack(out));
+/// An argument of a [`Command::Client`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
+pub enum Argument<'a> {
+    /// The argument itself.
+    Bytes(&'a [u8]),
+    /// A repetition of these bytes of [`Group::commands`].
+    Repeated { start: usize, end: usize },
+}
+packed!(enum Argument<'a> { 0 => Bytes(bytes), 1 => Repeated { start, end }, });
+
+impl<'a> Argument<'a> {
+    /// Returns the argument, or `None` if it refers to bytes beyond the `commands` of its group.
+    #[inline]
+    pub fn resolve(self, commands: &'a [u8]) -> Option<&'a [u8]> {
+        match self {
+            Self::Bytes(bytes) => Some(bytes),
+            Self::Repeated { start, end } => commands.get(start..end),
+        }
+    }
+}
+
+/// Packs the commands of one [`Group`]. A long argument that recurs is sent only once: the source of
+/// a script is often a hundred times as long as its other arguments.
+#[derive(Debug)]
+pub struct CommandPacker<'o> {
+    out: &'o mut Vec<u8>,
+    long_arguments: Vec<Range<usize>>,
+}
+
+impl<'o> CommandPacker<'o> {
+    const LONG_BYTES_MIN: usize = 256;
+    /// Bounds the comparisons for each argument.
+    const LONG_COUNT_MAX: usize = 8;
+
+    /// Creates a packer that appends to `out`, all of which becomes [`Group::commands`].
+    pub const fn new(out: &'o mut Vec<u8>) -> Self {
+        Self { out, long_arguments: Vec::new() }
+    }
+
+    /// Appends a command that is already packed.
+    pub fn push_packed(&mut self, command: &[u8]) {
+        self.out.extend_from_slice(command);
+    }
+
+    /// Appends a [`Command::Client`], in time linear in its size.
+    ///
+    /// # Panics
+    ///
+    /// If the commands exceed 4 GiB.
+    pub fn push_client(&mut self, is_resp3: bool, is_call: bool, args: &[&[u8]]) {
+        Command::Client { is_resp3, is_call, args: List::EMPTY }.pack(self.out);
+        let start = self.out.len();
+        args.iter().for_each(|arg| self.push_argument(arg));
+        let len = u32::try_from(self.out.len() - start).expect("a length fits u32");
+        self.out[start - size_of::<u32>()..start].copy_from_slice(&len.to_le_bytes());
+    }
+
+    #[inline]
+    fn push_argument(&mut self, arg: &[u8]) {
+        let Self { out, long_arguments } = self;
+        let is_long = arg.len() >= Self::LONG_BYTES_MIN;
+        if is_long
+            && let Some(earlier) = long_arguments.iter().find(|it| out[it.start..it.end] == *arg)
+        {
+            return Argument::Repeated { start: earlier.start, end: earlier.end }.pack(out);
+        }
+        Argument::Bytes(arg).pack(out);
+        if is_long {
+            long_arguments.push(out.len() - arg.len()..out.len());
+            long_arguments.sort_by_key(|it| std::cmp::Reverse(it.len()));
+            long_arguments.truncate(Self::LONG_COUNT_MAX);
+        }
     }
 }
 

@@ -73,7 +73,11 @@ fn messages() -> Vec<Message<'static>> {
     let (keys, records) = (list([RECORD.key]), batch.records);
     let witnesses = Witnesses { has_values: true, records };
     let commands = list([
-        Command::Client { is_resp3: true, is_call: false, args: keys },
+        Command::Client {
+            is_resp3: true,
+            is_call: false,
+            args: list([Argument::Bytes(RECORD.key), Argument::Repeated { start: 1, end: 2 }]),
+        },
         Command::Conditional { is_read_only: true, reads: records, writes: List::EMPTY },
     ]);
     let group = Group {
@@ -130,13 +134,21 @@ fn messages_round_trip_unless_truncated() {
 }
 
 #[test]
-fn pack_client_equals_the_general_encoding() {
-    let (args, mut bytes) = ([&b"incr"[..], b""], Vec::new());
-    Command::pack_client(true, false, &args, &mut bytes);
-    assert_eq!(
-        bytes,
-        packed([Command::Client { is_resp3: true, is_call: false, args: list(args) }])
-    );
+fn recurring_long_arguments_are_packed_once() {
+    let (scripts, mut bytes) = ([[1; 5_000], [2; 5_000]], Vec::new());
+    let values: Vec<_> = (0..20).map(|index| [index; 300]).collect();
+    let request = |index: usize| vec![&b"eval"[..], &scripts[index / 10], b"", &values[index]];
+    let mut packer = CommandPacker::new(&mut bytes);
+    (0..20).for_each(|index| packer.push_client(true, false, &request(index)));
+    assert!(bytes.len() < 17_000, "{}", bytes.len());
+    let unpacked = List::<Command<'_>>::new(&bytes).iter().map(|command| {
+        let Command::Client { args, .. } = command else { return None };
+        args.iter().map(|it| it.resolve(&bytes)).collect::<Option<Vec<_>>>()
+    });
+    assert!(unpacked.eq((0..20).map(|index| Some(request(index)))));
+    for (start, end) in [(2, 1), (0, bytes.len() + 1)] {
+        assert_eq!(Argument::Repeated { start, end }.resolve(&bytes), None);
+    }
 }
 
 #[test]

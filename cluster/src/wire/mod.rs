@@ -54,10 +54,10 @@ mod samples;
 use rkyv::util::AlignedVec;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 21;
+pub const VERSION: u16 = 22;
 
 /// The oldest inter-node protocol version that this build supports.
-pub const VERSION_MIN: u16 = 21;
+pub const VERSION_MIN: u16 = 22;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.

@@ -124,6 +124,18 @@ fn pipelined_transactions_keep_their_order() {
     }
 }
 
+/// Each source is forwarded to the leader once per group of commands.
+#[test]
+fn pipelined_scripts_run_their_own_source() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let padding = "x".repeat(1_000);
+    let line = |index: i64| format!("EVAL --{padding}\nreturn({}) 1 k {padding}", index % 11);
+    let expected: Vec<_> = (0..200).map(|index| Value::Integer(index % 11)).collect();
+    for mut client in cluster.connect_all() {
+        assert_eq!(client.pipeline((0..200).map(line)), expected);
+    }
+}
+
 #[test]
 fn rejected_slot_transaction_changes_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-value 1KiB"));

@@ -18,7 +18,6 @@ use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
-use super::slot_transaction::PIPELINE_DEPTH_MAX;
 use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
@@ -58,6 +57,9 @@ impl IncrementalCommand {
         self.sequence.is_some()
     }
 }
+
+/// Maximum requests of one client in flight, if the last can return a whole collection.
+const COLLECTION_READ_COUNT_MAX: usize = 16;
 
 impl Session {
     /// Runs one request, and times it if it can be slow.
@@ -259,7 +261,7 @@ impl Session {
         self.record_owner(state, header.token, sequence);
         if header.command.may_outgrow_values(args)
             || (header.command.may_return_collection()
-                && self.replies.waiting_count() >= PIPELINE_DEPTH_MAX)
+                && self.replies.waiting_count() >= COLLECTION_READ_COUNT_MAX)
         {
             self.barrier = Some(sequence);
         }

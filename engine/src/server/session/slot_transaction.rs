@@ -19,7 +19,8 @@ use crate::server::commands::transactions::bypasses_queue;
 use crate::server::state::ServerState;
 
 /// Maximum transactions of one client in flight. The size of their replies is not known in advance.
-pub(super) const PIPELINE_DEPTH_MAX: usize = 16;
+/// A lower limit splits the concurrent jobs of a queue worker into several consensus rounds.
+const PIPELINE_DEPTH_MAX: usize = 64;
 
 /// Returns a key of the transaction if the leader of that key's slot can run all of it.
 pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {

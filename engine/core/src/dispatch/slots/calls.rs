@@ -5,7 +5,7 @@
 //! records are still current (Kung and Robinson, "On Optimistic Methods for Concurrency Control",
 //! 1981). After a conflict, the leader reserves the slot for the next attempt.
 
-use gridkv_cluster::leader::{Command, CommandOutcome, CommandResult, Records};
+use gridkv_cluster::leader::{Command, CommandOutcome, CommandPacker, CommandResult, Records};
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::{Mutation, Version};
@@ -29,15 +29,14 @@ const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };
 
 impl SlotRequest {
     /// Appends the request as a command. Returns false if it will probably end its group.
-    pub(super) fn pack(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> bool {
+    pub(super) fn pack(&mut self, shards: &mut Shards, out: &mut CommandPacker<'_>) -> bool {
         match &self.request {
             _ if !self.conditional.is_empty() => {}
             ReplicatedRequest::Client { request, .. } => {
-                Command::pack_client(
+                out.push_client(
                     request.protocol() == Protocol::Resp3,
                     false,
                     &request.name_and_args(),
-                    out,
                 );
                 return true;
             }
@@ -45,18 +44,17 @@ impl SlotRequest {
                 let args = job.command().unwrap_or_default();
                 let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
                 if let Some(command) = lookup(&args) {
-                    Command::pack_client(
+                    out.push_client(
                         equivalent::PROTOCOL == Protocol::Resp3,
                         true,
                         &command.forwarded_args(&args),
-                        out,
                     );
                     return true;
                 }
                 self.run_on_copies(shards, List::EMPTY);
             }
         }
-        out.extend_from_slice(&self.conditional);
+        out.push_packed(&self.conditional);
         let command = Command::unpack(&mut &self.conditional[..]);
         matches!(command, Some(Command::Conditional { is_read_only, reads, .. }) if is_read_only || reads.is_empty())
     }

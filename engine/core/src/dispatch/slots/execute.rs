@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Command, CommandOutcome, CommandResult, Records};
+use gridkv_cluster::leader::{Argument, Command, CommandOutcome, CommandResult, Records};
 use gridkv_cluster::wire::codec::{List, Packed};
 use gridkv_cluster::{Mutation, Version, probe};
 use smallvec::SmallVec;
@@ -154,7 +154,7 @@ impl SlotDriver<'_> {
             reply.clear();
             let outcome = match command {
                 Command::Client { is_resp3, args, .. } => {
-                    run_client(self.shard(), is_resp3, args, reply)
+                    run_client(self.shard(), is_resp3, args, &commands, reply)
                 }
                 Command::Conditional { reads, writes, .. } => {
                     run_conditional(self.shard(), reads, writes, reply)
@@ -203,12 +203,14 @@ impl SlotDriver<'_> {
 fn run_client<'a, 'r>(
     shard: &mut Shard,
     is_resp3: bool,
-    args: List<'a, &'a [u8]>,
+    args: List<'a, Argument<'a>>,
+    commands: &'a [u8],
     reply: &'r mut Vec<u8>,
 ) -> Result<CommandOutcome<'r>> {
-    let mut args = args.iter();
-    let name = args.next().unwrap_or_default();
-    let args: SmallVec<[&[u8]; 8]> = args.collect();
+    let args: Option<SmallVec<[&[u8]; 8]>> = args.iter().map(|it| it.resolve(commands)).collect();
+    let Some([name, args @ ..]) = args.as_deref() else {
+        return Ok(CommandOutcome::Failed(b"ERR the forwarded command is malformed"));
+    };
     // The name may have the form `container|subcommand`.
     let separator = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
     let command = resolve(&name[..separator], || name.get(separator + 1..));
@@ -221,9 +223,9 @@ fn run_client<'a, 'r>(
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
     let run = |shard: &mut Shard, out: &mut Vec<u8>| {
-        command.run_queued(shard, token, &args, out, protocol)
+        command.run_queued(shard, token, args, out, protocol)
     };
-    Ok(match events::with_part(shard, command, &args, reply, run) {
+    Ok(match events::with_part(shard, command, args, reply, run) {
         PartOutcome::Reply => CommandOutcome::Reply(reply),
         PartOutcome::Count(counts) => CommandOutcome::Count(counts),
         PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(reply),

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{CommandResult, Decline, Group, Message, Next, Route, TENURE};
+use gridkv_cluster::leader::{
+    CommandPacker, CommandResult, Decline, Group, Message, Next, Route, TENURE,
+};
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::codec::{List, pack_all};
 use gridkv_cluster::{Instant, NodeId, Version, probe};
@@ -137,6 +139,7 @@ impl SlotDriver<'_> {
             was_responsive: true,
             sent_at: self.now.at,
         };
+        let mut packer = CommandPacker::new(commands);
         let count_max = if self.work.origin.route.needs_space() { 1 } else { GROUP_COUNT_MAX };
         for request in self.work.origin.requests.iter_mut().take(count_max) {
             let bytes = request.request.memory_bytes();
@@ -155,7 +158,7 @@ impl SlotDriver<'_> {
                     request.request.name(),
                     request.request.key(),
                 );
-                if !request.pack(self.shards, commands) {
+                if !request.pack(self.shards, &mut packer) {
                     break;
                 }
             }
