@@ -44,6 +44,59 @@ const READS: [(&str, &str); 9] = [
     ("DBSIZE", "5"),
 ];
 
+/// The data that archives have from release 0.3.0 on: a small and a paged collection of each type,
+/// in a numbered database.
+fn collection_writes() -> impl Iterator<Item = String> {
+    let adds = [("small", 2), ("large", 200)].into_iter().flat_map(|(size, count)| {
+        (1..=count).flat_map(move |n| {
+            let text = element(n);
+            [
+                format!("RPUSH {size}:list {text}"),
+                format!("SADD {size}:set {text}"),
+                format!("ZADD {size}:sorted {n} {text}"),
+                format!("HSET {size}:hash {n} {text}"),
+                format!("XADD {size}:stream {n}-0 field {text}"),
+            ]
+        })
+    });
+    let others = [
+        "XGROUP CREATE large:stream group 0",
+        "XREADGROUP GROUP group worker COUNT 3 STREAMS large:stream >",
+        "XACK large:stream group 1-0",
+        "PFADD estimate a b c",
+    ];
+    ["SELECT 1".to_owned()].into_iter().chain(adds).chain(others.map(str::to_owned))
+}
+
+/// Returns the text of an element. Some are too long to be stored in a page.
+fn element(number: usize) -> String {
+    format!("{number}{}", ".".repeat(if number.is_multiple_of(100) { 2_000 } else { 100 }))
+}
+
+fn read_collections(client: &mut Client, what: &str) {
+    let mut check =
+        |line: &str, reply: &str| assert_eq!(client.cmd_text(line), reply, "{line} in {what}");
+    check("SELECT 1", "OK");
+    for (size, count) in [("small", 2), ("large", 200)] {
+        let all = |show: fn(usize) -> String| (1..=count).map(show).collect::<Vec<_>>().join(" ");
+        check(&format!("LRANGE {size}:list 0 -1"), &all(element));
+        check(&format!("SREM {size}:set {}", all(element)), &count.to_string());
+        check(&format!("ZRANGE {size}:sorted 0 -1"), &all(element));
+        check(&format!("ZMSCORE {size}:sorted {}", all(element)), &all(|n| n.to_string()));
+        check(&format!("HMGET {size}:hash {}", all(|n| n.to_string())), &all(element));
+        check(
+            &format!("XRANGE {size}:stream - +"),
+            &all(|n| format!("{n}-0 field {}", element(n))),
+        );
+    }
+    check("XPENDING large:stream group", "2 2-0 3-0 worker 2");
+    check("PFCOUNT estimate", "3");
+}
+
+fn is_first_release(name: &str) -> bool {
+    name.contains("/0.2.0.tar.gz")
+}
+
 fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
@@ -64,8 +117,8 @@ fn start(backend: &str, data: &Path) -> Program {
 }
 
 fn write(client: &mut Client) {
-    for line in WRITES {
-        let reply = client.cmd(line);
+    for line in WRITES.map(str::to_owned).into_iter().chain(collection_writes()) {
+        let reply = client.cmd(&line);
         assert!(!matches!(reply, gridkv_core::resp::Value::Error(_)), "{line}: {reply:?}");
     }
 }
@@ -76,6 +129,9 @@ fn read(client: &mut Client, what: &str) {
     }
     assert_eq!(client.cmd_text("GRIDKV ONCE new INCR counter"), "6", "{what}");
     assert_eq!(client.cmd_text("APPEND string !"), "7", "{what}");
+    if !is_first_release(what) {
+        read_collections(client, what);
+    }
 }
 
 fn write_archive(archive: &Path) {
@@ -91,6 +147,7 @@ fn write_archive(archive: &Path) {
     }
     let mut cluster = Cluster::start(3, &Spec::file());
     write(&mut cluster.members[0].connect_at("all"));
+    cluster.members[0].connect().call_ok(&["ACL", "SETUSER", "reader", "on", ">secret", "+get"]);
     for member in &mut cluster.members {
         assert!(member.terminate().success());
         run_tool("cp", &["-a", utf8(&member.data), utf8(dir.path())]);
@@ -128,9 +185,20 @@ fn read_cluster(dir: &Path, release: &str) {
     cluster.start_all();
     cluster.wait_until_ready();
     read(&mut cluster.members[1].connect(), &format!("{release}, cluster"));
+    if !is_first_release(release) {
+        cluster.members[2].connect().call_ok(&["AUTH", "reader", "secret"]);
+    }
     wait_for("the upgrade", || {
         cluster.members[0].metric("gridkv_cluster_protocol_version") == u64::from(VERSION)
     });
+}
+
+/// Checks that this build can join the nodes of the latest release with an older protocol.
+fn check_rolling_upgrade(released: &BTreeSet<u16>) {
+    /// The protocol of 0.3.0, the first release from which clusters are upgraded node by node.
+    const FIRST: u16 = 22;
+    let previous = released.range(FIRST..VERSION).next_back().unwrap_or(&VERSION);
+    assert!(VERSION_MIN <= *previous, "nodes with protocol {previous} would be refused");
 }
 
 #[test]
@@ -141,6 +209,11 @@ fn data_of_all_releases_is_readable() {
     let archives = std::fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().path());
     let archives: Vec<PathBuf> = archives.collect();
     assert!(!archives.is_empty());
+    let protocols = archives.iter().map(|archive| {
+        let output = Command::new("tar").args(["-xzOf", utf8(archive), "./protocol"]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap().parse().unwrap()
+    });
+    check_rolling_upgrade(&protocols.collect());
     let current = samples();
     let current: BTreeSet<&str> = current.lines().map(bytes_of).collect();
     for archive in &archives {
