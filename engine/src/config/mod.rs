@@ -483,8 +483,8 @@ impl Config {
         Ok(())
     }
 
-    /// Sets options from `GRIDKV_*` environment variables. Ignores other variables and
-    /// `GRIDKV_CONFIG`, which names the configuration file.
+    /// Sets options from `GRIDKV_*` environment variables. Ignores other variables, the
+    /// benchmark's `GRIDKV_BENCH_*`, and `GRIDKV_CONFIG`, which names the configuration file.
     ///
     /// # Errors
     ///
@@ -496,7 +496,7 @@ impl Config {
         // Sort by name, so that the same environment always gives the same error.
         for (variable, text) in variables.collect::<BTreeMap<_, _>>() {
             let Some(name) = variable.strip_prefix("GRIDKV_") else { continue };
-            if name != "CONFIG" {
+            if name != "CONFIG" && !name.starts_with("BENCH_") {
                 self.set_from(&name.to_ascii_lowercase(), &text, &variable)?;
             }
         }

@@ -31,7 +31,8 @@ fn unknown_option_is_rejected_in_every_source() {
     let mut config = Config::default();
     let error = config.set_from_toml("lisen = \"x\"", "file.toml").unwrap_err();
     assert!(error.to_string().starts_with("unknown option `lisen` in file.toml"), "{error}");
-    let variables = [("GRIDKV_LISEN".to_owned(), "x".to_owned())];
+    // The first variable belongs to the benchmark, and is ignored.
+    let variables = ["GRIDKV_BENCH_TOKEN", "GRIDKV_LISEN"].map(|it| (it.into(), "x".into()));
     let error = config.set_from_environment(variables.into_iter()).unwrap_err();
     assert!(error.to_string().contains("`lisen` in GRIDKV_LISEN"), "{error}");
 }
