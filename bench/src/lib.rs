@@ -167,9 +167,15 @@ fn publish_and_check(
 fn run_cluster(options: &ClusterOptions, command_line: String) -> Result<ClusterReport, String> {
     let workload = options.measure.workload.workload()?;
     // Validate the fault schedule before starting any node.
-    options.faults().map_err(error_text)?;
+    let faults = options.faults().map_err(error_text)?;
     if !options.measure.agents.is_empty() {
         return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
+    }
+    if faults.contains(cluster::faults::Action::Partition) {
+        if options.output.prometheus.is_some() || options.measure.workload.like.is_some() {
+            return Err("a partition needs a private network: omit --prometheus and --like".into());
+        }
+        cluster::network::isolate().map_err(cluster::nodes::Error::Network).map_err(error_text)?;
     }
     prometheus::set_target("cluster");
     let run = cluster::run(options, None, &workload).map_err(error_text)?;

@@ -1,6 +1,7 @@
 //! The fault schedule. A fault is an action on a node at a given time, such as `5s:kill:2`,
 //! `9s:restart:2` or `12s:pause:3:2s`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -22,13 +23,17 @@ pub enum Action {
     Drain,
     /// Restarts the node with the upgraded binary.
     Upgrade,
+    /// Drops all packets between the node and the other nodes. Clients still reach it.
+    Partition,
+    /// Ends the node's partition.
+    Heal,
 }
 
 /// Time allowed for each step of an upgrade: draining the clients, then stopping the node.
 const UPGRADE_STEP: Duration = Duration::from_secs(1);
 
 impl Action {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 9] = [
         Self::Kill,
         Self::Stop,
         Self::Restart,
@@ -36,6 +41,8 @@ impl Action {
         Self::Resume,
         Self::Drain,
         Self::Upgrade,
+        Self::Partition,
+        Self::Heal,
     ];
 
     fn name(self) -> &'static str {
@@ -47,6 +54,8 @@ impl Action {
             Self::Resume => "resume",
             Self::Drain => "drain",
             Self::Upgrade => "upgrade",
+            Self::Partition => "partition",
+            Self::Heal => "heal",
         }
     }
 }
@@ -68,14 +77,15 @@ impl fmt::Display for Event {
     }
 }
 
-/// One `--fault` option: a single event, a pause and its resume, or all steps of an upgrade.
+/// One `--fault` option: a single event, a pause or partition and its end, or a whole upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     events: Vec<Event>,
 }
 
 const SYNTAX_HINT: &str = "expected TIME:WHAT:NODE, as in 5s:kill:2, 9s:restart:2, 5s:stop:1, \
-                        5s:pause:3 and 7s:resume:3, 5s:pause:3:2s, or 5s:upgrade:1";
+                        5s:pause:3 and 7s:resume:3, 5s:pause:3:2s, 5s:partition:1:60s, or \
+                        5s:upgrade:1";
 
 impl FromStr for Fault {
     type Err = String;
@@ -97,6 +107,9 @@ impl FromStr for Fault {
             ],
             (Action::Pause, &[length]) => {
                 vec![event(at, action), event(at + duration(length)?, Action::Resume)]
+            }
+            (Action::Partition, &[length]) => {
+                vec![event(at, action), event(at + duration(length)?, Action::Heal)]
             }
             (_, []) => vec![event(at, action)],
             _ => return Err(SYNTAX_HINT.to_owned()),
@@ -132,6 +145,7 @@ impl FaultSchedule {
             faults.iter().flat_map(|it| it.events.iter().copied()).collect();
         events.sort_by_key(|it| it.at);
         let mut states = vec![Running; node_count];
+        let mut partitioned = BTreeSet::new();
         for event in &events {
             let (node, at) = (event.node, event.at.as_secs_f64());
             let state = node.checked_sub(1).and_then(|index| states.get_mut(index));
@@ -147,6 +161,10 @@ impl FaultSchedule {
             let invalid =
                 |name: &str| format!("--fault: cannot {event} at {at} s, when it is {name}");
             *state = match (event.action, *state) {
+                (Action::Partition, state) if partitioned.insert(node) => state,
+                (Action::Heal, state) if partitioned.remove(&node) => state,
+                (Action::Partition, _) => return Err(invalid("partitioned")),
+                (Action::Heal, _) => return Err(invalid("not partitioned")),
                 (Action::Kill | Action::Stop, Running | Paused) => Stopped,
                 (Action::Pause, Running) => Paused,
                 (Action::Restart | Action::Upgrade, Running | Stopped) => Running,
@@ -156,13 +174,17 @@ impl FaultSchedule {
                 (_, Stopped) => return Err(invalid("stopped")),
             };
         }
+        // With two primaries at the end, lost jobs could not be counted.
+        if let Some(node) = partitioned.iter().find(|&node| states[node - 1] != Stopped) {
+            return Err(format!("--fault: the partition of node {node} needs a length"));
+        }
         events.reverse();
         Ok(Self { pending: events })
     }
 
-    /// Returns true if any remaining event drains a node.
-    pub fn has_drain_event(&self) -> bool {
-        self.pending.iter().any(|event| event.action == Action::Drain)
+    /// Returns true if any remaining event has this action.
+    pub fn contains(&self, action: Action) -> bool {
+        self.pending.iter().any(|event| event.action == action)
     }
 
     /// Removes and returns the next event if it is due.
@@ -199,7 +221,7 @@ mod tests {
     #[test]
     fn upgrade_drains_the_node_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
-        assert!(faults.has_drain_event());
+        assert!(faults.contains(Action::Drain));
         let events = std::iter::from_fn(|| faults.pop_due(Duration::from_secs(9)));
         let events: Vec<_> = events.map(|event| (event.at.as_secs(), event.to_string())).collect();
         let expected = [(2, "drain node 1"), (3, "stop node 1"), (4, "upgrade node 1")];
@@ -216,6 +238,9 @@ mod tests {
             ("1s:resume:1", "when it is running"),
             ("1s:pause:1 2s:restart:1", "when it is paused"),
             ("9s:pause:1:2s", "resume node 1 at 11 s"),
+            ("1s:partition:1", "the partition of node 1 needs a length"),
+            ("1s:partition:1:3s 2s:partition:1:1s", "at 2 s, when it is partitioned"),
+            ("1s:partition:1:1s 3s:heal:1", "at 3 s, when it is not partitioned"),
             ("1s:melt:1", "unknown fault \"melt\""),
             ("1s:kill:1:2s", "expected TIME:WHAT:NODE"),
             ("x:kill:1", "expected TIME:WHAT:NODE"),

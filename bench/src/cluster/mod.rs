@@ -1,19 +1,21 @@
-//! Runs a local cluster under load while its nodes are killed, stopped, paused and restarted.
+//! Runs a local cluster under load while its nodes are killed, paused, partitioned and restarted.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`faults`] | the fault schedule |
 //! | `nodes` | the node processes |
+//! | `network` | network namespaces, for partitions |
 //! | `sentinel` | Valkey with Sentinel, for comparison |
 //! | `health_check` | readiness polling, as a load balancer does it |
 //! | [`effects`] | the effect of each fault on throughput and latency |
 //!
-//! The nodes and the load generator share this machine's CPUs and disk, and communicate over
-//! loopback. A cluster on separate machines has higher throughput and different failure modes.
+//! The nodes and the load generator share this machine's CPUs and disk. A cluster on separate
+//! machines has higher throughput and different failure modes.
 
 pub mod effects;
 pub mod faults;
 mod health_check;
+pub(crate) mod network;
 pub(crate) mod nodes;
 mod sentinel;
 
@@ -27,7 +29,7 @@ use crate::drivers::{Measurement, Preparation, RemoteTarget, Target, TargetError
 use crate::options::{ClusterOptions, MeasureOptions, Routing, TargetName};
 use crate::workload::Workload;
 use effects::FaultEffect;
-use faults::FaultSchedule;
+use faults::{Action, FaultSchedule};
 use health_check::HealthChecker;
 use nodes::LocalCluster;
 
@@ -99,8 +101,10 @@ pub(crate) fn run(
     let mut target = RemoteTarget::open(&url, workload.clone(), measure)?;
     let faults = options.faults()?;
     let is_ready = if valkey.is_some() { sentinel::is_primary } else { health_check::is_ready };
-    let _health_checker = (valkey.is_some() || faults.has_drain_event())
-        .then(|| HealthChecker::start(nodes.admin_addresses(), is_ready, target.readiness()));
+    // Clients leave a partitioned node only once that node, or its own Sentinel, tells them to.
+    let _health_checker =
+        (valkey.is_some() || faults.contains(Action::Drain) || faults.contains(Action::Partition))
+            .then(|| HealthChecker::start(nodes.admin_addresses(), is_ready, target.readiness()));
     let preparation = target.prepare()?;
     let injector =
         Rc::new(RefCell::new(FaultInjector { nodes, faults, injected: Vec::new(), failure: None }));

@@ -2,7 +2,8 @@
 //!
 //! Each node has its own loopback address, not just its own port. When a client connects to a port
 //! with no listener, the kernel may pick that same port as the source port. The socket then
-//! connects to itself and prevents the restarting node from binding the port.
+//! connects to itself and prevents the restarting node from binding the port. For a run with a
+//! partition, each node has a network namespace instead.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
@@ -15,6 +16,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::faults::Action;
+use super::network::{self, Host};
 use super::sentinel::{self, Addresses};
 use crate::options::ClusterOptions;
 use crate::server::{self, Process};
@@ -40,6 +42,8 @@ pub(crate) enum Error {
     BinaryNotFound(PathBuf),
     #[error("cannot prepare nodes: {0}")]
     Prepare(io::Error),
+    #[error("cannot partition the network (needs iproute2, and root or user namespaces): {0}")]
+    Network(io::Error),
     #[error("cannot drain a node: {0}")]
     Drain(String),
     #[error("the cluster was not ready within {} s: {status}", .timeout.as_secs_f64())]
@@ -54,6 +58,7 @@ struct Node {
     process: Option<Process>,
     /// The Sentinel of a Valkey node, which listens on the admin port.
     sentinel: Option<Process>,
+    sentinel_argv: Vec<String>,
 }
 
 /// All nodes of the cluster. Dropping this value stops them and removes their directory.
@@ -61,6 +66,8 @@ pub(crate) struct LocalCluster {
     binary: PathBuf,
     upgrade_binary: PathBuf,
     nodes: Vec<Node>,
+    /// The namespace of each node. Empty if the nodes use loopback addresses.
+    hosts: Vec<Host>,
     cpus: BTreeSet<usize>,
     start_timeout: Duration,
     _directory: TempDir,
@@ -76,14 +83,24 @@ impl LocalCluster {
         let binary = find_binary(options.gridkv.as_deref())?;
         let directory = TempDir::with_prefix_in("gridkv-bench-cluster-", options.server.base_dir())
             .map_err(Error::Prepare)?;
-        let subnet = free_subnet(options.nodes.into()).map_err(Error::Prepare)?;
-        let nodes = (1..=usize::from(options.nodes))
+        let is_private = options.faults()?.contains(Action::Partition);
+        let subnet = if is_private {
+            network::SUBNET
+        } else {
+            free_subnet(options.nodes.into()).map_err(Error::Prepare)?
+        };
+        let nodes: Vec<_> = (1..=usize::from(options.nodes))
             .map(|number| match valkey {
                 Some(command) => Node::valkey(number, subnet, command, directory.path(), options),
                 None => Ok(Node::new(number, subnet, &binary, directory.path(), options)),
             })
             .collect::<Result<_, _>>()?;
+        let hosts = nodes
+            .iter()
+            .filter(|_| is_private)
+            .map(|it| Host::create(it.address, directory.path()));
         let mut cluster = Self {
+            hosts: hosts.collect::<Result<_, _>>().map_err(Error::Network)?,
             upgrade_binary: options.upgrade_to.clone().unwrap_or_else(|| binary.clone()),
             binary,
             nodes,
@@ -95,6 +112,16 @@ impl LocalCluster {
             cluster.start_node(index)?;
         }
         cluster.await_ready()?;
+        if valkey.is_some() {
+            // A Sentinel that starts before the replicas takes 10 seconds to notice them.
+            for index in 0..cluster.nodes.len() {
+                let Node { sentinel_argv, log_path, .. } = &cluster.nodes[index];
+                let log_path = log_path.with_file_name("sentinel.log");
+                cluster.nodes[index].sentinel =
+                    Some(cluster.spawn(index, sentinel_argv, log_path)?);
+            }
+            cluster.await_ready()?;
+        }
         Ok(cluster)
     }
 
@@ -132,6 +159,8 @@ impl LocalCluster {
                 self.start_node(index)?;
             }
             (Action::Restart | Action::Upgrade, _) => self.start_node(index)?,
+            (Action::Partition, _) => self.hosts[index].partition().map_err(Error::Network)?,
+            (Action::Heal, _) => self.hosts[index].heal().map_err(Error::Network)?,
             (Action::Drain, _) | (_, None) => {}
         }
         Ok(())
@@ -148,10 +177,17 @@ impl LocalCluster {
 
     /// Starts a node, first stopping its previous process if that is still running.
     fn start_node(&mut self, index: usize) -> Result<(), Error> {
-        let node = &mut self.nodes[index];
-        node.process = None;
-        node.process = Some(Process::spawn(&node.argv, node.log_path.clone(), &self.cpus)?);
+        self.nodes[index].process = None;
+        let Node { argv, log_path, .. } = &self.nodes[index];
+        self.nodes[index].process = Some(self.spawn(index, argv, log_path.clone())?);
         Ok(())
+    }
+
+    /// Runs a command on the host of a node.
+    fn spawn(&self, index: usize, argv: &[String], log_path: PathBuf) -> Result<Process, Error> {
+        let prefix = self.hosts.get(index).map(Host::prefix).unwrap_or_default();
+        let prefix: Vec<_> = prefix.split_whitespace().map(str::to_owned).collect();
+        Ok(Process::spawn(&[&prefix, argv].concat(), log_path, &self.cpus)?)
     }
 
     fn await_ready(&mut self) -> Result<(), Error> {
@@ -184,7 +220,7 @@ impl Drop for LocalCluster {
 impl Node {
     fn new(
         number: usize,
-        subnet: u8,
+        subnet: [u8; 3],
         binary: &Path,
         directory: &Path,
         options: &ClusterOptions,
@@ -202,15 +238,19 @@ impl Node {
         if number > 1 {
             option("--join", format!("{}:{CLUSTER_PORT}", node_address(subnet, 1)));
         }
+        if subnet == network::SUBNET {
+            option("--protected-mode", "no".to_owned());
+            option("--admin-auth", "false".to_owned());
+        }
         argv.extend(options.node_arguments());
         let log_path = directory.join(format!("node-{number}.log"));
-        Self { address, argv, log_path, process: None, sentinel: None }
+        Self { address, argv, log_path, process: None, sentinel: None, sentinel_argv: Vec::new() }
     }
 
-    /// Configures a Valkey node, and starts its Sentinel.
+    /// Configures a Valkey node and its Sentinel.
     fn valkey(
         number: usize,
-        subnet: u8,
+        subnet: [u8; 3],
         command: &[String],
         directory: &Path,
         options: &ClusterOptions,
@@ -221,12 +261,10 @@ impl Node {
             sentinel: (address, ADMIN_PORT).into(),
             primary: (node_address(subnet, 1), CLIENT_PORT).into(),
         };
-        let [argv, sentinel] =
+        let [argv, sentinel_argv] =
             sentinel::configure(command, &data, addresses, options).map_err(Error::Prepare)?;
-        let sentinel =
-            Process::spawn(&sentinel, data.join("sentinel.log"), &options.server.cpus())?;
         let log_path = data.join("server.log");
-        Ok(Self { address, argv, log_path, process: None, sentinel: Some(sentinel) })
+        Ok(Self { address, argv, log_path, process: None, sentinel: None, sentinel_argv })
     }
 
     /// Runs a `gridkv` subcommand against this node's admin port and returns its standard output.
@@ -246,6 +284,10 @@ impl Node {
 fn check_ready(binary: &Path, node: &Node, count: usize) -> Result<(), String> {
     if node.sentinel.is_some() {
         return sentinel::check_ready(&(node.address, ADMIN_PORT).into(), count)
+            .map_err(error_text);
+    }
+    if !node.sentinel_argv.is_empty() {
+        return sentinel::check_synchronized(&(node.address, CLIENT_PORT).into())
             .map_err(error_text);
     }
     let json = node.run_admin(binary, &["status", "--json"])?;
@@ -274,13 +316,13 @@ pub(crate) fn find_binary(given: Option<&Path>) -> Result<PathBuf, Error> {
     if sibling.is_file() { Ok(sibling) } else { Err(Error::BinaryNotFound(sibling)) }
 }
 
-fn node_address(subnet: u8, number: usize) -> Ipv4Addr {
-    Ipv4Addr::new(127, 79, subnet, u8::try_from(number).expect("the node number fits in a u8"))
+fn node_address([a, b, c]: [u8; 3], number: usize) -> Ipv4Addr {
+    Ipv4Addr::new(a, b, c, u8::try_from(number).expect("the node number fits in a u8"))
 }
 
 /// Finds a loopback subnet in which the ports of all nodes are free.
-fn free_subnet(node_count: usize) -> io::Result<u8> {
-    let is_free = |subnet: u8| {
+fn free_subnet(node_count: usize) -> io::Result<[u8; 3]> {
+    let is_free = |subnet: [u8; 3]| {
         (1..=node_count).all(|number| {
             [CLIENT_PORT, CLUSTER_PORT, ADMIN_PORT].iter().all(|&port| {
                 TcpListener::bind(SocketAddrV4::new(node_address(subnet, number), port)).is_ok()
@@ -289,6 +331,7 @@ fn free_subnet(node_count: usize) -> io::Result<u8> {
     };
     // Start at a subnet derived from the process ID, so that concurrent benchmarks rarely collide.
     subnets_from(std::process::id())
+        .map(|third| [127, 79, third])
         .find(|&subnet| is_free(subnet))
         .ok_or_else(|| io::Error::other("no free addresses in 127.79.0.0/16"))
 }

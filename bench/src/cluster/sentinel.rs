@@ -1,7 +1,7 @@
 //! Valkey or Redis with Sentinel, for comparison.
 //!
 //! Node 1 starts as the primary, and the others as its replicas. Each node has a Sentinel, which
-//! faults do not affect. The roles are in configuration files, which Sentinel has the servers
+//! only partitions affect. The roles are in configuration files, which Sentinel has the servers
 //! rewrite, so that a restarted server keeps its latest role.
 
 use std::io::{self, BufRead, BufReader, Write};
@@ -50,6 +50,14 @@ pub(super) fn configure(
         write(server, role, arguments)?,
         write(sentinel, settings.collect(), &["--sentinel".to_owned()])?,
     ])
+}
+
+/// Checks that a server is the primary or a synchronized replica.
+pub(super) fn check_synchronized(server: &SocketAddr) -> io::Result<()> {
+    if ask(server, "INFO replication")?.contains("master_link_status:down") {
+        return Err(io::Error::other(format!("{server} is not synchronized")));
+    }
+    Ok(())
 }
 
 /// Checks that a Sentinel knows all `count` nodes, and that the replicas are synchronized.

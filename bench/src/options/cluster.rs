@@ -22,7 +22,8 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "LEVEL", value_parser = ["one", "quorum", "all", "linearizable"])]
     pub consistency: Option<String>,
     /// Inject a fault into a node (numbered from 1) at a time after the start of the measurement:
-    /// 5s:kill:2, 9s:restart:2, 5s:stop:1, 5s:pause:3:2s, 5s:upgrade:1. May be repeated.
+    /// 5s:kill:2, 9s:restart:2, 5s:stop:1, 5s:pause:3:2s, 5s:partition:1:60s, 5s:upgrade:1. May be
+    /// repeated.
     #[arg(long = "fault", value_name = "TIME:WHAT:NODE")]
     pub faults: Vec<Fault>,
     /// Path of the node binary. Default: `gridkv` in the same directory as gridkv-bench.

@@ -4,6 +4,7 @@
 
 mod agents;
 mod bad_input;
+mod cluster;
 mod latency;
 mod program;
 mod report_in_browser;

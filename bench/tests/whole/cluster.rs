@@ -1,0 +1,45 @@
+//! Tests of `cluster` with real servers.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::Command;
+
+use crate::program::bench;
+
+/// The primary is killed during the partition, so counting the jobs waits for the failover.
+#[test]
+fn partition_loses_jobs_only_with_sentinel() {
+    // `cargo test --workspace` builds this binary.
+    let gridkv = Path::new(env!("CARGO_BIN_EXE_gridkv-bench")).with_file_name("gridkv-tested");
+    let probe = "valkey-server --version && unshare -rn ip link add type veth";
+    if !gridkv.exists()
+        || !Command::new("sh").args(["-c", probe]).output().unwrap().status.success()
+    {
+        let _ = writeln!(io::stderr(), "SKIPPED: needs gridkv-tested, and `{probe}` to succeed");
+        return;
+    }
+    let page = tempfile::NamedTempFile::new().unwrap();
+    let arguments = [
+        "cluster",
+        &format!("--gridkv={}", gridkv.display()),
+        &format!("--html={}", page.path().display()),
+        "--node=--cores 1 --pinned false --storage memory",
+        "--beside=valkey-server --repl-diskless-sync-delay 0",
+        "--sentinel=down-after-milliseconds 2000",
+        "--sentinel=failover-timeout 2000",
+    ];
+    let line = "--workload queue-list --mix push=100 --keys 2 --rate 100 -c 3 --warmup 500ms \
+                --duration 3s --fault 0s:partition:1 --fault 2s:kill:1 --errors-max 1 --json -";
+    let run = bench("none", &arguments, line);
+    run.assert_success();
+    let report = run.json();
+    let [own, other] = [&report, &report["beside"]].map(|it| &it["figures"]["jobs"]);
+    assert!(own["acknowledged"].as_u64() > Some(0) && own["lost"] == 0, "{own}");
+    // A kill alone loses only the jobs that are being replicated.
+    assert!(other["lost"].as_u64() > Some(10), "{other}");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (_, plots) = page.rsplit_once("Over time").unwrap();
+    for label in ["GridKV", "with Sentinel", "partition node 1"] {
+        assert!(plots.contains(label), "{label}");
+    }
+}
