@@ -15,34 +15,14 @@ acknowledged, never ran, and is not queued at the end. A pause is the longest ti
 """
 
 import argparse
-import os
 import re
 import sys
 import time
 
-from harness import HERE, PORT, PYTHON, Testbed, call, install, isolate, run, until
+from harness import HERE, HOSTS, PORT, PYTHON, Testbed, call, install, isolate, until
 
-HOSTS = [f"10.77.0.{i}" for i in (1, 2, 3)]
 CLIENTS = dict(bullmq=("node", HERE / "failover_bullmq.js"), rq=(PYTHON, HERE / "failover_rq.py"))
 FAULTS = ["kill", "restart", "partition", "all"]
-
-
-def create_hosts(testbed):
-    def ip(line, host=None):
-        run(*testbed.prefixes.get(host, ()), "ip", *line.split())
-
-    ip("link add switch up type bridge")
-    testbed.callback(ip, "link del switch")
-    ip("addr add 10.77.0.100/24 dev switch")
-    for i, host in enumerate(HOSTS):
-        pid = testbed.start(host, "unshare", "--net", "sleep", "infinity").child.pid
-        until(lambda: os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net"), "a namespace")
-        testbed.prefixes[host] = ["nsenter", "--net", "--target", pid]
-        ip(f"link add port{i} up master switch type veth peer name eth0 netns {pid}")
-        testbed.callback(ip, f"link del port{i}")
-        for line in f"addr add {host}/24 dev eth0", "link set eth0 up", "link set lo up":
-            ip(line, host)
-    return ip
 
 
 def start_gridkv(testbed, options):
@@ -112,19 +92,14 @@ def count_lost(testbed, fault, options):
         end = time.time() + seconds
         until(lambda: all([library.has_run_since(end - 5) for library in libraries]) and time.time() > end, "jobs to run")
 
-    ip = create_hosts(testbed)
+    testbed.create_hosts()
     servers, entries = (start_valkey if options.store == "valkey" else start_gridkv)(testbed, options)
     libraries = [Library(testbed, name, entries) for name in CLIENTS]
     wait(10)
     start, victim = time.time(), servers[0].host
     if fault == "partition":
-        links = [(a, b) for a in HOSTS for b in HOSTS if (a == victim) != (b == victim)]
-        # Packets to a wrong hardware address are dropped silently.
-        for a, b in links:
-            ip(f"neigh replace {b} lladdr 02:00:00:00:00:99 nud permanent dev eth0", a)
-        until(lambda: [library.supervise() for library in libraries] and time.time() > start + 60, "the end")
-        for a, b in links:
-            ip(f"neigh del {b} dev eth0", a)
+        with testbed.partition(victim):
+            until(lambda: [library.supervise() for library in libraries] and time.time() > start + 60, "the end")
     else:
         victims = servers if fault == "all" else servers[:1]
         for server in victims:

@@ -20,6 +20,7 @@ NPM = ["npm", "install", "--silent", "--no-audit", "--no-fund"]
 # The scripts use up to 100 ports from this one on. They are below the range of ephemeral ports.
 PORT = int(os.environ.get("PORT", 32000))
 LOCAL = "127.0.0.1"
+HOSTS = [f"10.77.0.{i}" for i in (1, 2, 3)]
 
 
 def run(*command, **options):
@@ -115,6 +116,34 @@ class Testbed(contextlib.ExitStack):
         process = Process(command, self.directory / f"{name}.log", **options)
         self.callback(process.kill)
         return process
+
+    def ip(self, line, host=None):
+        run(*self.prefixes.get(host, ()), "ip", *line.split())
+
+    def create_hosts(self):
+        """Creates a network namespace for each of HOSTS. Call `isolate` first."""
+        self.ip("link add switch up type bridge")
+        self.callback(self.ip, "link del switch")
+        self.ip("addr add 10.77.0.100/24 dev switch")
+        for i, host in enumerate(HOSTS):
+            pid = self.start(host, "unshare", "--net", "sleep", "infinity").child.pid
+            until(lambda: os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net"), "a namespace")
+            self.prefixes[host] = ["nsenter", "--net", "--target", pid]
+            self.ip(f"link add port{i} up master switch type veth peer name eth0 netns {pid}")
+            self.callback(self.ip, f"link del port{i}")
+            for line in f"addr add {host}/24 dev eth0", "link set eth0 up", "link set lo up":
+                self.ip(line, host)
+
+    @contextlib.contextmanager
+    def partition(self, victim):
+        """Separates one host from the others. The clients still reach all hosts."""
+        links = [(a, b) for a in HOSTS for b in HOSTS if (a == victim) != (b == victim)]
+        # Packets to a wrong hardware address are dropped silently.
+        for a, b in links:
+            self.ip(f"neigh replace {b} lladdr 02:00:00:00:00:99 nud permanent dev eth0", a)
+        yield
+        for a, b in links:
+            self.ip(f"neigh del {b} dev eth0", a)
 
     def server(self, host, port, *command):
         """Starts a server in a directory of its own, and waits until it replies."""

@@ -19,7 +19,7 @@ use super::Server;
 use super::accept::{ClientSocket, post_or_return};
 use super::batch_sizer::BYTES_PER_COMMAND;
 use super::blocked_state::BlockedClients;
-use super::commands::sentinel::LossAnnouncer;
+use super::commands::sentinel::{Demotion, LossAnnouncer};
 use super::feed::Feed;
 use super::moves::MovedClient;
 use super::session::ParsedBatch;
@@ -40,6 +40,7 @@ pub(crate) struct ServerCore {
     pub(crate) server: Server,
     pub(crate) state: ServerState,
     losses: LossAnnouncer,
+    demotion: Demotion,
 }
 
 impl CallTarget for ServerCore {
@@ -94,7 +95,12 @@ impl Driver for ServerCore {
             checked_delay: None,
             base,
         };
-        Ok(Self { server: Server::new(ring, unread), state, losses: LossAnnouncer::default() })
+        Ok(Self {
+            server: Server::new(ring, unread),
+            state,
+            losses: LossAnnouncer::default(),
+            demotion: Demotion::default(),
+        })
     }
 
     #[inline]
@@ -280,6 +286,7 @@ impl ServerCore {
         self.peers().update_slot_map();
         if self.state.is_replicated() {
             self.tick_catalog();
+            self.demotion.tick(&mut self.server, &self.state);
             if self.state.id == 0 {
                 self.losses.tick(&mut self.state);
             }

@@ -54,7 +54,7 @@ use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 
 use self::batch_sizer::BatchSizer;
-use self::session::{Pause, Phase, Session};
+use self::session::{Client, Pause, Phase, Session};
 use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::PreAuth;
 use crate::server::state::ServerState;
@@ -504,12 +504,20 @@ impl Server {
     pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
         self.ring.stop_listening();
-        for session in self.sessions.iter_mut().flatten() {
+        self.close_if(|_| true);
+    }
+
+    /// Closes the selected clients once their replies are sent, and returns their number.
+    fn close_if(&mut self, is_selected: impl Fn(&Client) -> bool) -> usize {
+        let mut count = 0;
+        for session in self.sessions.iter_mut().flatten().filter(|it| is_selected(&it.client)) {
+            count += 1;
             session.begin_close();
             if !std::mem::replace(&mut session.is_in_flush_queue, true) {
                 self.flush_queue.push(session.connection);
             }
         }
+        count
     }
 
     /// Returns true if every client has disconnected or received all its replies.

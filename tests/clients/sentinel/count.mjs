@@ -3,8 +3,8 @@ import { setTimeout } from "node:timers/promises";
 import Redis from "ioredis";
 import { createSentinel } from "redis";
 
-const [library, ...ports] = process.argv.slice(2);
-const [name, sentinels] = ["mymaster", ports.map((port) => ({ host: "127.0.0.1", port: Number(port) }))];
+const [library, ...addresses] = process.argv.slice(2);
+const [name, sentinels] = ["mymaster", addresses.map((it) => it.split(":")).map(([host, port]) => ({ host, port: Number(port) }))];
 const store = library === "ioredis" ? new Redis({ name, sentinels }) : createSentinel({ name, sentinelRootNodes: sentinels });
 store.on("error", console.error);
 if (library === "redis") await store.connect();

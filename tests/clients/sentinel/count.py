@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import redis
 
-store = redis.Sentinel([("127.0.0.1", int(port)) for port in sys.argv[1:]]).master_for("mymaster")
+store = redis.Sentinel([address.split(":") for address in sys.argv[1:]]).master_for("mymaster")
 while True:
     with suppress(redis.RedisError):
         print(store.incr("python"), flush=True)

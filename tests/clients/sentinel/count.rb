@@ -2,7 +2,7 @@
 require "redis-client"
 
 $stdout.sync = true
-store = RedisClient.sentinel(name: "mymaster", sentinels: ARGV.map { |port| { host: "127.0.0.1", port: port.to_i } }).new_client
+store = RedisClient.sentinel(name: "mymaster", sentinels: ARGV.map { |address| "redis://#{address}" }).new_client
 loop do
   sleep 0.05
   puts store.call("INCR", "ruby")

@@ -1,7 +1,7 @@
 //! Discovery by clients of Redis Sentinel. `tests/clients/sentinel` uses real libraries.
 
-use gridkv_tests::client::{flatten, items};
-use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::client::{ReadEnd, flatten, items};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
@@ -34,4 +34,37 @@ fn sentinel_names_a_node_with_a_quorum() {
         flatten(&client.cmd("SENTINEL MASTERS")).contains("s_down")
     });
     client.assert_error("SENTINEL get-master-addr-by-name jobs", "MASTERDOWN");
+}
+
+#[test]
+fn demoted_node_disconnects_clients_that_need_quorums() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    cluster.wait_until_ready();
+    let node = &mut cluster.members[0];
+    let [mut operator, mut idle, mut blocked] = [(); 3].map(|()| node.connect());
+    let mut reader = node.connect_at("one");
+    node.connect_at("all").cmd_ok("SET key value");
+    assert_eq!(reader.cmd_text("GET key"), "value");
+    let clients = ["GET key", "EVAL return 1 key", "SUBSCRIBE news", "PUBLISH other x"].map(|it| {
+        let mut client = node.connect();
+        client.cmd(it);
+        client
+    });
+    idle.cmd("PING");
+    blocked.send(&["BLPOP", "jobs", "0"]);
+    wait_for("the client to block", || operator.cmd_text("INFO").contains("blocked_clients:1"));
+    operator.cmd("SENTINEL MASTERS");
+
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    for mut client in clients.into_iter().chain([blocked]) {
+        assert_eq!(client.read_to_end().1, ReadEnd::Closed);
+    }
+    let mut returned = cluster.members[0].connect();
+    returned.assert_error("GET key", "NOQUORUM");
+    // A pooled connection is closed after its first use. That check also sees all other clients.
+    idle.assert_error("GET key", "NOQUORUM");
+    assert_eq!(idle.read_to_end().1, ReadEnd::Closed);
+    returned.assert_error("GET key", "NOQUORUM");
+    assert_eq!(reader.cmd_text("GET key"), "value");
+    assert_eq!(operator.cmd_text("PING"), "PONG");
 }

@@ -3,12 +3,16 @@
 //! Every node serves every key, so a node names itself as the master, and the other reachable nodes
 //! as both sentinels and replicas. A client that gets a reply thus never waits for failure
 //! detection. A node that is stopping or cut off names no master, and clients ask the next one.
+//!
+//! Many clients ask again only after losing their connection, which is why Sentinel disconnects the
+//! clients of a demoted master. A node that is cut off does the same: see [`Demotion`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::NodeId;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
@@ -20,22 +24,29 @@ use super::reply::ReplyExt as _;
 use super::{Result, SessionCall};
 use crate::peers::redis_view::router::Routes;
 use crate::peers::redis_view::slot_map::MapNode;
+use crate::server::Server;
 use crate::server::state::ServerState;
 
 /// The loss of a member is announced again after this time. A node that is being cut off may have
 /// named itself before it noticed that.
 const REPEAT_DELAY: Duration = Duration::from_secs(5);
 
+/// A core checks at this interval whether it is cut off.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Returns true if clients should use this node.
 fn is_eligible(state: &ServerState) -> bool {
-    let is_connected = state.core.replication.as_ref().is_none_or(|it| {
+    is_connected(state) && !state.node.draining.load(Ordering::Acquire)
+}
+
+fn is_connected(state: &ServerState) -> bool {
+    state.core.replication.as_ref().is_none_or(|it| {
         let member_count = it.state().map_or(0, |state| state.topology.members.len());
         let is_fatal =
             |it: &_| matches!(it, UnreadyReason::NotMember | UnreadyReason::ClockSkew(_));
         it.readable_nodes().len() * 2 >= member_count
             && !it.unready_reasons(state.time(), &state.core.shards).iter().any(is_fatal)
-    });
-    is_connected && !state.node.draining.load(Ordering::Acquire)
+    })
 }
 
 /// A node as one connection sees it.
@@ -152,6 +163,51 @@ pub(super) fn role(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     call.reply.array(0);
     Ok(())
+}
+
+/// Disconnects the clients of one core while it is cut off, so that they discover another node.
+///
+/// Discovery uses a separate connection, so Sentinel clients cannot be told from others. These
+/// connections stay open:
+///
+/// - all, on a node that has never been used for discovery;
+/// - those at level `one`, which the node can still serve;
+/// - those that have used no key or channel, such as an operator's;
+/// - those that discovery cannot have led here: on a core port or a Unix socket, or opened after the
+///   demotion. A client that knows only this node is thus disconnected once.
+#[derive(Default)]
+pub(crate) struct Demotion {
+    checked_at: Option<Instant>,
+    was_cut_off: bool,
+    /// The time of the second failed check in a row. One may be due to a link that is reconnecting.
+    demoted_at: Option<Instant>,
+}
+
+impl Demotion {
+    pub(crate) fn tick(&mut self, server: &mut Server, state: &ServerState) {
+        if self.checked_at.is_some_and(|at| state.now < at + CHECK_INTERVAL) {
+            return;
+        }
+        self.checked_at = Some(state.now);
+        let is_used = state.shared.sentinel_use.iter().any(|it| it.load(Ordering::Relaxed));
+        let is_cut_off = is_used && !is_connected(state);
+        if !(std::mem::replace(&mut self.was_cut_off, is_cut_off) && is_cut_off) {
+            self.demoted_at = None;
+            return;
+        }
+        let demoted_at = *self.demoted_at.get_or_insert(state.now);
+        let count = server.close_if(|client| {
+            client.has_used_data
+                && client.consistency != Level::One
+                && client.core_port.is_none()
+                && client.address.tcp().is_some()
+                && client.connected_at <= demoted_at
+                && !client.wants_close
+        });
+        if count > 0 {
+            tracing::warn!(count, "cut off from the cluster: disconnecting clients for discovery");
+        }
+    }
 }
 
 /// Announces the loss of members to this node's subscribers. Jedis finds no other node without that.

@@ -9,6 +9,7 @@ use gridkv_cluster::token::database::Database;
 use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::{DEFAULT_USER, User};
+use gridkv_core::commands::Command;
 use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
@@ -58,6 +59,8 @@ pub(crate) struct ClientProfile {
     pub(crate) connected_at: Instant,
     pub(crate) active_at: Instant,
     pub(crate) last_command: &'static str,
+    /// True once it has sent a command on keys or channels.
+    pub(crate) has_used_data: bool,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
     /// True while a blocking command waits for its keys.
@@ -144,12 +147,22 @@ impl Client {
             connected_at: now,
             active_at: now,
             last_command: "NULL",
+            has_used_data: false,
             wants_close: false,
             is_blocked: false,
             consistency: Level::Quorum,
             database: Database::ZERO,
             scope: Scope::Auto,
         })
+    }
+
+    #[inline]
+    pub(super) fn record_command(&mut self, command: &Command, args: &[&[u8]]) {
+        self.last_command = command.name;
+        if !self.has_used_data {
+            self.has_used_data =
+                command.has_channels() || command.key_positions(args).next().is_some();
+        }
     }
 
     /// Returns the database of the next request, which a queued `SELECT` may have changed.

@@ -511,7 +511,7 @@ impl Session {
                 self.end_request();
                 continue;
             };
-            self.client.last_command = command.name;
+            self.client.record_command(command, &arguments);
             let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
             match qualified {
                 Ok(()) => {

@@ -107,6 +107,7 @@ impl Session {
 
     fn count_small(&mut self, state: &mut ServerState, command: &'static Command, count: u32) {
         self.client.last_command = command.name;
+        self.client.has_used_data = true;
         self.affinity.record_local(count as usize);
         state.counters.commands += u64::from(count);
         state.core.budget().add(WorkBudget::REQUEST * count as usize);
