@@ -5,6 +5,8 @@
   database  three nodes behind HAProxy, with a numbered database for each library
   tag       three nodes, database 0, with a hash tag for the libraries that need one
   valkey    Valkey, to check the programs themselves
+
+The exit status is 1 if a program failed, and otherwise 77 if a library could not be installed or is missing.
 """
 
 import argparse
@@ -24,6 +26,8 @@ PROGRAMS = {path.stem.removeprefix("with_"): path for path in sorted(HERE.glob("
 UNTAGGED = ("rq", "sidekiq")
 # These allow for a debug build on a busy machine.
 TIMEOUTS = ("--request-timeout", "30s", "--script-timeout", "10s")
+# The status that Automake and Meson use for a skipped test.
+SKIPPED = 77
 
 
 def serve(testbed, setup, binary):
@@ -68,17 +72,20 @@ def main():
     try:
         install()
     except (OSError, subprocess.CalledProcessError) as error:
-        return print(f"the libraries are NOT tested: {error}")
+        print(f"the libraries are NOT tested: {error}")
+        return SKIPPED
+    status = 0
     if "sidekiq" in options.libraries and subprocess.run("ruby -rsidekiq -e0", shell=True, capture_output=True).returncode:
         print("Sidekiq is NOT tested: install ruby-sidekiq")
         options.libraries.remove("sidekiq")
+        status = SKIPPED
     results = []
     for setup in options.setups:
         names = [name for name in options.libraries if setup != "tag" or name not in UNTAGGED]
         with concurrent.futures.ThreadPoolExecutor(3) as pool, Testbed() as testbed:
             server = serve(testbed, setup, options.binary)
             results += pool.map(lambda name: passes(testbed, server, setup, name, options.jobs), names)
-    return not all(results)
+    return status if all(results) else 1
 
 
 if __name__ == "__main__":
