@@ -28,6 +28,17 @@ fn wait_for_limit(cluster: &mut Cluster) {
     }
 }
 
+/// Checks that all members have the same keys, with values of the letter `b`.
+fn assert_no_old_values(cluster: &mut Cluster) {
+    let read = |mut client: Client| -> String {
+        let values = client.pipeline((0..KEY_COUNT).map(|key| format!("GET k{key}")));
+        values.iter().filter_map(|it| flatten(it).pop()).collect()
+    };
+    let found: Vec<_> = cluster.connect_all_at("one").into_iter().map(read).collect();
+    assert!(found.iter().all(|it| *it == found[0] && !it.contains('a')), "{found:?}");
+    assert!(found[0].matches('b').count() > 50, "{found:?}");
+}
+
 #[test]
 fn outdated_replica_restores_no_evicted_key() {
     retry_on_stall(|| {
@@ -36,20 +47,31 @@ fn outdated_replica_restores_no_evicted_key() {
         cluster.members[2].pause();
         cluster.wait_for_state(0, 2, "dead");
         write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
-        cluster.members[0].wait_for_metric("gridkv_evicted_total", 1);
+        cluster.members[0].wait_for_metric("gridkv_tombstones", 50);
         cluster.members[2].resume();
         cluster.wait_until_healthy();
         wait_for_limit(&mut cluster);
         for member in &mut cluster.members {
             wait_for("garbage collection", || member.metric("gridkv_tombstones") == 0);
         }
-        let read = |mut client: Client| -> String {
-            let values = client.pipeline((0..KEY_COUNT).map(|key| format!("GET k{key}")));
-            values.iter().filter_map(|it| flatten(it).pop()).collect()
-        };
-        let found: Vec<_> = cluster.connect_all_at("one").into_iter().map(read).collect();
-        assert!(found.iter().all(|it| *it == found[0] && !it.contains('a')), "{found:?}");
-        assert!(found[0].matches('b').count() > 50, "{found:?}");
+        assert_no_old_values(&mut cluster);
+    });
+}
+
+#[test]
+fn tombstones_are_collected_after_killed_member_returns() {
+    retry_on_stall(|| {
+        let mut cluster = start("--storage cache");
+        write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
+        cluster.kill_and_detect(&[2]);
+        write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
+        cluster.members[..2].iter_mut().for_each(|it| it.wait_for_metric("gridkv_tombstones", 50));
+        cluster.start_all();
+        cluster.wait_until_ready();
+        wait_for("garbage collection", || {
+            cluster.members.iter_mut().all(|it| it.metric("gridkv_tombstones") == 0)
+        });
+        assert_no_old_values(&mut cluster);
     });
 }
 
