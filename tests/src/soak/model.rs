@@ -90,10 +90,10 @@ impl Request {
     fn normalize(&self, mut reply: Value) -> Value {
         match (self, &mut reply) {
             (Self::Single(Op::Collection(Kind::Set, _)), Value::Array(members)) => {
-                members.sort_by_cached_key(text)
+                members.sort_by_cached_key(text);
             }
             (Self::Single(Op::GetFields), Value::Array(items)) => {
-                items.as_chunks_mut().0.sort_by_cached_key(|[name, _]| text(name))
+                items.as_chunks_mut().0.sort_by_cached_key(|[name, _]| text(name));
             }
             _ => {}
         }

@@ -121,7 +121,7 @@ impl ReplyWriter<'_, '_> {
                 reply.bulk(bytes);
             }
             Item::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
-                reply.boolean(value)
+                reply.boolean(value);
             }
             Item::Boolean(true) => reply.integer(1),
             Item::Table if depth >= DEPTH_MAX => {
