@@ -30,8 +30,9 @@ fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let Some((write, version)) = newest.and_then(|it| Some((it, it.written_version()?))) else {
         return false;
     };
-    // A node cannot tell that its clock is wrong without readings from a majority of correct ones.
-    let may_trust_wrong_clock = world.options.faults.wild_jump.is_some();
+    // A node cannot tell that its clock is wrong unless a majority of the clocks is correct.
+    let has_correct_majority = world.options.node_count >= 3 && world.options.is_within_tolerance;
+    let may_trust_wrong_clock = world.options.faults.wild_jump.is_some() && !has_correct_majority;
     let may_remove = |op: &&Operation| {
         // A read-modify-write preserves the existing expiry time.
         let may_expire = op.may_expire_by(scan.completed_at + world.options.drift_max)
