@@ -75,6 +75,14 @@ impl Coordinator {
         if self.member_view().is_some() && !(has_majority && self.is_past_quiet_period(now)) {
             return Some(OpError::ClocksUnheard);
         }
+        self.skew_error(now).or_else(|| {
+            let next = self.clock.peek(now.wall).timestamp.wall();
+            (next > now.wall + self.config.drift_max).then_some(OpError::VersionsAhead)
+        })
+    }
+
+    /// Returns an error if this node's clock differs from most others by more than the allowed drift.
+    pub fn skew_error(&self, now: Now) -> Option<OpError> {
         let drift_max = self.config.drift_max;
         if self.skew.verified_at.get() != Some(now) {
             if self.skew.is_ahead(now, drift_max) {
@@ -86,8 +94,7 @@ impl Coordinator {
             }
             self.skew.verified_at.set(Some(now));
         }
-        let next = self.clock.peek(now.wall).timestamp.wall();
-        (next > now.wall + drift_max).then_some(OpError::VersionsAhead)
+        None
     }
 
     /// Returns true if versions may be issued: a majority of the clocks is known and the quiet

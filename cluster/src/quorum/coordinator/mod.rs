@@ -247,12 +247,6 @@ impl Coordinator {
         (confirming_count >= majority(member_count)).then(|| now.wall - self.config.drift_max)
     }
 
-    /// Returns true if this node's clock differs from most others by more than the allowed drift.
-    pub fn has_wrong_clock(&self, now: Now) -> bool {
-        let drift_max = self.config.drift_max;
-        self.skew.is_ahead(now, drift_max) || self.skew.is_behind(now, drift_max, now.wall)
-    }
-
     /// Returns how far each peer's clock was ahead of this node's at the last sample, in
     /// milliseconds.
     pub fn clock_offsets(&self) -> impl Iterator<Item = (NodeId, i64)> {

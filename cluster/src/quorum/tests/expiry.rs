@@ -49,8 +49,10 @@ fn weak_read_of_expired_key_writes_nothing() {
 
 /// Returns the nodes that know their clock to be wrong, and therefore take no part in scans.
 fn wrong_clocks(cluster: &Cluster) -> Vec<u16> {
-    let wrong =
-        cluster.nodes.iter().filter(|(id, it)| it.coordinator.has_wrong_clock(cluster.now(**id)));
+    let wrong = cluster
+        .nodes
+        .iter()
+        .filter(|(id, it)| it.coordinator.skew_error(cluster.now(**id)).is_some());
     wrong.map(|(id, _)| id.0).collect()
 }
 

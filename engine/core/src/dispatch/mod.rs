@@ -330,7 +330,7 @@ impl Replication {
     /// Returns true if this core can list its keys. With a wrong clock, it would omit keys that have not
     /// expired, or list some that have.
     pub fn can_scan(&self, now: Now) -> bool {
-        self.replica_state() == ReplicaState::Serving && !self.coordinator.has_wrong_clock(now)
+        self.replica_state() == ReplicaState::Serving && self.coordinator.skew_error(now).is_none()
     }
 
     /// Traces one in `one_in` keys. 0 disables tracing.

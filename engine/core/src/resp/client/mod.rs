@@ -257,7 +257,7 @@ impl Element {
 
     /// Returns true for an attribute, which annotates the next value and is not a value itself.
     #[inline]
-    pub(crate) const fn is_attribute(&self) -> bool {
+    pub(super) const fn is_attribute(&self) -> bool {
         self.tag == b'|'
     }
 
