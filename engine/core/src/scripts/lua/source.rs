@@ -3,16 +3,23 @@
 
 use std::borrow::Cow;
 
+use corosensei::stack::DefaultStack;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{Error, Function, Lua, Table};
 
+use super::native::OUT_OF_MEMORY;
 use crate::commands::failure::Failure;
 use crate::commands::text;
 use crate::job::Access;
 
-/// Maximum script length, in bytes. Compiling such a script takes about 25 ms and cannot be
+/// Maximum script length, in bytes. Compiling such a script typically takes 25 ms, and cannot be
 /// interrupted.
 pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
+
+/// The size of the compiler's stack is a base, plus four times the highest measured use for each
+/// byte of source. Only the pages that are used become resident.
+const STACK_BYTES_MIN: usize = 4 << 20;
+const STACK_BYTES_PER_BYTE: usize = 1 << 10;
 
 /// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the
 /// interpreter does not verify it, so it could read and write the memory of the process.
@@ -31,7 +38,17 @@ pub(super) fn compile(
     // Optimized code is faster only in an environment whose built-in functions are those of Luau.
     // In any other, each access to a global takes a slow path that bypasses the inline cache.
     let compiler = Compiler::new().set_optimization_level(0);
-    chunk.set_compiler(compiler).set_environment(globals.clone()).into_function()
+    let chunk = chunk.set_compiler(compiler).set_environment(globals.clone());
+    on_compiler_stack(source.len(), || chunk.into_function())
+}
+
+/// Runs `work` on a temporary stack, because the compiler may need more than a thread has.
+fn on_compiler_stack<T>(
+    source_bytes: usize,
+    work: impl FnOnce() -> mlua::Result<T>,
+) -> mlua::Result<T> {
+    let stack = DefaultStack::new(STACK_BYTES_MIN + source_bytes * STACK_BYTES_PER_BYTE);
+    corosensei::on_stack(stack.map_err(|_| Error::runtime(OUT_OF_MEMORY))?, work)
 }
 
 /// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the
@@ -109,4 +126,28 @@ fn long_bracket_len(text: &[u8]) -> Option<usize> {
     let body = text[1 + level..].strip_prefix(b"[")?;
     let close = [&b"]"[..], &text[1..=level], b"]"].concat();
     Some(memchr::memmem::find(body, &close).map_or(text.len(), |at| at + 2 * close.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hint::black_box;
+
+    use super::*;
+
+    #[test]
+    fn compiler_stack_grows_with_the_source() {
+        fn use_stack(kibibytes: usize) -> usize {
+            let frame = [1_u8; 1_024];
+            let deeper = if kibibytes > 1 {
+                use_stack(kibibytes - usize::from(black_box(&frame)[0]))
+            } else {
+                0
+            };
+            deeper + usize::from(black_box(&frame)[0])
+        }
+        assert_eq!(
+            on_compiler_stack(SCRIPT_BYTES_MAX, || Ok(use_stack(64 << 10))).unwrap(),
+            64 << 10
+        );
+    }
 }
