@@ -47,9 +47,9 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
     let expires_at = parse_expiry(call.args[2], is_absolute, call.shard.now())?;
-    call.shard.charge(DECODING_WORK_PER_BYTE * call.args[3].len())?;
     let bytes_max = call.shard.value_bytes_max();
-    let value = rdb::restore(call.args[3], bytes_max)
+    let charge = |bytes| call.shard.charge(DECODING_WORK_PER_BYTE * bytes);
+    let value = rdb::restore_metered(call.args[3], bytes_max, charge)?
         .map_err(|error| Failure::text(format!("ERR {error}")))?;
     match (offset, value) {
         (None, value) => rdb::store_value(call.shard, call.key, &value, expires_at)?,

@@ -23,6 +23,7 @@ mod skip;
 mod streams;
 mod writer;
 
+use std::convert::Infallible;
 use std::fmt;
 use std::io::{self, BufRead, ErrorKind, Read};
 
@@ -33,6 +34,7 @@ use gridkv_cluster::hash::Fields;
 
 use self::writer::{type_byte, write_value};
 use crate::collections::Kind;
+use crate::coroutine::{checkpoint, paced};
 
 pub(crate) use self::collections::store_value;
 pub use self::collections::{Contents, read_value};
@@ -45,6 +47,8 @@ const DUMP_VERSION: u16 = 9;
 const STREAM_VERSION: u16 = 11;
 /// The decoded elements of a payload may take this many times the limit of a value.
 const EXPANSION_MAX: usize = 16;
+/// The factor by which each attempt to decode a payload may decompress more than the previous one.
+const ALLOWANCE_GROWTH: usize = 4;
 /// The first version of Valkey's own numbering. Valkey 8 and earlier use the numbers of Redis.
 const VALKEY_VERSION: u16 = 80;
 /// Files of earlier versions have no checksum.
@@ -270,6 +274,8 @@ struct Decoder<R> {
     checksum: Digest<'static, u64, Table<16>>,
     string_bytes_max: u64,
     element_bytes_left: usize,
+    /// Limits the total length of the decompressed strings.
+    decompressed_bytes_left: u64,
     /// See [`FIELD_EXPIRIES`].
     field_expiries: Vec<u8>,
 }
@@ -289,6 +295,7 @@ impl<R: BufRead> Decoder<R> {
             checksum: CHECKSUM.digest(),
             string_bytes_max: STRING_BYTES_MAX,
             element_bytes_left: usize::MAX,
+            decompressed_bytes_left: u64::MAX,
             field_expiries: Vec::new(),
         }
     }
@@ -324,6 +331,7 @@ impl<R: BufRead> Decoder<R> {
 
     /// Reads a length, or the number of a special encoding.
     fn prefix(&mut self) -> io::Result<Prefix> {
+        checkpoint();
         let first = self.byte()?;
         let low = u64::from(first & 0x3f);
         Ok(match (first >> 6, first) {
@@ -352,6 +360,10 @@ impl<R: BufRead> Decoder<R> {
             Prefix::Encoding(3) => {
                 let (packed_len, len) = (self.len()?, self.len()?);
                 self.check_len(len)?;
+                self.decompressed_bytes_left = self
+                    .decompressed_bytes_left
+                    .checked_sub(len)
+                    .ok_or(ErrorKind::QuotaExceeded)?;
                 let packed = self.bytes(packed_len)?;
                 decompress_lzf(&packed, len)
                     .ok_or_else(|| invalid("cannot decompress an LZF string"))
@@ -389,6 +401,7 @@ enum Prefix {
 fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some((control, rest)) = packed.split_first() {
+        checkpoint();
         let control = usize::from(*control);
         if control < 32 {
             let (run, rest) = rest.split_at_checked(control + 1)?;
@@ -438,7 +451,7 @@ pub fn dump(value: &Value, now: WallTime) -> Vec<u8> {
 
 fn payload_checksum(bytes: &[u8]) -> u64 {
     let mut digest = CHECKSUM.digest();
-    crate::coroutine::paced(bytes.chunks(1_024)).for_each(|chunk| digest.update(chunk));
+    paced(bytes.chunks(1_024)).for_each(|chunk| digest.update(chunk));
     digest.finalize()
 }
 
@@ -461,6 +474,34 @@ pub enum RestoreError {
 
 /// Decodes a `DUMP` payload. A string, a hash or an element may have at most `bytes_max` bytes.
 pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> {
+    let Ok(result) = restore_metered(payload, bytes_max, |_| Ok::<(), Infallible>(()));
+    result
+}
+
+/// Like [`restore`]. A short payload can decompress to a large value, so decoding is attempted with
+/// growing limits. Before each attempt, `charge` receives the bytes known so far, and may stop it.
+pub(crate) fn restore_metered<E>(
+    payload: &[u8],
+    bytes_max: usize,
+    mut charge: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Result<Value, RestoreError>, E> {
+    let (mut allowance, total_max) = (payload.len(), bytes_max.saturating_mul(EXPANSION_MAX));
+    loop {
+        charge(allowance)?;
+        allowance = allowance.saturating_mul(ALLOWANCE_GROWTH).min(total_max);
+        match decode_payload(payload, bytes_max, allowance).transpose() {
+            None if allowance < total_max => {}
+            result => return Ok(result.unwrap_or(Err(RestoreError::TooLong))),
+        }
+    }
+}
+
+/// Returns `None` if the compressed strings expand to more than `allowance` bytes.
+fn decode_payload(
+    payload: &[u8],
+    bytes_max: usize,
+    allowance: usize,
+) -> Result<Option<Value>, RestoreError> {
     let (body, checksum) = payload.split_last_chunk::<8>().ok_or(RestoreError::Corrupt)?;
     let (mut value, version) = body.split_last_chunk::<2>().ok_or(RestoreError::Corrupt)?;
     let dialect = Dialect::from_version(u16::from_le_bytes(*version));
@@ -470,6 +511,7 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> 
     let mut input = Decoder::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
     input.element_bytes_left = bytes_max.saturating_mul(EXPANSION_MAX);
+    input.decompressed_bytes_left = allowance as u64;
     let result = input.byte().and_then(|mut kind| {
         if kind == OPCODE_METADATA && dialect == Dialect::Redis {
             input.skip_metadata()?;
@@ -477,6 +519,9 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> 
         }
         input.value(kind)
     });
+    if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
+        return Ok(None);
+    }
     let to_error = |error: io::Error| match error.kind() {
         ErrorKind::FileTooLarge => RestoreError::TooLong,
         _ => RestoreError::Malformed,
@@ -488,7 +533,7 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> 
         Value::Collection(it) if it.count() == 0 && it.kind != Kind::Stream => {
             Err(RestoreError::Malformed)
         }
-        decoded => value.is_empty().then_some(decoded).ok_or(RestoreError::Malformed),
+        decoded => value.is_empty().then_some(Some(decoded)).ok_or(RestoreError::Malformed),
     }
 }
 
@@ -529,6 +574,24 @@ mod tests {
             assert_eq!(restored(b"\x40\x05hello", version), Err(RestoreError::Malformed));
         }
         assert_eq!(restored(b"\xf3\x01spec\x02\x05\x00\x00\x05hello", 14), hello);
+    }
+
+    #[test]
+    fn decompression_is_charged_and_limited() {
+        // A hash whose names and values are each 100 times the letter `a`.
+        let restored = |count: u8| {
+            let strings = b"\xc3\x05\x40\x64\x00a\xe0\x5a\x00".repeat(2 * usize::from(count));
+            let mut payload = [&[TYPE_HASH, count][..], &strings, &[9, 0]].concat();
+            payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
+            let mut charges = Vec::new();
+            let charge = |bytes| {
+                charges.push(bytes);
+                Ok::<(), ()>(())
+            };
+            (restore_metered(&payload, 250, charge).unwrap().map(drop), charges)
+        };
+        assert_eq!(restored(1), (Ok(()), vec![30, 120]));
+        assert_eq!(restored(60), (Err(RestoreError::TooLong), vec![1_092]));
     }
 
     #[test]

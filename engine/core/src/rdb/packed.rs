@@ -18,6 +18,7 @@ impl PackedFormat {
     pub(super) fn decode(self, bytes: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
         let (mut rest, mut elements) = (bytes.get(self as usize..)?, Vec::new());
         while rest != [END] && elements.len() < count_max {
+            crate::coroutine::checkpoint();
             elements.push(match self {
                 Self::Listpack => listpack_element(&mut rest)?,
                 Self::Ziplist => ziplist_element(&mut rest)?,
