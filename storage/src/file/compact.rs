@@ -13,7 +13,9 @@
 //! # Limits
 //!
 //! - Space: dead data may reach 20% of the live data, or 60% under heavy writes, because a segment
-//!   that waits longer has fewer live records to copy.
+//!   that waits longer has fewer live records to copy. Under heavy writes, a small store may also
+//!   keep a few seconds of them, up to one segment. It would otherwise copy all of its live data
+//!   whenever a file fills up.
 //! - Disk time: after each chunk, compaction pauses for as long as the read took, and longer while
 //!   clients are active, because their requests would queue behind it. It does not pause if space
 //!   is short.
@@ -49,6 +51,8 @@ const PICK_INTERVAL: Duration = Duration::from_millis(10);
 const DEAD_PERCENT_LIGHT: u64 = 20;
 /// The threshold under heavy write load.
 const DEAD_PERCENT_HEAVY: u64 = 60;
+/// Under heavy write load, as many dead bytes are tolerated as this many intervals write.
+const SLACK_INTERVALS: u64 = 8;
 /// The threshold above which compaction does not pause.
 const DEAD_PERCENT_URGENT: u64 = 80;
 /// The threshold above which client writes are throttled.
@@ -328,8 +332,7 @@ impl<D: Disk> FileStorage<D> {
         let is_load_light = self.is_load_light();
         self.compaction.awaits_light_load =
             !is_load_light && dead_bytes * 100 > retained_sum * DEAD_PERCENT_LIGHT;
-        let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_HEAVY };
-        let is_over_limit = dead_bytes * 100 > retained_sum * percent;
+        let is_over_limit = dead_bytes > self.tolerated_dead_bytes(retained_sum);
         // If compaction falls behind, clients may write only as much as it has read.
         let is_lagging =
             dead_bytes > retained_sum * DEAD_PERCENT_MAX / 100 + SLACK_SEGMENTS_MAX * segment_bytes;
@@ -376,6 +379,15 @@ impl<D: Disk> FileStorage<D> {
             self.compaction.interval_end = now + LOAD_INTERVAL;
         }
         self.compaction.last_interval_bytes.max(delta)
+    }
+
+    fn tolerated_dead_bytes(&mut self, live_bytes: u64) -> u64 {
+        if self.is_load_light() {
+            return live_bytes * DEAD_PERCENT_LIGHT / 100;
+        }
+        let slack =
+            (self.recent_written_bytes() * SLACK_INTERVALS).min(self.log.segment_bytes as u64);
+        slack.max(live_bytes * DEAD_PERCENT_HEAVY / 100)
     }
 
     fn is_load_light(&mut self) -> bool {

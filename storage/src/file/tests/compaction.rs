@@ -99,6 +99,20 @@ fn compaction_yields_to_readers_under_light_writes() {
     assert!(others.into_iter().all(|it| it > 100e6), "without readers, or without free space");
 }
 
+/// As in a job queue, a few records are overwritten constantly, and the others stay.
+#[test]
+fn small_busy_store_rarely_copies_live_records() {
+    let (mut fx, _disk) = Fixture::with_options(8, file_options(16 << 20, 0));
+    for number in 0..2_000 {
+        fx.set(&key(number), &[7; 1_000]);
+        fx.set(b"busy", &[7; 30_000]);
+        (0..8).for_each(|_| fx.tick_after(Duration::from_micros(200)));
+    }
+    let stats = fx.stats();
+    assert!(stats.compacted_bytes < 3 * stats.live_bytes, "{stats:?}");
+    assert!(stats.disk_bytes < 48 << 20, "{stats:?}");
+}
+
 #[test]
 fn live_segment_is_not_rewritten() {
     for (segment_bytes, value_bytes, count) in [(64 << 10, 1_000, 1_000), (1 << 20, 16, 60_000)] {
