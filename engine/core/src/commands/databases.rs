@@ -16,6 +16,8 @@ use crate::error::Error;
 use crate::shard::KEY_BYTES_MAX;
 
 const ANCHOR: &[u8] = hidden::PREFIX;
+/// Reserved in advance, because growing a buffer costs more than copying a key.
+const TYPICAL_KEY_BYTES: usize = 64;
 
 /// Returns true if `key` only identifies the database of a script.
 pub(crate) fn is_anchor(key: &[u8]) -> bool {
@@ -72,6 +74,7 @@ fn qualify_all<'a>(
         && database.prefix().len() + name.len() <= KEY_BYTES_MAX
     {
         buffer.clear();
+        buffer.reserve(TYPICAL_KEY_BYTES);
         buffer.extend_from_slice(database.prefix());
         buffer.extend_from_slice(name);
         *name = buffer;
@@ -94,6 +97,7 @@ fn qualify_all<'a>(
     }
     let prefix = |at| if at == 2 { target.prefix() } else { database.prefix() };
     buffer.clear();
+    buffer.reserve(TYPICAL_KEY_BYTES * args.len().min(16));
     for at in command.key_positions(&args[start..]) {
         let (bytes, max_bytes) = (args[start + at].len(), KEY_BYTES_MAX - prefix(at).len());
         if bytes > max_bytes {

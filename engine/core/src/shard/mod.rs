@@ -22,6 +22,7 @@ mod dependencies;
 pub(crate) mod dry_run;
 pub(crate) mod eviction;
 mod hashes;
+mod key;
 mod memory_pressure;
 mod once;
 pub(crate) mod orphans;
@@ -44,7 +45,6 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use gridkv_cluster::token::hash_tag;
-use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
@@ -56,6 +56,7 @@ use smallvec::SmallVec;
 use self::dependencies::Dependencies;
 pub use self::eviction::KEYSPACES_KEY;
 pub use self::hashes::{FieldMap, ShardHash};
+pub use self::key::Key;
 pub use self::once::RequestId;
 pub use self::sharing::SAMPLE_INTERVAL;
 pub use self::update::{Current, Update};
@@ -290,6 +291,8 @@ pub struct Shard {
     hold: Option<LogPosition>,
     /// If set, receives the writes of the current command instead of the store.
     overlay: Option<Overlay>,
+    /// Empty, with the memory of an earlier transaction.
+    spare_writes: overlay::WriteSet,
     /// Tracks the commands that run for a slot leader.
     pub(crate) batch: batch::BatchAccess,
     /// The hash tag that all keys of the current call must have.
@@ -297,28 +300,6 @@ pub struct Shard {
     /// True if values on disk are read synchronously. `pinned` pins the values read that way.
     is_blocking: bool,
     pinned: Vec<Ticket>,
-}
-
-/// A key with its precomputed token.
-#[derive(Clone, Copy, Debug)]
-pub struct Key<'a> {
-    /// The key.
-    pub bytes: &'a [u8],
-    /// The token, computed with the shard's token key.
-    pub token: Token,
-}
-
-impl<'a> Key<'a> {
-    /// Creates a key and computes its token.
-    pub fn new(token_key: &TokenKey, bytes: &'a [u8]) -> Self {
-        Self { bytes, token: token_key.token(bytes) }
-    }
-
-    /// Fails for the key of a hidden record, which only the engine may write.
-    #[inline]
-    pub(crate) fn check_writable(self) -> Result<()> {
-        if is_hidden(self.bytes) { Err(Error::ReservedKey) } else { Ok(()) }
-    }
 }
 
 /// The settings that all shards of a node share.
@@ -404,6 +385,7 @@ impl Shard {
             missing: Dependencies::default(),
             hold: None,
             overlay: None,
+            spare_writes: overlay::WriteSet::default(),
             batch: batch::BatchAccess::default(),
             hash_tag: None,
             views: None,

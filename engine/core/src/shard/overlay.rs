@@ -31,6 +31,8 @@ const UNINDEXED_COUNT_MAX: usize = 8;
 /// Limits on the number of buffers that a write set keeps for reuse, and on the capacity of each.
 const SPARE_COUNT_MAX: usize = 512;
 const SPARE_BYTES_MAX: usize = 2 << 10;
+/// A shard reuses a write set that has room for at most this many keys.
+const RECYCLED_COUNT_MAX: usize = 64;
 
 /// A key and its record, from any shard.
 #[derive(Clone)]
@@ -565,7 +567,8 @@ impl Shard {
 
     /// Starts buffering writes in a new write set.
     pub(crate) fn open_write_set(&mut self) {
-        self.resume_write_set(WriteSet::default());
+        let writes = std::mem::take(&mut self.spare_writes);
+        self.resume_write_set(writes);
     }
 
     /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
@@ -581,17 +584,30 @@ impl Shard {
     pub(crate) fn commit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         writes.check()?;
-        if writes.is_empty() {
-            return Ok(());
+        if !writes.is_empty() {
+            let mutations = writes.mutations();
+            self.admit(&mutations).map(|()| self.apply_all(&mutations))?;
         }
-        let mutations = writes.mutations();
-        self.admit(&mutations).map(|()| self.apply_all(&mutations))
+        self.recycle_write_set(writes);
+        Ok(())
     }
 
     /// Applies the writes of the transaction, which were just admitted.
     pub(crate) fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
         self.apply_all(&writes.mutations());
+        self.recycle_write_set(writes);
+    }
+
+    /// Keeps the memory of a small write set that was applied.
+    #[inline]
+    fn recycle_write_set(&mut self, mut writes: WriteSet) {
+        if (1..=RECYCLED_COUNT_MAX)
+            .contains(&writes.entries.capacity().max(writes.undo_log.capacity()))
+        {
+            writes.clear();
+            self.spare_writes = writes;
+        }
     }
 
     pub(crate) fn discard_write_set(&mut self) {
