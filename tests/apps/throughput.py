@@ -11,6 +11,7 @@ One process adds and runs the jobs. Successive rounds connect to successive Grid
 import argparse
 import statistics
 import subprocess
+import time
 
 from harness import HERE, LOCAL, PORT, Testbed, call, install, run, until
 
@@ -30,12 +31,21 @@ def serve(testbed, setup, *gridkv):
     return dict(gridkv=nodes, valkey=valkey)
 
 
+def settled_cpu_seconds(servers):
+    """Waits for background work such as compaction, which must count for its own store and not slow the other."""
+    while True:
+        before = sum(server.cpu_seconds() for server in servers)
+        time.sleep(1.5)
+        if sum(server.cpu_seconds() for server in servers) - before < 0.04 * len(servers):
+            return before
+
+
 def measure(servers, entry, options):
     """Returns jobs per second, and microseconds of server CPU time per job."""
     before = sum(server.cpu_seconds() for server in servers)
     load = [entry.port, options.database, options.jobs, options.concurrency]
     seconds = float(run("node", HERE / "throughput.js", *load, stdout=subprocess.PIPE).stdout)
-    return options.jobs / seconds, (sum(server.cpu_seconds() for server in servers) - before) * 1e6 / options.jobs
+    return options.jobs / seconds, (settled_cpu_seconds(servers) - before) * 1e6 / options.jobs
 
 
 def main():
