@@ -143,8 +143,8 @@ impl Driver for ServerCore {
                         reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
                         server.deliver_chunks(state, reply_slot, vec![reply]);
                     }
-                    CoreOutput::Declined(reply_slot, reads) => {
-                        server.on_declined(state, reply_slot, &reads);
+                    CoreOutput::Declined(reply_slot, declined) => {
+                        server.on_declined(state, reply_slot, &declined);
                     }
                     CoreOutput::HoldResolved(connection) => {
                         server.on_hold_resolved(connection.into());

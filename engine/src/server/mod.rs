@@ -460,11 +460,11 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
-        reads: &Transaction,
+        declined: &Transaction,
     ) {
         let id = reply_slot.connection.into();
         let Some(session) = self.session_mut(id) else { return };
-        session.on_declined(state, reply_slot.sequence, reads);
+        session.on_declined(state, reply_slot.sequence, declined);
         self.serve(state, id);
     }
 

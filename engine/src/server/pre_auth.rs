@@ -6,6 +6,7 @@
 //! - They must authenticate within [`HANDSHAKE_TIMEOUT`].
 //! - Their incomplete requests share one size limit, separate from the limit for authenticated
 //!   clients.
+//! - They are paused after a few KiB of unread replies.
 //!
 //! When incomplete requests exceed a limit, the clients with the most buffered input are
 //! disconnected, not the clients that happen to send next.

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use gridkv_tests::client::{Client, encode, ok, simple};
+use gridkv_tests::client::{Client, encode, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{Program, command, run, run_cli};
@@ -166,4 +166,17 @@ fn unauthenticated_connections_cannot_exhaust_max_clients() {
         assert_eq!(client.cmd("PING"), simple("PONG"));
     }
     node.stop();
+}
+
+#[test]
+fn unauthenticated_client_gets_a_small_output_buffer() {
+    let node = Node::start_with(SHAPES[0], &[("password", "secret")]);
+    let (unauthenticated, mut client) = (node.connect(), node.connect());
+    unauthenticated.stream().set_write_timeout(Some(Duration::from_millis(200))).unwrap();
+    // The write times out once the node has stopped reading.
+    let _ = unauthenticated.stream().write_all(&encode(&["PING"]).repeat(1 << 20));
+    client.cmd_ok("AUTH secret");
+    let list = text(&client.cmd("CLIENT LIST"));
+    let sizes = list.split(' ').filter_map(|it| it.strip_prefix("omem=")?.parse::<usize>().ok());
+    assert!(sizes.max().unwrap() < 1 << 20, "{list}");
 }

@@ -59,7 +59,7 @@ pub enum CoreOutput {
     ReplyPart(ReplySlot, PartOutcome, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplySlot, Vec<u8>),
-    /// Serve these reads one key at a time. See [`Transaction::fallback_bytes`].
+    /// Retry these requests individually. See [`Transaction::fallback_bytes`].
     Declined(ReplySlot, Box<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
     HoldResolved(u64),

@@ -193,6 +193,7 @@ impl Core {
     }
 
     /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
+    /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots.
     pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
@@ -321,20 +322,40 @@ impl Core {
             }
             Some(failure) => Err(failure),
         };
-        let declined = merged.execution.filter(|it| it.transaction.fallback_bytes.is_some());
-        let output = match (target, result, declined) {
-            (ReplyTarget::Callback(callback), result, _) => return callback(result),
-            (ReplyTarget::Client { reply_slot, .. }, Ok(reply), _) => {
-                CoreOutput::Reply(reply_slot, reply)
-            }
-            (ReplyTarget::Client { reply_slot, .. }, Err(_), Some(reads)) => {
-                CoreOutput::Declined(reply_slot, Box::new(reads.transaction))
-            }
-            (ReplyTarget::Client { reply_slot, is_multi, reply_count }, Err(failure), None) => {
-                CoreOutput::Reply(reply_slot, error_reply(&failure, is_multi).repeat(reply_count))
+        let (reply_slot, is_multi, reply_count) = match target {
+            ReplyTarget::Callback(callback) => return callback(result),
+            ReplyTarget::Client { reply_slot, is_multi, reply_count } => {
+                (reply_slot, is_multi, reply_count)
             }
         };
-        self.outputs.push_back(output);
+        let reply = |index: usize, bytes| {
+            let sequence = reply_slot.sequence + index as u64;
+            CoreOutput::Reply(ReplySlot { sequence, ..reply_slot }, bytes)
+        };
+        match (result, merged.execution) {
+            (Ok(mut out), execution) => {
+                let mut start = 0;
+                for (index, &end) in
+                    execution.iter().flat_map(|it| &it.progress.boundaries).enumerate()
+                {
+                    self.outputs.push_back(reply(index, out[start..end].to_vec()));
+                    start = end;
+                }
+                // The published messages of all requests are attached to the last reply.
+                out.drain(..start);
+                self.outputs.push_back(reply(reply_count - 1, out));
+            }
+            (Err(failure), Some(execution))
+                if !merged.has_written && can_retry(&execution, &failure) =>
+            {
+                let declined = Box::new(execution.transaction);
+                self.outputs.push_back(CoreOutput::Declined(reply_slot, declined));
+            }
+            (Err(failure), _) => {
+                let error = error_reply(&failure, is_multi);
+                self.outputs.extend((0..reply_count).map(|index| reply(index, error.clone())));
+            }
+        }
     }
 
     /// Aborts the transactions that involve a stopped core.
@@ -350,6 +371,14 @@ impl Core {
         self.branches.on_core_stopped(core);
         self.advance_transactions();
     }
+}
+
+/// Returns true if the caller wants to retry a failed transaction, and no write can be repeated.
+fn can_retry(execution: &Execution, failure: &Failure) -> bool {
+    let is_in_doubt =
+        matches!(failure, Failure::Store(error) if error.outcome() != Outcome::NotApplied);
+    execution.transaction.fallback_bytes.is_some()
+        && (execution.access == Access::Read || !is_in_doubt)
 }
 
 /// Returns the reply for a transaction that failed as a whole.

@@ -42,6 +42,8 @@ const VALUE_BYTES_MAX: usize = 1 << 30;
 const SEARCH_WORK_MAX: usize = 1 << 30;
 /// The work charged for each such attempt, and for each of its keys in addition to its bytes.
 const ATTEMPT_WORK: usize = 64 << 10;
+/// This many records on disk are requested together even if the work budget is spent.
+const READ_COUNT_MIN: usize = 64;
 const KEY_WORK: usize = 4 << 10;
 
 /// Identifies a transaction by its client's core and a number assigned by that core.
@@ -300,7 +302,7 @@ impl Execution {
         let range = self.participant(core).keys.clone();
         let mut is_complete = true;
         let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
-        for key in &mut uncopied {
+        for (index, key) in uncopied.by_ref().enumerate() {
             let shard = shards.by_token(key.entry.token);
             if self.overlay.is_none() {
                 self.now = self.now.max(shard.now());
@@ -315,7 +317,10 @@ impl Execution {
             self.expiries.extend(key.entry.record.as_ref().and_then(|it| it.expires_at));
             shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
             shard.budget().add_time(PART_TIME);
-            if shard.budget().is_spent() || (!is_complete && shard.is_read_batch_full()) {
+            // Requesting a record is cheap, whereas each further step waits for the disk again.
+            let may_pause = key.is_copied || index >= READ_COUNT_MIN;
+            let must_pause = may_pause && shard.budget().is_spent();
+            if must_pause || (!is_complete && shard.is_read_batch_full()) {
                 break;
             }
         }
@@ -372,8 +377,10 @@ impl Execution {
         self.task_core = shard.steps.is_long().then_some(core);
         self.value_bytes = overlay.bytes();
         let pages = std::mem::take(&mut shard.foreign_pages);
-        let reply_bytes = self.progress.out.len();
+        let reply_bytes = self.progress.output_bytes();
         self.check_size(reply_bytes)?;
+        // Requests that can run individually must not add up to a large commit.
+        self.check_size(self.transaction.fallback_bytes.map_or(0, |_| self.value_bytes))?;
         if self.transaction.fallback_bytes.is_none() && reply_bytes > shard.reply_bytes_max() {
             let text = "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written";
             return Err(Failure::text(text));

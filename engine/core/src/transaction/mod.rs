@@ -79,8 +79,9 @@ pub struct Transaction {
     pub inner_keys: Vec<Vec<u8>>,
     /// The protocol of the replies.
     pub protocol: Protocol,
-    /// Set for reads that can also be served one key at a time. The transaction is declined if its
-    /// values or replies exceed this many bytes, or if a key cannot be read.
+    /// Set if the caller can also serve the requests, or the keys of a read, one at a time. The
+    /// transaction is then declined if its values or replies exceed this many bytes, or if it
+    /// fails without writing.
     pub fallback_bytes: Option<usize>,
 }
 
@@ -127,6 +128,15 @@ pub(crate) struct TransactionProgress {
     published: Vec<u8>,
     /// The replies so far.
     pub(crate) out: Vec<u8>,
+    /// The offsets in `out` between the replies, unless they form the reply to an EXEC.
+    pub(crate) boundaries: Vec<usize>,
+}
+
+impl TransactionProgress {
+    /// Returns the size of the replies and of the messages that will be attached to them.
+    fn output_bytes(&self) -> usize {
+        self.out.len() + self.published.len()
+    }
 }
 
 impl Transaction {
@@ -181,7 +191,8 @@ impl Transaction {
         if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
     }
 
-    pub(crate) fn memory_bytes(&self) -> usize {
+    /// Returns the size of the requests in bytes.
+    pub fn memory_bytes(&self) -> usize {
         self.bytes.len() + size_of_val(&self.ends[..]) + size_of_val(&self.requests[..])
     }
 
@@ -266,7 +277,7 @@ impl Transaction {
     ) -> Result<()> {
         let scope = &mut scope.with_permissions(self.permissions.as_deref());
         scope.may_pause = true;
-        let TransactionProgress { next, request, published, out } = progress;
+        let TransactionProgress { next, request, published, out, boundaries } = progress;
         // Only the first step finds the output empty.
         if self.is_multi && out.is_empty() {
             for watch in &self.watches {
@@ -292,6 +303,9 @@ impl Transaction {
                 return result;
             }
             *next += 1;
+            if !self.is_multi && *next < self.request_count() {
+                boundaries.push(out.len());
+            }
         }
         published::attach(out, &scope.published);
         Ok(())

@@ -137,7 +137,7 @@ impl Session {
     ) -> bool {
         let may_overtake = |command: &Command| {
             (command.may_overtake() && !(state.is_replicated() && self.can_pipeline(command, args)))
-                || super::reads::is_isolated(state, command, args.len())
+                || super::merged::is_isolated(state, command, args.len())
         };
         self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))
     }
@@ -168,8 +168,7 @@ impl Session {
 
     /// Replies with an error, and marks an open transaction as aborted.
     pub(super) fn reject(&mut self, state: &mut ServerState, failure: &Failure) {
-        // Later reads must not join those that precede this reply.
-        self.flush_reads(state);
+        self.flush_before_error(state);
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_aborted = true;

@@ -110,6 +110,7 @@ impl Session {
         chunks: Vec<Vec<u8>>,
     ) -> CompletedReply<RequestStart> {
         self.barrier.take_if(|barrier| *barrier == sequence);
+        self.adjust_window(chunks.iter().map(Vec::len).sum());
         self.replies.deliver_chunks(sequence, chunks)
     }
 

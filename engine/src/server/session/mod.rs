@@ -15,9 +15,9 @@ mod admission;
 mod blocked;
 mod client;
 mod deferred;
+mod merged;
 mod once;
 mod pubsub;
-mod reads;
 mod receive;
 mod redirect;
 mod run;
@@ -44,7 +44,7 @@ use gridkv_core::wait::DurablePoint;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
-use self::reads::ReadBatch;
+use self::merged::Merged;
 use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
@@ -70,6 +70,9 @@ const WINDOW_INITIAL: usize = 16;
 const WINDOW_MAX: usize = 1_024;
 /// Maximum expected total size of those replies, in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
+
+/// An unauthenticated client is not served while it has this many bytes of unread replies.
+const PRE_AUTH_OUTPUT_BYTES: usize = 4 << 10;
 
 /// Requests that are parsed together, with their keys' tokens.
 #[derive(Default)]
@@ -196,7 +199,7 @@ pub(crate) struct Session {
     /// Requests to serve before further input, and a flag set while one of them is being served.
     replay: Option<Replay>,
     is_replaying: bool,
-    reads: ReadBatch,
+    merged: Merged,
     blocked: Option<Box<super::blocked_state::Blocked>>,
     /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
@@ -250,7 +253,7 @@ impl Session {
             incremental: None,
             replay: None,
             is_replaying: false,
-            reads: ReadBatch::Empty,
+            merged: Merged::Empty,
             blocked: None,
             barrier: None,
             awaits_all: false,
@@ -281,6 +284,7 @@ impl Session {
                 self.end_request();
             }
             let (served_bytes, pause) = self.serve(state, &input[consumed..]);
+            self.flush_merged(state);
             consumed += served_bytes;
             if self.replay.is_none() {
                 return (consumed, pause);
@@ -333,7 +337,6 @@ impl Session {
             let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
             let early_stop = self.execute(state, input, &mut batch.requests[..count]);
             state.batch = batch;
-            self.flush_reads(state);
             if let Some(early_stop) = early_stop {
                 // Only part of the batch has run. The rest is parsed again when it can proceed.
                 self.parser = Parser::new();
@@ -347,6 +350,10 @@ impl Session {
             match stop {
                 ParseEnd::BatchFull => {}
                 ParseEnd::Incomplete => return (consumed, Pause::NeedsInput),
+                // Merged requests may be declined, and must be retried before the connection closes.
+                ParseEnd::Failed(_) if matches!(self.merged, Merged::Pending(..)) => {
+                    self.flush_merged(state);
+                }
                 ParseEnd::Failed(failure) => {
                     state.counters.protocol_errors += 1;
                     self.fail_connection(&failure);
@@ -396,6 +403,7 @@ impl Session {
         self.replies.waiting_count() >= self.window
             || (self.window <= WINDOW_INITIAL && expected_bytes >= WINDOW_BYTES)
             || self.unread_bytes().saturating_add(expected_bytes) >= state.settings.output_limit
+            || (!self.client.is_authenticated && self.unread_bytes() >= PRE_AUTH_OUTPUT_BYTES)
     }
 
     /// Parses requests from `consumed` on, hashes their keys, and prefetches their records.
@@ -482,8 +490,6 @@ impl Session {
             if self.phase != Phase::Serving {
                 return None;
             }
-            let joins_reads =
-                self.join_or_flush_reads(state, parsed.command, parsed.arguments.len());
             if self.pause_reason(state).is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
@@ -498,9 +504,10 @@ impl Session {
             let qualified = unqualified.map_or(Ok(()), |command| {
                 qualify(self.client.next_database(), command, &mut arguments, &mut keys)
             });
-            self.awaits_all =
-                !joins_reads && self.must_await_all(state, parsed.command, &arguments);
-            if self.awaits_all {
+            let valid = parsed.command.filter(|_| qualified.is_ok());
+            self.awaits_all = !self.merge_or_flush(state, valid, &arguments)
+                && self.must_await_all(state, parsed.command, &arguments);
+            if self.awaits_all || self.barrier.is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
             state.counters.commands += 1;
@@ -558,8 +565,8 @@ impl Session {
 
     /// Called when all parts of a request have started.
     fn end_request(&mut self) {
-        if matches!(self.reads, ReadBatch::Declined) {
-            self.reads = ReadBatch::Empty;
+        if matches!(self.merged, Merged::Declined) {
+            self.merged = Merged::Empty;
         }
         // To the client, all replayed requests are one request.
         if self.is_replaying || self.replay.is_some() {

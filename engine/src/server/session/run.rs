@@ -18,7 +18,7 @@ use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, reads};
+use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, merged};
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
@@ -63,10 +63,12 @@ const COLLECTION_READ_COUNT_MAX: usize = 16;
 
 impl Session {
     /// Runs one request, and times it if it can be slow.
+    #[inline]
     pub(super) fn run_timed(
         &mut self,
         state: &mut ServerState,
         header: RequestHeader,
+        original: &'static Command,
         args: &[&[u8]],
         request_bytes: usize,
     ) {
@@ -75,7 +77,11 @@ impl Session {
             return self.run(state, header, args);
         }
         let start = Instant::now();
-        self.run(state, header, args);
+        if command.is_script() && !state.is_replicated() {
+            self.run_script(state, command, original, args);
+        } else {
+            self.run(state, header, args);
+        }
         let elapsed = start.elapsed();
         state.core.budget().add_time(elapsed);
         state.recorder.stalls.record_command(command.name, elapsed);
@@ -336,7 +342,7 @@ impl Session {
         operation: KeyOp,
         args: &[&[u8]],
     ) {
-        let is_isolated = reads::is_isolated(state, command, args.len());
+        let is_isolated = merged::is_isolated(state, command, args.len());
         if is_isolated && self.read_isolated(state, command, args) {
             return;
         }

@@ -12,7 +12,7 @@ use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::simple_batch::{SimpleBatch, SimpleRequest};
 use gridkv_core::wait::Completed;
 
-use super::reads::ReadBatch;
+use super::merged::Merged;
 use super::{ReplyMode, Session};
 use crate::server::state::{RequestSizes, ServerState};
 
@@ -128,7 +128,7 @@ impl Session {
             && !self.is_replaying
             && !self.awaits_all
             && !self.parser.is_within_request()
-            && matches!(self.reads, ReadBatch::Empty)
+            && matches!(self.merged, Merged::Empty)
             && state.client_pause.is_none()
             && !state.node.pubsub.directory.wants_events()
             && !state.is_full()

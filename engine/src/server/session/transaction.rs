@@ -79,7 +79,7 @@ impl Session {
         if self.client.multi.is_some() && !bypasses_queue(command) {
             self.enqueue(state, command, original, args);
         } else {
-            self.run_timed(state, header, args, request_bytes);
+            self.run_timed(state, header, original, args, request_bytes);
         }
     }
 
@@ -211,6 +211,24 @@ impl Session {
         if state.is_replicated() {
             return self.run_transaction(state, Transaction::single(command, args));
         }
+        if self.try_run_atomic(state, command, args) {
+            return;
+        }
+        let mut transaction = Transaction::single(command, args);
+        transaction.permissions = self.permissions();
+        transaction.protocol = self.client.protocol;
+        self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
+        let reply_slot = self.defer_barrier(state, &[]);
+        state.core.begin(transaction, reply_slot);
+    }
+
+    /// Runs an atomic request on this core. Returns false if it needs locks, the disk or other cores.
+    pub(super) fn try_run_atomic(
+        &mut self,
+        state: &mut ServerState,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> bool {
         let (permissions, protocol) = (self.permissions(), self.client.protocol);
         let request =
             AtomicRequest { command, args, protocol, permissions: permissions.as_deref() };
@@ -220,21 +238,14 @@ impl Session {
         let reply_start = out.len();
         let done = state.core.try_run_atomic(request, out);
         state.core.shards.changed_keys().set_noloop_client(0);
-        if let Some(Completed { hold, .. }) = done {
-            return self.complete_atomic(state, reply_start, hold);
-        }
-        let mut transaction = Transaction::single(command, args);
-        transaction.permissions = permissions;
-        transaction.protocol = protocol;
-        self.record_affinity(state, &transaction);
-        let reply_slot = self.defer_barrier(state, &[]);
-        state.core.begin(transaction, reply_slot);
+        let Some(Completed { hold, .. }) = done else { return false };
+        self.complete_atomic(state, reply_start, hold);
+        true
     }
 
     /// Counts a transaction as one request for the core of its first key.
-    fn record_affinity(&mut self, state: &ServerState, transaction: &Transaction) {
-        let shards = &state.core.shards;
-        match transaction.keys().next().map(|(key, _)| shards.core_of(Slot::for_key(key).first())) {
+    pub(super) fn record_affinity(&mut self, state: &ServerState, first_key: Option<&[u8]>) {
+        match first_key.map(|key| state.core.shards.core_of(Slot::for_key(key).first())) {
             Some(core) if core != state.id => self.affinity.record_forwarded(core),
             _ => self.affinity.record_local(1),
         }
@@ -257,7 +268,7 @@ impl Session {
 
     /// Returns the permissions that apply to the client's scripts, or `None` if they are
     /// unrestricted.
-    fn permissions(&self) -> Option<Arc<dyn PermissionCheck>> {
+    pub(super) fn permissions(&self) -> Option<Arc<dyn PermissionCheck>> {
         if self.client.user.has_all_permissions() { None } else { Some(self.client.user.clone()) }
     }
 
@@ -281,7 +292,7 @@ impl Session {
         transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
-        self.record_affinity(state, &transaction);
+        self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let Some(Completed { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.defer_barrier(state, &[]), reply_slot);

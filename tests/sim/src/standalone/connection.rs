@@ -123,6 +123,24 @@ impl Connection {
         reply
     }
 
+    /// Sends scripts as one transaction. Returns no replies if it is declined.
+    pub(super) async fn merged(&self, lines: &[String], declined_above: usize) -> Vec<Value> {
+        let (mut transaction, mut first) = (Transaction::default(), None);
+        transaction.fallback_bytes = Some(declined_above);
+        for parsed in lines.iter().map(|line| self.parse(line)) {
+            transaction.push(parsed.command, parsed.command, &parsed.args());
+            self.send(|_, slot, _| {
+                first.get_or_insert(slot);
+                None
+            });
+        }
+        self.node().core(self.core).begin(transaction, first.expect("there are scripts"));
+        let replies = self.receive().await;
+        let is_declined = std::mem::take(&mut self.node().socket(self.id).is_declined);
+        assert_eq!(replies.len(), if is_declined { 0 } else { lines.len() });
+        replies
+    }
+
     /// Sends `MULTI`, the given commands, and `EXEC`.
     pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
         let mut transaction = Transaction::multi();

@@ -315,9 +315,11 @@ impl Node {
                 CoreOutput::Reply(slot, reply) => {
                     self.socket(slot.connection).replies.deliver_chunks(slot.sequence, vec![reply]);
                 }
-                CoreOutput::Declined(slot, _) => {
+                CoreOutput::Declined(slot, declined) => {
                     self.socket(slot.connection).is_declined = true;
-                    self.socket(slot.connection).replies.deliver_chunks(slot.sequence, Vec::new());
+                    for sequence in (slot.sequence..).take(declined.request_count()) {
+                        self.socket(slot.connection).replies.deliver_chunks(sequence, Vec::new());
+                    }
                 }
                 CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
                 CoreOutput::Replication(_) => unreachable!("the node is standalone"),

@@ -99,7 +99,8 @@ pub(super) async fn run_client(client: Connection) {
         let keys = &group(client.random(options.group_count));
         client.read_shared(keys);
         match client.random(100) {
-            0..25 => client.append(keys).await,
+            0..20 => client.append(keys).await,
+            20..25 => client.append_merged(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
             52..57 => client.append_in_closure(&keys[client.random(keys.len())]).await,
@@ -188,6 +189,23 @@ impl Connection {
             }
         };
         self.complete_write(number, &reply);
+    }
+
+    /// Appends through pipelined scripts. The server repeats declined ones, so they must have no effect.
+    async fn append_merged(&self, keys: &[String]) {
+        let group_count = self.node().options.group_count;
+        let groups = [keys, &group(self.random(group_count)), keys];
+        let (mut numbers, mut lines) = (Vec::new(), Vec::new());
+        for keys in groups {
+            let (number, all) = (self.begin(keys, Action::Append), keys.join(" "));
+            lines.push(format!("EVAL {APPEND_UNDECLARED} 1 {} {number}, {all}", keys[0]));
+            numbers.push(number);
+        }
+        let replies = self.merged(&lines, self.random(2_000)).await;
+        let declined = Value::Error("DECLINED".into());
+        for (index, number) in numbers.into_iter().enumerate() {
+            self.complete_write(number, replies.get(index).unwrap_or(&declined));
+        }
     }
 
     async fn append_expiring(&self, keys: &[String]) {

@@ -172,7 +172,7 @@ fn with_lua<T>(
     })
 }
 
-/// Checks that a script compiles. This takes up to 25 ms for a script of the maximum size.
+/// Checks that a script compiles. This typically takes 25 ms for a script of the maximum size.
 ///
 /// # Errors
 ///
@@ -220,6 +220,7 @@ pub(super) fn run(
     }
     if let Undeclared::Copied(attempts) = &mut commands.scope.undeclared {
         attempts.seed = attempts.seed.wrapping_add(1);
+        attempts.time = budget.clock().since_epoch();
     }
     result?
 }
