@@ -14,6 +14,7 @@ use corosensei::stack::DefaultStack;
 const STACK_BYTES: usize = 1 << 20;
 /// [`checkpoint`] pauses once in this many calls.
 const CHECKPOINT_INTERVAL: u32 = 256;
+const LONG_VALUE_BYTES: usize = 8 << 10;
 
 thread_local! {
     /// Set only while this thread runs on the stack of the coroutine that owns the yielder.
@@ -82,6 +83,12 @@ pub(crate) fn checkpoint() {
     if count.is_multiple_of(CHECKPOINT_INTERVAL) {
         pause();
     }
+}
+
+/// Like [`checkpoint`], before copying a value that may be long.
+#[inline]
+pub(crate) fn checkpoint_for(value: &[u8]) {
+    if value.len() >= LONG_VALUE_BYTES { pause() } else { checkpoint() }
 }
 
 /// Adds a [`checkpoint`] to each item. Consuming a vector in this way also frees it in steps.

@@ -10,7 +10,7 @@ use super::{Key, SMALL_VALUE_BYTES, Shard};
 use crate::collections::pager::{PageSource, Pager};
 use crate::collections::root::{Id, Owner, PageKey, Paging};
 use crate::collections::{Collection, Kind, hash};
-use crate::coroutine::paced;
+use crate::coroutine::checkpoint_for;
 use crate::error::{Error, Result};
 use crate::shards::try_map_all;
 
@@ -281,7 +281,10 @@ impl Shard {
         writes.iter_mut().for_each(|(_, write)| write.version = self.clock.tick(self.now));
         if self.overlay.is_some() {
             // A write that is rejected here fails the whole transaction.
-            return paced(&writes).try_for_each(|(token, write)| self.stage(*token, write));
+            return writes.iter().try_for_each(|(token, write)| {
+                checkpoint_for(write.value.unwrap_or_default());
+                self.stage(*token, write)
+            });
         }
         self.admit(&writes).map(|()| self.apply_all(&writes))
     }
