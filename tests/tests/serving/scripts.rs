@@ -59,6 +59,23 @@ fn pipelined_scripts_succeed_and_fail_individually() {
     }
 }
 
+/// The second script runs until its time limit, which is longer than the key lives.
+#[test]
+fn key_expires_between_pipelined_scripts() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    let scripts = [
+        ("a", "return redis.call('SET', 'lock', 1, 'PX', 20)"),
+        ("b", "while true do end"),
+        ("c", "return redis.call('EXISTS', 'lock')"),
+        ("d", "return 4"),
+    ];
+    client.send_raw(&scripts.map(|(value, ending)| append_to_both(&node, value, ending)).concat());
+    let [_, _, exists, last] = [(); 4].map(|()| client.reply());
+    assert_eq!([exists, last], [0, 4].map(Value::Integer));
+    assert_both(&node, &mut client, "acd");
+}
+
 /// The two scripts exceed the size limit of a merged transaction, and are retried individually.
 #[test]
 fn retried_scripts_run_once_and_in_order() {
@@ -88,5 +105,5 @@ fn pipelined_scripts_share_their_log_syncs() {
     assert_both(&node, &mut client, &"a".repeat(100));
     // Individually, each script needs two syncs on each core.
     let sync_count: u64 = report_field(&text(&client.cmd("INFO everything")), "gridkv_log_syncs");
-    assert!((4..100).contains(&sync_count), "{sync_count}");
+    assert!((4..250).contains(&sync_count), "{sync_count}");
 }

@@ -193,7 +193,8 @@ impl Core {
     }
 
     /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
-    /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots.
+    /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots. Slow scripts
+    /// are then committed in several parts, and the last part may be declined.
     pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
@@ -328,22 +329,24 @@ impl Core {
                 (reply_slot, is_multi, reply_count)
             }
         };
-        let reply = |index: usize, bytes| {
-            let sequence = reply_slot.sequence + index as u64;
-            CoreOutput::Reply(ReplySlot { sequence, ..reply_slot }, bytes)
-        };
+        let slot =
+            |index: usize| ReplySlot { sequence: reply_slot.sequence + index as u64, ..reply_slot };
+        let reply = |index, bytes| CoreOutput::Reply(slot(index), bytes);
         match (result, merged.execution) {
             (Ok(mut out), execution) => {
+                let execution = execution.expect("the last core has reported");
                 let mut start = 0;
-                for (index, &end) in
-                    execution.iter().flat_map(|it| &it.progress.boundaries).enumerate()
-                {
+                for (index, &end) in execution.progress.boundaries.iter().enumerate() {
                     self.outputs.push_back(reply(index, out[start..end].to_vec()));
                     start = end;
                 }
                 // The published messages of all requests are attached to the last reply.
                 out.drain(..start);
-                self.outputs.push_back(reply(reply_count - 1, out));
+                let done_count = execution.progress.boundaries.len() + 1;
+                self.outputs.push_back(reply(done_count - 1, out));
+                if done_count < reply_count {
+                    self.begin(execution.transaction.skip(done_count), slot(done_count));
+                }
             }
             (Err(failure), Some(execution))
                 if !merged.has_written && can_retry(&execution, &failure) =>

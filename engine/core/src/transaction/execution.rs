@@ -42,9 +42,12 @@ const VALUE_BYTES_MAX: usize = 1 << 30;
 const SEARCH_WORK_MAX: usize = 1 << 30;
 /// The work charged for each such attempt, and for each of its keys in addition to its bytes.
 const ATTEMPT_WORK: usize = 64 << 10;
+const KEY_WORK: usize = 4 << 10;
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
-const KEY_WORK: usize = 4 << 10;
+/// Merged scripts share their locks and the time for expiry. Those that have not run after this
+/// long are left to another transaction.
+const MERGED_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
@@ -338,19 +341,7 @@ impl Execution {
         }
         let token = self.choose_shard(shards);
         let (core, shard) = (shards.core_of(token), shards.by_token(token));
-        if !self.has_run() {
-            self.now = self.now.max(shard.now());
-        }
-        shard.seed_retries((
-            self.id.origin,
-            self.id.number,
-            self.progress.next,
-            self.now.as_millis(),
-        ));
-        if !self.has_run() && !self.reachable.is_empty() {
-            self.attempts.time = shard.budget().clock().since_epoch();
-        }
-        self.attempts.seed = shard.fork_rng().get_seed();
+        self.begin_step(shard);
         let mut overlay = self.overlay.take().unwrap_or_default();
         overlay.add_records(self.keys.drain(..).map(|TransactionKey { mut entry, .. }| {
             entry.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
@@ -398,6 +389,26 @@ impl Execution {
             commit.writes.push(write);
         }
         Ok(())
+    }
+
+    /// Sets the time and the random seed for the next step, and ends merged scripts that are late.
+    fn begin_step(&mut self, shard: &mut Shard) {
+        if !self.has_run() {
+            self.now = self.now.max(shard.now());
+            if !self.reachable.is_empty() {
+                self.attempts.time = shard.budget().clock().since_epoch();
+            }
+        } else if shard.now().saturating_since(self.now) > MERGED_TIME_MAX
+            // There is no boundary within a MULTI, or before the first request has run.
+            && !self.progress.boundaries.is_empty()
+            && self.transaction.has_scripts()
+        {
+            self.progress.boundaries.pop();
+            self.progress.next = self.transaction.request_count();
+        }
+        let TransactionId { origin, number } = self.id;
+        shard.seed_retries((origin, number, self.progress.next, self.now.as_millis()));
+        self.attempts.seed = shard.fork_rng().get_seed();
     }
 
     /// Returns a token of the shard for the next attempt. Its own pages need not be copied.

@@ -169,6 +169,20 @@ impl Transaction {
         self.requests.push(QueuedCommand { command, original, args_end, reply: None });
     }
 
+    /// Returns merged requests without the first `count`.
+    pub(crate) fn skip(&self, count: usize) -> Self {
+        let mut rest = Self {
+            permissions: self.permissions.clone(),
+            protocol: self.protocol,
+            fallback_bytes: self.fallback_bytes,
+            ..Self::default()
+        };
+        for (index, request) in self.requests.iter().enumerate().skip(count) {
+            rest.push(request.command, request.original, &self.args(index));
+        }
+        rest
+    }
+
     pub(crate) fn has_scripts(&self) -> bool {
         self.requests.iter().any(|request| request.command.is_script())
     }

@@ -123,7 +123,7 @@ impl Connection {
         reply
     }
 
-    /// Sends scripts as one transaction. Returns no replies if it is declined.
+    /// Sends scripts as one transaction. Returns no replies for those that are declined.
     pub(super) async fn merged(&self, lines: &[String], declined_above: usize) -> Vec<Value> {
         let (mut transaction, mut first) = (Transaction::default(), None);
         transaction.fallback_bytes = Some(declined_above);
@@ -137,7 +137,7 @@ impl Connection {
         self.node().core(self.core).begin(transaction, first.expect("there are scripts"));
         let replies = self.receive().await;
         let is_declined = std::mem::take(&mut self.node().socket(self.id).is_declined);
-        assert_eq!(replies.len(), if is_declined { 0 } else { lines.len() });
+        assert_eq!(replies.len() < lines.len(), is_declined);
         replies
     }
 
