@@ -6,7 +6,7 @@
 //!                                                     +----+
 //! ```
 //!
-//! A *task* is the command's usual handler in a [coroutine](crate::coroutine), on a private shard
+//! A *task* is the command's usual handler in a [coroutine], on a private shard
 //! that [copies records](super::task_reads) from the real one. To its caller, the command appears to
 //! wait for the disk: it fails with [`Error::Busy`], and each retry runs one step. It therefore keeps
 //! its place in the queue of its key or slot, and a transaction keeps its locks.
