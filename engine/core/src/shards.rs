@@ -217,6 +217,27 @@ impl Shards {
         }
     }
 
+    /// Advances the time for expiry if the work since the last [`Shards::renew_budget`] may have
+    /// taken a millisecond. Requests that follow a slow one would otherwise see expired keys.
+    #[inline]
+    pub(crate) fn refresh_now(&mut self) {
+        const MILLISECOND_WORK: usize = 1_000_000;
+        if self.budget().spent() >= MILLISECOND_WORK {
+            let now = self.budget().clock().wall();
+            if self.shards.iter().all(|shard| shard.now() < now) {
+                self.set_now(now);
+            }
+        }
+    }
+
+    /// Starts the next phase of an event loop iteration, with a full work budget and the current
+    /// time for expiry.
+    #[inline]
+    pub fn renew_budget(&mut self) {
+        self.refresh_now();
+        self.budget().reset();
+    }
+
     /// Returns a message for operators if any shard rejects writes for lack of space.
     pub fn capacity_warning(&self) -> Option<&'static str> {
         if self.iter().any(Shard::is_disk_full) {

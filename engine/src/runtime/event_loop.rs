@@ -442,7 +442,7 @@ impl<D: Driver> EventLoop<'_, D> {
         }
         let (mut received, mut requests) = (0, 0);
         let budget = self.driver.state().core.budget().clone();
-        budget.reset();
+        self.driver.parts().0.core.shards.renew_budget();
         let mut started_at = None;
         let mut is_budget_spent = |received: usize, requests| {
             received >= MESSAGE_COUNT_MAX

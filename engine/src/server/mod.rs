@@ -182,7 +182,7 @@ impl Server {
     /// Handles ring events, up to the budget of one iteration. Returns true if there were any.
     pub(crate) fn handle_events(&mut self, state: &mut ServerState) -> bool {
         let mut has_served = !self.accepted.is_empty();
-        state.core.budget().reset();
+        state.core.shards.renew_budget();
         self.tick_started_at = state.now;
         self.prefetch_received(state);
         while !state.core.budget().is_spent()
@@ -237,7 +237,7 @@ impl Server {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
         // Renew the budget, so that new input cannot starve connections that already waited.
-        state.core.budget().reset();
+        state.core.shards.renew_budget();
         while !state.core.budget().is_spent()
             && let Some(id) = ready.next()
         {

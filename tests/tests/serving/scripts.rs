@@ -76,6 +76,16 @@ fn key_expires_between_pipelined_scripts() {
     assert_both(&node, &mut client, "acd");
 }
 
+#[test]
+fn key_expires_during_an_earlier_script() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    let slow = ["EVAL", "while true do end", "0"];
+    let requests = [&["SET", "lock", "1", "PX", "20"][..], &slow, &["GET", "lock"]];
+    client.send_raw(&requests.map(encode).concat());
+    assert_eq!([(); 3].map(|()| client.reply())[2], Value::Null);
+}
+
 /// The two scripts exceed the size limit of a merged transaction, and are retried individually.
 #[test]
 fn retried_scripts_run_once_and_in_order() {

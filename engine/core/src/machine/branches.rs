@@ -307,6 +307,7 @@ impl Core {
         self.assign_lanes();
         let has_runnable = !self.branches.runnable.is_empty();
         while let Some(id) = self.branches.runnable.pop_front() {
+            self.shards.refresh_now();
             let branch = self.branches.by_id.remove(&id).expect("a runnable branch exists");
             if let Some(mut branch) = self.advance_branch(id, branch) {
                 let leaving = branch.execution.take_if(|_| branch.state == BranchState::Locked);

@@ -155,7 +155,7 @@ impl Core {
     /// Runs the storage step of an event loop iteration: advances the stores, retries the work that
     /// waited for them, and releases durable replies. Returns true if any such work was done.
     pub fn run_iteration(&mut self, now: Now) -> bool {
-        self.budget().reset();
+        self.shards.renew_budget();
         // This comes first, so that a store evicts no more keys than necessary.
         if self.sweep.next_deadline(&self.shards).is_some_and(|at| at <= now.at) {
             self.advance_sweep(now.at);

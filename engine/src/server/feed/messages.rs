@@ -141,7 +141,7 @@ impl Server {
     pub(super) fn send_messages(&mut self, state: &mut ServerState, notified: &mut FlushList) {
         let (now, limits) = (state.instant(), fanout_limits(state));
         let was_backlogged = state.base.routing.router.is_backlogged();
-        state.base.core.budget().reset();
+        state.base.core.shards.renew_budget();
         let mut queues = self.output_queues(&mut state.base.counters, state.base.now, notified);
         state.feed.fanout.deliver(now, limits, &mut queues);
         if was_backlogged {
