@@ -193,6 +193,11 @@ KNOWN = {
         lambda it: re.search("CROSSSLOT|their slot|same slot", str(it.ours))
         and any(words[0] == "MOVE" or "DB" in words for words in (it.before if it.words == ["EXEC"] else [it.words]))
     ),
+    "A command that exceeds a limit aborts its transaction here.": (
+        lambda it: re.match("EXECABORT .*(maximum allowed size|out of range|too long)", str(it.ours))
+        and type(it.theirs) is list
+        and any(is_refusal(reply) for reply in it.theirs)
+    ),
     "A debug build can reach GridKV's time limits with a large collection.": (
         lambda it: IS_DEBUG_BUILD
         and type(it.ours) is Error

@@ -3,7 +3,7 @@
 use futures_lite::future::zip;
 use gridkv::{End, EntryId, Error, Handle};
 
-use crate::client::{Client, encode_line, numbered_keys, variadic};
+use crate::client::{Client, encode_line, error_text, numbered_keys, variadic};
 use crate::{assert_contains, wait_for};
 
 /// Checks that `WATCH` notices the expiry of a hash field, although the hash keeps its version.
@@ -157,4 +157,32 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
     assert_eq!((stream.trim(1).await?, stream.count().await?), (1, 1));
     assert_eq!(reader.read(EntryId::default(), 9).await?, [entry]);
     one.delete("stream").await.map(drop)
+}
+
+/// Checks that a command which exceeds a limit aborts its transaction or script, whereas a mistake
+/// of the client does not.
+pub fn check_limits_abort(client: &mut Client) {
+    (0..33).for_each(|_| _ = client.cmd(&format!("RPUSH {{t}}list{}", " 1".repeat(1_000))));
+    client.call(&["HSET", "{t}hash", "f", &"v".repeat(4_000)]);
+    check_replies(client, "SADD {t}set m => 1; SET {t}source kept");
+    let repeated = [&["HMGET", "{t}hash"][..], &["f"; 100]].concat();
+    let caught = "redis.pcall('SETRANGE', KEYS[1], 1e8, 'x') redis.call('DEL', KEYS[1])";
+    let caught = ["EVAL", caught, "1", "{t}source"];
+    let excessive: [&[&str]; 7] = [
+        &["SORT", "{t}list", "BY", "{t}w*", "STORE", "{t}sorted"],
+        &["SRANDMEMBER", "{t}set", "-2000000"],
+        &["SETRANGE", "{t}long", "100000000", "x"],
+        &["EVAL", "while true do end", "1", "{t}source"],
+        &["EVAL", "return ('x'):rep(1e8)", "1", "{t}source"],
+        &repeated,
+        &caught,
+    ];
+    for request in excessive {
+        let reply = client.try_exec(&[&["INCR", "{t}count"], request, &["DEL", "{t}source"]]);
+        assert!(error_text(&reply).starts_with("EXECABORT "), "{request:?}: {reply:?}");
+    }
+    assert_contains(&error_text(&client.call(&caught)), &["max_value"]);
+    check_replies(client, "MGET {t}count {t}source => - kept");
+    client.exec(&[&["INCR", "{t}source"], &["DEL", "{t}source"]]);
+    check_replies(client, "GET {t}source => -");
 }

@@ -67,6 +67,9 @@ pub enum Error {
     /// A script, or a transaction with a script, ran out of time within a command. Not applied.
     #[error("the command exceeded the time limit of its script or transaction")]
     TimeLimit,
+    /// A request exceeded the limit on its memory or time that the message names. Not applied.
+    #[error("{0}")]
+    Limit(Box<str>),
     /// An argument of a call on a collection is invalid. Not applied.
     #[error("{0}")]
     InvalidArgument(&'static str),
@@ -234,6 +237,26 @@ impl Error {
         }
     }
 
+    /// Returns true if a valid command failed for lack of a resource. The later commands of its
+    /// transaction rely on its success, for example to delete what it should have read.
+    pub(crate) const fn aborts_transaction(&self) -> bool {
+        matches!(
+            self,
+            Self::OutOfMemory { .. }
+                | Self::KeyTooLarge { .. }
+                | Self::ValueTooLarge { .. }
+                | Self::TransactionOutOfMemory { .. }
+                | Self::TransactionTooLarge { .. }
+                | Self::SelectionTooLarge { .. }
+                | Self::TimeLimit
+                | Self::Limit(_)
+                | Self::Read(_)
+                | Self::Corrupt
+                | Self::DiskFull
+                | Self::LogFailed
+        )
+    }
+
     /// Returns whether the store may have changed.
     #[must_use]
     pub const fn outcome(&self) -> Outcome {
@@ -267,6 +290,7 @@ impl Error {
             | Self::Corrupt
             | Self::SelectionTooLarge { .. }
             | Self::TimeLimit
+            | Self::Limit(_)
             | Self::DiskFull
             | Self::LogFailed
             | Self::Closed

@@ -2,7 +2,7 @@
 //! change in separate steps, and the replies never claim otherwise.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::check_databases;
+use gridkv_tests::checks::{check_databases, check_limits_abort};
 use gridkv_tests::client::{
     Client, bulk, error_text, integer, items, numbered_keys, ok, report_field, simple, text,
 };
@@ -264,4 +264,10 @@ fn numbered_database_needs_no_hash_tags() {
         let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
         check_databases(&mut client, &mut other);
     });
+}
+
+#[test]
+fn exceeded_limit_aborts_the_transaction() {
+    let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1 --request-timeout 15s"));
+    check_limits_abort(&mut cluster.members[0].connect());
 }

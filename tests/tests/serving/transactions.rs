@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::checks::check_watch_of_expiring_field;
-use gridkv_tests::client::{bulk, encode, items, ok, simple, text, variadic};
+use gridkv_tests::checks::{check_limits_abort, check_watch_of_expiring_field};
+use gridkv_tests::client::{bulk, encode, error_text, items, ok, simple, text, variadic};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::wait_for;
@@ -331,4 +331,20 @@ fn reply_skip_mutes_one_whole_request() {
 fn watch_notices_an_expired_field() {
     let node = Node::on_two_cores();
     check_watch_of_expiring_field(&mut node.connect());
+}
+
+#[test]
+fn exceeded_limit_aborts_the_transaction() {
+    Node::of_each_shape().for_each(|node| check_limits_abort(&mut node.connect()));
+}
+
+/// The reply exceeds its limit only after the command has begun to run in steps.
+#[test]
+fn unreadable_list_is_not_deleted() {
+    let node = Node::on_two_cores();
+    let (mut client, element) = (node.connect(), "e".repeat(4 << 20));
+    (0..66).for_each(|_| _ = client.call(&["RPUSH", "l", &element]));
+    let reply = client.try_exec(&[&["LRANGE", "l", "0", "-1"], &["DEL", "l"]]);
+    assert!(error_text(&reply).starts_with("EXECABORT "));
+    assert_eq!(client.cmd_text("LLEN l"), "66");
 }

@@ -102,7 +102,7 @@ pub(crate) fn with_part(
     part
 }
 
-pub(crate) fn reply_of(part: PartOutcome, out: &[u8]) -> Option<&[u8]> {
+fn reply_of(part: PartOutcome, out: &[u8]) -> Option<&[u8]> {
     matches!(part, PartOutcome::Reply | PartOutcome::Count(_)).then_some(out)
 }
 

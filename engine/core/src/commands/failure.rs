@@ -30,6 +30,22 @@ impl Failure {
     pub fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
+
+    /// Creates the error for a valid request that exceeds a limit, which aborts its transaction.
+    /// The message has no code.
+    #[cold]
+    pub(crate) fn limit(message: impl Into<Box<str>>) -> Self {
+        Self::Store(Error::Limit(message.into()))
+    }
+
+    /// Returns the reply to an `EXEC` that has failed as a whole for this reason.
+    #[must_use]
+    pub fn for_exec(self) -> Self {
+        match self.to_string() {
+            text if text.starts_with("UNKNOWN ") => self,
+            text => Self::Text(format!("EXECABORT Transaction discarded because of: {text}")),
+        }
+    }
 }
 
 impl From<Error> for Failure {

@@ -434,17 +434,26 @@ impl Command {
     ) -> PartOutcome {
         let ReplySink { out, protocol, value } = sink;
         let start_len = out.len();
+        self.try_part(shard, token, args, ReplySink { out, protocol, value })
+            .unwrap_or_else(|failure| fail_part(&failure, out, start_len))
+    }
+
+    /// Like [`Command::run_part_into`], but returns a failure, and leaves its partial reply.
+    #[inline(always)]
+    fn try_part(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        ReplySink { out, protocol, value }: ReplySink<'_>,
+    ) -> Result<PartOutcome, Failure> {
         match self.run {
             Run::Key(run) => {
                 let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                match run(&mut KeyCall { shard, key, args, reply, value }) {
-                    Ok(()) => PartOutcome::Reply,
-                    Err(failure) => fail_part(&failure, out, start_len),
-                }
+                run(&mut KeyCall { shard, key, args, reply, value }).map(|()| PartOutcome::Reply)
             }
-            Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol)
-                .unwrap_or_else(|failure| fail_part(&failure, out, start_len)),
+            Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),
         }
     }
@@ -491,8 +500,8 @@ pub(crate) fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
 /// Checks the length of a channel name or pattern.
 pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
     if name.len() > KEY_BYTES_MAX {
-        let text = format!("ERR the channel name exceeds the limit of {KEY_BYTES_MAX} bytes");
-        return Err(Failure::Text(text));
+        let text = format!("the channel name exceeds the limit of {KEY_BYTES_MAX} bytes");
+        return Err(Failure::limit(text));
     }
     Ok(())
 }

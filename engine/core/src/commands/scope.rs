@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 #[cfg(feature = "commands")]
 use super::bits::BitAccumulator;
 use super::failure::{Failure, Result as CommandResult};
-use super::{Command, Flag, KeyOp, Run, events, text};
+use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
@@ -77,8 +77,8 @@ pub struct TxnScope<'s> {
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
     /// The time limit of a transaction that cannot pause.
     pub(crate) time_limit: Option<Rc<TimeLimit>>,
-    /// True if work was skipped because of that limit, so that the transaction must not commit.
-    pub(crate) has_timed_out: bool,
+    /// The first error that [aborts the transaction](Error::aborts_transaction).
+    pub(crate) abort_reason: Option<Error>,
     pub(crate) reply_bytes_max: usize,
     /// A key whose token is already known. Most scripts use a single key several times.
     pub(crate) known_key: Option<Key<'s>>,
@@ -119,7 +119,7 @@ impl<'s> TxnScope<'s> {
             script: None,
             script_time_limit: None,
             time_limit: None,
-            has_timed_out: false,
+            abort_reason: None,
             reply_bytes_max: REPLY_BYTES_MAX,
             known_key: None,
             undeclared: Undeclared::None,
@@ -153,11 +153,29 @@ impl<'s> TxnScope<'s> {
         }
     }
 
-    /// Returns true if the transaction has reached its time limit and must stop.
-    pub(super) fn is_out_of_time(&mut self) -> bool {
-        let limit = self.time_limit.as_ref();
-        self.has_timed_out = limit.is_some_and(|it| it.is_reached(&**self.budget().clock()));
-        self.has_timed_out
+    /// Fails if the transaction has reached its time limit.
+    pub(super) fn check_time(&self) -> CommandResult {
+        if self.time_limit.as_ref().is_some_and(|it| it.is_reached(&**self.budget().clock())) {
+            return Err(Failure::limit(
+                "the transaction exceeded its limit of CPU time and changed nothing (script_timeout)",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Writes the error of a request, and records whether it aborts the transaction. Returns
+    /// [`Error::Busy`] instead of writing it.
+    #[cold]
+    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<(), Error> {
+        match &failure {
+            Failure::Store(Error::Busy) => return Err(Error::Busy),
+            Failure::Store(error) if error.aborts_transaction() => {
+                self.abort_reason.get_or_insert_with(|| error.clone());
+            }
+            _ => {}
+        }
+        reply.error(failure);
+        Ok(())
     }
 
     /// Keeps the running request from becoming a task. With a limit, long commands fail instead.
@@ -206,8 +224,8 @@ impl<'s> TxnScope<'s> {
             Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
             None => (self.reply_bytes_max, "a transaction"),
         };
-        let message = || format!("ERR the reply to {subject} exceeds the limit of {max} bytes");
-        (reply_bytes > max).then(message).map(Failure::Text)
+        let message = || format!("the reply to {subject} exceeds the limit of {max} bytes");
+        (reply_bytes > max).then(message).map(Failure::limit)
     }
 
     pub(super) fn may_read_all_keys(&self) -> bool {
@@ -268,9 +286,8 @@ impl<'s> TxnScope<'s> {
     fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
         super::check_channel(channel)?;
         if self.published.len() + channel.len() + payload.len() > published::BYTES_MAX {
-            let text =
-                format!("ERR a transaction may publish at most {} bytes", published::BYTES_MAX);
-            return Err(Failure::Text(text));
+            let text = format!("a transaction may publish at most {} bytes", published::BYTES_MAX);
+            return Err(Failure::limit(text));
         }
         Entry::Message { kind, channel, payload }.encode(&mut self.published);
         let (audience, steps) = self.changed_keys().directory().audience(kind, channel);
@@ -329,11 +346,9 @@ impl<'s> TxnScope<'s> {
         while progress.done_count < count {
             let time_limit = self.script_time_limit.as_ref();
             if time_limit.is_some_and(|it| it.is_reached(&**self.budget().clock())) {
-                return Err(Failure::text("ERR the script exceeded its time limit"));
+                return Err(Failure::limit("the script exceeded its time limit"));
             }
-            if self.is_out_of_time() {
-                return Err(Failure::text("ERR the transaction exceeded its time limit"));
-            }
+            self.check_time()?;
             // Each step runs at least one part, so that the request makes progress.
             let outcome = if progress.done_count > first && self.must_pause() {
                 Err(Failure::Store(Error::Busy))
@@ -375,7 +390,7 @@ impl<'s> TxnScope<'s> {
 }
 
 /// Like [`run_request`]. If the transaction may pause, a long command runs
-/// [in steps](crate::shard::steps). That can also fail with [`Error::TransactionOutOfMemory`].
+/// [in steps](crate::shard::steps). That can also fail with an error that aborts the transaction.
 pub(crate) fn run_in_steps(
     command: &'static Command,
     args: &[&[u8]],
@@ -387,9 +402,12 @@ pub(crate) fn run_in_steps(
         return run_request(command, args, scope, protocol, out);
     }
     let handler = move |shard: &mut Shard, args: &[&[u8]], out: &mut Vec<u8>| {
-        let scope = &mut TxnScope::for_shard(shard);
-        let result = run_request(command, args, scope, protocol, out);
+        let mut scope = TxnScope::for_shard(shard);
+        let result = run_request(command, args, &mut scope, protocol, out);
         published::attach(out, &scope.published);
+        if let Some(error) = scope.abort_reason.take() {
+            shard.fail_write_set(error);
+        }
         result.map_or(PartOutcome::Wait, |()| PartOutcome::Reply)
     };
     let start_len = out.len();
@@ -423,8 +441,7 @@ pub(crate) fn run_request(
     let start_len = out.len();
     let refusal = scope.script_denial(command, args).or_else(|| scope.size_error(start_len));
     if let Some(refusal) = refusal {
-        Reply::new(out, protocol).error(refusal);
-        return Ok(());
+        return scope.fail(refusal, Reply::new(out, protocol));
     }
     match command.run {
         Run::Key(_) => {
@@ -446,15 +463,12 @@ pub(crate) fn run_request(
             scope.script = outer_script;
             if let Err(failure) = result {
                 out.truncate(start_len);
-                if failure == Failure::Store(Error::Busy) {
-                    return Err(Error::Busy);
-                }
-                Reply::new(out, protocol).error(failure);
+                scope.fail(failure, Reply::new(out, protocol))?;
             }
         }
         Run::Publish(kind) => match scope.publish(kind, args[1], args[2]) {
             Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),
-            Err(failure) => Reply::new(out, protocol).error(failure),
+            Err(failure) => scope.fail(failure, Reply::new(out, protocol))?,
         },
         _ => unreachable!("the command cannot run in a transaction"),
     }
@@ -472,20 +486,16 @@ fn run_part(
 ) -> Result<PartOutcome, Error> {
     let start_len = out.len();
     let has_events = events::start(scope.changed_keys(), command);
-    let part = command.run_part(scope.shard_mut(token), token, args, out, protocol);
+    let sink = ReplySink { out, protocol, value: None };
+    let result = command.try_part(scope.shard_mut(token), token, args, sink);
     if has_events {
-        let reply = events::reply_of(part, &out[start_len..]);
+        let reply = result.is_ok().then(|| &out[start_len..]);
         scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
     }
-    if part == PartOutcome::Wait {
-        return Err(Error::Busy);
-    }
-    if part == PartOutcome::Failed {
-        let failure = text(&out[start_len..]);
+    result.or_else(|failure| {
         out.truncate(start_len);
-        Reply::new(out, protocol).error(failure);
-    }
-    Ok(part)
+        scope.fail(failure, Reply::new(out, protocol)).map(|()| PartOutcome::Failed)
+    })
 }
 
 fn run_per_key(
@@ -527,7 +537,7 @@ fn run_per_key(
         (Err(Failure::Store(Error::Busy)), _) => return Err(Error::Busy),
         (Err(failure), _) => {
             out.truncate(progress.reply_start);
-            Reply::new(out, protocol).error(failure);
+            scope.fail(failure, Reply::new(out, protocol))?;
         }
         // A key failed, and its error is the reply.
         (Ok(()), _) if progress.done_count < key_count => {}

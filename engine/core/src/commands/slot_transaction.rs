@@ -20,6 +20,7 @@ use super::table::lookup;
 use super::{Command, Flag, KeyCall, KeyOp, Run, text};
 use crate::acl::User;
 use crate::coroutine;
+use crate::error::Error;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::Protocol;
@@ -153,7 +154,9 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     let mut messages = Vec::new();
     let mut run = |shard: &mut Shard, out: &mut Vec<u8>| {
         let start = out.len();
-        messages = run_requests(shard, &requests, user.as_ref(), protocol, out)?;
+        messages = run_requests(shard, &requests, user.as_ref(), protocol, out).map_err(|it| {
+            if *kind == b"multi" && it != Error::Busy.into() { it.for_exec() } else { it }
+        })?;
         match &out[start..] {
             // A failure undoes the writes of a command such as `MSET` to its earlier keys.
             [b'-', error @ .., b'\r', b'\n'] if *kind != b"multi" => {
@@ -208,9 +211,7 @@ fn run_requests(
     scope.time_limit.clone_from(&limit);
     scope.reply_bytes_max = REPLY_BYTES_MAX;
     for request in requests {
-        if scope.is_out_of_time() {
-            break;
-        }
+        scope.check_time()?;
         if let Some(failure) = scope.size_error(out.len()) {
             return Err(failure);
         }
@@ -224,11 +225,10 @@ fn run_requests(
             }
             Step::Run(command, args) => run_request(command, args, &mut scope, protocol, out)?,
         }
+        if let Some(error) = scope.abort_reason.take() {
+            return Err(error.into());
+        }
         coroutine::pause();
-    }
-    if scope.has_timed_out {
-        let text = "ERR the transaction exceeded its limit of CPU time and changed nothing (script_timeout)";
-        return Err(Failure::text(text));
     }
     Ok(scope.published)
 }

@@ -386,9 +386,5 @@ fn can_retry(execution: &Execution, failure: &Failure) -> bool {
 
 /// Returns the reply for a transaction that failed as a whole.
 fn error_reply(failure: &Failure, is_multi: bool) -> Vec<u8> {
-    let mut text = failure.to_string();
-    if is_multi && !text.starts_with("UNKNOWN ") {
-        text.insert_str(0, "EXECABORT Transaction discarded because of: ");
-    }
-    encode_error(text)
+    if is_multi { encode_error(failure.clone().for_exec()) } else { encode_error(failure) }
 }

@@ -29,7 +29,11 @@ pub(crate) fn eval(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
     let Some((keys, arguments)) = args[3..].split_at_checked(count) else {
         return Err(Failure::text("ERR Number of keys can't be greater than number of args"));
     };
-    scope.atomically(|scope| run(scope, args[1], keys, arguments, reply))
+    scope.atomically(|scope| {
+        run(scope, args[1], keys, arguments, reply)?;
+        // A script that was written for Redis does not expect such an error from `redis.pcall`.
+        scope.abort_reason.clone().map_or(Ok(()), |error| Err(error.into()))
+    })
 }
 
 #[cfg(not(feature = "scripts"))]

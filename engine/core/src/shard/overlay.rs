@@ -434,6 +434,13 @@ impl Shard {
         }
     }
 
+    /// Prevents the open transaction from committing.
+    pub(crate) fn fail_write_set(&mut self, error: Error) {
+        if let Some(Overlay::WriteSet(writes)) = &mut self.overlay {
+            writes.error = Some(error);
+        }
+    }
+
     /// Like [`Shard::check_write_set`], for a caller that then undoes the writes of the transaction.
     pub(crate) fn take_write_set_error(&mut self) -> Result<()> {
         match &mut self.overlay {

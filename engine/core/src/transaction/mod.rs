@@ -283,7 +283,7 @@ impl Transaction {
     /// Runs the transaction, resuming from `progress`, which also receives the reply.
     ///
     /// [`Error::Busy`] means that it must continue later, because a record is on disk or the work
-    /// budget is exhausted. [`Error::TransactionOutOfMemory`] aborts it.
+    /// budget is exhausted. Any other error aborts it.
     pub(crate) fn resume<'s>(
         &'s self,
         scope: TxnScope<'s>,
@@ -355,6 +355,8 @@ impl Transaction {
             Some(started_at) => scope.budget().add_since(started_at),
             None => scope.budget().add_time(PART_TIME),
         }
-        scope.check_writes().and(result)
+        // Merged requests fail individually.
+        let reason = scope.abort_reason.take().filter(|_| self.is_multi);
+        scope.check_writes().and(result).and(reason.map_or(Ok(()), Err))
     }
 }

@@ -72,10 +72,9 @@ impl Quota {
     #[inline]
     pub(crate) fn charge_count(&mut self, count: u64) -> Result {
         self.0 = self.0.saturating_add(count.saturating_mul(ELEMENT_BYTES));
-        ensure(
-            self.0 <= QUOTA_BYTES,
-            "the command would process more than 256 MiB of elements: use a smaller range or count",
-        )
+        let message =
+            "the command would process more than 256 MiB of elements: use a smaller range or count";
+        if self.0 <= QUOTA_BYTES { Ok(()) } else { Err(Failure::limit(message)) }
     }
 
     #[inline]

@@ -170,7 +170,9 @@ pub(super) fn write_sample(
     Members::read(call.shard, call.key, kind, |members| {
         let (size, len) = (count.map_or(1, i64::unsigned_abs), members.len());
         let positions = if len > 0 && count.is_none_or(i64::is_negative) {
-            ensure(size <= REPEAT_COUNT_MAX, "value is out of range, must be at least -1000000")?;
+            if size > REPEAT_COUNT_MAX {
+                return Err(Failure::limit("value is out of range, must be at least -1000000"));
+            }
             (0..size).map(|_| rng.u64(..len)).collect()
         } else {
             Quota::default().charge_count(size.min(len))?;
@@ -218,7 +220,7 @@ pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
             steps += MATCH_STEPS_PER_BYTE * member.len() as u64;
             let is_match =
                 pattern.map_or(Some(true), |it| glob::matches_within(it, member, &mut steps));
-            if is_match.ok_or_else(|| error("matching this pattern takes too long"))? {
+            if is_match.ok_or_else(|| Failure::limit("matching this pattern takes too long"))? {
                 len += 1 + usize::from(has_scores);
                 quota.write(reply, member)?;
                 if has_scores {

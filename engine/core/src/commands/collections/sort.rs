@@ -67,7 +67,7 @@ impl<'a> Sort<'a> {
         if count <= self.count_max {
             return Ok(());
         }
-        Err(error(format!(
+        Err(Failure::limit(format!(
             "SORT with patterns is limited to {PATTERN_COUNT_MAX} elements and as many GET lookups"
         )))
     }

@@ -63,8 +63,7 @@ impl ReplyBudget {
     }
 
     fn charge(&mut self, bytes: usize) -> Result {
-        let too_long =
-            || Failure::text("ERR the reply would be too long because it repeats fields");
+        let too_long = || Failure::limit("the reply would be too long because it repeats fields");
         self.0 = self.0.checked_sub(bytes.saturating_add(FIELD_WORK)).ok_or_else(too_long)?;
         Ok(())
     }
@@ -347,7 +346,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
             let is_single_page = cursor == 0 && end >= POSITION_END;
             let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
             let is_in_page = |name: &[u8]| (cursor..end).contains(&position(name));
-            let too_slow = "ERR matching the fields against this pattern takes too long";
+            let too_slow = "matching the fields against this pattern takes too long";
             for field in fields.live(now).filter(|it| is_single_page || is_in_page(it.name)) {
                 steps += MATCH_STEPS_PER_BYTE * field.name.len() as u64;
                 let matches =
@@ -355,7 +354,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
                 if scan
                     .pattern
                     .map_or(Some(true), matches)
-                    .ok_or_else(|| Failure::text(too_slow))?
+                    .ok_or_else(|| Failure::limit(too_slow))?
                 {
                     matched.push(field);
                 }

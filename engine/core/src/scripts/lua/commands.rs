@@ -11,7 +11,6 @@ use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TxnScope, Undeclared, run_request};
 use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, Run};
-use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply};
 use crate::transaction::Args;
@@ -152,9 +151,11 @@ impl Host for CommandRunner<'_, '_> {
     fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
         out.clear();
         if let Err(failure) = self.run(args, protocol, out) {
-            self.must_wait |= failure == Failure::Store(Error::Busy);
             out.clear();
-            Reply::new(out, protocol).error(failure);
+            if let Err(busy) = self.scope.fail(failure, Reply::new(out, protocol)) {
+                self.must_wait = true;
+                Reply::new(out, protocol).error(Failure::from(busy));
+            }
         }
         self.scope.write_set_bytes() <= self.write_set_bytes_max
     }

@@ -20,9 +20,9 @@ pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum total size in bytes of a script's command arguments and its reply.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
-pub(super) const MEMORY_EXCEEDED: &str = "ERR the script needs too much memory";
+pub(super) const MEMORY_EXCEEDED: &str = "the script needs too much memory";
 const TIME_EXCEEDED: &str =
-    "ERR the script exceeded its time limit and was rolled back (script_timeout)";
+    "the script exceeded its time limit and was rolled back (script_timeout)";
 
 #[derive(Debug)]
 pub(super) struct Context {

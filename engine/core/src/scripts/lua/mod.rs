@@ -74,7 +74,7 @@ struct Interpreter {
 
 fn to_failure(error: &mlua::Error) -> Failure {
     match (error, error_message(error)) {
-        (_, message) if message == OUT_OF_MEMORY => Failure::text(MEMORY_EXCEEDED),
+        (_, message) if message == OUT_OF_MEMORY => Failure::limit(MEMORY_EXCEEDED),
         (mlua::Error::SyntaxError { .. }, message) => {
             Failure::text(format!("ERR Error compiling script (new function): {message}"))
         }
@@ -87,7 +87,7 @@ fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Resu
     let message = match (error, as_number(error)) {
         (Value::Error(error), _) => return Ok(to_failure(error)),
         (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
-            return Ok(Failure::text(MEMORY_EXCEEDED));
+            return Ok(Failure::limit(MEMORY_EXCEEDED));
         }
         (Value::String(message), _) => {
             let message = text(&message.as_bytes())
@@ -163,7 +163,7 @@ fn with_lua<T>(
         interpreter.context.reset(budget);
         let result = work(&mut interpreter).map_err(|error| to_failure(&error));
         let result =
-            interpreter.context.limit_error().map_or(result, |error| Err(Failure::text(error)));
+            interpreter.context.limit_error().map_or(result, |error| Err(Failure::limit(error)));
         // If the memory cannot be freed, the next script gets a new interpreter.
         if interpreter.trim() {
             *slot = Some(interpreter);
