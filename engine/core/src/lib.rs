@@ -75,3 +75,4 @@ pub mod transaction;
 mod types;
 pub mod views;
 pub mod wait;
+pub mod write_order;

@@ -6,6 +6,7 @@ use smallvec::SmallVec;
 
 use crate::account::{Account, ChargeGuard};
 use crate::commands::Command;
+use crate::commands::effects::Effects;
 use crate::commands::events;
 use crate::job::Access;
 use crate::reply_to::{PartOutcome, ReplyTo};
@@ -84,6 +85,10 @@ impl Request {
 
     pub(crate) fn access(&self) -> Access {
         self.command.access()
+    }
+
+    pub(crate) const fn effects(&self) -> Effects {
+        self.command.effects
     }
 
     pub(crate) fn protocol(&self) -> Protocol {

@@ -30,7 +30,7 @@ pub(crate) type Waits = SmallVec<[Wait; 1]>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurablePoint {
     /// The index of the shard in the node.
-    pub(crate) shard: u16,
+    pub shard: u16,
     pub(crate) position: LogPosition,
 }
 

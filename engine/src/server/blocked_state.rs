@@ -10,6 +10,9 @@ use gridkv_net::ring::ConnectionId;
 
 /// The sequence number under which the replies to attempts arrive.
 pub(super) const ATTEMPT: u64 = u64::MAX;
+/// The sequence number of the first part of a split transaction. Replies from this number on have no
+/// slot in the reply queue.
+pub(super) const FIRST_PART: u64 = 1 << 63;
 
 /// The blocked clients of one core.
 #[derive(Debug, Default)]

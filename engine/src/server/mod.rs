@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - A session and its connection end together: [`Event::Closed`] is the last event of both.
+//! - [`Event::Closed`] is the last event of a connection. Its session ends too, unless it has accepted
+//!   work. It is then *detached*, and its replies are dropped, until that work has started.
 //! - The incomplete requests of all clients are limited by `input_limit`. Beyond it, the clients
 //!   with the most input are disconnected. Unauthenticated clients have a small separate share.
 //! - Unread replies are counted whenever a session is put back. Above `waiting_limit`, clients with
@@ -22,6 +23,7 @@ mod core_ports;
 pub(crate) mod driver;
 pub(crate) mod feed;
 mod files;
+mod held_state;
 mod input;
 mod metrics;
 mod moves;
@@ -40,14 +42,13 @@ mod state;
 pub(crate) mod tls;
 pub(crate) mod users;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::core_forwarding::ReplyBatch;
-use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::reply_to::{PartOutcome, ReplySlot};
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
@@ -89,6 +90,8 @@ pub(crate) struct Server {
     pub(crate) batch_sizer: BatchSizer,
     /// Indexed by ring slot. A session is taken out while it is served, and then put back.
     sessions: Vec<Option<Box<Session>>>,
+    /// The sessions that have outlived their connections. They still count as clients.
+    detached: BTreeMap<ConnectionId, Box<Session>>,
     session_count: usize,
     /// Connections to flush or close at the end of the iteration.
     flush_queue: Vec<ConnectionId>,
@@ -133,6 +136,7 @@ impl Server {
             ring,
             batch_sizer: BatchSizer::new(Instant::now()),
             sessions: Vec::new(),
+            detached: BTreeMap::new(),
             session_count: 0,
             flush_queue: Vec::new(),
             stalled: Vec::new(),
@@ -282,11 +286,7 @@ impl Server {
         }
         match pause {
             Pause::NeedsInput | Pause::AwaitsReplies => {}
-            Pause::Yield => {
-                if !std::mem::replace(&mut session.is_ready, true) {
-                    self.ready.push(id);
-                }
-            }
+            Pause::Yield => self.make_ready(&mut session),
             Pause::Blocked | Pause::CoreFull | Pause::UnreadLimit => {
                 self.awaits_capacity |= pause != Pause::Blocked;
                 self.awaits_slow_readers |= pause == Pause::UnreadLimit;
@@ -297,6 +297,12 @@ impl Server {
         }
         self.queue_flush(&mut session);
         self.put_back(session);
+    }
+
+    fn make_ready(&mut self, session: &mut Session) {
+        if !std::mem::replace(&mut session.is_ready, true) {
+            self.ready.push(session.connection);
+        }
     }
 
     fn queue_flush(&mut self, session: &mut Session) {
@@ -334,10 +340,26 @@ impl Server {
     fn on_closed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
         session.client.liveness.mark_disconnected();
-        if let Some(path) = &mut session.return_path {
-            path.reclaim(state.port());
+        session.detach();
+        session.await_return_path(state);
+        session.unblock_if_closing(state);
+        self.flush_detached(state, session);
+    }
+
+    /// Drops the replies of a detached session, and the session itself once it has no work left.
+    fn flush_detached(&mut self, state: &mut ServerState, mut session: Box<Session>) {
+        if !session.has_accepted_work() {
+            if let Some(path) = &mut session.return_path {
+                path.reclaim(state.port());
+            }
+            return self.forget(state, &session);
         }
-        self.forget(state, &session);
+        let had_output = session.replies.has_output();
+        session.replies.discard_output();
+        if had_output || session.private_bytes() < session.charged_bytes {
+            self.make_ready(&mut session);
+        }
+        self.put_back(session);
     }
 
     /// Removes a session that was taken from the accounts of this core.
@@ -361,9 +383,14 @@ impl Server {
     ) {
         let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
-        if reply_slot.sequence == blocked_state::ATTEMPT {
-            session.on_attempt_reply(state, PartOutcome::Reply, &chunks.concat());
-            return self.put_back(session);
+        if reply_slot.sequence >= blocked_state::FIRST_PART {
+            session.deliver_unqueued(
+                state,
+                reply_slot.sequence,
+                PartOutcome::Reply,
+                &chunks.concat(),
+            );
+            return self.put_back_or_close(state, session, 0);
         }
         let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
         let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
@@ -443,13 +470,16 @@ impl Server {
         bytes: usize,
     ) {
         let id = session.connection;
-        let exceeds_limit = bytes > state.settings.output_limit;
+        let exceeds_limit = bytes.max(session.split_bytes()) > state.settings.output_limit;
         if exceeds_limit && !matches!(session.phase, Phase::Lingering(_)) {
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "output_limit reached; disconnecting");
             session.abort(state.now);
             self.ring.close(id);
+        }
+        if session.has_background_work() {
+            self.make_ready(&mut session);
         }
         self.put_back(session);
         self.resume_if_idle(state, id);
@@ -485,8 +515,9 @@ impl Server {
 
     /// Closes the client with this ID. Returns true if it was on this core.
     pub(crate) fn kill(&mut self, client_id: u64) -> bool {
-        let mut sessions = self.sessions.iter().flatten();
+        let mut sessions = self.sessions.iter_mut().flatten();
         let Some(session) = sessions.find(|it| it.client.id == client_id) else { return false };
+        session.abort(self.tick_started_at);
         self.ring.close(session.connection);
         true
     }
@@ -522,9 +553,10 @@ impl Server {
 
     /// Returns true if every client has disconnected or received all its replies.
     pub(crate) fn is_drained(&mut self) -> bool {
-        let Self { sessions, ring, .. } = self;
+        let Self { sessions, detached, ring, .. } = self;
         let mut remaining = sessions.iter().flatten();
-        remaining.all(|session| session.is_drained() && !ring.is_sending(session.connection))
+        detached.is_empty()
+            && remaining.all(|session| session.is_drained() && !ring.is_sending(session.connection))
     }
 
     /// Puts back a session that was taken, and accounts for its unread replies.
@@ -537,17 +569,22 @@ impl Server {
         self.unread.replace(session.charged_bytes, unread_bytes);
         session.charged_bytes = unread_bytes;
         self.track_pre_auth(&mut session);
-        let slot = session.connection.slot();
-        self.sessions[slot] = Some(session);
+        let id = session.connection;
+        if session.is_detached {
+            self.detached.insert(id, session);
+        } else {
+            self.sessions[id.slot()] = Some(session);
+        }
     }
 
     fn session_mut(&mut self, id: ConnectionId) -> Option<&mut Session> {
         let session = self.sessions.get_mut(id.slot())?.as_deref_mut();
-        session.filter(|session| session.connection == id)
+        session.filter(|it| it.connection == id).or_else(|| Some(self.detached.get_mut(&id)?))
     }
 
     fn take_session(&mut self, id: ConnectionId) -> Option<Box<Session>> {
-        self.sessions.get_mut(id.slot())?.take_if(|session| session.connection == id)
+        let session = self.sessions.get_mut(id.slot())?.take_if(|it| it.connection == id);
+        session.or_else(|| self.detached.remove(&id))
     }
 }
 
@@ -563,9 +600,10 @@ fn deliver_part(
     if part == PartOutcome::Failed {
         state.counters.errors.count(bytes);
     } else {
-        let mut detached = Publisher::default();
-        let publisher = session.as_mut().map_or(&mut detached, |it| &mut it.publisher);
-        bytes = state.publish_attached(publisher, bytes);
+        bytes = match &mut session {
+            Some(session) => session.publish_attached(state, bytes),
+            None => state.publish_attached(bytes),
+        };
         state.counters.errors.count_reply(bytes);
     }
     if let Some(session) = session {

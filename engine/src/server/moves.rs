@@ -79,8 +79,8 @@ impl Server {
             session.is_moving = is_allowed && state.now < pending.deadline;
             if session.is_moving {
                 self.moves.push(pending);
-            } else if !std::mem::replace(&mut session.is_ready, true) {
-                self.ready.push(id);
+            } else {
+                self.make_ready(&mut session);
             }
             self.put_back(session);
         }

@@ -56,6 +56,10 @@ impl Server {
             }
             session.await_return_path(state);
             session.unblock_if_closing(state);
+            if session.is_detached {
+                self.flush_detached(state, session);
+                continue;
+            }
             let output = self.flush_session(state, &mut session);
             let is_direct = may_be_direct && !session.is_paused;
             self.put_back(session);
@@ -134,10 +138,13 @@ impl Server {
         }
     }
 
-    /// Resumes a connection once the WAL sync that held its output has succeeded or failed.
+    /// Resumes a connection once the WAL sync that it waited for has succeeded or failed.
     pub(crate) fn on_hold_resolved(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take_session(id) else { return };
         session.awaited_hold = None;
+        if session.is_paused || session.has_background_work() {
+            self.make_ready(&mut session);
+        }
         self.queue_flush(&mut session);
         self.put_back(session);
     }

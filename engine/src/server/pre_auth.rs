@@ -116,6 +116,7 @@ impl Server {
     ) -> usize {
         let sessions = self.sessions().filter(|it| is_selected(&it.client));
         let sessions = sessions.filter(|it| it.phase == Phase::Serving && !it.input.is_empty());
+        let sessions = sessions.filter(|it| !it.is_within_write());
         let mut largest: Vec<_> = sessions.map(|it| (it.input.len(), it.connection)).collect();
         largest.sort_unstable();
         let mut count = 0;

@@ -121,6 +121,7 @@ impl Server {
             let is_idle = !idle_timeout.is_zero()
                 && inactive_for > idle_timeout
                 && !session.client.is_blocked
+                && !session.has_background_work()
                 && !session.client.is_subscribed();
             let is_stuck = !output_timeout.is_zero()
                 && inactive_for > output_timeout
@@ -129,6 +130,7 @@ impl Server {
             let age = now.saturating_duration_since(session.client.connected_at);
             let is_handshake_overdue = session.is_handshaking() && age > tls::HANDSHAKE_TIMEOUT;
             if is_idle || is_handshake_overdue || is_linger_over || is_stuck {
+                session.abort(now);
                 self.ring.close(id);
             }
         }

@@ -241,16 +241,12 @@ impl ServerState {
         count.saturating_mul(self.node.longest_value.load(Ordering::Relaxed))
     }
 
-    /// Publishes the messages attached to a transaction's reply, and returns the reply itself.
-    #[inline]
-    pub(crate) fn publish_attached<'b>(
-        &mut self,
-        publisher: &mut Publisher,
-        bytes: &'b [u8],
-    ) -> &'b [u8] {
+    /// Publishes the messages attached to the reply for a client that has gone, and returns the
+    /// reply itself.
+    pub(crate) fn publish_attached<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
-            self.routing.router.publish_all(publisher, entries);
+            self.routing.router.publish_all(&mut Publisher::default(), entries);
         }
         reply
     }

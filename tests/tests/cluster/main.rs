@@ -14,6 +14,7 @@ mod catalog;
 mod changes;
 mod clients;
 mod core_ports;
+mod cross_slot;
 mod embedded;
 mod eviction;
 mod faults;

@@ -202,15 +202,8 @@ fn multi_key_changes_are_stepwise_or_refused() {
     assert_eq!(cluster.members[1].metric("gridkv_multi_unisolated_total"), 1);
     assert_eq!(client.cmd("GET a"), bulk("1"), "what follows is answered after it");
 
-    assert_eq!(client.cmd("MSETEX 2 a 6 b 3 EX 100"), Value::Integer(1));
-    assert_eq!(client.cmd("MSETNX c 1 a 2"), Value::Integer(0));
-    assert_eq!(client.cmd("BITOP OR c a b"), Value::Integer(1));
-    assert_eq!(items(&cluster.members[2].connect().cmd("MGET a b c")), ["6", "3", "7"].map(bulk));
     assert_eq!(client.call(&["EVAL", "return 7", "0"]), Value::Integer(7));
     assert_eq!(client.exec(&[&["PING"]]), Some(vec![simple("PONG")]));
-    let script = "return redis.call('GET', KEYS[1])";
-    let error = error_text(&client.call(&["EVAL", script, "2", "a", "b"]));
-    assert_eq!(error, "CROSSSLOT Keys in request don't hash to the same slot");
     client.cmd_ok("WATCH a");
     assert!(error_text(&client.try_exec(&transaction)).starts_with("EXECABORT "));
 

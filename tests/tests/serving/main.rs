@@ -8,6 +8,7 @@ mod core_ports;
 mod data_types;
 mod databases;
 mod deep_pipelines;
+mod disconnects;
 mod event_loop;
 mod fuzz;
 mod import_export;
@@ -34,6 +35,7 @@ mod tls;
 mod transactions;
 mod users;
 mod waiting;
+mod write_order;
 
 use gridkv_tests::client::{Client, report_field, text};
 

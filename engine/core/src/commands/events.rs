@@ -115,19 +115,6 @@ pub(crate) fn attach_deletion(changed: &ChangedKeys, key: &[u8], reply: &mut Vec
     }
 }
 
-/// Returns the encoded events of a multi-key command that has run key by key in a cluster.
-#[cfg(feature = "commands")]
-pub fn of_task(command: &Command, args: &[&[u8]], reply: &[u8]) -> Vec<u8> {
-    if reply.starts_with(b"-") || reply == b":0\r\n" {
-        return Vec::new();
-    }
-    let keys = command.key_uses(args).filter(|(_, it)| it.writes).map(|(key, _)| key.to_vec());
-    let target =
-        command.leaves_slot().then(|| super::multi_key::move_target(args[1], args[2]).ok());
-    let writes = keys.chain(target.flatten()).map(|key| Write { key, is_deletion: false });
-    encode(command, args, reply, &writes.collect::<Vec<_>>())
-}
-
 /// Returns the arguments of a request that can be options.
 fn options<'a>(command: &Command, args: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
     let last_key = command.key_positions(args).last().unwrap_or(0);

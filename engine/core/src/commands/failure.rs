@@ -20,6 +20,7 @@ pub enum Failure {
     Arity(String),
     InvalidExpire(String),
     WrongPassword,
+    CrossSlot,
     Store(Error),
     /// A message that includes its error code.
     Text(String),
@@ -42,7 +43,7 @@ impl Failure {
     #[must_use]
     pub fn for_exec(self) -> Self {
         match self.to_string() {
-            text if text.starts_with("UNKNOWN ") => self,
+            text if is_unknown(text.as_bytes()) => self,
             text => Self::Text(format!("EXECABORT Transaction discarded because of: {text}")),
         }
     }
@@ -66,10 +67,29 @@ impl fmt::Display for Failure {
             Self::WrongPassword => {
                 f.write_str("WRONGPASS invalid username-password pair or user is disabled.")
             }
+            Self::CrossSlot => f.write_str(
+                "CROSSSLOT Keys in request don't hash to the same slot: use one hash tag, one of \
+                 the databases 1 to 15, or a cluster with --database-0 single",
+            ),
             Self::Store(error) => write_store_error(error, f),
             Self::Text(text) => f.write_str(text),
         }
     }
+}
+
+/// Returns true if an error message says that its request may have taken effect.
+pub(crate) fn is_unknown(message: &[u8]) -> bool {
+    message.starts_with(b"UNKNOWN ")
+}
+
+/// Returns the error of a write of which one part has failed with `message`, while another may have
+/// taken effect.
+pub(crate) fn partly_applied(message: &[u8]) -> String {
+    let cause = String::from_utf8_lossy(message);
+    if is_unknown(message) {
+        return cause.into_owned();
+    }
+    format!("UNKNOWN the operation was only partially applied: {cause}")
 }
 
 /// Writes the error code and message that a client receives for an error of the store.

@@ -24,6 +24,7 @@ pub(crate) mod conditional;
 pub mod databases;
 #[cfg(feature = "commands")]
 pub(crate) mod dumps;
+pub mod effects;
 pub mod events;
 pub mod failure;
 #[cfg(feature = "commands")]
@@ -32,7 +33,7 @@ pub mod key_use;
 #[cfg(feature = "commands")]
 pub(crate) mod keys;
 #[cfg(feature = "commands")]
-pub mod multi_key;
+pub(crate) mod multi_key;
 pub(crate) mod per_key;
 pub mod scope;
 #[cfg(feature = "commands")]
@@ -50,6 +51,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::wire::pubsub::TopicKind;
 use smallvec::SmallVec;
 
+use self::effects::Effects;
 use self::failure::Failure;
 use self::key_use::AccessSpec;
 use self::scope::TxnScope;
@@ -107,8 +109,7 @@ pub enum Run {
     Session,
     /// Incrementally, in the driver.
     Task,
-    /// Atomically on the records of its keys. In a cluster, with keys of several slots, it runs as
-    /// a task.
+    /// Atomically on the records of its keys. In a cluster, they must be in one slot.
     MultiKey(MultiKeyHandler),
     /// Runs the requests that the client has queued.
     Exec,
@@ -155,6 +156,8 @@ pub struct Command {
     pub flags: &'static [Flag],
     /// One bit for each of `flags`.
     flag_bits: u16,
+    /// The kinds of writes that it may make.
+    pub effects: Effects,
     /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
     pub group: &'static str,
     /// The Redis or Valkey version that introduced the command.
@@ -276,11 +279,6 @@ impl Command {
     /// Returns true if the command runs a script with keys.
     pub fn is_script(&self) -> bool {
         self.group == "scripting" && self.keys.first > 0
-    }
-
-    /// Returns true if the command writes to a slot that none of its keys is in.
-    pub fn leaves_slot(&self) -> bool {
-        self.name == "move"
     }
 
     /// Returns the kind of access that the command makes to a replicated key.

@@ -19,7 +19,7 @@ const READ_AHEAD_COUNT: u32 = 128;
 
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum MoveOutcome {
+enum MoveOutcome {
     /// The value was written to the target.
     Done,
     /// The source does not exist.
@@ -30,28 +30,22 @@ pub enum MoveOutcome {
 
 /// The options of a move or copy.
 #[derive(Clone, Copy)]
-pub struct MoveOptions {
+struct MoveOptions {
     /// False for a copy.
-    pub removes_source: bool,
+    removes_source: bool,
     /// True if an existing target may be overwritten.
-    pub replaces_target: bool,
+    replaces_target: bool,
 }
 
 /// `RENAME`
-pub const RENAME: MoveOptions = MoveOptions { removes_source: true, replaces_target: true };
+const RENAME: MoveOptions = MoveOptions { removes_source: true, replaces_target: true };
 
 /// `RENAMENX`
-pub const RENAME_IF_ABSENT: MoveOptions =
-    MoveOptions { removes_source: true, replaces_target: false };
+const RENAME_IF_ABSENT: MoveOptions = MoveOptions { removes_source: true, replaces_target: false };
 
 /// `RENAME key newkey`
 pub(super) fn rename(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    reply_renamed(move_key(scope, args[1], args[2], RENAME)?, reply)
-}
-
-/// Writes the reply of `RENAME`.
-pub fn reply_renamed(outcome: MoveOutcome, reply: &mut Reply<'_>) -> Result {
-    if outcome == MoveOutcome::NoSource {
+    if move_key(scope, args[1], args[2], RENAME)? == MoveOutcome::NoSource {
         return Err(Failure::NoSuchKey);
     }
     reply.ok();
@@ -64,11 +58,7 @@ pub(super) fn rename_if_absent(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed_if_absent(move_key(scope, args[1], args[2], RENAME_IF_ABSENT)?, reply)
-}
-
-/// Writes the reply of `RENAMENX`.
-pub fn reply_renamed_if_absent(outcome: MoveOutcome, reply: &mut Reply<'_>) -> Result {
+    let outcome = move_key(scope, args[1], args[2], RENAME_IF_ABSENT)?;
     if outcome == MoveOutcome::NoSource {
         return Err(Failure::NoSuchKey);
     }
@@ -84,7 +74,7 @@ pub(super) fn copy(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
 }
 
 /// Parses the options of `COPY`.
-pub fn parse_copy(args: &[&[u8]]) -> Result<MoveOptions> {
+fn parse_copy(args: &[&[u8]]) -> Result<MoveOptions> {
     let mut options = MoveOptions { removes_source: false, replaces_target: false };
     let mut rest = args[3..].iter();
     while let Some(arg) = rest.next() {
@@ -108,7 +98,7 @@ fn check_distinct(source: &[u8], target: &[u8]) -> Result {
 }
 
 /// Returns the target key of `MOVE key database`.
-pub fn move_target(key: &[u8], database: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn move_target(key: &[u8], database: &[u8]) -> Result<Vec<u8>> {
     let target = parse_database(database)?.key(name_of(key));
     check_distinct(key, &target).map(|()| target)
 }
@@ -124,7 +114,7 @@ pub(super) fn move_to_database(
     let outcome = scope.atomically(|scope| match scope.claim(&target) {
         Ok(true) => move_key(scope, args[1], &target, RENAME_IF_ABSENT),
         Ok(false) => Err(Error::Busy.into()),
-        Err(Failure::Text(_)) => Err(Failure::text("CROSSSLOT MOVE cannot run atomically here")),
+        Err(Failure::Text(_)) => Err(Failure::CrossSlot),
         Err(failure) => Err(failure),
     })?;
     reply.integer(i64::from(outcome == MoveOutcome::Done));

@@ -203,7 +203,8 @@ impl<'s> TxnScope<'s> {
             (_, Target::Shard(shard)) if shard.is_in_task() => Ok(true),
             _ if slot == Some(key.token.slot()) => Ok(true),
             _ if slot.is_some() => Err(refusal(
-                " and does not hash to their slot: use a hash tag or a numbered database",
+                " and does not hash to their slot: use a hash tag, a numbered database or \
+                 --database-0 single",
             )),
             (Undeclared::Available(is_available), _) if is_available(key.token) => Ok(true),
             (Undeclared::Available(_), _) => Err(Error::Busy.into()),

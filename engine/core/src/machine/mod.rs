@@ -3,6 +3,7 @@
 mod branches;
 mod lent;
 mod requests;
+mod slot_order;
 mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -16,6 +17,7 @@ use gridkv_storage::Storage;
 use gridkv_storage::shared::{Gate, SharedReader};
 
 use self::branches::Branches;
+use self::slot_order::SlotOrder;
 use self::sweep::Sweep;
 use self::transactions::Transactions;
 use crate::account::{Account, WorkBudget};
@@ -100,6 +102,7 @@ pub struct Core {
     id: usize,
     links: CoreLinks,
     disk_queue: DiskQueue,
+    slot_order: SlotOrder,
     commit_queue: CommitQueue,
     locks: Locks,
     /// The transactions of this core's clients. `branches` has the local branches of any core's
@@ -109,6 +112,8 @@ pub struct Core {
     sweep: Sweep,
     /// The bytes of pending requests that were copied out of their input buffers.
     request_memory: Account,
+    /// The bytes of accepted requests that the driver has yet to pass to the core.
+    pub held_memory: Account,
     outputs: VecDeque<CoreOutput>,
     /// See [`Core::hold_results`].
     holds_results: bool,
@@ -130,11 +135,13 @@ impl Core {
             id,
             links: CoreLinks::new(id, setup.layout.core_count),
             disk_queue: DiskQueue::new(setup.waiting_bytes_max, account.clone()),
+            slot_order: SlotOrder::default(),
             commit_queue: CommitQueue::default(),
             locks: Locks::default(),
             transactions: Transactions::default(),
             branches: Branches::default(),
             request_memory: account,
+            held_memory: Account::default(),
             outputs: VecDeque::new(),
             holds_results: false,
             held_jobs: Vec::new(),
@@ -175,6 +182,7 @@ impl Core {
             }
         }
         has_run |= self.advance_transactions();
+        has_run |= self.run_parked();
         for StuckWork { name, waited } in self.disk_queue.poll_stuck(now.at) {
             let core = self.id;
             tracing::warn!(core, name, ?waited, "a request is still waiting for the disk");
@@ -184,6 +192,7 @@ impl Core {
             self.shards.tick(now.at);
         }
         let is_idle = self.disk_queue.len() == 0
+            && !self.has_parked()
             && self.transactions.is_empty()
             && self.replication.is_none();
         assert!(!is_idle || self.request_memory.bytes() == 0, "an idle core holds no requests");
@@ -291,7 +300,7 @@ impl Core {
 
     /// Returns true if outputs remain or a transaction can continue in the next iteration.
     pub fn has_work(&self) -> bool {
-        !self.outputs.is_empty() || self.branches.has_runnable()
+        !self.outputs.is_empty() || self.branches.has_runnable() || self.slot_order.has_work()
     }
 
     /// Returns the work budget of the current iteration.
@@ -330,14 +339,20 @@ impl Core {
     }
 
     /// Returns the bytes of the pending requests that this core has copied.
+    #[inline]
     pub fn copied_bytes(&self) -> usize {
-        self.request_memory.bytes()
+        self.request_memory.bytes() + self.held_memory.bytes()
+    }
+
+    /// Returns true if [`Core::held_memory`] has any charge.
+    pub fn has_held(&self) -> bool {
+        self.held_memory.bytes() > 0
     }
 
     /// Returns the bytes of all pending requests, including those outstanding on other cores.
     #[inline]
     pub fn waiting_bytes(&self) -> usize {
-        self.request_memory.bytes() + self.links.outstanding_bytes()
+        self.copied_bytes() + self.links.outstanding_bytes()
     }
 
     /// Returns the number of pending requests, excluding the held replies in connection queues.

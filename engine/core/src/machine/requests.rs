@@ -7,6 +7,7 @@ use bytes::Bytes;
 use gridkv_cluster::Token;
 
 use super::branches::lock_key;
+use super::slot_order::delayed_by;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
 use crate::commands::failure::Failure;
@@ -42,13 +43,8 @@ impl Core {
         reply_to: ReplyTo,
         out: &mut Vec<u8>,
     ) -> Option<Completed<PartOutcome>> {
-        let RequestHeader { command, protocol, token, .. } = header;
-        let done = self.try_run_with_events(
-            command,
-            token,
-            args,
-            ReplySink { out, protocol, value: None },
-        );
+        let sink = ReplySink { out, protocol: header.protocol, value: None };
+        let done = self.try_run_with_events(&header, args, sink);
         if done.is_none() {
             self.forward_or_queue(header, args, reply_to);
         }
@@ -92,15 +88,26 @@ impl Core {
         done
     }
 
-    /// Like [`Core::try_run_request`], and sends the keyspace events of the request.
+    /// Returns true while a request waits for an earlier write of its client. Only
+    /// [`Core::try_run_with_events`] keeps later requests behind it.
+    #[inline]
+    pub const fn has_parked(&self) -> bool {
+        self.slot_order.has_parked()
+    }
+
+    /// Like [`Core::try_run_request`], but keeps the [order](crate::write_order) of the client's
+    /// writes within a slot, and sends the keyspace events of the request.
     #[inline(always)]
     pub fn try_run_with_events(
         &mut self,
-        command: &Command,
-        token: Token,
+        header: &RequestHeader,
         args: &[&[u8]],
         sink: ReplySink<'_>,
     ) -> Option<Completed<PartOutcome>> {
+        let RequestHeader { command, token, .. } = *header;
+        if self.slot_order.must_park(header) {
+            return None;
+        }
         if command.has(Flag::Write)
             && self.shards.changed_keys().directory().wants_events()
             && self.shards.owns(token)
@@ -165,8 +172,38 @@ impl Core {
             return replication.enqueue_request(&self.shards, reply_to, header, args);
         }
         let request = Request::new(&self.request_memory, reply_to, header, args);
-        let waits = self.shards.take_waits();
-        self.disk_queue.push(Some(header.token), Work::Request(request), waits);
+        if self.slot_order.must_park(&header) {
+            self.slot_order.park(request);
+        } else {
+            self.queue_request(request);
+        }
+    }
+
+    fn queue_request(&mut self, request: Request) {
+        if let Some(id) = delayed_by(&request) {
+            self.slot_order.on_write_queued(id);
+        }
+        self.disk_queue.push(Some(request.token), Work::Request(request), self.shards.take_waits());
+    }
+
+    /// Starts the parked requests whose turn has come, until the work budget is exhausted, but at
+    /// least one. Returns true if there were any.
+    pub(super) fn run_parked(&mut self) -> bool {
+        let has_work = self.slot_order.has_work();
+        while let Some(request) = self.slot_order.poll() {
+            if self.is_blocked(request.token, request.access()) {
+                self.queue_request(request);
+            } else if let Some(Work::Request(request)) =
+                self.retry_queued(Work::Request(request), None)
+            {
+                self.queue_request(request);
+            }
+            self.budget().add(WorkBudget::REQUEST);
+            if self.budget().is_spent() {
+                break;
+            }
+        }
+        has_work
     }
 
     /// Lets `core` answer the request that was just forwarded to it through `path`. The client must
@@ -258,7 +295,7 @@ impl Core {
         let (start_len, mut value) = (out.len(), None);
         let sink = ReplySink { out: &mut out, protocol: header.protocol, value: Some(&mut value) };
         self.shards.changed_keys().set_noloop_client(header.noloop_client);
-        let done = self.try_run_with_events(header.command, header.token, args, sink);
+        let done = self.try_run_with_events(header, args, sink);
         self.shards.changed_keys().set_noloop_client(0);
         match (done, value) {
             (None, _) => self.forward_or_queue(*header, args, reply_to),
@@ -317,6 +354,7 @@ impl Core {
             QueueId::Key(token) => !self.locks.conflicts(token, work.access()),
             QueueId::Keyless(_) => true,
         }) {
+            let delayed = if let Work::Request(it) = &entry.work { delayed_by(it) } else { None };
             if let Work::Branch(id, access) = entry.work {
                 if let QueueId::Key(token) = queue {
                     lock_key(&mut self.locks, &mut self.shards, token, access);
@@ -335,6 +373,7 @@ impl Core {
                 return self.disk_queue.requeue(queue, entry, waits);
             } else {
                 entry.tickets.into_iter().for_each(|ticket| self.shards.release(ticket));
+                delayed.into_iter().for_each(|id| self.slot_order.on_write_done(id));
             }
         }
     }

@@ -46,7 +46,7 @@ const CACHED_COUNT_MAX: usize = 4_096;
 const CACHED_NAME_BYTES_MAX: usize = 256;
 
 /// Returns the kind, channel and payload of each message among encoded entries.
-pub(super) fn messages(entries: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
+pub fn messages(entries: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
     Entry::decode_all(entries).filter_map(|entry| match entry {
         Entry::Message { kind, channel, payload } => Some((kind, channel, payload)),
         _ => None,

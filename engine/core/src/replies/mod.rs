@@ -35,7 +35,7 @@ use bytes::Bytes;
 
 use self::marks::HoldMarks;
 use self::shared::SharedFrame;
-use crate::commands::failure::Failure;
+use crate::commands::failure::{Failure, is_unknown, partly_applied};
 use crate::error::Error;
 use crate::reply_to::PartOutcome;
 use crate::resp::header::write_header;
@@ -52,7 +52,9 @@ pub enum Gather {
     Value,
     /// The reply is the number of parts that were counted.
     Count,
-    /// The reply is `OK`.
+    /// Like `Count`, for parts that have deleted their keys if they count.
+    Deleted,
+    /// The reply is `OK`. Each part that succeeds has written its key.
     Ok,
 }
 
@@ -99,6 +101,8 @@ struct PendingReply<B> {
     /// The first error, or the reply of [`Gather::One`].
     bytes: Vec<u8>,
     is_failed: bool,
+    /// True if a part may have written, so that the error of another is not that of the request.
+    may_have_written: bool,
     /// True if the client has disabled replies (`CLIENT REPLY OFF`).
     is_muted: bool,
     context: B,
@@ -228,6 +232,19 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         sequence >= self.first_sequence
     }
 
+    /// Returns true until the reply `sequence` is complete.
+    #[inline]
+    pub fn is_waiting(&self, sequence: u64) -> bool {
+        self.is_queued(sequence)
+            && matches!(self.slots.get(self.slot_index(sequence)), Some(QueuedReply::Waiting(_)))
+    }
+
+    /// Returns the first reply from `start` on that is not complete, if any. Takes time in
+    /// proportion to the complete replies that it skips.
+    pub fn first_waiting(&self, start: u64) -> Option<u64> {
+        (start.max(self.first_sequence)..self.next_sequence()).find(|it| self.is_waiting(*it))
+    }
+
     /// Reserves a slot for a deferred reply that arrives in `part_count` parts. Returns its
     /// sequence number.
     #[inline(always)]
@@ -251,6 +268,7 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
             count: 0,
             bytes: Vec::new(),
             is_failed: false,
+            may_have_written: false,
             is_muted,
             context,
         }));
@@ -311,6 +329,11 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
     ) -> Option<CompletedReply<B>> {
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
+        };
+        waiting.may_have_written |= match part {
+            PartOutcome::Failed => is_unknown(bytes),
+            PartOutcome::Count(counted) => counted && waiting.gather == Gather::Deleted,
+            _ => waiting.gather == Gather::Ok,
         };
         match part {
             PartOutcome::Count(counted) => waiting.count += i64::from(counted),
@@ -542,6 +565,15 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         Some(value)
     }
 
+    /// Drops the replies that are ready, because the client has gone.
+    pub fn discard_output(&mut self) {
+        self.discard_shared();
+        while self.has_output() {
+            let mut output = self.take_output(|_| HoldState::Durable, |_, _| {});
+            self.take_value(&mut output);
+        }
+    }
+
     /// Frees the buffers for waiting replies, unless they are in use.
     pub fn shrink(&mut self) {
         if self.slots.is_empty() {
@@ -576,13 +608,18 @@ impl<B> PendingReply<B> {
         if self.is_muted {
             return Vec::new();
         }
+        if self.is_failed && self.may_have_written {
+            return encode_error(partly_applied(&self.bytes));
+        }
         if self.is_failed {
             return encode_error(String::from_utf8_lossy(&self.bytes));
         }
         let mut reply = std::mem::take(&mut self.bytes);
         match self.gather {
             Gather::One | Gather::Value => {}
-            Gather::Count => Reply::new(&mut reply, self.protocol).integer(self.count),
+            Gather::Count | Gather::Deleted => {
+                Reply::new(&mut reply, self.protocol).integer(self.count)
+            }
             Gather::Ok => Reply::new(&mut reply, self.protocol).ok(),
         }
         reply

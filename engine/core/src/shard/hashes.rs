@@ -9,10 +9,9 @@ use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
 use super::collections::Mode;
-use super::{Key, Shard, Versioned, parse_integer};
+use super::{Key, Shard, parse_integer};
 use crate::collections::Kind;
 use crate::collections::hash::{self, Selection, Summary};
-use crate::collections::root::Paging;
 use crate::error::{Error, Result};
 
 /// The size up to which a hash stays a single value.
@@ -189,20 +188,6 @@ impl Shard {
         if self.changed_keys.directory().is_tracked() {
             self.changed_keys.on_cached(key.bytes, None, next_expiry, self.now);
         }
-    }
-
-    /// Like [`Shard::read_any`], but converts a large hash into a single value if it may fit into
-    /// `max_value`.
-    #[doc(hidden)]
-    pub fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>> {
-        let bytes_max = self.value_bytes_max as u64;
-        let Some(record) = self.read_any(key)? else { return Ok(None) };
-        let mut copy = Versioned::from(record);
-        if is_large(record) && Paging::of(record).is_some_and(|it| it.bytes / 4 <= bytes_max) {
-            (copy.value_type, copy.value) = (ValueType::Hash, Vec::new());
-            self.copy_fields(key, Selection::All, &mut copy.value)?;
-        }
-        Ok(Some(copy))
     }
 
     /// Returns when the next field expires, if the key holds a hash.

@@ -28,12 +28,15 @@
 
 pub(crate) mod commit;
 pub(crate) mod execution;
+#[cfg(feature = "commands")]
+pub mod split;
 
 use std::sync::Arc;
 
 use gridkv_cluster::{Version, WallTime};
 use smallvec::SmallVec;
 
+use crate::commands::effects::Effects;
 use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_in_steps};
 use crate::commands::{Command, Flag, Run};
 use crate::error::{Error, Result};
@@ -42,7 +45,6 @@ use crate::pubsub::published;
 use crate::resp::{Protocol, Reply, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
-use crate::shard::overlay::{KeyRecord, KeyWrite, WriteSet};
 use crate::shard::{Key, Shard};
 
 /// The arguments of a request, starting with the command name.
@@ -169,14 +171,20 @@ impl Transaction {
         self.requests.push(QueuedCommand { command, original, args_end, reply: None });
     }
 
-    /// Returns merged requests without the first `count`.
-    pub(crate) fn skip(&self, count: usize) -> Self {
-        let mut rest = Self {
+    /// Returns a transaction of the same client, without requests.
+    fn empty_like(&self, is_multi: bool) -> Self {
+        Self {
+            is_multi,
             permissions: self.permissions.clone(),
             protocol: self.protocol,
             fallback_bytes: self.fallback_bytes,
             ..Self::default()
-        };
+        }
+    }
+
+    /// Returns merged requests without the first `count`.
+    pub(crate) fn skip(&self, count: usize) -> Self {
+        let mut rest = self.empty_like(false);
         for (index, request) in self.requests.iter().enumerate().skip(count) {
             rest.push(request.command, request.original, &self.args(index));
         }
@@ -203,6 +211,11 @@ impl Transaction {
     pub(crate) fn access(&self) -> Access {
         let reads = |it: &QueuedCommand| it.reply.is_some() || it.command.access() == Access::Read;
         if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
+    }
+
+    /// Returns the kinds of writes that the requests may make.
+    pub fn effects(&self) -> Effects {
+        self.requests.iter().fold(Effects::NONE, |all, it| all | it.command.effects)
     }
 
     /// Returns the size of the requests in bytes.
@@ -323,24 +336,6 @@ impl Transaction {
         }
         published::attach(out, &scope.published);
         Ok(())
-    }
-
-    /// Runs all requests on copies of their records, without pausing. Returns the replies and the
-    /// writes, which the caller must apply.
-    pub fn run_on_copies(
-        &self,
-        shard: &mut Shard,
-        copies: Vec<KeyRecord>,
-    ) -> Result<(Vec<u8>, Vec<KeyWrite>)> {
-        let mut overlay = WriteSet::default();
-        overlay.add_records(copies);
-        let mut out = Vec::new();
-        shard.with_write_set(&mut overlay, |shard| {
-            let scope =
-                &mut TxnScope::for_shard(shard).with_permissions(self.permissions.as_deref());
-            (0..self.request_count()).try_for_each(|index| self.run_request(index, scope, &mut out))
-        })?;
-        Ok((out, overlay.into_writes()))
     }
 
     fn run_request(&self, index: usize, scope: &mut TxnScope<'_>, out: &mut Vec<u8>) -> Result<()> {

@@ -27,7 +27,6 @@ macro_rules! shared {
     };
 }
 
-/// A multi-key command is listed if a task can run it on keys of several slots of a cluster.
 const BY_NAME: &[(&str, Handler)] = &[
     ("acl|cat", Session(acl::categories)),
     ("acl|deluser", shared!(acl::delete_user, acl::delete_user_in_cluster)),
@@ -44,7 +43,6 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("asking", Session(cluster::ignore_routing_hint)),
     ("auth", Session(session::auth)),
     ("bgsave", task!(persistence::background_save)),
-    ("bitop", task!(multi_key::bitop)),
     ("client|caching", Session(pubsub::caching)),
     ("client|getname", Session(session::client_name)),
     ("client|getredir", Session(pubsub::get_redirect)),
@@ -85,14 +83,11 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("config|resetstat", task!(node::config_reset_stat)),
     ("config|rewrite", task!(node::config_rewrite)),
     ("config|set", task!(node::config_set)),
-    ("copy", task!(multi_key::copy)),
     ("dbsize", task!(scan::db_size)),
     ("debug|panic", Session(node::debug_panic)),
     ("debug|sleep", task!(node::debug_sleep)),
     ("discard", Session(transactions::discard)),
     ("echo", Session(session::echo)),
-    ("eval", task!(scripts::eval_in_cluster)),
-    ("eval_ro", task!(scripts::eval_in_cluster)),
     ("flushall", task!(scan::flush_all)),
     ("flushdb", task!(scan::flush_database)),
     ("function|flush", Session(session::reply_ok)),
@@ -113,9 +108,6 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("latency|reset", task!(latency::reset)),
     ("lcs", task!(multi_key::lcs, Background)),
     ("module|list", Session(session::empty_list)),
-    ("move", task!(multi_key::move_to_database)),
-    ("msetex", task!(multi_key::msetex)),
-    ("msetnx", task!(multi_key::msetnx)),
     ("multi", Session(transactions::multi)),
     ("ping", Session(session::ping)),
     ("pubsub|channels", Session(pubsub::channels)),
@@ -127,8 +119,6 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("randomkey", task!(scan::random_key)),
     ("readonly", Session(cluster::ignore_routing_hint)),
     ("readwrite", Session(cluster::ignore_routing_hint)),
-    ("rename", task!(multi_key::rename)),
-    ("renamenx", task!(multi_key::renamenx)),
     ("replconf", Session(sync::replconf)),
     ("reset", Session(session::reset)),
     ("role", Session(sentinel::role)),
@@ -177,7 +167,6 @@ mod tests {
                     matches!(handler, Some(Session(_) | Handler::Shared(..)))
                 }
                 Run::Task => matches!(handler, Some(Handler::Task(..))),
-                Run::MultiKey(_) => !matches!(handler, Some(Session(_))),
                 _ => handler.is_none(),
             };
             assert!(is_expected, "{command:?}");

@@ -29,8 +29,7 @@ use std::rc::Rc;
 
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{Command, events, is_keyword, text};
-use gridkv_core::pubsub::router::Publisher;
+use gridkv_core::commands::{is_keyword, text};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::resp::{Protocol, Reply};
 
@@ -38,7 +37,6 @@ use self::scope::TaskClient;
 use super::session::Client;
 use crate::api::handle::Handle;
 use crate::runtime::executor::Priority;
-use crate::runtime::state::CoreState;
 use crate::runtime::tasks::ReplyChunks;
 use crate::server::state::ServerState;
 
@@ -102,24 +100,6 @@ impl TaskCall {
             Reply::new(&mut reply, protocol).error(failure);
         }
         chunks.push(reply);
-        chunks
-    }
-
-    /// Like [`TaskCall::execute`], and sends the keyspace events of a multi-key command.
-    pub(crate) async fn execute_with_events(
-        self,
-        command: &Command,
-        run: TaskHandler,
-    ) -> ReplyChunks {
-        let (handle, core, arguments) = (self.handle.clone(), self.core, self.arguments.clone());
-        let chunks = self.execute(run).await;
-        let args: Vec<&[u8]> = arguments.iter().map(Vec::as_slice).collect();
-        let entries = events::of_task(command, &args, &chunks[0]);
-        let publish = move |state: &mut CoreState| {
-            state.routing.router.publish_all(&mut Publisher::default(), &entries);
-        };
-        // This fails only if the core is stopping.
-        let _ = handle.on_core(core, publish).await;
         chunks
     }
 }

@@ -5,16 +5,9 @@ use std::task::Poll;
 use gridkv_core::collections::type_name;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
-use gridkv_core::shard::{Shard, Versioned};
+use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;
-
-/// Returns the record of `key`, whatever its type.
-pub(super) async fn get_any(handle: &Handle, key: &[u8]) -> Result<Option<Versioned>, Error> {
-    let get =
-        |shard: &mut Shard, key: &[u8]| Ok(shard.read_any(shard.key(key))?.map(Versioned::from));
-    handle.on_owner(Access::Read, key.to_vec(), get).await
-}
 
 /// Returns the Redis name of the type, or `None` if the key does not exist.
 pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<&'static str>, Error> {

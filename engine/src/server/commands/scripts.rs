@@ -1,8 +1,6 @@
-//! The `SCRIPT` subcommands, and the rejection of a cross-slot `EVAL` in a cluster. Scripts run in
-//! [`gridkv_core::scripts`].
+//! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::scripts`].
 
 use gridkv_cluster::catalog::Kind;
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::scripts::cache::digest;
 
 use super::{Result, SessionCall, TaskCall};
@@ -12,11 +10,6 @@ use crate::runtime::node::Node;
 use crate::server::catalog::draft_script;
 use crate::server::driver::ServerCore;
 use crate::server::state::ServerState;
-
-/// Rejects a cross-slot `EVAL` in a cluster, where the keys cannot be modified atomically.
-pub(super) async fn eval_in_cluster(_: TaskCall) -> Result {
-    Err(Failure::text("CROSSSLOT Keys in request don't hash to the same slot"))
-}
 
 /// `SCRIPT LOAD script`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {

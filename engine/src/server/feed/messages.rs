@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::fanout::{Connections, Disconnect, Limits, OutputState};
-use gridkv_core::pubsub::published;
-use gridkv_core::pubsub::router::{Delivery, Publisher};
+use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_net::ring::ConnectionId;
@@ -108,14 +107,10 @@ impl Server {
         reply_slot: ReplySlot,
         bytes: &'b [u8],
     ) -> &'b [u8] {
-        let (reply, entries) = published::detach(bytes);
-        if !entries.is_empty() {
-            let mut detached = Publisher::default();
-            let session = self.session_mut(reply_slot.connection.into());
-            let publisher = session.map_or(&mut detached, |it| &mut it.publisher);
-            state.routing.router.publish_all(publisher, entries);
+        match self.session_mut(reply_slot.connection.into()) {
+            Some(session) => session.publish_attached(state, bytes),
+            None => state.publish_attached(bytes),
         }
-        reply
     }
 
     /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind

@@ -40,7 +40,8 @@ impl ServerState {
         if self.awaits_catalog && self.needs_catalog(command) {
             return Some(Pause::Blocked);
         }
-        if command.keys.first == 0 {
+        // A publication may have to be held.
+        if command.keys.first == 0 && !(command.effects.announces() && self.core.has_held()) {
             return None;
         }
         if self.is_full() {
@@ -136,7 +137,9 @@ impl Session {
         args: &[&[u8]],
     ) -> bool {
         let may_overtake = |command: &Command| {
-            (command.may_overtake() && !(state.is_replicated() && self.can_pipeline(command, args)))
+            (command.may_overtake()
+                && !matches!(command.run, Run::Publish(_))
+                && !(state.is_replicated() && self.can_pipeline(command, args)))
                 || super::merged::is_isolated(state, command, args.len())
         };
         self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))

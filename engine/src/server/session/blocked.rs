@@ -11,13 +11,12 @@ use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::blocking::{Action, BlockingCommand};
 use gridkv_core::commands::{Command, text};
 use gridkv_core::pubsub::waiters::Waiter;
-use gridkv_core::reply_to::{PartOutcome, ReplyTo};
+use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
 use gridkv_core::shard::KEY_BYTES_MAX;
-use gridkv_core::transaction::{Args, Transaction};
+use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
 
-use super::slot_transaction::leader_key;
 use super::{Phase, Session};
 use crate::runtime::state::CoreState;
 use crate::server::Server;
@@ -39,10 +38,6 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
-        // Within a transaction, these reply with a null string instead of the null array of a timeout.
-        if self.is_replaying && matches!(command.name, "blmove" | "brpoplpush") {
-            return self.run_atomic(state, command, args);
-        }
         let (protocol, now) = (self.client.protocol, state.routing.wall);
         let Some(mut command) =
             BlockingCommand::new(command, args, protocol, now, state.is_replicated())
@@ -50,10 +45,7 @@ impl Session {
             return self.run_atomic(state, command, args);
         };
         let directory = state.routing.router.directory();
-        if self.is_replaying {
-            // The command is part of a transaction.
-            command.interrupt(None);
-        } else if directory.is_observed()
+        if directory.is_observed()
             && directory.waiters().must_queue(&command.keys(), command.interest())
         {
             command.queue_first();
@@ -86,7 +78,7 @@ impl Session {
             match action {
                 Action::Send(request) => {
                     let Some(done) = self.send_attempt(state, request) else { break };
-                    let reply = state.publish_attached(&mut self.publisher, &done.result);
+                    let reply = self.publish_attached(state, &done.result);
                     state.counters.errors.count_reply(reply);
                     blocked.command.on_reply(reply);
                     hold = done.hold;
@@ -129,10 +121,7 @@ impl Session {
         if !state.is_replicated() {
             return state.core.transact(request, reply_slot);
         }
-        let key = leader_key(&request).expect("an attempt uses keys of one slot");
-        let (header, args) = self.leader_request(state, &request, key, None);
-        let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
-        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_slot));
+        self.send_to_leader(state, &request, reply_slot);
         None
     }
 

@@ -8,7 +8,7 @@ use gridkv_core::replies::CompletedReply;
 use gridkv_core::reply_to::PartOutcome;
 
 use super::{Phase, Session, WINDOW_BYTES, WINDOW_MAX};
-use crate::server::blocked_state::ATTEMPT;
+use crate::server::blocked_state::{ATTEMPT, FIRST_PART};
 use crate::server::state::ServerState;
 use crate::telemetry::requests::RequestStart;
 
@@ -22,8 +22,8 @@ impl Session {
         part: PartOutcome,
         bytes: &[u8],
     ) {
-        if sequence == ATTEMPT {
-            return self.on_attempt_reply(state, part, bytes);
+        if sequence >= FIRST_PART {
+            return self.deliver_unqueued(state, sequence, part, bytes);
         }
         if let Some(sent) = self.reclaim_path(state, sequence) {
             return self.deliver_remainder(
@@ -34,12 +34,41 @@ impl Session {
             );
         }
         self.adjust_window(bytes.len());
+        self.deliver_queued(state, sequence, part, bytes);
+    }
+
+    /// Adds a part to its slot in the reply queue.
+    #[inline(always)]
+    pub(super) fn deliver_queued(
+        &mut self,
+        state: &mut ServerState,
+        sequence: u64,
+        part: PartOutcome,
+        bytes: &[u8],
+    ) {
         if let Some(completed) = self.replies.deliver(sequence, part, bytes) {
             if part == PartOutcome::Failed {
                 state.recorder.requests.count_failure(&completed.0);
             }
             self.complete(state, sequence, completed);
         }
+    }
+
+    /// Delivers the reply to an attempt of a blocking command, or to a part of a transaction.
+    #[inline(never)]
+    pub(in crate::server) fn deliver_unqueued(
+        &mut self,
+        state: &mut ServerState,
+        sequence: u64,
+        part: PartOutcome,
+        bytes: &[u8],
+    ) {
+        if sequence == ATTEMPT {
+            return self.on_attempt_reply(state, part, bytes);
+        }
+        self.adjust_window(bytes.len());
+        let (split, _) = &mut **self.split.as_mut().expect("a transaction outlives its parts");
+        split.on_reply((sequence - FIRST_PART) as usize, part, bytes);
     }
 
     /// Delivers a value that another core has passed by reference.

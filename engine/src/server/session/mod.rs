@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - Requests of one connection start and are replied to in order. Those on the same key also
-//!   execute in order.
+//!   execute in order, and announcements [follow earlier data writes](gridkv_core::write_order).
+//! - A write that has started completes, whatever happens to its connection.
 //! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
 //!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
 //!   If all clients together leave too much unread, those above their share pause earlier.
@@ -15,20 +16,23 @@ mod admission;
 mod blocked;
 mod client;
 mod deferred;
+mod lifecycle;
 mod merged;
 mod once;
+mod order;
 mod pubsub;
 mod receive;
 mod redirect;
 mod run;
 mod simple;
 mod slot_transaction;
+mod split;
 mod transaction;
 
 use std::time::Instant;
 
 use gridkv_cluster::{Slot, Token};
-use gridkv_core::account::WorkBudget;
+use gridkv_core::account::{ChargeGuard, WorkBudget};
 use gridkv_core::affinity::Affinity;
 use gridkv_core::commands::databases::qualify;
 use gridkv_core::commands::failure::Failure;
@@ -40,7 +44,9 @@ use gridkv_core::replies::shared::DeferredPushes;
 
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
+use gridkv_core::transaction::split::Split;
 use gridkv_core::wait::DurablePoint;
+use gridkv_core::write_order::DataWrites;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 
@@ -48,6 +54,7 @@ use self::merged::Merged;
 use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
+use crate::server::held_state::Held;
 use crate::server::input::Input;
 use crate::server::return_path::SocketPath;
 use crate::server::state::{RequestSizes, ServerState};
@@ -70,6 +77,9 @@ const WINDOW_INITIAL: usize = 16;
 const WINDOW_MAX: usize = 1_024;
 /// Maximum expected total size of those replies, in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
+
+/// Maximum requests of one client in flight, if the last can return a whole collection.
+const COLLECTION_READ_COUNT_MAX: usize = 16;
 
 /// An unauthenticated client is not served while it has this many bytes of unread replies.
 const PRE_AUTH_OUTPUT_BYTES: usize = 4 << 10;
@@ -157,6 +167,8 @@ pub(crate) struct Session {
     /// Short direct reads that remain before the connection returns to buffered receives.
     pub(super) direct_reads_left: u8,
     pub(super) is_eof: bool,
+    /// True once the connection is closed, while the session completes its work.
+    pub(super) is_detached: bool,
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
     /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
@@ -181,7 +193,7 @@ pub(crate) struct Session {
     /// The time when unsent replies last made progress.
     pub(super) output_progress_at: Instant,
     pub(super) replies: ReplyQueue<RequestStart, HeldRequests>,
-    /// The WAL sync that the output is waiting for, as registered with the core.
+    /// The WAL sync that the session is waiting for, as registered with the core.
     pub(super) awaited_hold: Option<DurablePoint>,
     /// `None` with TLS, whose state belongs to this core.
     pub(super) return_path: Option<SocketPath>,
@@ -201,6 +213,12 @@ pub(crate) struct Session {
     is_replaying: bool,
     merged: Merged,
     blocked: Option<Box<super::blocked_state::Blocked>>,
+    /// A transaction that runs in parts, and the charge for its requests.
+    split: Option<Box<(Split, ChargeGuard)>>,
+    /// The data writes that announcements must follow, and the log position of the latest local one.
+    writes: DataWrites,
+    last_local_write: Option<DurablePoint>,
+    held: Option<Box<Held>>,
     /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.
@@ -233,6 +251,7 @@ impl Session {
             last_forwarded: None,
             corked_until: None,
             is_eof: false,
+            is_detached: false,
             is_paused: false,
             is_in_flush_queue: false,
             is_ready: false,
@@ -255,6 +274,10 @@ impl Session {
             is_replaying: false,
             merged: Merged::Empty,
             blocked: None,
+            split: None,
+            writes: DataWrites::default(),
+            last_local_write: None,
+            held: None,
             barrier: None,
             awaits_all: false,
             pipelined_slot: None,
@@ -265,9 +288,20 @@ impl Session {
     /// Serves as much of `input` as possible. It must start with the bytes left by the previous
     /// call. Returns the number of bytes consumed and the reason for stopping.
     pub(super) fn advance(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
+        if self.has_background_work() {
+            self.release_held(state);
+            self.advance_split(state);
+        }
+        let (consumed, pause) = self.advance_input(state, input);
+        let must_continue = self.has_background_work() && state.core.budget().is_spent();
+        (consumed, if must_continue { Pause::Yield } else { pause })
+    }
+
+    #[inline]
+    fn advance_input(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
-            // The remaining requests of a transaction come before newer input.
+            // Replayed requests come before newer input.
             if let Some(mut replay) = self.replay.take() {
                 self.is_replaying = true;
                 let level = std::mem::replace(&mut self.client.consistency, replay.level);
@@ -300,7 +334,9 @@ impl Session {
                 return (consumed, Pause::Yield);
             }
             // A command that changes users ends its batch.
-            if self.phase != Phase::Serving || !self.refresh_user(state) {
+            if (self.phase != Phase::Serving || !self.refresh_user(state))
+                && !self.is_within_write()
+            {
                 return (input.len(), Pause::NeedsInput);
             }
             // With no input left, avoid pausing the socket, which costs two ring operations.
@@ -365,7 +401,7 @@ impl Session {
     /// Returns the reason why no request of any kind may start now.
     #[inline]
     fn pause_reason(&self, state: &ServerState) -> Option<Pause> {
-        if self.incremental.as_ref().is_some_and(|it| it.has_shared_reply()) {
+        if self.is_within_write() {
             // A command must not wait for its own reply, which is short.
             return None;
         }
@@ -510,6 +546,11 @@ impl Session {
             if self.awaits_all || self.barrier.is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
+            if valid
+                .is_some_and(|it| it.may_overtake() && self.must_await_log(state, it, &arguments))
+            {
+                return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
+            }
             state.counters.commands += 1;
             state.core.budget().add(WorkBudget::REQUEST + request.len());
             self.replies.begin();
@@ -629,64 +670,5 @@ impl Session {
         if !self.is_muted() {
             write(&mut Reply::new(self.replies.buffer(), self.client.protocol));
         }
-    }
-
-    /// Stops starting new requests. A multi-step request in progress completes first.
-    pub(super) fn begin_close(&mut self) {
-        self.client.wants_close = true;
-        if self.phase == Phase::Serving && self.replay.is_none() && self.incremental.is_none() {
-            self.phase = Phase::Closing;
-        }
-    }
-
-    /// Sends an error and then closes the connection.
-    pub(super) fn fail_connection(&mut self, failure: &Failure) {
-        Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
-        self.parser = Parser::new();
-        // An incomplete reply could never be sent, and would block the error behind it.
-        let is_stuck = self.incremental.take().is_some_and(|it| it.has_shared_reply());
-        self.replay = None;
-        self.phase =
-            if is_stuck { Phase::Lingering(self.client.active_at) } else { Phase::Closing };
-    }
-
-    /// Returns true if no request is running and all output has been sent.
-    pub(super) fn is_drained(&self) -> bool {
-        let is_running = self.incremental.is_some() || self.blocked.is_some();
-        !is_running && self.replay.is_none() && self.replies.is_drained()
-    }
-
-    /// Returns the time since which the client has neither read nor sent anything. Sending counts
-    /// because a pipelining client may read no replies until it has sent everything.
-    pub(super) fn inactive_since(&self) -> Instant {
-        self.output_progress_at.max(self.client.active_at)
-    }
-
-    /// Returns the bytes of replies that the client has not read.
-    pub(crate) fn unread_bytes(&self) -> usize {
-        self.queued_bytes() + self.sending_bytes
-    }
-
-    /// Returns the unread bytes that are not being sent yet.
-    pub(super) fn queued_bytes(&self) -> usize {
-        self.replies.len() + self.deferred_pushes.len()
-    }
-
-    /// Like [`Session::unread_bytes`], excluding frames shared with other subscribers.
-    pub(super) fn private_bytes(&self) -> usize {
-        self.replies.private_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes
-    }
-
-    /// Like [`Session::private_bytes`], excluding values that are sent by reference.
-    pub(super) fn copied_bytes(&self) -> usize {
-        self.private_bytes() - self.replies.referenced_bytes() - self.sending_referenced_bytes
-    }
-
-    /// Returns the memory held for the client, in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let replay_bytes = self.replay.as_ref().map_or(0, |replay| replay.bytes.len());
-        let output_bytes =
-            self.replies.memory_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes;
-        size_of::<Self>() + self.input.memory_bytes() + replay_bytes + output_bytes
     }
 }

@@ -1,8 +1,6 @@
 //! The subscriptions, pushed messages and client-side cache of a client; see
 //! [`feed`](crate::server::feed).
 
-use std::time::Instant;
-
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::strings::len_to_i64;
 use gridkv_core::commands::{Command, Flag, Run, check_channel};
@@ -10,11 +8,11 @@ use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::router::PublishIntent;
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::replies::Gather;
-use gridkv_core::replies::shared::{DeferredPushes, SharedBacklog, SharedFrame};
+use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
 
-use super::{Phase, Session};
+use super::Session;
 use crate::server::driver::ServerCore;
 use crate::server::feed::Feed;
 use crate::server::state::ServerState;
@@ -150,14 +148,6 @@ impl Session {
         self.deferred_pushes.shared_backlog(&self.replies)
     }
 
-    /// Stops serving and releases the queued messages. The caller must close the connection before
-    /// any more output is sent.
-    pub(crate) fn abort(&mut self, now: Instant) {
-        self.phase = Phase::Lingering(now);
-        self.deferred_pushes = DeferredPushes::default();
-        self.replies.discard_shared();
-    }
-
     /// Returns whether a command must wait because this client, or all clients together, publish
     /// faster than a core can deliver.
     #[cold]
@@ -183,7 +173,7 @@ impl Session {
     ) {
         let (command, id) = (header.command, self.client.id);
         let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
-        // The caching mode requested for a transaction is unknown while its requests are replayed.
+        // The caching mode requested for a replayed request is unknown.
         let mut is_cached = match tracking.mode {
             Mode::Broadcast => false,
             Mode::Reads => true,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::token::database::Database;
+use gridkv_core::commands::effects::Effects;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::index_of;
 use gridkv_core::commands::{Command, Flag, KeyOp, ReplySink, Run, text};
@@ -18,7 +19,9 @@ use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, merged};
+use super::{
+    BATCH_COUNT_MAX, COLLECTION_READ_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, merged,
+};
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
@@ -57,9 +60,6 @@ impl IncrementalCommand {
         self.sequence.is_some()
     }
 }
-
-/// Maximum requests of one client in flight, if the last can return a whole collection.
-const COLLECTION_READ_COUNT_MAX: usize = 16;
 
 impl Session {
     /// Runs one request, and times it if it can be slow.
@@ -100,7 +100,7 @@ impl Session {
             Run::Once => self.run_once(state, args),
             Run::Subscribe(kind) => self.subscribe(state, command, kind, args),
             Run::Unsubscribe(kind) => self.unsubscribe(state, command, kind, args),
-            Run::Publish(kind) => self.publish(state, kind, args),
+            Run::Publish(kind) => self.publish_in_order(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
             Run::MultiKey(_) if command.has(Flag::Blocking) => {
                 self.run_blocking(state, command, args);
@@ -155,25 +155,33 @@ impl Session {
     }
 
     /// Runs a session command directly, or spawns the task for a task command.
-    pub(super) fn run_handler(
-        &mut self,
+    fn run_handler(&mut self, state: &mut ServerState, command: &'static Command, args: &[&[u8]]) {
+        match state.shared.handlers[index_of(command)] {
+            Some(Handler::Session(run)) => self.run_session(state, args, run),
+            Some(Handler::Shared(run, _)) if !state.is_replicated() => {
+                self.run_session(state, args, run)
+            }
+            _ => {
+                let reply_slot = self.defer_barrier(state, args);
+                self.spawn_task(state, command, args, reply_slot);
+            }
+        }
+    }
+
+    /// Spawns the task of a command that has one.
+    pub(super) fn spawn_task(
+        &self,
         state: &mut ServerState,
         command: &'static Command,
         args: &[&[u8]],
+        reply_slot: ReplySlot,
     ) {
-        let Some(handler) = state.shared.handlers[index_of(command)] else {
-            let text = "CROSSSLOT Keys in request don't hash to the same slot";
-            return self.reject(state, &Failure::text(text));
-        };
-        let (run, priority) = match handler {
-            Handler::Shared(_, run) if state.is_replicated() => (run, Priority::Client),
-            Handler::Session(run) | Handler::Shared(run, _) => {
-                return self.run_session(state, args, run);
-            }
-            Handler::Task(run, priority) => (run, priority),
+        let (run, priority) = match state.shared.handlers[index_of(command)] {
+            Some(Handler::Task(run, priority)) => (run, priority),
+            Some(Handler::Shared(_, run)) => (run, Priority::Client),
+            _ => unreachable!("the command has a task"),
         };
         let protocol = self.client.protocol;
-        let reply_slot = self.defer_barrier(state, args);
         let call = TaskCall {
             reply_slot,
             core: state.id,
@@ -185,10 +193,6 @@ impl Session {
             out: Rc::default(),
             chunks: Rc::default(),
         };
-        if matches!(command.run, Run::MultiKey(_)) && state.node.pubsub.directory.wants_events() {
-            let task = call.execute_with_events(command, run);
-            return state.tasks.spawn(reply_slot, priority, command.name, task);
-        }
         state.tasks.spawn(reply_slot, priority, command.name, call.execute(run));
     }
 
@@ -235,15 +239,21 @@ impl Session {
     /// Runs a single-key request, or a part of a request that has its own reply.
     #[inline]
     fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, args: &[&[u8]]) {
+        let effects = header.command.effects;
+        if self.must_hold(state, effects, header.token) {
+            let sequence = self.reserve_for(state, header, args);
+            return self.hold(state, (header, effects), args, sequence);
+        }
         let mut value = None;
         let shared = (!self.is_muted()).then_some(&mut value);
         let out = self.replies.buffer();
         let start = out.len();
         let sink = ReplySink { out, protocol: header.protocol, value: shared };
-        let done = state.core.try_run_with_events(header.command, header.token, args, sink);
+        let done = state.core.try_run_with_events(&header, args, sink);
         let Some(Completed { result, hold }) = done else {
-            return self.defer_key(state, header, args);
+            return self.defer_key(state, (header, effects), args);
         };
+        self.record_local_write(state, hold.filter(|_| effects.writes_data()));
         self.affinity.record_local(1);
         match value {
             Some(value) => self.replies.push_value(value),
@@ -256,21 +266,36 @@ impl Session {
     pub(super) fn defer_key(
         &mut self,
         state: &mut ServerState,
-        header: RequestHeader,
+        (header, effects): (RequestHeader, Effects),
         args: &[&[u8]],
     ) {
+        let sequence = self.reserve_for(state, header, args);
+        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_slot(sequence)));
+        self.record_owner(state, header.token, sequence);
+        if effects.writes_data() {
+            self.record_deferred_write(state, header.token, sequence);
+        }
+    }
+
+    /// Reserves the slot for the deferred reply to a single-key request, and returns its number.
+    #[inline(always)]
+    pub(super) fn reserve_for(
+        &mut self,
+        state: &mut ServerState,
+        header: RequestHeader,
+        args: &[&[u8]],
+    ) -> u64 {
         let request_start = state.recorder.requests.defer_reply(args);
         let gather = header.command.gather(args);
         let sequence =
             self.replies.reserve(gather, header.protocol, 1, self.is_muted(), request_start);
-        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_slot(sequence)));
-        self.record_owner(state, header.token, sequence);
         if header.command.may_outgrow_values(args)
             || (header.command.may_return_collection()
                 && self.replies.waiting_count() >= COLLECTION_READ_COUNT_MAX)
         {
             self.barrier = Some(sequence);
         }
+        sequence
     }
 
     /// Records which core serves a part of the reply `sequence`.
@@ -292,21 +317,39 @@ impl Session {
         args: &[&[u8]],
         sequence: u64,
     ) {
+        let effects = header.command.effects;
+        if self.must_hold(state, effects, header.token) {
+            return self.hold(state, (header, effects), args, sequence);
+        }
+        match self.start_part_of(state, header, args, sequence) {
+            _ if !effects.writes_data() => {}
+            Some(Completed { hold, .. }) => self.record_local_write(state, hold),
+            None => self.record_deferred_write(state, header.token, sequence),
+        }
+    }
+
+    /// Starts a part of the reply `sequence`, regardless of held requests. Returns its result if it
+    /// has run on this core.
+    pub(super) fn start_part_of(
+        &mut self,
+        state: &mut ServerState,
+        header: RequestHeader,
+        args: &[&[u8]],
+        sequence: u64,
+    ) -> Option<Completed<PartOutcome>> {
         let reply_to = ReplyTo::Client(self.reply_slot(sequence));
         let mut out = Vec::new();
         self.record_owner(state, header.token, sequence);
-        match state.core.run(header, args, reply_to, &mut out) {
-            None => {}
-            Some(Completed { result, hold: None }) => {
-                if let Some((start, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
-                    if result == PartOutcome::Failed {
-                        state.recorder.requests.count_failure(&start);
-                    }
-                    state.record_completion(start, reply_bytes, &self.client);
-                }
+        let done = state.core.run(header, args, reply_to, &mut out)?;
+        if done.hold.is_some() {
+            state.core.reply_when_durable(reply_to, &done, &out);
+        } else {
+            if done.result == PartOutcome::Failed {
+                state.counters.errors.count(&out);
             }
-            Some(done) => state.core.reply_when_durable(reply_to, &done, &out),
+            self.deliver_queued(state, sequence, done.result, &out);
         }
+        Some(done)
     }
 
     /// Completes the reply of a part that ran on this core. The reply starts at offset `start` in
@@ -363,8 +406,11 @@ impl Session {
                 None
             }
             KeyOp::Count(_) | KeyOp::Set => {
-                let gather =
-                    if matches!(operation, KeyOp::Set) { Gather::Ok } else { Gather::Count };
+                let gather = match operation {
+                    KeyOp::Set => Gather::Ok,
+                    _ if command.has(Flag::Write) => Gather::Deleted,
+                    _ => Gather::Count,
+                };
                 let parts = u32::try_from(key_count).expect("bounded by the parser");
                 Some(self.defer_reply(state, gather, parts, &args[1..]).sequence)
             }

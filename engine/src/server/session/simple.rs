@@ -54,8 +54,8 @@ impl Session {
         consumed
     }
 
-    /// Runs requests until one must wait for capacity or may be redirected. Returns the number of
-    /// bytes consumed.
+    /// Runs requests until one must wait for capacity, or may be redirected or held. Returns the
+    /// number of bytes consumed.
     #[inline(never)]
     fn run_simple(&mut self, state: &mut ServerState, batch: &SimpleBatch<'_>) -> usize {
         let Some(first) = batch.iter().next() else { return 0 };
@@ -65,7 +65,9 @@ impl Session {
         let (mut consumed, mut value) = (0, None);
         for request in batch.iter() {
             let SimpleRequest { command, args, token, len } = request;
-            if !self.client.serves(token) {
+            if !self.client.serves(token)
+                || (command.effects.announces() && !self.writes.is_empty())
+            {
                 break;
             }
             if !std::ptr::eq(command, counted) {
@@ -127,6 +129,8 @@ impl Session {
             && !client.wants_close
             && !self.is_replaying
             && !self.awaits_all
+            && self.held.is_none()
+            && !state.core.has_parked()
             && !self.parser.is_within_request()
             && matches!(self.merged, Merged::Empty)
             && state.client_pause.is_none()
@@ -149,6 +153,7 @@ impl Session {
         let bytes_before = self.replies.len() + start - self.replies.buffer().len();
         self.affinity.record_local(1);
         state.recorder.requests.begin(request.command);
+        self.record_local_write(state, hold.filter(|_| request.command.effects.writes_data()));
         match value {
             Some(value) => self.replies.push_value(value),
             None => self.complete_local(state, start, result, hold),
@@ -162,7 +167,8 @@ impl Session {
     #[inline(never)]
     fn defer_simple(&mut self, state: &mut ServerState, request: SimpleRequest<'_>) -> bool {
         state.recorder.requests.begin(request.command);
-        self.defer_key(state, self.header(request.command, request.token), request.args);
+        let header = self.header(request.command, request.token);
+        self.defer_key(state, (header, request.command.effects), request.args);
         self.record_simple(state, request, 0, PartOutcome::Wait);
         !state.is_full() && !self.is_full(state) && self.barrier.is_none()
     }

@@ -11,6 +11,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::slot_transaction::{encode, routing_key};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run};
+use gridkv_core::reply_to::{ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::transaction::{Args, Transaction};
 
@@ -24,10 +25,7 @@ const PIPELINE_DEPTH_MAX: usize = 64;
 
 /// Returns a key of the transaction if the leader of that key's slot can run all of it.
 pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {
-    let leaves_slot =
-        (0..transaction.request_count()).any(|at| transaction.command(at).leaves_slot());
-    routing_key(transaction.keys().map(|(key, _)| key))
-        .filter(|_| transaction.is_atomic() && !leaves_slot)
+    routing_key(transaction.keys().map(|(key, _)| key)).filter(|_| transaction.is_atomic())
 }
 
 fn may_publish(command: &Command) -> bool {
@@ -53,9 +51,7 @@ impl Session {
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
                 (leader_key(queued), commands.any(may_publish))
             }
-            (None, Run::MultiKey(_) | Run::EvalSha)
-                if !command.has(Flag::Blocking) && !command.leaves_slot() =>
-            {
+            (None, Run::MultiKey(_) | Run::EvalSha) if !command.has(Flag::Blocking) => {
                 (routing_key(command.key_args(args)), may_publish(command))
             }
             (None, Run::Once) => {
@@ -75,7 +71,7 @@ impl Session {
     }
 
     /// Encodes a transaction as a request on `key`.
-    pub(super) fn leader_request<'t>(
+    fn leader_request<'t>(
         &self,
         state: &ServerState,
         transaction: &'t Transaction,
@@ -86,6 +82,19 @@ impl Session {
         let command = resolve(&args[0], || Some(&args[1])).expect("the command is in the table");
         let token = state.core.shards.token_key().token(key);
         (RequestHeader { level: Level::Linearizable, ..self.header(command, token) }, args)
+    }
+
+    /// Sends a transaction on one slot whose reply has no slot in the reply queue.
+    pub(super) fn send_to_leader(
+        &self,
+        state: &mut ServerState,
+        transaction: &Transaction,
+        reply_slot: ReplySlot,
+    ) {
+        let (key, _) = transaction.keys().next().expect("the transaction has a key");
+        let (header, args) = self.leader_request(state, transaction, key, None);
+        let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
+        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_slot));
     }
 
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.
@@ -101,7 +110,13 @@ impl Session {
         let token = header.token;
         let (sequence, is_only_slot) =
             (self.replies.next_sequence(), self.awaits_only(token.slot()));
-        self.defer_key(state, header, &args);
+        let effects = transaction.effects();
+        if self.must_hold(state, effects, token) {
+            self.reserve_for(state, header, &args);
+            self.hold(state, (header, effects), &args, sequence);
+        } else {
+            self.defer_key(state, (header, effects), &args);
+        }
         self.pipelined_slot = is_only_slot.then(|| (token.slot(), self.replies.next_sequence()));
         if self.replies.waiting_count() >= PIPELINE_DEPTH_MAX
             || state.value_bytes_max(args.len()) >= WINDOW_BYTES

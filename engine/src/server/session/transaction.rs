@@ -12,9 +12,12 @@ use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::{index_of, resolve};
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
+use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::request::RequestHeader;
+use gridkv_core::resp::reply::encode_error;
 use gridkv_core::resp::{Reply, encode_command};
+use gridkv_core::transaction::split::is_cross_slot;
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::{Completed, DurablePoint};
 
@@ -30,7 +33,7 @@ const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 /// Memory charged for a queued request in addition to its arguments.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 
-/// Requests that are fed back to the parser, such as those of a non-atomic transaction. Each starts
+/// Requests that are fed back to the parser, such as merged ones that were declined. Each starts
 /// when the previous one has been answered.
 pub(super) struct Replay {
     /// The requests, encoded as a client would send them.
@@ -131,6 +134,9 @@ impl Session {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
         }
+        if state.is_replicated() && is_cross_slot(command, args) {
+            return self.reject(state, &Failure::CrossSlot);
+        }
         if command.name == "script|load" {
             // Load the script now, because the digest in a later queued request is resolved at
             // queue time.
@@ -208,6 +214,9 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
+        if state.is_replicated() && is_cross_slot(command, args) {
+            return self.reject(state, &Failure::CrossSlot);
+        }
         if state.is_replicated() {
             return self.run_transaction(state, Transaction::single(command, args));
         }
@@ -259,10 +268,22 @@ impl Session {
         hold: Option<DurablePoint>,
     ) {
         self.affinity.record_local(1);
+        self.complete_with_messages(state, start, hold);
+    }
+
+    fn complete_with_messages(
+        &mut self,
+        state: &mut ServerState,
+        start: usize,
+        hold: Option<DurablePoint>,
+    ) {
+        self.record_local_write(state, hold);
         let out = self.replies.buffer();
-        let reply_len = state.publish_attached(&mut self.publisher, &out[start..]).len();
-        out.truncate(start + reply_len);
-        state.counters.errors.count_reply(&out[start..]);
+        let (reply, entries) = published::detach(&out[start..]);
+        state.counters.errors.count_reply(reply);
+        let (end, entries) = (start + reply.len(), entries.to_vec());
+        out.truncate(end);
+        self.publish_entries(state, &entries);
         self.complete_local(state, start, PartOutcome::Reply, hold);
     }
 
@@ -272,7 +293,7 @@ impl Session {
         if self.client.user.has_all_permissions() { None } else { Some(self.client.user.clone()) }
     }
 
-    /// Runs a transaction atomically, or request by request if that is not possible.
+    /// Runs a transaction atomically, or in parts if that is not possible.
     pub(super) fn run_transaction(
         &mut self,
         state: &mut ServerState,
@@ -287,7 +308,7 @@ impl Session {
         // Any node can answer a request without keys.
         let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();
         if needs_replicas || !transaction.is_atomic() {
-            return self.run_non_atomic(state, &transaction);
+            return self.run_non_atomic(state, transaction);
         }
         transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
@@ -297,11 +318,9 @@ impl Session {
         let Some(Completed { result, hold }) = state.core.transact(transaction, reply_slot) else {
             return assert_eq!(self.defer_barrier(state, &[]), reply_slot);
         };
-        let result = state.publish_attached(&mut self.publisher, &result);
-        state.counters.errors.count_reply(result);
         let reply_start = self.replies.buffer().len();
-        self.replies.buffer().extend_from_slice(result);
-        self.complete_local(state, reply_start, PartOutcome::Reply, hold);
+        self.replies.buffer().extend_from_slice(&result);
+        self.complete_with_messages(state, reply_start, hold);
     }
 
     /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
@@ -314,45 +333,56 @@ impl Session {
             if !is_keyless || transaction.reply(index).is_some() {
                 continue;
             }
-            let reply_start = self.replies.buffer().len();
             // Reading this clock is a system call, which costs more than a fast request.
             if !command.has(Flag::Fast) && !is_over_budget {
                 let cpu_used = state.core.budget().clock().cpu_time();
                 is_over_budget = cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX);
             }
-            if is_over_budget && !command.has(Flag::Fast) {
-                let text = "ERR not run: the keyless commands of this transaction take too long";
-                Reply::new(self.replies.buffer(), self.client.protocol).error(text);
-            } else if let Some(Handler::Shared(run, _)) = state.shared.handlers[index_of(command)] {
-                self.run_session(state, &transaction.args(index), run);
+            let reply = if is_over_budget && !command.has(Flag::Fast) {
+                encode_error("ERR not run: the keyless commands of this transaction take too long")
             } else {
-                self.run(state, self.header(command, Token::MIN), &transaction.args(index));
-            }
-            let reply = self.replies.buffer().split_off(reply_start);
+                self.run_queued_keyless(state, command, &transaction.args(index))
+            };
             transaction.set_reply(index, reply);
         }
     }
 
-    /// Runs a transaction request by request, because it spans several slots of a cluster or
-    /// contains a multi-step command.
-    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: &Transaction) {
-        if !transaction.is_multi() {
-            return self.run_handler(state, transaction.command(0), &transaction.args(0));
+    /// Runs a request of a transaction that needs neither keys nor a task, and returns its reply.
+    pub(super) fn run_queued_keyless(
+        &mut self,
+        state: &mut ServerState,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> Vec<u8> {
+        let reply_start = self.replies.buffer().len();
+        match (state.shared.handlers[index_of(command)], command.run) {
+            (Some(Handler::Session(run) | Handler::Shared(run, _)), _) => {
+                self.run_session(state, args, run)
+            }
+            (_, Run::Publish(kind)) => self.publish(state, kind, args),
+            _ => unreachable!("the command has a task, or cannot be queued"),
         }
-        let error = if !transaction.watches.is_empty() && !transaction.is_atomic() {
-            "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, \
-             SCAN or INFO"
+        self.replies.buffer().split_off(reply_start)
+    }
+
+    /// Runs a transaction in parts, because it spans several slots of a cluster or contains a
+    /// multi-step command. Refuses it if the client relies on its isolation.
+    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: Transaction) {
+        let failure = if !transaction.watches.is_empty() && !transaction.is_atomic() {
+            Failure::text(
+                "ERR WATCH cannot be used in a transaction with multi-step commands, such as \
+                 DBSIZE, KEYS, SCAN or INFO",
+            )
         } else if !transaction.watches.is_empty() {
-            "in a cluster, WATCH requires that all watched and used keys hash to the same slot"
-        } else if state.settings.cluster.is_multi_strict {
-            "a transaction over several slots is not isolated, so --multi strict rejects it"
+            Failure::CrossSlot
+        } else if transaction.is_multi() && state.settings.cluster.is_multi_strict {
+            Failure::text(
+                "ERR a transaction over several slots is not isolated, so --multi strict rejects it",
+            )
         } else {
-            state.counters.unisolated += 1;
-            self.reply(|reply| reply.array(transaction.request_count()));
-            self.replay = Some(Replay::new(state, transaction.encode(), self.client.consistency));
-            return;
+            state.counters.unisolated += u64::from(transaction.is_multi());
+            return self.run_split(state, transaction);
         };
-        let text = format!("EXECABORT Transaction discarded because of: ERR {error}");
-        self.reject(state, &Failure::text(text));
+        self.reject(state, &failure.for_exec());
     }
 }

@@ -1,6 +1,7 @@
 //! The notation for rows of the command table. Columns: name, arity, flags, group, first Redis
 //! version, execution, summary.
 
+use crate::commands::effects::Effects;
 pub(super) use crate::commands::key_use::{
     ADDS, APPENDS, CHANGES, COMBINES, COPIES, DELETES, MERGES, MOVES, READS, READS_METADATA,
     REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
@@ -78,7 +79,28 @@ pub(super) const fn command(
         flag_bits |= 1 << *flag as u16;
         rest = others;
     }
-    Command { name, arity, keys: NO_KEYS, uses, flags, flag_bits, group, since, summary, run }
+    let effects = match (group.as_bytes(), run) {
+        (_, Run::Publish(_)) => Effects::ANNOUNCEMENT,
+        (_, Run::Session | Run::Task | Run::Container) => Effects::NONE,
+        _ if flag_bits & 1 << Flag::Write as u16 == 0 => Effects::NONE,
+        (b"list" | b"sorted-set" | b"stream", _) => Effects::ANNOUNCEMENT,
+        (b"string" | b"bitmap" | b"hyperloglog" | b"hash" | b"set", _) => Effects::DATA,
+        (b"generic", Run::Key(_) | Run::PerKey(_)) => Effects::UNTYPED,
+        _ => Effects::ANY,
+    };
+    Command {
+        name,
+        arity,
+        keys: NO_KEYS,
+        uses,
+        flags,
+        flag_bits,
+        effects,
+        group,
+        since,
+        summary,
+        run,
+    }
 }
 
 impl Command {

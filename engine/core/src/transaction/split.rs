@@ -1,0 +1,471 @@
+//! Runs a transaction that cannot be atomic as a whole in *parts*, each of which is atomic.
+//!
+//! In a cluster, the commands of each slot form one part. `MGET`, `MSET`, `DEL` and the like are
+//! first cut into one *piece* per key. A command that takes several steps, such as `DBSIZE`, is a
+//! part of its own, and divides the transaction into *stages*.
+//!
+//! Parts run concurrently, in as few rounds as the [write order](crate::write_order) allows:
+//!
+//! | round of a stage | parts |
+//! |---|---|
+//! | first | those that announce nothing after a data write |
+//! | up to eight | those that both write data and announce, in the order of their commands |
+//! | next | the other announcements |
+//! | next | publications |
+//! | last | the command that ends the stage |
+//!
+//! # Invariants
+//!
+//! - Each command has the reply of its own part. A write whose pieces were not all applied or all
+//!   rejected has the reply `UNKNOWN`.
+//! - Once a part has failed as a whole, later rounds do not run, because they may depend on it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use gridkv_cluster::Slot;
+use smallvec::SmallVec;
+
+use super::{Args, Transaction};
+use crate::commands::effects::Effects;
+use crate::commands::failure::{Failure, is_unknown, partly_applied};
+use crate::commands::multi_key::move_target;
+use crate::commands::slot_transaction::routing_key;
+use crate::commands::{Command, Flag, KeyOp, Run, is_keyword, parse_number, text};
+use crate::replies::Gather;
+use crate::reply_to::PartOutcome;
+use crate::resp::reply::encode_error;
+use crate::resp::{Reply, scan_reply};
+
+/// Parts that both write data and announce share this many rounds. In strict order, each would
+/// take a round trip of its own.
+const MIXED_ROUND_COUNT: usize = 8;
+const ANNOUNCEMENT_ROUND: usize = MIXED_ROUND_COUNT + 1;
+const PUBLICATION_ROUND: usize = ANNOUNCEMENT_ROUND + 1;
+const TASK_ROUND: usize = PUBLICATION_ROUND + 1;
+
+/// No valid option of `MSETEX` is longer, in bytes.
+const OPTION_BYTES_MAX: usize = 20;
+
+/// The codes of the errors that are not the fault of a command.
+const OUTAGE_CODES: [&[u8]; 6] =
+    [b"NOQUORUM ", b"UNKNOWN ", b"OOM ", b"DISKFULL ", b"MISCONF ", b"LOADING "];
+const SKIPPED: &str = "EXECABORT not run because an earlier part of the transaction failed";
+
+/// Returns true if a cluster must refuse a request, because it has to be atomic and uses several
+/// slots. Its arity must be valid.
+pub fn is_cross_slot(command: &Command, args: &[&[u8]]) -> bool {
+    let moves = || command.name == "move" && move_target(args[1], args[2]).is_ok();
+    matches!(command.run, Run::MultiKey(_))
+        && (moves() || (spans_slots(command, args) && independent_keys(command, args).is_none()))
+}
+
+fn spans_slots(command: &Command, args: &[&[u8]]) -> bool {
+    let keys = command.key_args(args);
+    keys.len() > 1 && routing_key(keys).is_none()
+}
+
+/// Returns the positions of the keys and values of a request that treats each key on its own.
+fn independent_keys(command: &Command, args: &[&[u8]]) -> Option<Range<usize>> {
+    if matches!(command.run, Run::PerKey(_)) {
+        return (args.len() - 1).is_multiple_of(command.keys.step).then_some(1..args.len());
+    }
+    let count = parse_number::<u32>(args[1]).filter(|_| command.name == "msetex")?;
+    let end = 2 + 2 * count as usize;
+    let options = args.get(end..)?;
+    let is_expiry =
+        |it: &&[u8]| it.len() <= OPTION_BYTES_MAX && !is_keyword(it, "NX") && !is_keyword(it, "XX");
+    (options.len() <= 2 && options.iter().all(is_expiry)).then_some(2..end)
+}
+
+/// How the driver runs a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PartKind {
+    /// As a transaction. These start first, because they may have to elect a leader.
+    Atomic,
+    /// As a plain request on one key, which needs no transaction.
+    Key,
+    /// On the client's core, at once: a command of the connection, or a publication.
+    Session,
+    /// As a task.
+    Task,
+}
+
+#[derive(Debug)]
+struct Part {
+    round: usize,
+    kind: PartKind,
+    pieces: SmallVec<[usize; 2]>,
+}
+
+/// The parts in flight, by what their replies may contain.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct InFlight {
+    /// The number of parts.
+    pub part_count: usize,
+    /// The number of replies that may be as large as a value.
+    pub value_count: usize,
+    /// The number of replies that may be as large as a collection.
+    pub collection_count: usize,
+}
+
+/// A transaction that runs in parts. Call [`Split::poll`] after each input, until it returns `None`.
+#[derive(Debug)]
+pub struct Split {
+    /// The requests after cutting, with their replies so far.
+    pieces: Transaction,
+    /// The pieces of each request of the client.
+    requests: Vec<Range<usize>>,
+    /// Sorted by round.
+    parts: Vec<Part>,
+    next: usize,
+    in_flight: InFlight,
+    /// The round in which a part has failed as a whole.
+    failed_round: Option<usize>,
+    reply_bytes: usize,
+    keeps_replies: bool,
+}
+
+impl Split {
+    /// Plans the parts of a transaction, in `O(n log n)` time for `n` keys. It must watch no key, and
+    /// if `is_replicated`, it must have no request that [`is_cross_slot`].
+    pub fn new(transaction: &Transaction, is_replicated: bool) -> Self {
+        assert!(transaction.watches.is_empty(), "watches need an atomic transaction");
+        let mut split = Self {
+            pieces: transaction.empty_like(transaction.is_multi),
+            requests: Vec::with_capacity(transaction.request_count()),
+            parts: Vec::new(),
+            next: 0,
+            in_flight: InFlight::default(),
+            failed_round: None,
+            reply_bytes: 0,
+            keeps_replies: true,
+        };
+        (0..transaction.request_count()).for_each(|it| split.cut(transaction, it, is_replicated));
+        let (count, mut start) = (split.pieces.request_count(), 0);
+        while start < count {
+            let is_task = |it: &usize| matches!(split.pieces.command(*it).run, Run::Task);
+            let end = (start..count).find(is_task).map_or(count, |it| it + 1);
+            split.plan_stage(start..end, is_replicated);
+            start = end;
+        }
+        split.parts.sort_by_key(|it| (it.round, it.kind));
+        split
+    }
+
+    /// Adds the pieces of a request.
+    fn cut(&mut self, transaction: &Transaction, index: usize, is_replicated: bool) {
+        let (command, args) = (transaction.command(index), transaction.args(index));
+        let first = self.pieces.request_count();
+        let mut reply = transaction.reply(index).map(<[u8]>::to_vec);
+        let must_cut = is_replicated
+            && command.runs_in_transaction()
+            && reply.is_none()
+            && spans_slots(command, &args);
+        match must_cut.then(|| independent_keys(command, &args)) {
+            Some(Some(keys)) => {
+                let head = &[args[0], b"1"][..keys.start];
+                for key in args[keys.clone()].chunks(command.keys.step) {
+                    let piece: Args<'_> =
+                        head.iter().chain(key).chain(&args[keys.end..]).copied().collect();
+                    self.pieces.push(command, command, &piece);
+                }
+            }
+            cut => {
+                self.pieces.push(command, command, &args);
+                if cut.is_some() {
+                    reply = Some(encode_error(Failure::Arity(command.name.to_owned())));
+                }
+                self.pieces.requests[first].reply = reply;
+            }
+        }
+        self.requests.push(first..self.pieces.request_count());
+    }
+
+    /// Groups consecutive pieces into parts, and assigns their rounds.
+    fn plan_stage(&mut self, stage: Range<usize>, is_replicated: bool) {
+        let (all, base) = (&self.pieces, stage.start * (TASK_ROUND + 1));
+        // The error of a plain request does not say whether it should abort later stages.
+        let may_be_plain = is_replicated && stage.end == all.request_count();
+        let mut slots = BTreeMap::<_, SmallVec<[usize; 2]>>::new();
+        for piece in stage.filter(|it| all.reply(*it).is_none()) {
+            let (command, args) = (all.command(piece), all.args(piece));
+            let (round, kind) = match command.run {
+                Run::Task => (TASK_ROUND, PartKind::Task),
+                Run::Publish(_) => (PUBLICATION_ROUND, PartKind::Session),
+                _ if !command.runs_in_transaction() => (0, PartKind::Session),
+                _ => {
+                    let key = command.key_positions(&args).next().filter(|_| is_replicated);
+                    slots.entry(key.map(|at| Slot::for_key(args[at]))).or_default().push(piece);
+                    continue;
+                }
+            };
+            self.parts.push(Part { round: base + round, kind, pieces: [piece][..].into() });
+        }
+        let writes: Vec<_> = slots.values().map(|pieces| Writes::of(all, pieces)).collect();
+        for (pieces, round) in slots.into_values().zip(rounds(&writes)) {
+            let is_plain = match (all.command(pieces[0]), pieces.len()) {
+                (Command { run: Run::Key(_), .. }, 1) => true,
+                (Command { run: Run::PerKey(_), keys, .. }, 1) => {
+                    all.args(pieces[0]).len() == 1 + keys.step
+                }
+                _ => false,
+            };
+            let kind = if may_be_plain && is_plain { PartKind::Key } else { PartKind::Atomic };
+            self.parts.push(Part { round: base + round, kind, pieces });
+        }
+    }
+
+    /// Returns the next part that may start, with its number for [`Split::on_reply`].
+    pub fn poll(&mut self) -> Option<(usize, PartKind, Transaction)> {
+        loop {
+            let (number, part) = (self.next, self.parts.get(self.next)?);
+            if self.in_flight.part_count > 0 && self.parts[number - 1].round < part.round {
+                return None;
+            }
+            self.next += 1;
+            if self.failed_round.is_some_and(|round| round < part.round) {
+                self.set_replies(number, std::iter::repeat(&encode_error(SKIPPED)[..]));
+                continue;
+            }
+            let kind = part.kind;
+            let mut transaction = self.pieces.empty_like(kind == PartKind::Atomic);
+            for &piece in &part.pieces {
+                let command = self.pieces.command(piece);
+                transaction.push(command, command, &self.pieces.args(piece));
+            }
+            self.count(number, |total, count| *total += count);
+            return Some((number, kind, transaction));
+        }
+    }
+
+    /// Adds a part to those in flight, or subtracts it.
+    fn count(&mut self, number: usize, apply: impl Fn(&mut usize, usize)) {
+        let InFlight { part_count, value_count, collection_count } = &mut self.in_flight;
+        apply(part_count, 1);
+        for &piece in &self.parts[number].pieces {
+            let (command, args) = (self.pieces.command(piece), self.pieces.args(piece));
+            if command.gather(&args) == Gather::Value {
+                apply(value_count, command.key_positions(&args).count());
+                apply(
+                    collection_count,
+                    (command.may_return_collection() || command.is_script()).into(),
+                );
+            }
+        }
+    }
+
+    /// Completes the part `number`. `bytes` is its reply, or the message if it has failed.
+    pub fn on_reply(&mut self, number: usize, outcome: PartOutcome, bytes: &[u8]) {
+        self.count(number, |total, count| *total -= count);
+        let Part { round, kind, ref pieces } = self.parts[number];
+        // A plain request on one of several keys has only a fragment of a reply.
+        let converted = match (outcome, kind, self.pieces.command(pieces[0]).run) {
+            (PartOutcome::Failed, ..) => Some(encode_error(text(bytes))),
+            (PartOutcome::Count(counts), ..) => Some(format!(":{}\r\n", u8::from(counts)).into()),
+            (_, PartKind::Key, Run::PerKey(KeyOp::Set)) => Some(b"+OK\r\n".to_vec()),
+            (_, PartKind::Key, Run::PerKey(_)) => Some([b"*1\r\n", bytes].concat()),
+            _ => None,
+        };
+        let reply = converted.as_deref().unwrap_or(bytes);
+        match (kind, error_message(reply)) {
+            (PartKind::Atomic, None) => return self.set_replies(number, elements(reply)),
+            (PartKind::Atomic, Some(_)) => self.failed_round = Some(round),
+            (PartKind::Key, Some(error)) if OUTAGE_CODES.iter().any(|it| error.starts_with(it)) => {
+                self.failed_round = Some(round);
+            }
+            _ => {}
+        }
+        self.set_replies(number, std::iter::repeat(reply));
+    }
+
+    fn set_replies<'r>(&mut self, number: usize, replies: impl Iterator<Item = &'r [u8]>) {
+        if self.keeps_replies {
+            for (piece, reply) in self.parts[number].pieces.iter().zip(replies) {
+                self.reply_bytes += reply.len();
+                self.pieces.set_reply(*piece, reply.to_vec());
+            }
+        }
+    }
+
+    /// Returns the parts that have started and are not complete.
+    pub const fn in_flight(&self) -> InFlight {
+        self.in_flight
+    }
+
+    /// Returns the size of the replies so far, in bytes.
+    pub const fn reply_bytes(&self) -> usize {
+        self.reply_bytes
+    }
+
+    /// Drops past and future replies, because the client will not receive them.
+    pub fn discard_replies(&mut self) {
+        (self.keeps_replies, self.reply_bytes) = (false, 0);
+        self.pieces.requests.iter_mut().for_each(|it| it.reply = None);
+    }
+
+    /// Returns true if all parts are complete.
+    pub const fn is_complete(&self) -> bool {
+        self.next == self.parts.len() && self.in_flight.part_count == 0
+    }
+
+    /// Returns the reply of a complete transaction. It is empty if the replies were discarded.
+    pub fn into_reply(self) -> Vec<u8> {
+        assert!(self.is_complete(), "a part has not replied");
+        let mut out = Vec::with_capacity(self.reply_bytes + 16);
+        if self.keeps_replies {
+            let reply = &mut Reply::new(&mut out, self.pieces.protocol);
+            if self.pieces.is_multi {
+                reply.array(self.requests.len());
+            }
+            self.requests.iter().for_each(|pieces| self.combine(pieces.clone(), reply));
+        }
+        out
+    }
+
+    /// Writes the reply of one request of the client.
+    fn combine(&self, pieces: Range<usize>, reply: &mut Reply<'_>) {
+        const MALFORMED: &[u8] = b"-UNKNOWN the leader of the slot sent a malformed reply\r\n";
+        let command = self.pieces.command(pieces.start);
+        let replies: Args<'_> =
+            pieces.map(|it| self.pieces.reply(it).unwrap_or(MALFORMED)).collect();
+        let may_have_written = |it: &&[u8]| error_message(it).map_or(*it != b":0\r\n", is_unknown);
+        match (command.run, replies.iter().find_map(|it| error_message(it))) {
+            _ if replies.len() == 1 => reply.buffer().extend_from_slice(replies[0]),
+            (_, Some(error))
+                if command.has(Flag::Write) && replies.iter().any(may_have_written) =>
+            {
+                reply.error(partly_applied(error));
+            }
+            (_, Some(error)) => reply.error(text(error)),
+            (Run::PerKey(KeyOp::Get), None) => {
+                reply.array(replies.len());
+                let values = replies.iter().flat_map(|it| elements(it));
+                values.for_each(|value| reply.buffer().extend_from_slice(value));
+            }
+            (Run::PerKey(KeyOp::Count(_)), None) => {
+                reply.integer(replies.iter().map(|it| i64::from(*it == b":1\r\n")).sum());
+            }
+            _ => reply.buffer().extend_from_slice(replies[0]),
+        }
+    }
+}
+
+/// The positions in a transaction of a part's first data write and last announcement.
+struct Writes {
+    data: Option<usize>,
+    announcement: Option<usize>,
+}
+
+impl Writes {
+    fn of(all: &Transaction, pieces: &[usize]) -> Self {
+        let effects = |piece: &usize| all.command(*piece).effects;
+        let announcement = pieces.iter().copied().rfind(|it| effects(it).announces());
+        let context = announcement.map_or(Effects::NONE, |_| Effects::ANNOUNCEMENT);
+        let data = pieces.iter().copied().find(|it| (effects(it) | context).writes_data());
+        Self { data, announcement }
+    }
+}
+
+/// Returns the round of each part of a stage.
+fn rounds(parts: &[Writes]) -> Vec<usize> {
+    let first_data = parts.iter().filter_map(|it| it.data).min().unwrap_or(usize::MAX);
+    let (mut rounds, mut mixed) = (vec![0; parts.len()], Vec::new());
+    for (index, part) in parts.iter().enumerate() {
+        match (part.data, part.announcement.filter(|it| *it > first_data)) {
+            (_, None) => {}
+            (None, Some(_)) => rounds[index] = ANNOUNCEMENT_ROUND,
+            // If one part must follow another and not the reverse, it has the greater sum.
+            (Some(data), Some(announcement)) => mixed.push((data + announcement, index)),
+        }
+    }
+    mixed.sort_unstable();
+    for (rank, (_, index)) in mixed.iter().enumerate() {
+        rounds[*index] = 1 + rank * MIXED_ROUND_COUNT / mixed.len();
+    }
+    rounds
+}
+
+fn error_message(reply: &[u8]) -> Option<&[u8]> {
+    reply.strip_prefix(b"-")?.strip_suffix(b"\r\n")
+}
+
+/// Iterates over the encoded elements of an array.
+fn elements(array: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = array.splitn(2, |byte| *byte == b'\n').nth(1).unwrap_or_default();
+    std::iter::from_fn(move || rest.split_off(..scan_reply(rest).ok()??.len))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::table::lookup;
+
+    /// Runs a transaction in a cluster. Returns the parts of each round, and the reply.
+    fn run(lines: &str, reply_to: impl Fn(&str) -> (PartOutcome, &str)) -> (Vec<String>, String) {
+        let mut transaction = Transaction::multi();
+        for line in lines.split("; ") {
+            let args: Args<'_> = line.split(' ').map(str::as_bytes).collect();
+            transaction.push(lookup(&args).unwrap(), lookup(&args).unwrap(), &args);
+        }
+        let (mut split, mut rounds) = (Split::new(&transaction, true), Vec::new());
+        while !split.is_complete() {
+            let mut names = Vec::new();
+            for (number, _, part) in Vec::from_iter(std::iter::from_fn(|| split.poll())) {
+                let lines = (0..part.request_count()).map(|it| text(&part.args(it).join(&b' ')));
+                let name = Vec::from_iter(lines).join("; ");
+                let (outcome, reply) = reply_to(&name);
+                split.on_reply(number, outcome, reply.replace('|', "\r\n").as_bytes());
+                names.push(name);
+            }
+            names.sort();
+            rounds.extend((!names.is_empty()).then(|| names.join(" | ")));
+        }
+        (rounds, text(&split.into_reply()).replace("\r\n", "|"))
+    }
+
+    fn plan(lines: &str) -> Vec<String> {
+        run(lines, |_| (PartOutcome::Reply, "*0|")).0
+    }
+
+    #[test]
+    fn slots_run_concurrently_and_atomically() {
+        assert_eq!(
+            plan("LRANGE a 0 -1; DEL a b; INCR c"),
+            ["DEL b | INCR c | LRANGE a 0 -1; DEL a"]
+        );
+        assert_eq!(plan("MSETEX 2 a 1 b 2 EX 9"), ["MSETEX 1 a 1 EX 9 | MSETEX 1 b 2 EX 9"]);
+        assert_eq!(plan("INCR a; DBSIZE; INCR a; DECR a"), ["INCR a", "DBSIZE", "INCR a; DECR a"]);
+        assert_eq!(plan("LPUSH a 1; EXPIRE a 9; LPUSH b 1; EXPIRE b 9").len(), 1);
+    }
+
+    #[test]
+    fn announcements_follow_earlier_data() {
+        assert_eq!(
+            plan("SADD a 1; LPUSH q a; PUBLISH c a; DEL b; LPUSH q b"),
+            ["DEL b | SADD a 1", "LPUSH q a; LPUSH q b", "PUBLISH c a"]
+        );
+        assert_eq!(
+            plan("INCR {a}; LPUSH b 1; LPUSH a 1; INCR {b}"),
+            ["INCR {a}; LPUSH a 1", "LPUSH b 1; INCR {b}"]
+        );
+        let mixed = Vec::from_iter((0..100).map(|it| format!("INCR {{{it}}}; LPUSH {it} 1")));
+        assert_eq!(plan(&mixed.join("; ")).len(), MIXED_ROUND_COUNT);
+    }
+
+    #[test]
+    fn each_command_has_its_true_reply() {
+        let lines = "MSET a 1 b 2; DEL c d; DEL b e; MGET c f; MSET a 1 b; LPUSH q 1";
+        let (_, reply) = run(lines, |part| match part {
+            "MSET a 1" => (PartOutcome::Reply, ""),
+            "MSET b 2; DEL b" => (PartOutcome::Failed, "NOQUORUM b"),
+            "DEL c; MGET c" => (PartOutcome::Reply, "*2|:1|*1|$-1|"),
+            "DEL d" | "DEL e" => (PartOutcome::Count(part == "DEL d"), ""),
+            "MGET f" => (PartOutcome::Reply, "$1|f|"),
+            _ => panic!("{part} must not run"),
+        });
+        let partial = "-UNKNOWN the operation was only partially applied: NOQUORUM b";
+        let arity = "-ERR wrong number of arguments for 'mset' command";
+        assert_eq!(reply, format!("*6|{partial}|:2|-NOQUORUM b|*2|$-1|$1|f|{arity}|-{SKIPPED}|"));
+    }
+}

@@ -1,0 +1,39 @@
+//! The announcements that a session holds back, which `session::order` drives.
+
+use std::collections::VecDeque;
+
+use gridkv_core::account::ChargeGuard;
+use gridkv_core::pubsub::TopicKind;
+use gridkv_core::request::RequestHeader;
+use gridkv_core::write_order::HeldQueue;
+
+/// The held work of one session. Messages have their own queue because they also wait for earlier
+/// announcements, which would otherwise start one at a time.
+#[derive(Default)]
+pub(super) struct Held {
+    pub(super) requests: HeldQueue<HeldRequest>,
+    pub(super) messages: VecDeque<HeldMessage>,
+    /// The replies below this sequence number are known to be complete.
+    pub(super) complete_before: u64,
+}
+
+pub(super) struct HeldRequest {
+    pub(super) header: RequestHeader,
+    pub(super) args: Vec<Vec<u8>>,
+    /// The reply of which it is a part.
+    pub(super) sequence: u64,
+    /// It follows the data writes below this number.
+    pub(super) writes_end: usize,
+    pub(super) _charge: ChargeGuard,
+}
+
+pub(super) struct HeldMessage {
+    pub(super) kind: TopicKind,
+    pub(super) channel: Vec<u8>,
+    pub(super) payload: Vec<u8>,
+    /// The reply to `PUBLISH`, or `None` for a message of a transaction.
+    pub(super) sequence: Option<u64>,
+    /// It follows the data writes below this number.
+    pub(super) writes_end: usize,
+    pub(super) _charge: ChargeGuard,
+}
