@@ -100,6 +100,7 @@ mod telemetry;
 
 pub use gridkv_cluster::quorum::Level as Consistency;
 pub use gridkv_cluster::quorum::OpError as NotAppliedReason;
+pub use gridkv_cluster::token::database::DatabaseZero;
 pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
 pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{

@@ -43,7 +43,9 @@ pub fn check_replies(client: &mut Client, script: &str) {
 /// Checks that databases are separate, and that untagged keys of one can be used together. The store
 /// must be empty.
 pub fn check_databases(client: &mut Client, other: &mut Client) {
-    check_replies(client, "SET k zero; SELECT 1; GET k => -; RANDOMKEY => -; SET k one; KEYS k* => k;
+    check_replies(
+        client,
+        "SET k zero; SELECT 1; GET k => -; RANDOMKEY => -; SET k one; KEYS k* => k;
          RANDOMKEY => k; SCAN 0 TYPE string COUNT 9999 => 0 k; GRIDKV WITH all GET k => one;
          GRIDKV WITH one GRIDKV ONCE id SEQ 1 APPEND k ! => 4; RPUSH a 1 2 3 => 3;
          LMOVE a b LEFT LEFT => 1; BLPOP none b 0 => b 1; MSET w2 9 w3 8;
@@ -52,11 +54,12 @@ pub fn check_databases(client: &mut Client, other: &mut Client) {
          EVAL return{KEYS,redis.call('get','k')} 1 a => a one!;
          EVAL return{#KEYS,ARGV,redis.call('get','k')} 0 x => 0 x one!;
          WATCH a k; MULTI; DEL w2 w3 => QUEUED; LLEN a => QUEUED; EXEC => 2 2;
-         MOVE k 0 => 0; MOVE a 15 => 1; COPY k c DB 0 => 1; DBSIZE => 2;
+         DEL a => 1; SELECT 15; RPUSH a 2 3 => 2; SELECT 1; DBSIZE => 2;
          MULTI; GET k => QUEUED; SELECT 15 => QUEUED; LLEN a => QUEUED; EXEC => one! OK 2;
-         MULTI; SELECT 2 => QUEUED; DISCARD; MULTI; KEYS * => QUEUED; MOVE a 2 => QUEUED; EXEC => a 1;
-         RESET => RESET; MGET k c a => zero one! -; COPY k k DB 2 => 1; DEL c => 1; KEYS * => k;
-         RANDOMKEY => k; SELECT 1");
+         MULTI; SELECT 2 => QUEUED; DISCARD; MULTI; KEYS * => QUEUED; DEL a => QUEUED; EXEC => a 1;
+         SELECT 2; MSET a 1 k 1; RESET => RESET; MGET k a => zero -; KEYS * => k;
+         RANDOMKEY => k; SELECT 1",
+    );
     client.assert_error("XPENDING s g", "NOGROUP No such key 's' ");
     assert_contains(&client.cmd_text("CLIENT INFO"), &[" db=1 "]);
     // Long requests run in steps.

@@ -30,6 +30,52 @@ static PREFIXES: [[u8; PREFIX_BYTES]; Database::COUNT] = {
     prefixes
 };
 
+/// The placement of database 0. It is a property of the [`TokenKey`](super::TokenKey).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DatabaseZero {
+    /// Keys are spread over all slots, as in Redis Cluster.
+    #[default]
+    Sharded,
+    /// All keys are in one slot, like those of any other database.
+    Single,
+}
+
+impl DatabaseZero {
+    /// The start of a token secret that selects [`DatabaseZero::Single`]. The secret is stored
+    /// wherever keys are placed: in data directories, snapshots and the topology.
+    const MARK: &[u8; 6] = b"single";
+    /// The hash tag that all keys of a single database 0 implicitly have.
+    pub(super) const TAG: &[u8] = b"db0";
+
+    /// Returns the placement that a token secret selects.
+    #[must_use]
+    pub fn of_secret(secret: &[u8; 16]) -> Self {
+        if secret.starts_with(Self::MARK) { Self::Single } else { Self::Sharded }
+    }
+
+    /// Turns random bytes into a token secret with this placement. At least 80 bits stay random.
+    #[must_use]
+    pub fn secret(self, mut random: [u8; 16]) -> [u8; 16] {
+        match self {
+            Self::Single => random[..Self::MARK.len()].copy_from_slice(Self::MARK),
+            Self::Sharded => random[0] |= 0x80,
+        }
+        random
+    }
+
+    /// Returns the value of the option `database_0`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Sharded => "sharded",
+            Self::Single => "single",
+        }
+    }
+}
+
+/// A key of database 0 that no client can name.
+pub const NAMELESS_KEY: &[u8] = STEM.split_at(hidden::PREFIX.len()).0;
+
 /// The number of a database, as in `SELECT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Database(u8);
@@ -38,7 +84,7 @@ impl Database {
     /// The number of databases.
     pub const COUNT: usize = 16;
 
-    /// The database of a new connection, which spans all slots.
+    /// The database of a new connection. See [`DatabaseZero`] for its slots.
     pub const ZERO: Self = Self(0);
 
     /// Returns the database with this number, or `None` unless it is below [`Database::COUNT`].
@@ -110,6 +156,23 @@ pub fn is_reserved(name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn single_database_zero_has_its_own_slot() {
+        let tokens = crate::TokenKey::new(DatabaseZero::Single.secret([7; 16]));
+        let slot = tokens.database_slot(Database::ZERO).unwrap();
+        for key in [&b""[..], b"key", b"{tag}key", b"{db1}key", NAMELESS_KEY] {
+            assert_eq!((tokens.token(key).slot(), tokens.is_tagged(key)), (slot, true));
+        }
+        assert_eq!(tokens.unreserved_token(b"{tag}key"), Some(tokens.token(b"{tag}key")));
+        for database in Database::numbered() {
+            let other = database.slot().filter(|it| *it != slot).unwrap();
+            assert_eq!(
+                [database.key(b"k"), hidden::key(other, b"k")].map(|it| tokens.slot(&it)),
+                [other; 2]
+            );
+        }
+    }
 
     #[test]
     fn key_has_one_database_and_slot() {

@@ -74,14 +74,14 @@ pub fn slot_prefix(slot: Slot) -> [u8; 11] {
     prefix
 }
 
-/// Returns the key of the receipt of the request `id` on `user_key`, in the slot of that key. The
+/// Returns the key of the receipt of the request `id` on `user_key`, in the `slot` of that key. The
 /// hash is cryptographic, so that a client cannot reach the receipt of another key.
 #[must_use]
-pub fn receipt_key(user_key: &[u8], id: u128) -> Vec<u8> {
+pub fn receipt_key(slot: Slot, user_key: &[u8], id: u128) -> Vec<u8> {
     let mut name = [b'r'; 17];
     let hash = blake3::Hasher::new().update(&id.to_le_bytes()).update(user_key).finalize();
     name[1..].copy_from_slice(&hash.as_bytes()[..16]);
-    key(Slot::for_key(user_key), &name)
+    key(slot, &name)
 }
 
 fn tag(slot: Slot) -> [u8; 2] {

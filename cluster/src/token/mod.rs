@@ -10,7 +10,7 @@
 //! The slot is computed as in Redis Cluster: 14 bits of the CRC-16 of the key's hash tag. Keys with
 //! the same hash tag share a slot, and therefore a shard, a core and a replica set. The remaining
 //! bits come from XXH3-64 keyed with the [`TokenKey`], so clients cannot choose a key's position
-//! within its slot.
+//! within its slot. With [`DatabaseZero::Single`], all keys of database 0 have the same implicit tag.
 
 mod crc16;
 pub mod database;
@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::{xxh3_64_with_secret, xxh3_64_with_seed};
 
+use self::database::{Database, DatabaseZero};
 pub use self::shard::{ShardId, ShardRange};
 
 /// Number of slots, as in Redis Cluster.
@@ -50,7 +51,7 @@ impl Slot {
 
     /// Returns the slot of a key. If the key has a hash tag, a non-empty substring between the
     /// first `{` and the next `}`, only the tag is hashed (Redis Cluster specification, "Hash
-    /// tags").
+    /// tags"). This is the slot that clients compute. [`TokenKey::slot`] is where the key is stored.
     #[must_use]
     #[inline]
     pub fn for_key(key: &[u8]) -> Self {
@@ -95,7 +96,7 @@ impl fmt::Display for Slot {
 /// Returns the part of a key that determines its slot.
 #[must_use]
 #[inline]
-pub fn hash_tag(key: &[u8]) -> &[u8] {
+fn hash_tag(key: &[u8]) -> &[u8] {
     if has_brace(key) { find_hash_tag(key) } else { key }
 }
 
@@ -166,6 +167,7 @@ struct KeyMaterial {
     hash_secret: [u8; SECRET_BYTES],
     seed: u64,
     id: u64,
+    database_zero: DatabaseZero,
 }
 
 impl TokenKey {
@@ -183,7 +185,8 @@ impl TokenKey {
         output.fill(&mut seed);
         output.fill(&mut id);
         let (seed, id) = (u64::from_le_bytes(seed), u64::from_le_bytes(id));
-        Self(Arc::new(KeyMaterial { secret, hash_secret, seed, id }))
+        let database_zero = DatabaseZero::of_secret(&secret);
+        Self(Arc::new(KeyMaterial { secret, hash_secret, seed, id, database_zero }))
     }
 
     /// Returns the secret from which the key was derived.
@@ -198,11 +201,51 @@ impl TokenKey {
         self.0.id
     }
 
+    /// Returns the placement of database 0.
+    #[must_use]
+    #[inline]
+    pub fn database_zero(&self) -> DatabaseZero {
+        self.0.database_zero
+    }
+
+    /// Returns the slot of all keys of `database`, or `None` if it is sharded.
+    #[must_use]
+    pub fn database_slot(&self, database: Database) -> Option<Slot> {
+        self.is_tagged(database.prefix()).then(|| self.slot(database.prefix()))
+    }
+
+    #[inline(always)]
+    fn has_implicit_tag(&self, key: &[u8]) -> bool {
+        self.database_zero() == DatabaseZero::Single
+            && (!database::is_reserved(key) || key == database::NAMELESS_KEY)
+    }
+
+    /// Returns the bytes that determine the slot of a stored key.
+    #[must_use]
+    #[inline]
+    pub fn hash_tag<'k>(&self, key: &'k [u8]) -> &'k [u8] {
+        if self.has_implicit_tag(key) { DatabaseZero::TAG } else { hash_tag(key) }
+    }
+
+    /// Returns true if a stored key has a hash tag, of its own or of its database.
+    #[must_use]
+    #[inline]
+    pub fn is_tagged(&self, key: &[u8]) -> bool {
+        self.has_implicit_tag(key) || hash_tag(key).len() < key.len()
+    }
+
+    /// Returns the slot of a stored key.
+    #[must_use]
+    #[inline]
+    pub fn slot(&self, key: &[u8]) -> Slot {
+        Slot::for_tag(self.hash_tag(key))
+    }
+
     /// Returns the token of a database key.
     #[must_use]
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
-        self.token_with_tag(key, hash_tag(key))
+        self.token_with_tag(key, self.hash_tag(key))
     }
 
     /// Like [`TokenKey::token`], but returns `None` for a [reserved](database::is_reserved) key.
@@ -212,6 +255,7 @@ impl TokenKey {
     pub fn unreserved_token(&self, key: &[u8]) -> Option<Token> {
         let tag = match has_brace(key) {
             true if database::is_reserved(key) => return None,
+            _ if self.database_zero() == DatabaseZero::Single => DatabaseZero::TAG,
             true => find_hash_tag(key),
             false => key,
         };

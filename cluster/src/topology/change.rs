@@ -155,6 +155,12 @@ pub enum Refusal {
     /// The timestamp of a flush is out of range. Never sent to another node.
     #[error("the time of the flush is too far in the future: check the clocks of the members")]
     FlushOutOfRange,
+    /// The joining node and the cluster place database 0 differently. Never sent to another node.
+    #[error(
+        "the node and the cluster were created with different values of `--database-0`: join with \
+         the value of the members, and an empty data directory"
+    )]
+    OtherDatabaseZero,
 }
 
 impl Change {

@@ -54,7 +54,7 @@ mod samples;
 use rkyv::util::AlignedVec;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 22;
+pub const VERSION: u16 = 23;
 
 /// The oldest inter-node protocol version that this build supports.
 pub const VERSION_MIN: u16 = 22;
@@ -62,6 +62,9 @@ pub const VERSION_MIN: u16 = 22;
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
+
+/// The first version in which members understand a database 0 that is placed as one slot.
+pub const VERSION_SINGLE_DATABASE: u16 = 23;
 
 /// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

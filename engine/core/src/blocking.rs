@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::WallTime;
+use gridkv_cluster::{TokenKey, WallTime};
 
 use crate::commands::collections::check_blocking_pop;
 use crate::commands::collections::stream_reads::{StreamRead, write_header};
@@ -83,12 +83,13 @@ pub struct BlockingCommand {
 impl BlockingCommand {
     /// Prepares a command with [`Flag::Blocking`](crate::commands::Flag::Blocking). Returns `None`
     /// if the request must run as an ordinary command, because it is invalid or does not block.
+    /// `cluster` places the keys, and is `None` on a standalone node.
     pub fn new(
         command: &'static Command,
         args: &[&[u8]],
         protocol: Protocol,
         now: WallTime,
-        is_replicated: bool,
+        cluster: Option<&TokenKey>,
     ) -> Option<Self> {
         let (timeout_ms, interest) = if command.keys.search == KeySearch::Streams {
             let StreamRead { timeout_ms, group, .. } = StreamRead::parse(args, now).ok()?;
@@ -99,7 +100,8 @@ impl BlockingCommand {
             (check_blocking_pop(command, args, now).ok()?, interest)
         };
         let (first, names) = (command.key_positions(args).next()?, command.key_args(args));
-        let spans_slots = is_replicated && routing_key(names.iter().copied()).is_none();
+        let spans_slots =
+            cluster.is_some_and(|it| routing_key(it, names.iter().copied()).is_none());
         if spans_slots && is_move(command) {
             return None;
         }
@@ -294,8 +296,14 @@ mod tests {
     fn check(request: &str, steps: &[(&str, &str)]) {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let command = find(args[0]).unwrap();
-        let mut blocking =
-            BlockingCommand::new(command, &args, Protocol::Resp2, WallTime::EPOCH, true).unwrap();
+        let mut blocking = BlockingCommand::new(
+            command,
+            &args,
+            Protocol::Resp2,
+            WallTime::EPOCH,
+            Some(&TokenKey::new([7; 16])),
+        )
+        .unwrap();
         for (input, expected) in steps {
             match *input {
                 "" => {}

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{Slot, Token, Version};
+use gridkv_cluster::{Token, Version};
 use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
@@ -119,7 +119,9 @@ impl Handle {
         if self.is_replicated()
             && self.level() != Level::One
             && (2..=ATOMIC_KEY_COUNT_MAX).contains(&keys.len())
-            && keys.windows(2).all(|pair| Slot::for_key(&pair[0]) == Slot::for_key(&pair[1]))
+            && keys
+                .windows(2)
+                .all(|pair| self.token_of(&pair[0]).slot() == self.token_of(&pair[1]).slot())
         {
             return self.get_at_leader(keys).await;
         }

@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use gridkv_cluster::token::database::DatabaseZero;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::disk::SyncMethod;
@@ -124,6 +125,8 @@ pub struct Config {
     pub cores: Cores,
     /// Number of shards; `None` for one per core.
     pub shards: Option<u16>,
+    /// The placement of database 0. It must be that of existing data, and of the cluster.
+    pub database_zero: DatabaseZero,
     /// Storage backend, by name.
     pub storage: String,
     /// The data directory of an on-disk backend.
@@ -232,6 +235,7 @@ impl Default for Config {
             admin: None,
             cores: Cores::All,
             shards: None,
+            database_zero: DatabaseZero::Sharded,
             storage: String::new(),
             data: PathBuf::new(),
             durability: Durability::Commit,
@@ -392,6 +396,12 @@ impl Config {
             }
             "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
             "shards" => self.shards = keyword_or(text, "cores", |text| number(text, 1, 4_096))?,
+            "database_0" => {
+                self.database_zero = one_of(
+                    text,
+                    &[DatabaseZero::Sharded, DatabaseZero::Single].map(|it| (it.name(), it)),
+                )?
+            }
             "storage" => self.storage = text.to_owned(),
             "data" if text.is_empty() => return invalid("expected a directory"),
             "data" => self.data = PathBuf::from(text),
@@ -547,6 +557,7 @@ impl Config {
                 Cores::All | Cores::Count(_) => "any".to_owned(),
             },
             "shards" => or_keyword(self.shards, "cores"),
+            "database_0" => self.database_zero.name().to_owned(),
             "storage" => self.storage.clone(),
             "data" => self.data.display().to_string(),
             "durability" => match self.durability {

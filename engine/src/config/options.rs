@@ -43,7 +43,7 @@ impl OptionInfo {
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
             "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" | "script_timeout" => "CPU",
             "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval" => "Storage",
-            name if name.starts_with("snapshot_") => "Storage",
+            name if name == "database_0" || name.starts_with("snapshot_") => "Storage",
             "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
             | "ordered_index" => "Memory",
             "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
@@ -96,6 +96,9 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "CPUs to run on, such as 0,2-3 (instead of cores)";
     "shards": "N|cores" = "cores",
         "number of shards that partition the keys";
+    "database_0": "sharded|single" = "sharded",
+        "placement of database 0, fixed when the data is created (sharded: over all cores and \
+         nodes; single: in one slot, so that all its keys can be used together in a cluster)";
     "storage": "NAME" = "file",
         "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), \
          memory (lost at shutdown), cache (in memory, with eviction)";
@@ -210,7 +213,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "minimum number of replicas that must acknowledge a write; used only when the cluster is \
          formed";
     "multi": "any|strict" = "any",
-        "cross-slot MULTI in a cluster (any: runs without isolation; strict: is rejected)";
+        "cross-slot MULTI in a cluster (any: is atomic for each slot; strict: is rejected)";
     "write_quorum": "N|majority" = "majority",
         "replicas that a write at quorum waits for";
     "read_quorum": "N|majority" = "majority",

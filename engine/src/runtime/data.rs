@@ -17,9 +17,9 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Opens the configured directory, creating it with `shard_count` shards if missing.
-    /// Fails if its shard count conflicts with the `shards` option.
+    /// Fails if it conflicts with the option `shards` or `database_0`.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
-        let token_secret = random_secret();
+        let token_secret = config.database_zero.secret(random_secret());
         let settings =
             DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
         #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
@@ -36,6 +36,15 @@ impl DataDir {
                     config.data.display()
                 ),
             });
+        }
+        let stored = directory.token_key().database_zero();
+        if stored != config.database_zero {
+            let (path, stored) = (config.data.display(), stored.name());
+            let problem = format!(
+                "{path} was created with `--database-0 {stored}`; use that value, or move the keys \
+                 to a new directory with `gridkv export` and `gridkv import`"
+            );
+            return Err(OpenError::Option { option: "database_0", problem });
         }
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]

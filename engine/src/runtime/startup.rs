@@ -106,10 +106,16 @@ fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<DataDir>>
 }
 
 /// Returns the token hash key: the cluster's, else the data directory's, else a random one.
-fn token_key(cluster_secret: Option<[u8; TokenKey::BYTES]>, data: Option<&DataDir>) -> TokenKey {
+fn token_key(
+    config: &Config,
+    cluster_secret: Option<[u8; TokenKey::BYTES]>,
+    data: Option<&DataDir>,
+) -> TokenKey {
     let cluster_key = cluster_secret.map(TokenKey::new);
     let directory_key = || data.map(|data| data.directory().token_key());
-    cluster_key.or_else(directory_key).unwrap_or_else(|| TokenKey::new(random_secret()))
+    cluster_key
+        .or_else(directory_key)
+        .unwrap_or_else(|| TokenKey::new(config.database_zero.secret(random_secret())))
 }
 
 /// The arguments for starting a core.
@@ -155,7 +161,7 @@ impl CoreThreads {
             cluster,
             change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
-            token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
+            token_keys: TokenKeys::new(token_key(&config, token_secret, data.as_deref())),
             ports,
             layout,
             cpu_claims,

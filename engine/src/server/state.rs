@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::Token;
 use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
@@ -103,6 +103,17 @@ impl ServerState {
     pub(crate) fn is_joining(&self) -> bool {
         let replication = self.core.replication.as_ref();
         replication.is_some_and(|it| it.state().is_none_or(|state| state.local.is_none()))
+    }
+
+    /// Returns the key that places keys in slots.
+    #[inline]
+    pub(crate) fn token_key(&self) -> &TokenKey {
+        self.core.shards.token_key()
+    }
+
+    /// Like [`ServerState::token_key`], or `None` on a standalone node, where slots need not match.
+    pub(crate) fn cluster_key(&self) -> Option<&TokenKey> {
+        self.is_replicated().then(|| self.token_key())
     }
 
     /// Returns the accounts that are charged for memory a client holds between requests.

@@ -22,6 +22,7 @@
 use std::fmt;
 use std::path::Path;
 
+use gridkv_cluster::token::database::DatabaseZero;
 use gridkv_cluster::{ShardRange, TokenKey};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -31,6 +32,15 @@ use super::{DirectoryError, DirectorySettings, is_valid_segment_size};
 
 /// The directory format that this version creates and reads.
 pub(super) const FORMAT: u64 = 2;
+/// The format if the token secret places database 0 in one slot, which release 0.3.0 would ignore.
+const FORMAT_SINGLE_DATABASE: u64 = 3;
+
+fn format_for(token_secret: &[u8; TokenKey::BYTES]) -> u64 {
+    match DatabaseZero::of_secret(token_secret) {
+        DatabaseZero::Sharded => FORMAT,
+        DatabaseZero::Single => FORMAT_SINGLE_DATABASE,
+    }
+}
 
 const CHECKSUM_PREFIX: &str = "# xxh3 = ";
 const CHECKSUM_DIGITS: usize = 16;
@@ -74,7 +84,7 @@ impl Manifest {
     pub(super) fn new(settings: &DirectorySettings, id: String, created_ms: u64) -> Self {
         let DirectorySettings { shard_count, segment_bytes, token_secret } = *settings;
         let manifest = Self {
-            format: FORMAT,
+            format: format_for(&token_secret),
             shards: shard_count,
             segment_bytes,
             token_secret: Secret(token_secret),
@@ -87,7 +97,7 @@ impl Manifest {
     }
 
     pub(super) fn with_token_secret(&self, secret: [u8; TokenKey::BYTES]) -> Self {
-        Self { token_secret: Secret(secret), ..self.clone() }
+        Self { format: format_for(&secret), token_secret: Secret(secret), ..self.clone() }
     }
 
     /// Serializes the manifest, including its checksum line.
@@ -96,7 +106,12 @@ impl Manifest {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
-        let manifest: Self = unseal(bytes, FORMAT)?;
+        let manifest: Self = match unseal(bytes, FORMAT) {
+            Err(ManifestError::Format(FORMAT_SINGLE_DATABASE)) => {
+                unseal(bytes, FORMAT_SINGLE_DATABASE)
+            }
+            parsed => parsed,
+        }?;
         manifest.validate().map_err(|reason| ManifestError::Corrupt(reason.to_owned()))?;
         Ok(manifest)
     }

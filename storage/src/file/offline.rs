@@ -113,6 +113,9 @@ pub enum OfflineError {
     /// The files of a shard could not be fetched.
     #[error("{0}")]
     Fetch(String),
+    /// The snapshot in this directory places database 0 differently from the others.
+    #[error("{0} was created with another value of `--database-0` than the other snapshots")]
+    DatabaseZero(String),
     /// A write to the new directory was rejected.
     #[error("cannot write to {directory}")]
     Write {
@@ -441,6 +444,7 @@ pub fn restore(
     to: &Directory,
     method: SyncMethod,
 ) -> Result<RestoreStats, OfflineError> {
+    from.iter().try_for_each(|source| check_placement(source, to))?;
     let shards = from.iter().flat_map(|dir| (0..dir.shard_count()).map(move |index| (dir, index)));
     let shards: Vec<(&Directory, u16)> = shards.collect();
     let source = MergeSource {
@@ -450,6 +454,14 @@ pub fn restore(
         includes: &|_, _| true,
     };
     source.restore_into(window, to, method)
+}
+
+/// Checks that keys keep their slots. The pages of a collection could not follow it to another.
+pub(super) fn check_placement(from: &Directory, to: &Directory) -> Result<(), OfflineError> {
+    if from.token_key().database_zero() != to.token_key().database_zero() {
+        return Err(OfflineError::DatabaseZero(from.path().display().to_string()));
+    }
+    Ok(())
 }
 
 /// A copy of a shard's WAL.

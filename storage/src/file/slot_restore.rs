@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::{ShardRange, Slot};
 
-use super::offline::{MergeSource, OfflineError, RestoreStats, RestoreWindow, recover_shard};
+use super::offline::{
+    MergeSource, OfflineError, RestoreStats, RestoreWindow, check_placement, recover_shard,
+};
 use crate::directory::Directory;
 use crate::disk::SyncMethod;
 
@@ -46,8 +48,10 @@ pub fn restore_slots(
 ) -> Result<RestoreStats, OfflineError> {
     let mut shards: Vec<(usize, u16)> = Vec::new();
     for (index, source) in from.iter().enumerate() {
+        check_placement(source.snapshot, to)?;
         shards.extend(source.shards().into_iter().map(|shard| (index, shard)));
     }
+    let token_key = to.token_key();
     let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
@@ -56,7 +60,7 @@ pub fn restore_slots(
             fetch(index, shard).map_err(OfflineError::Fetch)?;
             recover_shard(from[index].snapshot, shard, window.cut)
         },
-        includes: &|number, key| from[shards[number].0].slots.contains(&Slot::for_key(key)),
+        includes: &|number, key| from[shards[number].0].slots.contains(&token_key.slot(key)),
     };
     source.restore_into(window, to, method)
 }

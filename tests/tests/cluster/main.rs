@@ -38,6 +38,7 @@ mod returns;
 mod secret;
 mod security;
 mod sentinel;
+mod single_database;
 mod traces;
 mod transactions;
 mod transports;

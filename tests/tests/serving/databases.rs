@@ -7,7 +7,7 @@ use gridkv_tests::assert_contains;
 use gridkv_tests::checks::{check_databases, check_replies};
 use gridkv_tests::client::{encode, flatten, variadic};
 use gridkv_tests::data::{on_disk, temp_path, utf8};
-use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::run_cli;
 
 #[test]
@@ -37,7 +37,7 @@ fn commands_cannot_name_reserved_keys() {
     let mut client = node.connect();
     check_replies(&mut client, "SELECT 1; SET k secret; SELECT 0; RPUSH list k => 1");
     let one = Database::new(1).unwrap();
-    for key in [one.key(b"k"), hidden::receipt_key(b"k", 1)] {
+    for key in [one.key(b"k"), hidden::receipt_key(one.slot().unwrap(), b"k", 1)] {
         for command in table::all().iter().filter(|it| it.keys.first > 0 && !it.has(Flag::Internal))
         {
             let mut args: Vec<&[u8]> = command.name.split('|').map(str::as_bytes).collect();
@@ -105,4 +105,35 @@ fn export_and_api_see_all_databases() {
     let first = store.wait(async { twelve.entries("").await?.next().await });
     assert_eq!(first, Ok(Some((b"k".to_vec(), b"twelve".to_vec()))));
     assert!(node.handle().database(16).is_err());
+}
+
+#[test]
+fn placement_of_database_zero_stays_with_the_data() {
+    let (_root, path) = temp_path("data");
+    let single = |path| with(on_disk(SHAPES[1], path), "database_0", "single");
+    let node = Node::open(single(&path));
+    let mut client = node.connect();
+    check_databases(&mut node.connect(), &mut node.connect());
+    client.call(&variadic("RPUSH paged", (0..5_000).map(|it| it.to_string())));
+    node.blocking().set("embedded", "1").unwrap();
+    let (snapshot, restored) =
+        (client.cmd_text("GRIDKV SNAPSHOT kept"), path.with_extension("new"));
+    node.stop();
+    run_cli(&["restore", "--from", &snapshot, "--data", utf8(&restored)]).assert_success();
+    for path in [&path, &restored] {
+        run_cli(&["check", "--data", utf8(path)]).assert_success();
+        let error = on_disk(SHAPES[1], path).open().map(drop).unwrap_err();
+        assert_contains(&error.to_string(), &["was created with `--database-0 single`"]);
+        let node = Node::open(single(path));
+        check_replies(&mut node.connect(), "LINDEX paged 2500 => 2500; GET embedded => 1");
+    }
+}
+
+#[test]
+fn keys_move_between_databases() {
+    for node in Node::of_each_shape() {
+        check_replies(&mut node.connect(), "SET k zero; SELECT 1; SET k one; RPUSH a 1 => 1; MOVE k 0 => 0;
+             MOVE a 15 => 1; COPY k c DB 0 => 1; DBSIZE => 1; SELECT 15; MULTI; KEYS * => QUEUED;
+             MOVE a 2 => QUEUED; EXEC => a 1; SELECT 0; COPY c k DB 2 => 1; SELECT 2; GET k => one; LLEN a => 1");
+    }
 }

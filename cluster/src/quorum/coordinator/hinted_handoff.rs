@@ -10,7 +10,6 @@ use crate::model::NodeId;
 use crate::mutation;
 use crate::quorum::catch_up::{BATCH_LEN_MAX, SliceEnd};
 use crate::time::Now;
-use crate::token::Slot;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
 
 /// A slice of the sync log, read for a peer.
@@ -53,7 +52,7 @@ impl Coordinator {
         // The log has all writes of this core. The peer gets those for the keys that it stores.
         let mut entries = Vec::new();
         for entry in &slice.entries {
-            let slot = Slot::for_key(mutation::access_local(entry).key);
+            let slot = view.placement.token_key().slot(mutation::access_local(entry).key);
             let set = view.placement.replica_set(slot.first());
             if set.nodes().contains(&peer) {
                 entries.push((entry, slot.first(), set.epoch()));

@@ -13,6 +13,7 @@ use super::{
 use crate::model::MemberId;
 use crate::state::Survey;
 use crate::time::Instant;
+use crate::token::database::DatabaseZero;
 use crate::topology::{Change, Member, Refusal, Topology, placeholder_address};
 
 /// What a node states about itself in a [`Request::Join`].
@@ -23,7 +24,32 @@ pub(super) struct JoinClaim<'a> {
     pub(super) replaces: &'a str,
 }
 
+/// Returns what a node without a cluster sends as its cluster ID. It is admitted only to a cluster
+/// that places database 0 in the same way.
+fn new_node_id(token_secret: &[u8; 16]) -> u64 {
+    match DatabaseZero::of_secret(token_secret) {
+        DatabaseZero::Sharded => 0,
+        DatabaseZero::Single => u64::MAX,
+    }
+}
+
 impl Consensus {
+    /// Returns true if this node can never become a member of the cluster of `topology`.
+    pub(super) fn is_foreign(&self, topology: &Topology) -> bool {
+        match &self.durable.current {
+            Some(current) => current.cluster != topology.cluster,
+            None => new_node_id(&self.local.token_secret) != new_node_id(&topology.token_secret),
+        }
+    }
+
+    /// Reports that the member at `from` does not admit this node.
+    pub(super) fn on_rejected(&mut self, from: SocketAddr, mut refusal: Refusal) {
+        if refusal == Refusal::OtherCluster && self.current().is_none() {
+            refusal = Refusal::OtherDatabaseZero;
+        }
+        self.outputs.push_back(ConsensusOutput::Rejected(from, refusal));
+    }
+
     /// Returns true if the topology does not contain this node's current description.
     pub fn must_join(&self) -> bool {
         let Some(current) = &self.durable.current else { return true };
@@ -126,7 +152,7 @@ impl Consensus {
         }
         if let Some(address) = candidates.get(self.join_count % candidates.len().max(1)) {
             let current = self.durable.current.as_ref();
-            let cluster = current.map_or(0, |current| current.cluster);
+            let cluster = current.map_or(new_node_id(&self.local.token_secret), |it| it.cluster);
             // A former member sends its old number, since it may have been removed.
             let node = current.and_then(|it| it.member(local.id())).map_or(0, |known| known.node);
             let member = Member { node, ..local.clone() };
@@ -149,7 +175,7 @@ impl Consensus {
         let Some(current) = self.current() else {
             return Response::Update(TopologyUpdate::UpToDate);
         };
-        if cluster != 0 && cluster != current.cluster {
+        if cluster != new_node_id(&current.token_secret) && cluster != current.cluster {
             return Response::Rejected(Refusal::OtherCluster);
         }
         if !self.is_member(current) {

@@ -128,7 +128,7 @@ pub struct LocalConfig {
     /// Minimum number of replicas that must acknowledge a write in such a cluster; 0 means a
     /// majority.
     pub acks_min: u8,
-    /// Token secret of such a cluster.
+    /// Token secret of such a cluster. The node joins only one that places database 0 alike.
     pub token_secret: [u8; 16],
     /// Name or identity of the member that this node replaces; empty for none.
     pub replaces: String,
@@ -510,7 +510,7 @@ impl Consensus {
         }
         match response {
             Response::Update(TopologyUpdate::Snapshot(topology)) if self.is_foreign(&topology) => {
-                self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::OtherCluster));
+                self.on_rejected(from, Refusal::OtherCluster);
             }
             Response::Update(TopologyUpdate::Snapshot(topology))
                 if self.has_foreign_data(&topology) =>
@@ -528,9 +528,7 @@ impl Consensus {
             }
             Response::Lagging(known) => self.on_lagging(from, known),
             Response::Pending => {}
-            Response::Rejected(refusal) => {
-                self.outputs.push_back(ConsensusOutput::Rejected(from, refusal));
-            }
+            Response::Rejected(refusal) => self.on_rejected(from, refusal),
             Response::Nack(ballot) => {
                 self.ballot_floor = self.ballot_floor.max(ballot.timestamp);
                 if self.proposal.as_ref().is_some_and(|it| it.context.ballot < ballot) {
@@ -549,10 +547,6 @@ impl Consensus {
                 self.on_progress(now, progress);
             }
         }
-    }
-
-    fn is_foreign(&self, topology: &Topology) -> bool {
-        self.durable.current.as_ref().is_some_and(|current| current.cluster != topology.cluster)
     }
 
     fn run_timers(&mut self, now: Instant) {

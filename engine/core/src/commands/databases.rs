@@ -5,7 +5,7 @@
 //! is a key of its database that has no valid name. Replies, error messages and ACL rules use
 //! [`name_of`] to translate keys back.
 
-use gridkv_cluster::token::database::{Database, is_reserved, name_of};
+use gridkv_cluster::token::database::{Database, NAMELESS_KEY, is_reserved, name_of};
 use gridkv_cluster::token::hidden;
 use smallvec::SmallVec;
 
@@ -21,7 +21,7 @@ const TYPICAL_KEY_BYTES: usize = 64;
 
 /// Returns true if `key` only identifies the database of a script.
 pub(crate) fn is_anchor(key: &[u8]) -> bool {
-    name_of(key) == ANCHOR
+    name_of(key) == ANCHOR || key == NAMELESS_KEY
 }
 
 /// Parses the number of a database.
@@ -91,10 +91,7 @@ fn qualify_all<'a>(
     if (database, target) == (Database::ZERO, Database::ZERO) {
         return Ok(());
     }
-    if command.is_script() && request.get(2).is_some_and(|count| integer(count) == Ok(0)) {
-        args[start + 2] = b"1";
-        args.insert(start + 3, ANCHOR);
-    }
+    insert_anchor(command, args, start, ANCHOR);
     let prefix = |at| if at == 2 { target.prefix() } else { database.prefix() };
     buffer.clear();
     buffer.reserve(TYPICAL_KEY_BYTES * args.len().min(16));
@@ -111,4 +108,23 @@ fn qualify_all<'a>(
         (args[start + at], rest) = rest.split_at(prefix(at).len() + args[start + at].len());
     }
     Ok(())
+}
+
+/// Gives a qualified script without keys the anchor of a database 0 that is placed as one slot.
+pub fn anchor_in_zero(command: &Command, args: &mut SmallVec<[&[u8]; 8]>) {
+    if let Some((start, command)) = innermost(command, args) {
+        insert_anchor(command, args, start, NAMELESS_KEY);
+    }
+}
+
+fn insert_anchor(
+    command: &Command,
+    args: &mut SmallVec<[&[u8]; 8]>,
+    start: usize,
+    anchor: &'static [u8],
+) {
+    if command.is_script() && args.get(start + 2).is_some_and(|count| integer(count) == Ok(0)) {
+        args[start + 2] = b"1";
+        args.insert(start + 3, anchor);
+    }
 }

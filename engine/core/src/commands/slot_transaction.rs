@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use gridkv_cluster::{NodeId, Slot, Timestamp, Version, WallTime};
+use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
 use super::collections::sort::has_patterns;
 use super::failure::{Failure, Result};
@@ -41,11 +41,14 @@ const PERMISSIONS: &[u8] = b"rights";
 const ONCE: &[u8] = b"once";
 
 /// Returns the first of `keys` if there is one and all are in its slot.
-pub fn routing_key<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Option<&'k [u8]> {
+pub fn routing_key<'k>(
+    token_key: &TokenKey,
+    keys: impl IntoIterator<Item = &'k [u8]>,
+) -> Option<&'k [u8]> {
     let mut keys = keys.into_iter();
     let first = keys.next()?;
-    let slot = Slot::for_key(first);
-    keys.all(|key| Slot::for_key(key) == slot).then_some(first)
+    let slot = token_key.slot(first);
+    keys.all(|key| token_key.slot(key) == slot).then_some(first)
 }
 
 /// Returns the arguments of the command for a transaction whose keys are all in the slot of `key`.

@@ -9,7 +9,6 @@
 //! A deletion reports whether the key existed, so it reads. Plain requests execute as dry runs.
 
 use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome};
-use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::token::hidden::has_pages;
 use gridkv_cluster::{Now, Token, Version, mutation, probe};
 
@@ -109,7 +108,7 @@ impl Replication {
         if level != Level::Linearizable && request.access() == Access::Read {
             path = Path::Read;
         } else if level != Level::Linearizable && request.may_be_blind() {
-            let is_tagged = hash_tag(key).len() < key.len();
+            let is_tagged = shards.token_key().is_tagged(key);
             let version = self.coordinator.clock_mut().peek(now.wall);
             match request.dry_run(shards, DryRun::without_record(version)) {
                 Effect::None => return self.finish(request, Ok(Version::ZERO)),

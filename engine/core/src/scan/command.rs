@@ -138,6 +138,11 @@ impl ScanCommand {
         Ok(())
     }
 
+    /// Returns the only slot whose keys the driver may pass to [`ScanCommand::on_step`], if any.
+    pub const fn slot_filter(&self) -> Option<Slot> {
+        self.slot
+    }
+
     /// Returns the type by which the driver must filter the keys of each step.
     pub fn type_filter(&self) -> Option<&'static str> {
         self.type_filter
@@ -181,11 +186,9 @@ impl ScanCommand {
         }
         let chunk = self.chunks.last_mut().expect("there is at least one chunk");
         for key in keys {
-            if self.slot.is_none_or(|slot| slot == Slot::for_key(&key)) {
-                // Bulk strings and arrays are the same in both protocols.
-                Reply::new(chunk, Protocol::Resp2).bulk(name_of(&key));
-                self.key_count += 1;
-            }
+            // Bulk strings and arrays are the same in both protocols.
+            Reply::new(chunk, Protocol::Resp2).bulk(name_of(&key));
+            self.key_count += 1;
         }
         if chunk.len() >= CHUNK_BYTES {
             self.chunks.push(Vec::new());

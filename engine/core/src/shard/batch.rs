@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::codec::Packed;
-use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
+use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
 use gridkv_storage::{Accepted, Record};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
@@ -82,8 +81,8 @@ impl BatchAccess {
         if self.has_written { self.version } else { self.last_read.0 }
     }
 
-    pub(super) fn on_absent(&mut self, key: Key<'_>) {
-        if self.is_active() && hash_tag(key.bytes).len() == key.bytes.len() {
+    pub(super) fn on_absent(&mut self, key: Key<'_>, token_key: &TokenKey) {
+        if self.is_active() && !token_key.is_tagged(key.bytes) {
             self.absent.push((key.token, SmallVec::from_slice(key.bytes)));
         }
     }

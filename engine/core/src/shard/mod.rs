@@ -44,7 +44,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
@@ -661,7 +660,7 @@ impl Shard {
     /// regardless of which shard owns them.
     #[doc(hidden)]
     pub fn with_hash_tag<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
-        self.hash_tag = Some(hash_tag(key).into());
+        self.hash_tag = Some(self.token_key.hash_tag(key).into());
         let result = work(self);
         self.hash_tag = None;
         result
@@ -669,7 +668,8 @@ impl Shard {
 
     #[inline]
     fn check_tag(&self, key: &[u8]) -> Result<()> {
-        let is_allowed = self.hash_tag.as_deref().is_none_or(|tag| tag == hash_tag(key));
+        let is_allowed =
+            self.hash_tag.as_deref().is_none_or(|tag| tag == self.token_key.hash_tag(key));
         if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
     }
 

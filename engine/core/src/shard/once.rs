@@ -52,8 +52,8 @@ impl RequestId {
 
     /// Returns the key of the receipt for a request with `id` whose first key is `key`.
     #[must_use]
-    pub fn receipt_key(id: &[u8], key: &[u8]) -> Vec<u8> {
-        hidden::receipt_key(key, xxh3_128(id))
+    pub fn receipt_key(id: &[u8], key: Key<'_>) -> Vec<u8> {
+        hidden::receipt_key(key.token.slot(), key.bytes, xxh3_128(id))
     }
 
     fn receipt(self, reply: &[u8]) -> Result<Vec<u8>, OnceRefusal> {
@@ -91,7 +91,7 @@ impl Shard {
         id: RequestId,
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        let receipt_key = hidden::receipt_key(key.bytes, id.id);
+        let receipt_key = hidden::receipt_key(key.token.slot(), key.bytes, id.id);
         let receipt_key = self.key(&receipt_key);
         if let Some(receipt) = self.peek(receipt_key)?
             && let Some(reply) = id.stored_reply(receipt.value).map_err(Error::Once)?

@@ -159,7 +159,7 @@ impl Shard {
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool> {
         key.check_writable()?;
         if !self.contains(key)? {
-            self.batch.on_absent(key);
+            self.batch.on_absent(key, &self.token_key);
             return Ok(false);
         }
         self.apply(key.token, deletion(key))

@@ -23,7 +23,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::TokenKey;
 use smallvec::SmallVec;
 
 use super::{Args, Transaction};
@@ -54,15 +54,16 @@ const SKIPPED: &str = "EXECABORT not run because an earlier part of the transact
 
 /// Returns true if a cluster must refuse a request, because it has to be atomic and uses several
 /// slots. Its arity must be valid.
-pub fn is_cross_slot(command: &Command, args: &[&[u8]]) -> bool {
+pub fn is_cross_slot(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
     let moves = || command.name == "move" && move_target(args[1], args[2]).is_ok();
     matches!(command.run, Run::MultiKey(_))
-        && (moves() || (spans_slots(command, args) && independent_keys(command, args).is_none()))
+        && (moves()
+            || (spans_slots(token_key, command, args) && independent_keys(command, args).is_none()))
 }
 
-fn spans_slots(command: &Command, args: &[&[u8]]) -> bool {
+fn spans_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
     let keys = command.key_args(args);
-    keys.len() > 1 && routing_key(keys).is_none()
+    keys.len() > 1 && routing_key(token_key, keys).is_none()
 }
 
 /// Returns the positions of the keys and values of a request that treats each key on its own.
@@ -128,8 +129,8 @@ pub struct Split {
 
 impl Split {
     /// Plans the parts of a transaction, in `O(n log n)` time for `n` keys. It must watch no key, and
-    /// if `is_replicated`, it must have no request that [`is_cross_slot`].
-    pub fn new(transaction: &Transaction, is_replicated: bool) -> Self {
+    /// in a `cluster`, it must have no request that [`is_cross_slot`].
+    pub fn new(transaction: &Transaction, cluster: Option<&TokenKey>) -> Self {
         assert!(transaction.watches.is_empty(), "watches need an atomic transaction");
         let mut split = Self {
             pieces: transaction.empty_like(transaction.is_multi),
@@ -141,12 +142,12 @@ impl Split {
             reply_bytes: 0,
             keeps_replies: true,
         };
-        (0..transaction.request_count()).for_each(|it| split.cut(transaction, it, is_replicated));
+        (0..transaction.request_count()).for_each(|it| split.cut(transaction, it, cluster));
         let (count, mut start) = (split.pieces.request_count(), 0);
         while start < count {
             let is_task = |it: &usize| matches!(split.pieces.command(*it).run, Run::Task);
             let end = (start..count).find(is_task).map_or(count, |it| it + 1);
-            split.plan_stage(start..end, is_replicated);
+            split.plan_stage(start..end, cluster);
             start = end;
         }
         split.parts.sort_by_key(|it| (it.round, it.kind));
@@ -154,14 +155,13 @@ impl Split {
     }
 
     /// Adds the pieces of a request.
-    fn cut(&mut self, transaction: &Transaction, index: usize, is_replicated: bool) {
+    fn cut(&mut self, transaction: &Transaction, index: usize, cluster: Option<&TokenKey>) {
         let (command, args) = (transaction.command(index), transaction.args(index));
         let first = self.pieces.request_count();
         let mut reply = transaction.reply(index).map(<[u8]>::to_vec);
-        let must_cut = is_replicated
-            && command.runs_in_transaction()
+        let must_cut = command.runs_in_transaction()
             && reply.is_none()
-            && spans_slots(command, &args);
+            && cluster.is_some_and(|it| spans_slots(it, command, &args));
         match must_cut.then(|| independent_keys(command, &args)) {
             Some(Some(keys)) => {
                 let head = &[args[0], b"1"][..keys.start];
@@ -183,10 +183,10 @@ impl Split {
     }
 
     /// Groups consecutive pieces into parts, and assigns their rounds.
-    fn plan_stage(&mut self, stage: Range<usize>, is_replicated: bool) {
+    fn plan_stage(&mut self, stage: Range<usize>, cluster: Option<&TokenKey>) {
         let (all, base) = (&self.pieces, stage.start * (TASK_ROUND + 1));
         // The error of a plain request does not say whether it should abort later stages.
-        let may_be_plain = is_replicated && stage.end == all.request_count();
+        let may_be_plain = cluster.is_some() && stage.end == all.request_count();
         let mut slots = BTreeMap::<_, SmallVec<[usize; 2]>>::new();
         for piece in stage.filter(|it| all.reply(*it).is_none()) {
             let (command, args) = (all.command(piece), all.args(piece));
@@ -195,8 +195,8 @@ impl Split {
                 Run::Publish(_) => (PUBLICATION_ROUND, PartKind::Session),
                 _ if !command.runs_in_transaction() => (0, PartKind::Session),
                 _ => {
-                    let key = command.key_positions(&args).next().filter(|_| is_replicated);
-                    slots.entry(key.map(|at| Slot::for_key(args[at]))).or_default().push(piece);
+                    let key = command.key_positions(&args).next().zip(cluster);
+                    slots.entry(key.map(|(at, it)| it.slot(args[at]))).or_default().push(piece);
                     continue;
                 }
             };
@@ -408,7 +408,8 @@ mod tests {
             let args: Args<'_> = line.split(' ').map(str::as_bytes).collect();
             transaction.push(lookup(&args).unwrap(), lookup(&args).unwrap(), &args);
         }
-        let (mut split, mut rounds) = (Split::new(&transaction, true), Vec::new());
+        let (mut split, mut rounds) =
+            (Split::new(&transaction, Some(&TokenKey::new([7; 16]))), Vec::new());
         while !split.is_complete() {
             let mut names = Vec::new();
             for (number, _, part) in Vec::from_iter(std::iter::from_fn(|| split.poll())) {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::token::database::{Database, name_of};
 use gridkv_cluster::token::slot_set::SlotSet;
-use gridkv_cluster::{ShardRange, Token};
+use gridkv_cluster::{ShardRange, Slot, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
@@ -36,7 +36,7 @@ pub(super) async fn list_keys(call: TaskCall) -> Result {
     let next_in_scope = |from| scope.as_ref().map_or(Some(from), |it| it.seek(from));
     while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
-        let ((keys, next), cost) = if handle.is_replicated() {
+        let ((mut keys, next), cost) = if handle.is_replicated() {
             let (mut keys, next) =
                 replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
             // The step stops at the first slot that is outside the scope, so charge only for the
@@ -54,6 +54,9 @@ pub(super) async fn list_keys(call: TaskCall) -> Result {
                 budget,
             )
         };
+        if let Some(slot) = scan.slot_filter() {
+            keys.retain(|key| handle.token_of(key).slot() == slot);
+        }
         let keys = filter_by_type(handle, keys, scan.type_filter()).await?;
         scan.on_step((keys, next), cost)?;
     }
@@ -67,9 +70,13 @@ fn slot_scope(call: &TaskCall) -> Option<SlotScope> {
     call.client.slot_scope(call.handle.node().router())
 }
 
+fn database_slot(call: &TaskCall) -> Option<Slot> {
+    call.handle.node().token_keys.current().database_slot(call.client.database)
+}
+
 /// Returns the slots of `scope` that can hold keys of the client's database, or `None` for all.
 fn slots(call: &TaskCall, scope: Option<SlotScope>) -> Option<SlotSet> {
-    let Some(slot) = call.client.database.slot() else { return scope.map(|it| it.slots) };
+    let Some(slot) = database_slot(call) else { return scope.map(|it| it.slots) };
     let mut slots = SlotSet::default();
     slots.set(slot, scope.is_none_or(|it| it.slots.contains(slot.first())));
     Some(slots)
@@ -149,7 +156,7 @@ pub(super) async fn random_key(call: TaskCall) -> Result {
     }
     // Sampling is bounded, and can miss a few keys among many other records.
     let (first, last) =
-        database.slot().map_or((Token::MIN, Token::MAX), |it| (it.first(), it.last()));
+        database_slot(&call).map_or((Token::MIN, Token::MAX), |it| (it.first(), it.last()));
     let start = Token(fastrand::u64(first.0..=last.0));
     for tokens in [start..=last, first..=start] {
         let mut scan = DatabaseScan::new(&call, slots.as_ref(), tokens);
@@ -196,7 +203,8 @@ async fn sample_key(handle: &Handle, scope: Option<&SlotSet>) -> Result<Option<V
 /// `DBSIZE`
 pub(super) async fn db_size(call: TaskCall) -> Result {
     let (handle, scope) = (&call.handle, slot_scope(&call));
-    let key_count = if call.client.database != Database::ZERO {
+    let is_one_slot = handle.is_replicated() && database_slot(&call).is_some();
+    let key_count = if call.client.database != Database::ZERO || is_one_slot {
         count_keys(&call, scope).await?
     } else if handle.is_replicated() {
         // A large count is estimated as a share, so that the results of all masters add up.
@@ -254,7 +262,7 @@ pub(super) async fn flush_database(mut call: TaskCall) -> Result {
     check_flush_mode(&call)?;
     call.handle = call.handle.with_consistency(Level::Quorum);
     let (handle, mut slots) = (&call.handle, slots(&call, None));
-    if slots.is_none() && !handle.is_replicated() {
+    if call.client.database == Database::ZERO && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
         census::recent(handle).await?;
         let shared = |it: &mut Shard| (!it.databases().is_empty()).then(|| it.range());

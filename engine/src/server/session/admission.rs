@@ -1,11 +1,13 @@
 //! Admission control: delays or rejects requests before they run.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::token::database::{Database, DatabaseZero};
 use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::databases::{anchor_in_zero, qualify};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::unsupported::data_type_of;
 use gridkv_core::commands::{Command, Flag, Run, text};
+use gridkv_core::transaction::Args;
 
 use super::{ATOMIC_ARGUMENT_COUNT_MAX, Pause, Session, pubsub};
 use crate::server::state::ServerState;
@@ -62,12 +64,30 @@ impl Session {
         if self.is_replaying { Database::ZERO } else { self.client.next_database() }
     }
 
+    /// Replaces the names in a request by stored keys, unless it is replayed and already has them.
+    #[inline]
+    pub(super) fn qualify<'a>(
+        &self,
+        state: &ServerState,
+        command: &Command,
+        args: &mut Args<'a>,
+        keys: &'a mut Vec<u8>,
+    ) -> Result<(), Failure> {
+        if !self.is_replaying {
+            qualify(self.client.next_database(), command, args, keys)?;
+            if state.token_key().database_zero() == DatabaseZero::Single {
+                anchor_in_zero(command, args);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the token of a key in the current input.
     #[inline]
     pub(super) fn token_of(&self, state: &ServerState, name: &[u8]) -> Token {
         match self.input_database() {
-            Database::ZERO => state.core.shards.token_key().token(name),
-            database => state.core.shards.token_key().token(&database.key(name)),
+            Database::ZERO => state.token_key().token(name),
+            database => state.token_key().token(&database.key(name)),
         }
     }
 
@@ -139,7 +159,7 @@ impl Session {
         let may_overtake = |command: &Command| {
             (command.may_overtake()
                 && !matches!(command.run, Run::Publish(_))
-                && !(state.is_replicated() && self.can_pipeline(command, args)))
+                && !(state.is_replicated() && self.can_pipeline(state, command, args)))
                 || super::merged::is_isolated(state, command, args.len())
         };
         self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))

@@ -40,7 +40,7 @@ impl Session {
     ) {
         let (protocol, now) = (self.client.protocol, state.routing.wall);
         let Some(mut command) =
-            BlockingCommand::new(command, args, protocol, now, state.is_replicated())
+            BlockingCommand::new(command, args, protocol, now, state.cluster_key())
         else {
             return self.run_atomic(state, command, args);
         };

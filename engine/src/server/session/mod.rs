@@ -34,7 +34,6 @@ use std::time::Instant;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::{ChargeGuard, WorkBudget};
 use gridkv_core::affinity::Affinity;
-use gridkv_core::commands::databases::qualify;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, KeySearch};
@@ -535,11 +534,9 @@ impl Session {
             let request = &input[parsed.start..parsed.end];
             let mut keys = Vec::new();
             let mut arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
-            // Replayed requests are already qualified.
-            let unqualified = parsed.command.filter(|_| !self.is_replaying);
-            let qualified = unqualified.map_or(Ok(()), |command| {
-                qualify(self.client.next_database(), command, &mut arguments, &mut keys)
-            });
+            let qualified = parsed
+                .command
+                .map_or(Ok(()), |it| self.qualify(state, it, &mut arguments, &mut keys));
             let valid = parsed.command.filter(|_| qualified.is_ok());
             self.awaits_all = !self.merge_or_flush(state, valid, &arguments)
                 && self.must_await_all(state, parsed.command, &arguments);

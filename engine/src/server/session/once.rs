@@ -6,7 +6,7 @@ use gridkv_core::commands::slot_transaction::{encode, parse_sequence, routing_ke
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run, is_keyword};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
-use gridkv_core::shard::RequestId;
+use gridkv_core::shard::{Key, RequestId};
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 
@@ -17,7 +17,7 @@ impl Session {
     /// Validates the wrapped request as if it had been sent alone, and runs it as a transaction on
     /// its slot.
     pub(super) fn run_once(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let (sequence, inner, request) = match self.parse_once(args) {
+        let (sequence, inner, request) = match self.parse_once(state, args) {
             Ok(parsed) => parsed,
             Err(failure) => return self.reject(state, &failure),
         };
@@ -52,13 +52,16 @@ impl Session {
         // Another transaction may have locked any of the keys.
         let mut outer = Transaction::single(block, &encoded);
         outer.inner_keys.extend(keys.iter().map(|key| key.to_vec()));
-        outer.inner_keys.push(RequestId::receipt_key(args[2], keys[0]));
+        outer
+            .inner_keys
+            .push(RequestId::receipt_key(args[2], Key::new(state.token_key(), keys[0])));
         self.run_transaction(state, outer);
     }
 
     /// Returns the sequence number, and the wrapped command and its arguments.
     pub(super) fn parse_once<'a, 'w>(
         &self,
+        state: &ServerState,
         args: &'a [&'w [u8]],
     ) -> Result<(u64, &'static Command, &'a [&'w [u8]]), Failure> {
         let (sequence, request) = match &args[3..] {
@@ -81,7 +84,7 @@ impl Session {
             return Err(Failure::Text(text));
         }
         let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::EvalSha);
-        if !is_atomic || routing_key(command.key_args(request)).is_none() {
+        if !is_atomic || routing_key(state.token_key(), command.key_args(request)).is_none() {
             return Err(unsupported());
         }
         Ok((sequence, command, request))
@@ -95,7 +98,7 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
-        let header = self.header(command, state.core.shards.token_key().token(args[2]));
+        let header = self.header(command, state.token_key().token(args[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
         let reply_start = out.len();

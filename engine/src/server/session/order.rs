@@ -88,7 +88,7 @@ impl Session {
         command: &Command,
         args: &[&[u8]],
     ) -> bool {
-        let token = |key| Some(state.core.shards.token_key().token(key));
+        let token = |key| Some(state.token_key().token(key));
         let tokens: Vec<_> =
             match (self.client.multi.as_ref().map(|it| &it.transaction), command.run) {
                 _ if self.writes.is_empty() || state.is_replicated() => return false,
@@ -96,8 +96,8 @@ impl Session {
                 (Some(queued), Run::Exec) if queued.effects().announces() => {
                     queued.keys().map(|(key, _)| token(key)).collect()
                 }
-                (None, Run::Once) => {
-                    let Ok((_, inner, args)) = self.parse_once(args) else { return false };
+                (None, Run::Once) if command.accepts_arity(args.len()) => {
+                    let Ok((_, inner, args)) = self.parse_once(state, args) else { return false };
                     let keys =
                         inner.key_args(args).into_iter().filter(|_| inner.effects.announces());
                     keys.map(token).collect()

@@ -180,6 +180,7 @@ impl Session {
             Mode::OptIn => tracking.has_caching_override || self.is_replaying,
             Mode::OptOut => !tracking.has_caching_override || self.is_replaying,
         };
+        let once = matches!(command.run, Run::Once).then(|| self.parse_once(state, args));
         let mut track_reads = |command: &Command, args: &[&[u8]]| {
             is_cached |= command.name == "client|caching" && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
@@ -188,7 +189,7 @@ impl Session {
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
             None if matches!(command.run, Run::Once) => {
-                if let Ok((_, inner, inner_args)) = self.parse_once(args) {
+                if let Some(Ok((_, inner, inner_args))) = once {
                     track_reads(inner, inner_args);
                 }
             }

@@ -4,12 +4,12 @@
 //! such a slot is still served if the client could not follow the redirect:
 //!
 //! - Its keys are in several slots, or its reply is suppressed.
-//! - Its keys are in a numbered database, so the client computes other slots for them.
+//! - Its keys are in a database of one slot, so the client computes other slots for them.
 //! - It is part of a transaction. Some libraries report `MOVED` in a transaction as an error.
 //!   However, once the connection was redirected for the slot, its transactions are too, because a
 //!   pipelined transaction must not overtake the redirected request.
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::token::database::{Database, DatabaseZero};
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::Command;
@@ -52,6 +52,9 @@ impl Client {
         command: &Command,
         arguments: &[&[u8]],
     ) -> Option<Failure> {
+        if node.token_keys.current().database_zero() == DatabaseZero::Single {
+            return None;
+        }
         let keys = command.key_args(arguments);
         let slot = Slot::for_key(keys.first().filter(|key| Database::ZERO.contains(key))?);
         let port = self.core_port.as_ref().filter(|port| !port.serves(slot.first()))?;

@@ -393,7 +393,7 @@ impl Session {
         if matches!(operation, KeyOp::Set) && args.len().is_multiple_of(2) {
             return self.reject(state, &Failure::Arity(command.name.to_owned()));
         }
-        if state.is_replicated() && self.is_slot_transaction(command, args) {
+        if state.is_replicated() && self.is_slot_transaction(state, command, args) {
             return self.run_at_leader(state, &Transaction::single(command, args), args[1], None);
         }
         let sequence = match operation {
@@ -468,7 +468,7 @@ impl Session {
         let (mut next, mut bytes) = (0, 0);
         for keys in args.chunks(step * BATCH_COUNT_MAX) {
             let tokens: SmallVec<[Token; BATCH_COUNT_MAX]> =
-                keys.chunks(step).map(|it| state.core.shards.token_key().token(it[0])).collect();
+                keys.chunks(step).map(|it| state.token_key().token(it[0])).collect();
             state.core.shards.prefetch(&tokens);
             for (token, part) in tokens.into_iter().zip(keys.chunks(step)) {
                 // The first key is always processed, because the caller has already checked the

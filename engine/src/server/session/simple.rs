@@ -25,7 +25,7 @@ impl Session {
             return 0;
         }
         let mut batch = SimpleBatch::default();
-        let (known_token, token_key) = (state.known_token, state.core.shards.token_key());
+        let (known_token, token_key) = (state.known_token, state.token_key());
         batch.parse(
             &input[..input.len().min(state.settings.input_limit)],
             |key| match known_token {

@@ -24,8 +24,12 @@ use crate::server::state::ServerState;
 const PIPELINE_DEPTH_MAX: usize = 64;
 
 /// Returns a key of the transaction if the leader of that key's slot can run all of it.
-pub(super) fn leader_key(transaction: &Transaction) -> Option<&[u8]> {
-    routing_key(transaction.keys().map(|(key, _)| key)).filter(|_| transaction.is_atomic())
+pub(super) fn leader_key<'t>(
+    state: &ServerState,
+    transaction: &'t Transaction,
+) -> Option<&'t [u8]> {
+    routing_key(state.token_key(), transaction.keys().map(|(key, _)| key))
+        .filter(|_| transaction.is_atomic())
 }
 
 fn may_publish(command: &Command) -> bool {
@@ -34,34 +38,48 @@ fn may_publish(command: &Command) -> bool {
 
 impl Session {
     /// Returns true if a command such as `MGET` or `MSET` runs as a transaction in a cluster.
-    pub(super) fn is_slot_transaction(&self, command: &Command, args: &[&[u8]]) -> bool {
+    pub(super) fn is_slot_transaction(
+        &self,
+        state: &ServerState,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> bool {
         (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())
             && !(command.is_per_key_read() && self.client.consistency == Level::One)
-            && routing_key(command.key_indexes(args.len()).map(|index| args[index])).is_some()
+            && routing_key(
+                state.token_key(),
+                command.key_indexes(args.len()).map(|index| args[index]),
+            )
+            .is_some()
     }
 
     /// Returns true if a request in a cluster is only queued, or is a transaction that can start
     /// while earlier requests are in flight.
-    pub(super) fn can_pipeline(&self, command: &Command, args: &[&[u8]]) -> bool {
+    pub(super) fn can_pipeline(
+        &self,
+        state: &ServerState,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> bool {
         let (key, publishes) = match (&self.client.multi, &command.run) {
             _ if !command.accepts_arity(args.len()) => return false,
             (Some(_), _) if !bypasses_queue(command) => return true,
             (Some(multi), Run::Exec) => {
                 let queued = &multi.transaction;
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));
-                (leader_key(queued), commands.any(may_publish))
+                (leader_key(state, queued), commands.any(may_publish))
             }
             (None, Run::MultiKey(_) | Run::EvalSha) if !command.has(Flag::Blocking) => {
-                (routing_key(command.key_args(args)), may_publish(command))
+                (routing_key(state.token_key(), command.key_args(args)), may_publish(command))
             }
             (None, Run::Once) => {
-                return self.parse_once(args).is_ok_and(|(_, inner, args)| {
-                    !may_publish(inner) || self.can_pipeline(inner, args)
+                return self.parse_once(state, args).is_ok_and(|(_, inner, args)| {
+                    !may_publish(inner) || self.can_pipeline(state, inner, args)
                 });
             }
             _ => return false,
         };
-        key.is_some_and(|key| !publishes || self.awaits_only(Slot::for_key(key)))
+        key.is_some_and(|key| !publishes || self.awaits_only(state.token_key().slot(key)))
     }
 
     /// Returns true if all requests in flight are transactions of `slot`.
@@ -80,7 +98,7 @@ impl Session {
     ) -> (RequestHeader, Vec<Cow<'t, [u8]>>) {
         let args = encode(transaction, key, &self.client.user, once);
         let command = resolve(&args[0], || Some(&args[1])).expect("the command is in the table");
-        let token = state.core.shards.token_key().token(key);
+        let token = state.token_key().token(key);
         (RequestHeader { level: Level::Linearizable, ..self.header(command, token) }, args)
     }
 

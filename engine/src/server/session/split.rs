@@ -15,7 +15,7 @@ impl Session {
     pub(super) fn run_split(&mut self, state: &mut ServerState, mut transaction: Transaction) {
         (transaction.protocol, transaction.permissions) =
             (self.client.protocol, self.permissions());
-        let mut split = Split::new(&transaction, state.is_replicated());
+        let mut split = Split::new(&transaction, state.cluster_key());
         if self.is_muted() {
             split.discard_replies();
         }
@@ -103,7 +103,7 @@ impl Session {
             }
             PartKind::Task => self.spawn_task(state, command, &args, reply_slot),
             PartKind::Key | PartKind::Atomic => {
-                let token = state.core.shards.token_key().token(args[command.keys.first]);
+                let token = state.token_key().token(args[command.keys.first]);
                 let args = if matches!(command.run, Run::PerKey(_)) { &args[1..] } else { &args };
                 let header = self.header(command, token);
                 state.core.forward_or_queue(header, args, ReplyTo::Client(reply_slot));

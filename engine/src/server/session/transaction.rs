@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::failure::Failure;
@@ -134,7 +134,7 @@ impl Session {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
         }
-        if state.is_replicated() && is_cross_slot(command, args) {
+        if state.is_replicated() && is_cross_slot(state.token_key(), command, args) {
             return self.reject(state, &Failure::CrossSlot);
         }
         if command.name == "script|load" {
@@ -214,7 +214,7 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
-        if state.is_replicated() && is_cross_slot(command, args) {
+        if state.is_replicated() && is_cross_slot(state.token_key(), command, args) {
             return self.reject(state, &Failure::CrossSlot);
         }
         if state.is_replicated() {
@@ -254,7 +254,7 @@ impl Session {
 
     /// Counts a transaction as one request for the core of its first key.
     pub(super) fn record_affinity(&mut self, state: &ServerState, first_key: Option<&[u8]>) {
-        match first_key.map(|key| state.core.shards.core_of(Slot::for_key(key).first())) {
+        match first_key.map(|key| state.core.shards.core_of(state.token_key().slot(key).first())) {
             Some(core) if core != state.id => self.affinity.record_forwarded(core),
             _ => self.affinity.record_local(1),
         }
@@ -300,7 +300,7 @@ impl Session {
         mut transaction: Transaction,
     ) {
         if state.is_replicated()
-            && let Some(key) = leader_key(&transaction).map(<[u8]>::to_vec)
+            && let Some(key) = leader_key(state, &transaction).map(<[u8]>::to_vec)
         {
             self.run_keyless(state, &mut transaction);
             return self.run_at_leader(state, &transaction, &key, None);

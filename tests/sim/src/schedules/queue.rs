@@ -107,8 +107,9 @@ impl Queue {
 
     pub(super) fn start_consumer(&mut self, now: Now, node: usize) {
         let (node, args) = (self.nodes.entry(node).or_default(), [b"BLPOP", KEYS[0], b"0"]);
-        let command = table::resolve(args[0], || None)
-            .and_then(|it| BlockingCommand::new(it, &args, Protocol::Resp3, now.wall, true));
+        let command = table::resolve(args[0], || None).and_then(|it| {
+            BlockingCommand::new(it, &args, Protocol::Resp3, now.wall, Some(&crate::token_key()))
+        });
         let mut command = command.expect("the command blocks");
         if node.directory.waiters().must_queue(KEYS, &Interest::List) {
             command.queue_first();

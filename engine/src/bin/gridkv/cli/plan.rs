@@ -76,6 +76,7 @@ fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     let has_all_members = sources.check_coverage(matches)?;
     // By default, members get the shard count of the snapshots.
     config.shards = Some(sources.snapshots[0].directory.shard_count());
+    config.database_zero = sources.snapshots[0].directory.token_key().database_zero();
     let file = required(matches, "members");
     let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
     let topology = build_topology(parse_members(&text, file, &config)?, &config)?;
@@ -174,7 +175,8 @@ fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, Str
         Member { store, ..member }
     });
     let first = members.next().expect("there are at least as many members as replicas");
-    let mut topology = Topology::bootstrap(cluster, random_bytes()?, replica_count, first);
+    let secret = config.database_zero.secret(random_bytes()?);
+    let mut topology = Topology::bootstrap(cluster, secret, replica_count, first);
     topology.acks_min = copies_min.unwrap_or(0);
     let apply = |topology: &Topology, change: Change| match topology.apply(&change) {
         Ok(next) => next.ok_or_else(|| "cannot place the slots on these members".to_owned()),

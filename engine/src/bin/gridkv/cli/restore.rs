@@ -188,6 +188,7 @@ fn directory_settings(
     if let Some(Source { directory, .. }) = sources.snapshots.first() {
         config.shards = Some(directory.shard_count());
         config.segment = directory.segment_bytes();
+        config.database_zero = directory.token_key().database_zero();
     }
     let default_shard_count = config.shards.unwrap_or(1);
     for name in ["shards", "segment"] {
@@ -196,7 +197,7 @@ fn directory_settings(
         }
     }
     let shard_count = config.shards.unwrap_or(default_shard_count);
-    let token_secret = random_bytes()?;
+    let token_secret = config.database_zero.secret(random_bytes()?);
     Ok(DirectorySettings { shard_count, segment_bytes: config.segment, token_secret })
 }
 
