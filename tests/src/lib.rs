@@ -18,7 +18,7 @@
 //! | run the same check on a standalone node and on a cluster | [`checks`] |
 //! | parse a table of requests and replies | [`script`] |
 //! | wait for a condition | [`wait_for`] |
-//! | race against one of a node's timers | [`retry_on_stall`] |
+//! | race against one of a node's timers | [`stall`] |
 //!
 //! Tests do not sleep for a fixed time. They wait for a condition, and deadlines only bound how
 //! long a failure takes.
@@ -47,8 +47,8 @@ pub mod script;
 pub mod slot_map;
 pub mod slow;
 pub mod soak;
+pub mod stall;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 /// Time limit for any operation. It is far longer than necessary, even on a busy machine.
@@ -90,15 +90,6 @@ pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
         std::thread::sleep((waited / 8).clamp(Duration::from_millis(2), Duration::from_millis(50)));
     }
     true
-}
-
-/// Runs a test that races against a node's timer and can therefore fail if the machine stalls. The
-/// test gets three attempts, so use this only if the bug that it looks for would fail every
-/// attempt.
-pub fn retry_on_stall(mut test: impl FnMut()) {
-    if !(0..2).any(|_| catch_unwind(AssertUnwindSafe(&mut test)).is_ok()) {
-        test();
-    }
 }
 
 /// Returns a reproducible random seed: the `SEED` environment variable if set, otherwise `default`.

@@ -51,6 +51,12 @@ impl Spec {
         Self::default().with("--storage lsm --durability commit --cache 4MiB")
     }
 
+    /// Sets a request timeout that a busy machine does not reach.
+    #[must_use]
+    pub fn with_long_timeout(self) -> Self {
+        self.with("--request-timeout 10s")
+    }
+
     /// Appends whitespace-separated arguments.
     #[must_use]
     pub fn with(mut self, arguments: &str) -> Self {
@@ -86,6 +92,15 @@ impl Cluster {
     pub fn start(count: usize, spec: &Spec) -> Self {
         let mut cluster = Self::new(count, spec);
         cluster.start_all();
+        cluster
+    }
+
+    /// Like [`Cluster::start`], for a test in which no request may time out. Also waits until every
+    /// node is ready.
+    #[must_use]
+    pub fn start_ready(count: usize, spec: &Spec) -> Self {
+        let mut cluster = Self::start(count, &spec.clone().with_long_timeout());
+        cluster.wait_until_ready();
         cluster
     }
 

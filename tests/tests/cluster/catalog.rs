@@ -5,13 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use gridkv_tests::client::{flatten, ok};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::{assert_contains, retry_on_stall, wait_for};
-
-fn start(spec: &Spec) -> Cluster {
-    let mut cluster = Cluster::start(3, spec);
-    cluster.wait_until_ready();
-    cluster
-}
+use gridkv_tests::{assert_contains, wait_for};
 
 /// Starts the stopped members and a new one, without waiting for the migration.
 fn start_with_joiner(cluster: &mut Cluster) {
@@ -31,7 +25,7 @@ fn wait_for_reply(cluster: &mut Cluster, request: &str, expected: &str) {
 
 #[test]
 fn scripts_reach_restarted_and_new_members() {
-    let mut cluster = start(&Spec::memory());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
     cluster.members[2].kill();
     let mut client = cluster.members[0].connect();
     let loaded = client.cmd_text("SCRIPT LOAD return(7)");
@@ -52,71 +46,63 @@ fn scripts_reach_restarted_and_new_members() {
 
 #[test]
 fn deleted_user_stays_deleted() {
-    retry_on_stall(|| {
-        let (_directory, file) = temp_path("users.acl");
-        std::fs::write(&file, "user old on >a +@all\n").unwrap();
-        let mut cluster = start(&Spec::memory().with(&format!("--acl-file {}", utf8(&file))));
-        let (mut admin, mut old) = (cluster.members[0].connect(), cluster.members[1].connect());
-        old.cmd_ok("AUTH old a");
-        admin.cmd_ok("ACL SETUSER new on >a ~k +get (+set ~j)");
-        cluster.members[2].kill();
-        assert_eq!(admin.cmd_text("ACL DELUSER old unknown"), "1");
-        admin.cmd_ok("ACL SETUSER new <a >b");
-        old.read_to_end();
-        cluster.members[..2].iter_mut().for_each(Member::kill);
+    let (_directory, file) = temp_path("users.acl");
+    std::fs::write(&file, "user old on >a +@all\n").unwrap();
+    let mut cluster =
+        Cluster::start_ready(3, &Spec::memory().with(&format!("--acl-file {}", utf8(&file))));
+    let (mut admin, mut old) = (cluster.members[0].connect(), cluster.members[1].connect());
+    old.cmd_ok("AUTH old a");
+    admin.cmd_ok("ACL SETUSER new on >a ~k +get (+set ~j)");
+    cluster.members[2].kill();
+    assert_eq!(admin.cmd_text("ACL DELUSER old unknown"), "1");
+    admin.cmd_ok("ACL SETUSER new <a >b");
+    old.read_to_end();
+    cluster.members[..2].iter_mut().for_each(Member::kill);
 
-        // Alone, a member has its stored users, but cannot change them.
-        cluster.members[1].start();
-        assert!(
-            accepts(&mut cluster.members[1], "new b") && !accepts(&mut cluster.members[1], "old a")
-        );
-        cluster.members[1].connect().assert_error("ACL SETUSER other", "NOQUORUM");
-        let stored = cluster.members[1].data.join("users");
-        assert_eq!(stored.metadata().unwrap().permissions().mode() & 0o077, 0);
+    // Alone, a member has its stored users, but cannot change them.
+    cluster.members[1].start();
+    assert!(
+        accepts(&mut cluster.members[1], "new b") && !accepts(&mut cluster.members[1], "old a")
+    );
+    cluster.members[1].connect().assert_error("ACL SETUSER other", "NOQUORUM");
+    let stored = cluster.members[1].data.join("users");
+    assert_eq!(stored.metadata().unwrap().permissions().mode() & 0o077, 0);
 
-        // A change through the outdated member does not restore the old password.
-        cluster.members[2].start();
-        wait_for("a majority", || {
-            cluster.members[2].connect().cmd("ACL SETUSER new +ping") == ok()
-        });
-        start_with_joiner(&mut cluster);
-        let users = flatten(&cluster.members[2].connect().cmd("ACL LIST"));
-        wait_for_reply(&mut cluster, "ACL LIST", &users);
-        for member in &mut cluster.members {
-            assert_eq!(
-                ["new b", "new a", "old a"].map(|it| accepts(member, it)),
-                [true, false, false]
-            );
-        }
+    // A change through the outdated member does not restore the old password.
+    cluster.members[2].start();
+    wait_for("a majority", || cluster.members[2].connect().cmd("ACL SETUSER new +ping") == ok());
+    start_with_joiner(&mut cluster);
+    let users = flatten(&cluster.members[2].connect().cmd("ACL LIST"));
+    wait_for_reply(&mut cluster, "ACL LIST", &users);
+    for member in &mut cluster.members {
+        assert_eq!(["new b", "new a", "old a"].map(|it| accepts(member, it)), [true, false, false]);
+    }
 
-        std::fs::write(&file, "user loaded on >a\n").unwrap();
-        cluster.members[3].connect().cmd_ok("ACL LOAD");
-        wait_for_reply(&mut cluster, "ACL USERS", "default loaded");
-    });
+    std::fs::write(&file, "user loaded on >a\n").unwrap();
+    cluster.members[3].connect().cmd_ok("ACL LOAD");
+    wait_for_reply(&mut cluster, "ACL USERS", "default loaded");
 }
 
 #[test]
 fn concurrent_changes_of_users_converge() {
-    retry_on_stall(|| {
-        let mut cluster = start(&Spec::memory());
-        let mut clients = cluster.connect_all();
-        for (client, name) in clients.iter_mut().zip(["a", "b", "c"]) {
-            client.send(&["ACL", "SETUSER", "same", &format!("~{name}")]);
-            client.send(&["ACL", "SETUSER", name, "on", "nopass", "+@all"]);
-        }
-        clients.iter_mut().for_each(|it| assert_eq!([it.reply(), it.reply()], [ok(), ok()]));
-        wait_for_reply(&mut cluster, "ACL USERS", "a b c default same");
-        wait_for_reply(&mut cluster, "ACL LIST", &flatten(&clients[0].cmd("ACL LIST")));
-        clients[0].cmd_ok("AUTH a any");
-        assert_eq!(clients[0].cmd_text("ACL DELUSER a"), "1");
-        let digest = "bc70ae583496ef68242126e5f723b4224435af02";
-        let run = format!("EVALSHA {digest} 0");
-        let requests = ["SCRIPT LOAD return(7)", &run, "ACL SETUSER p on >p", "AUTH p p"];
-        let replies = clients[2].pipeline(requests.map(str::to_owned));
-        assert_eq!(replies.iter().map(flatten).collect::<Vec<_>>(), [digest, "7", "OK", "OK"]);
-        clients[1].cmd_ok("MULTI");
-        clients[1].assert_error("ACL DELUSER b", "ERR Command not allowed");
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut clients = cluster.connect_all();
+    for (client, name) in clients.iter_mut().zip(["a", "b", "c"]) {
+        client.send(&["ACL", "SETUSER", "same", &format!("~{name}")]);
+        client.send(&["ACL", "SETUSER", name, "on", "nopass", "+@all"]);
+    }
+    clients.iter_mut().for_each(|it| assert_eq!([it.reply(), it.reply()], [ok(), ok()]));
+    wait_for_reply(&mut cluster, "ACL USERS", "a b c default same");
+    wait_for_reply(&mut cluster, "ACL LIST", &flatten(&clients[0].cmd("ACL LIST")));
+    clients[0].cmd_ok("AUTH a any");
+    assert_eq!(clients[0].cmd_text("ACL DELUSER a"), "1");
+    let digest = "bc70ae583496ef68242126e5f723b4224435af02";
+    let run = format!("EVALSHA {digest} 0");
+    let requests = ["SCRIPT LOAD return(7)", &run, "ACL SETUSER p on >p", "AUTH p p"];
+    let replies = clients[2].pipeline(requests.map(str::to_owned));
+    assert_eq!(replies.iter().map(flatten).collect::<Vec<_>>(), [digest, "7", "OK", "OK"]);
+    clients[1].cmd_ok("MULTI");
+    clients[1].assert_error("ACL DELUSER b", "ERR Command not allowed");
 }
 
 #[test]
@@ -146,15 +132,13 @@ fn joining_node_revokes_anonymous_connections() {
 
 #[test]
 fn restarted_member_delays_authentication() {
-    retry_on_stall(|| {
-        let mut cluster = start(&Spec::memory());
-        let mut admin = cluster.members[0].connect();
-        admin.cmd_ok("ACL SETUSER old on >a");
-        cluster.members[2].kill();
-        assert_eq!(admin.cmd_text("ACL DELUSER old"), "1");
-        let started_at = std::time::Instant::now();
-        cluster.members[2].start();
-        // After two seconds, the member may rely on its own copy.
-        assert!(!accepts(&mut cluster.members[2], "old a") || started_at.elapsed().as_secs() >= 2);
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut admin = cluster.members[0].connect();
+    admin.cmd_ok("ACL SETUSER old on >a");
+    cluster.members[2].kill();
+    assert_eq!(admin.cmd_text("ACL DELUSER old"), "1");
+    let started_at = std::time::Instant::now();
+    cluster.members[2].start();
+    // After two seconds, the member may rely on its own copy.
+    assert!(!accepts(&mut cluster.members[2], "old a") || started_at.elapsed().as_secs() >= 2);
 }

@@ -3,17 +3,14 @@
 use gridkv_tests::client::{Client, flatten, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::pages::{assert_members, fill};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::wait_for;
 
 const LIMIT: u64 = 1 << 20;
 /// About twice as many values as fit.
 const KEY_COUNT: usize = 240;
 
 fn start(options: &str) -> Cluster {
-    let mut cluster =
-        Cluster::start(3, &Spec::default().with(&format!("--max-memory {LIMIT} {options}")));
-    cluster.wait_until_ready();
-    cluster
+    Cluster::start_ready(3, &Spec::default().with(&format!("--max-memory {LIMIT} {options}")))
 }
 
 fn write(client: &mut Client, keys: std::ops::Range<usize>, letter: &str, options: &str) {
@@ -41,38 +38,34 @@ fn assert_no_old_values(cluster: &mut Cluster) {
 
 #[test]
 fn outdated_replica_restores_no_evicted_key() {
-    retry_on_stall(|| {
-        let mut cluster = start("--storage cache --sync-log 64KiB");
-        write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
-        cluster.members[2].pause();
-        cluster.wait_for_state(0, 2, "dead");
-        write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
-        cluster.members[0].wait_for_metric("gridkv_tombstones", 50);
-        cluster.members[2].resume();
-        cluster.wait_until_healthy();
-        wait_for_limit(&mut cluster);
-        for member in &mut cluster.members {
-            wait_for("garbage collection", || member.metric("gridkv_tombstones") == 0);
-        }
-        assert_no_old_values(&mut cluster);
-    });
+    let mut cluster = start("--storage cache --sync-log 64KiB");
+    write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
+    cluster.members[2].pause();
+    cluster.wait_for_state(0, 2, "dead");
+    write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
+    cluster.members[0].wait_for_metric("gridkv_tombstones", 50);
+    cluster.members[2].resume();
+    cluster.wait_until_healthy();
+    wait_for_limit(&mut cluster);
+    for member in &mut cluster.members {
+        wait_for("garbage collection", || member.metric("gridkv_tombstones") == 0);
+    }
+    assert_no_old_values(&mut cluster);
 }
 
 #[test]
 fn tombstones_are_collected_after_killed_member_returns() {
-    retry_on_stall(|| {
-        let mut cluster = start("--storage cache");
-        write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
-        cluster.kill_and_detect(&[2]);
-        write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
-        cluster.members[..2].iter_mut().for_each(|it| it.wait_for_metric("gridkv_tombstones", 50));
-        cluster.start_all();
-        cluster.wait_until_ready();
-        wait_for("garbage collection", || {
-            cluster.members.iter_mut().all(|it| it.metric("gridkv_tombstones") == 0)
-        });
-        assert_no_old_values(&mut cluster);
+    let mut cluster = start("--storage cache");
+    write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
+    cluster.kill_and_detect(&[2]);
+    write(&mut cluster.members[0].connect(), 0..KEY_COUNT, "b", "");
+    cluster.members[..2].iter_mut().for_each(|it| it.wait_for_metric("gridkv_tombstones", 50));
+    cluster.start_all();
+    cluster.wait_until_ready();
+    wait_for("garbage collection", || {
+        cluster.members.iter_mut().all(|it| it.metric("gridkv_tombstones") == 0)
     });
+    assert_no_old_values(&mut cluster);
 }
 
 #[test]
@@ -92,42 +85,37 @@ fn reads_on_one_replica_count_on_all() {
 
 #[test]
 fn every_policy_evicts_only_eligible_keys() {
-    retry_on_stall(|| {
-        let mut cluster = start("--storage memory --replicas 2 --keyspace-events Ee");
-        let (mut client, mut subscriber) =
-            (cluster.members[0].connect(), cluster.members[1].connect());
-        subscriber.cmd("SUBSCRIBE __keyevent@0__:evicted");
-        write(&mut client, 1_000..1_020, "a", "");
-        client.cmd_ok("SET gridkv:keyspaces 0 EX 900");
-        for (policy, _) in gridkv::Eviction::NAMED[1..].iter().rev() {
-            for mut admin in cluster.connect_all() {
-                admin.cmd_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
-            }
-            write(&mut client, 0..KEY_COUNT, "b", " EX 1000");
-            wait_for_limit(&mut cluster);
-            let kept = client.pipeline((1_000..1_020).map(|key| format!("EXISTS k{key}")));
-            assert!(policy.starts_with("allkeys") || kept.iter().all(|it| flatten(it) == "1"));
+    let mut cluster = start("--storage memory --replicas 2 --keyspace-events Ee");
+    let (mut client, mut subscriber) = (cluster.members[0].connect(), cluster.members[1].connect());
+    subscriber.cmd("SUBSCRIBE __keyevent@0__:evicted");
+    write(&mut client, 1_000..1_020, "a", "");
+    client.cmd_ok("SET gridkv:keyspaces 0 EX 900");
+    for (policy, _) in gridkv::Eviction::NAMED[1..].iter().rev() {
+        for mut admin in cluster.connect_all() {
+            admin.cmd_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
         }
-        assert_eq!(client.cmd_text("GET gridkv:keyspaces"), "0");
-        assert!(flatten(&subscriber.reply()).contains("evicted k"));
-        client.assert_error(&format!("SETRANGE large {LIMIT} x"), "OOM");
-    });
+        write(&mut client, 0..KEY_COUNT, "b", " EX 1000");
+        wait_for_limit(&mut cluster);
+        let kept = client.pipeline((1_000..1_020).map(|key| format!("EXISTS k{key}")));
+        assert!(policy.starts_with("allkeys") || kept.iter().all(|it| flatten(it) == "1"));
+    }
+    assert_eq!(client.cmd_text("GET gridkv:keyspaces"), "0");
+    assert!(flatten(&subscriber.reply()).contains("evicted k"));
+    client.assert_error(&format!("SETRANGE large {LIMIT} x"), "OOM");
 }
 
 #[test]
 fn collections_are_evicted_whole() {
-    retry_on_stall(|| {
-        let mut cluster = start("--storage cache");
-        let mut client = cluster.members[0].connect();
-        for key in 0..40 {
-            fill(&mut client, &format!("RPUSH k{key}"), 0..50, 1_000);
-        }
-        wait_for_limit(&mut cluster);
-        cluster.connect_all().iter_mut().for_each(|it| it.cmd_ok("CONFIG SET maxmemory 0"));
-        let keys = client.scan("COUNT 1000");
-        assert!((10..22).contains(&keys.len()), "{keys:?}");
-        for key in keys {
-            assert_members(&mut client, &format!("LRANGE {key} 0 -1"), 0..50, 1_000);
-        }
-    });
+    let mut cluster = start("--storage cache");
+    let mut client = cluster.members[0].connect();
+    for key in 0..40 {
+        fill(&mut client, &format!("RPUSH k{key}"), 0..50, 1_000);
+    }
+    wait_for_limit(&mut cluster);
+    cluster.connect_all().iter_mut().for_each(|it| it.cmd_ok("CONFIG SET maxmemory 0"));
+    let keys = client.scan("COUNT 1000");
+    assert!((10..22).contains(&keys.len()), "{keys:?}");
+    for key in keys {
+        assert_members(&mut client, &format!("LRANGE {key} 0 -1"), 0..50, 1_000);
+    }
 }

@@ -2,7 +2,7 @@
 
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
-use gridkv_tests::{retry_on_stall, wait_for_some};
+use gridkv_tests::wait_for_some;
 
 /// Reads the key on all nodes until one of them serves it under a lease. Returns that node.
 fn holder(cluster: &mut Cluster, value: &str) -> usize {
@@ -21,37 +21,31 @@ fn holder(cluster: &mut Cluster, value: &str) -> usize {
 
 #[test]
 fn holder_sees_each_write_of_other_nodes() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory().with("--read-leases true"));
-        cluster.wait_until_ready();
-        assert_eq!(cluster.members[0].connect().cmd_text("SET k 0"), "OK");
-        let holder = holder(&mut cluster, "0");
-        let mut reader = cluster.members[holder].connect_at("linearizable");
-        let mut writer = cluster.members[(holder + 1) % 3].connect();
-        for number in (1..300).map(|it| it.to_string()) {
-            assert_eq!(writer.cmd_text(&format!("SET k {number}")), "OK");
-            assert_eq!([reader.cmd_text("GET k"), reader.cmd_text("GET k")], [&*number, &*number]);
-        }
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--read-leases true"));
+    assert_eq!(cluster.members[0].connect().cmd_text("SET k 0"), "OK");
+    let holder = holder(&mut cluster, "0");
+    let mut reader = cluster.members[holder].connect_at("linearizable");
+    let mut writer = cluster.members[(holder + 1) % 3].connect();
+    for number in (1..300).map(|it| it.to_string()) {
+        assert_eq!(writer.cmd_text(&format!("SET k {number}")), "OK");
+        assert_eq!([reader.cmd_text("GET k"), reader.cmd_text("GET k")], [&*number, &*number]);
+    }
 }
 
 /// The request waits in the paused node's socket while the lease expires and a new value is
 /// acknowledged.
 #[test]
 fn paused_holder_returns_no_stale_value() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory().with("--read-leases true"));
-        cluster.wait_until_ready();
-        assert_eq!(cluster.members[0].connect().cmd_text("SET k old"), "OK");
-        let holder = holder(&mut cluster, "old");
-        let mut reader = cluster.members[holder].connect_at("linearizable");
-        assert_eq!(reader.cmd_text("GET k"), "old");
-        cluster.members[holder].pause();
-        assert_eq!(cluster.members[(holder + 1) % 3].connect().cmd_text("SET k new"), "OK");
-        reader.send(&["GET", "k"]);
-        cluster.members[holder].resume();
-        assert_eq!(reader.reply_text(), "new");
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--read-leases true"));
+    assert_eq!(cluster.members[0].connect().cmd_text("SET k old"), "OK");
+    let holder = holder(&mut cluster, "old");
+    let mut reader = cluster.members[holder].connect_at("linearizable");
+    assert_eq!(reader.cmd_text("GET k"), "old");
+    cluster.members[holder].pause();
+    assert_eq!(cluster.members[(holder + 1) % 3].connect().cmd_text("SET k new"), "OK");
+    reader.send(&["GET", "k"]);
+    cluster.members[holder].resume();
+    assert_eq!(reader.reply_text(), "new");
 }
 
 #[test]

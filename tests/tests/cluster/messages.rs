@@ -3,46 +3,41 @@
 use gridkv_tests::checks::check_events;
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::wait_for;
 
 const BYTES_IN: &str = "gridkv_cluster_link_bytes_in_total";
 
 #[test]
 fn messages_travel_only_to_nodes_with_subscribers() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory());
-        let mut publisher = cluster.members[0].connect();
-        let mut subscriber = cluster.members[1].connect();
-        // A confirmed subscription misses no messages.
-        for number in 0..30 {
-            subscriber.cmd(&format!("SUBSCRIBE c{number}"));
-            // The reply counts only the subscribers on the publisher's node.
-            assert_eq!(publisher.cmd_text(&format!("PUBLISH c{number} m")), "0");
-            assert_eq!(subscriber.reply_text(), format!("message c{number} m"));
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut publisher = cluster.members[0].connect();
+    let mut subscriber = cluster.members[1].connect();
+    // A confirmed subscription misses no messages.
+    for number in 0..30 {
+        subscriber.cmd(&format!("SUBSCRIBE c{number}"));
+        // The reply counts only the subscribers on the publisher's node.
+        assert_eq!(publisher.cmd_text(&format!("PUBLISH c{number} m")), "0");
+        assert_eq!(subscriber.reply_text(), format!("message c{number} m"));
+    }
+    let before = cluster.members[2].metric(BYTES_IN);
+    let payload = "m".repeat(100_000);
+    (0..50).for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
+    for number in 0..50 {
+        assert!(subscriber.reply_text() == format!("message c0 {number}{payload}"));
+        assert_eq!(publisher.reply_text(), "0");
+    }
+    assert!(cluster.members[2].metric(BYTES_IN) - before < 1_000_000);
+    // Publish from a single-key transaction, which may execute on any node, and from a
+    // multi-key transaction.
+    for key in ["a", "b", "c", "d"] {
+        publisher.exec(&[&["INCR", key], &["PUBLISH", "c1", key]]).unwrap();
+        let script = "redis.call('PUBLISH', 'c1', redis.call('INCR', KEYS[1]))";
+        publisher.call(&["EVAL", script, "1", key]);
+        publisher.exec(&[&["GET", key], &["GET", "other"], &["PUBLISH", "c1", "steps"]]).unwrap();
+        for expected in [key, "2", "steps"] {
+            assert_eq!(subscriber.reply_text(), format!("message c1 {expected}"));
         }
-        let before = cluster.members[2].metric(BYTES_IN);
-        let payload = "m".repeat(100_000);
-        (0..50)
-            .for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
-        for number in 0..50 {
-            assert!(subscriber.reply_text() == format!("message c0 {number}{payload}"));
-            assert_eq!(publisher.reply_text(), "0");
-        }
-        assert!(cluster.members[2].metric(BYTES_IN) - before < 1_000_000);
-        // Publish from a single-key transaction, which may execute on any node, and from a
-        // multi-key transaction.
-        for key in ["a", "b", "c", "d"] {
-            publisher.exec(&[&["INCR", key], &["PUBLISH", "c1", key]]).unwrap();
-            let script = "redis.call('PUBLISH', 'c1', redis.call('INCR', KEYS[1]))";
-            publisher.call(&["EVAL", script, "1", key]);
-            publisher
-                .exec(&[&["GET", key], &["GET", "other"], &["PUBLISH", "c1", "steps"]])
-                .unwrap();
-            for expected in [key, "2", "steps"] {
-                assert_eq!(subscriber.reply_text(), format!("message c1 {expected}"));
-            }
-        }
-    });
+    }
 }
 
 #[test]
@@ -62,25 +57,23 @@ fn restarted_node_learns_of_subscriptions() {
 
 #[test]
 fn messages_right_after_a_restart_arrive() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::file());
-        for _ in 0..3 {
-            let mut subscriber = cluster.members[1].connect();
-            subscriber.cmd("SUBSCRIBE c");
-            cluster.members[2].kill_and_restart();
-            let mut publisher = cluster.members[2].connect();
-            publisher.cmd("PUBLISH c plain");
-            publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
-            publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
-            // If the first messages were lost, this one arrives in their place.
-            wait_for("a message arrives", || {
-                publisher.cmd_text("PUBLISH c last") == "0" && !subscriber.has_no_input()
-            });
-            for expected in ["plain", "script", "transaction"] {
-                assert_eq!(subscriber.reply_text(), format!("message c {expected}"));
-            }
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    for _ in 0..3 {
+        let mut subscriber = cluster.members[1].connect();
+        subscriber.cmd("SUBSCRIBE c");
+        cluster.members[2].kill_and_restart();
+        let mut publisher = cluster.members[2].connect();
+        publisher.cmd("PUBLISH c plain");
+        publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
+        publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
+        // If the first messages were lost, this one arrives in their place.
+        wait_for("a message arrives", || {
+            publisher.cmd_text("PUBLISH c last") == "0" && !subscriber.has_no_input()
+        });
+        for expected in ["plain", "script", "transaction"] {
+            assert_eq!(subscriber.reply_text(), format!("message c {expected}"));
         }
-    });
+    }
 }
 
 /// Reads a key and returns its value, skipping any invalidations that arrive first.
@@ -115,9 +108,7 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
 
 #[test]
 fn keyspace_events_reach_another_node_once() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory());
-        let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());
-        check_events(&mut client, &mut subscriber);
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());
+    check_events(&mut client, &mut subscriber);
 }

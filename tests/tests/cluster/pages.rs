@@ -2,42 +2,40 @@
 
 use gridkv_tests::cluster::{Cluster, Spec, topology_len};
 use gridkv_tests::pages::{assert_members, fill};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::wait_for;
 
 #[test]
 fn pages_survive_failovers_and_a_join() {
-    retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::file());
-        let keys = ["a", "b", "c", "d"];
-        for victim in 0..3 {
-            cluster.members[victim].kill();
-            let mut client = cluster.members[(victim + 1) % 3].connect();
-            for key in keys {
-                fill(&mut client, &format!("ZADD {key}"), victim * 200..victim * 200 + 200, 50);
-            }
-            cluster.members[victim].start();
-            cluster.wait_until_healthy();
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let keys = ["a", "b", "c", "d"];
+    for victim in 0..3 {
+        cluster.members[victim].kill();
+        let mut client = cluster.members[(victim + 1) % 3].connect();
+        for key in keys {
+            fill(&mut client, &format!("ZADD {key}"), victim * 200..victim * 200 + 200, 50);
         }
-        let joiner = cluster.add_joiner();
-        cluster.members[joiner].start();
-        for member in &mut cluster.members {
-            member
-                .wait_for_status("the migration", |it| it["moving"] == 0 && topology_len(it) == 4);
-        }
-        for (key, mut client) in keys.iter().zip(cluster.connect_all_at("one")) {
-            assert_members(&mut client, &format!("ZRANGE {key} 0 -1"), 0..600, 50);
-        }
-        let mut client = cluster.members[joiner].connect();
-        client.assert_error("RENAME a elsewhere", "CROSSSLOT");
-        client.cmd_ok("RENAME a {a}moved");
-        assert_eq!(client.cmd_text("COPY {a}moved a"), "1");
-        client.cmd_ok("SET b plain");
-        client.cmd("PEXPIRE c 1");
-        assert_eq!(client.cmd_text("DEL {a}moved b d"), "3");
-        assert_members(&mut client, "ZRANGE a 0 -1", 0..600, 50);
-        client.cmd("DEL a");
-        for member in &mut cluster.members {
-            wait_for("the pages are deleted", || member.metric("gridkv_payload_bytes") == 0);
-        }
-    });
+        cluster.members[victim].start();
+        cluster.wait_until_healthy();
+        cluster.wait_until_ready();
+    }
+    let joiner = cluster.add_joiner();
+    cluster.members[joiner].start();
+    for member in &mut cluster.members {
+        member.wait_for_status("the migration", |it| it["moving"] == 0 && topology_len(it) == 4);
+    }
+    for (key, mut client) in keys.iter().zip(cluster.connect_all_at("one")) {
+        assert_members(&mut client, &format!("ZRANGE {key} 0 -1"), 0..600, 50);
+    }
+    let mut client = cluster.members[joiner].connect();
+    client.assert_error("RENAME a elsewhere", "CROSSSLOT");
+    client.cmd_ok("RENAME a {a}moved");
+    assert_eq!(client.cmd_text("COPY {a}moved a"), "1");
+    client.cmd_ok("SET b plain");
+    client.cmd("PEXPIRE c 1");
+    assert_eq!(client.cmd_text("DEL {a}moved b d"), "3");
+    assert_members(&mut client, "ZRANGE a 0 -1", 0..600, 50);
+    client.cmd("DEL a");
+    for member in &mut cluster.members {
+        wait_for("the pages are deleted", || member.metric("gridkv_payload_bytes") == 0);
+    }
 }

@@ -14,7 +14,7 @@ use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::utf8;
 use gridkv_tests::program::{Program, run_cli};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::wait_for;
 
 const WRITES: [&str; 12] = [
     "SET flushed gone",
@@ -178,7 +178,7 @@ fn read_directories(dir: &Path, release: &str) {
 /// Starts the archived cluster, whose members must find each other at new addresses, and reads its
 /// data.
 fn read_cluster(dir: &Path, release: &str) {
-    let mut cluster = Cluster::new(3, &Spec::file());
+    let mut cluster = Cluster::new(3, &Spec::file().with_long_timeout());
     for member in &cluster.members {
         run_tool("cp", &["-a", utf8(&dir.join(&member.name)), utf8(&member.data)]);
     }
@@ -220,7 +220,7 @@ fn data_of_all_releases_is_readable() {
         let (dir, release) = (tempfile::tempdir().unwrap(), utf8(archive));
         run_tool("tar", &["--no-same-owner", "-xzf", release, "-C", utf8(dir.path())]);
         read_directories(dir.path(), release);
-        retry_on_stall(|| read_cluster(dir.path(), release));
+        read_cluster(dir.path(), release);
         let file = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
         if file("protocol").parse::<u16>().unwrap() < VERSION_MIN {
             // Nodes of this release are refused: see `refusals`.

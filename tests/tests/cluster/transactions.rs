@@ -252,11 +252,9 @@ fn script_permissions_hold_on_other_nodes() {
 
 #[test]
 fn numbered_database_needs_no_hash_tags() {
-    gridkv_tests::retry_on_stall(|| {
-        let mut cluster = Cluster::start(3, &Spec::memory());
-        let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
-        check_databases(&mut client, &mut other);
-    });
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
+    check_databases(&mut client, &mut other);
 }
 
 #[test]

@@ -2,11 +2,12 @@
 //! those change.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use gridkv_tests::client::Client;
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::retry_on_stall;
+use gridkv_tests::stall::{Pace, retry_on_stall};
 
 fn tracking_client(node: &Node, options: &str) -> Client {
     let mut client = node.connect();
@@ -41,14 +42,18 @@ fn expiry_of_keys_and_fields_invalidates() {
     retry_on_stall(|| {
         let node = Node::on_two_cores();
         let mut writer = node.connect();
+        let mut pace = Pace::new(Duration::from_millis(490));
         writer.cmd("SET k v PX 500");
         writer.cmd("HSET h stays 1");
         writer.cmd("HSETEX h PX 500 FIELDS 1 goes 2");
         let mut cache = tracking_client(&node, "");
-        assert_eq!([cache.cmd_text("GET k"), cache.cmd_text("HGET h goes")], ["v", "2"]);
+        let values = [cache.cmd_text("GET k"), cache.cmd_text("HGET h goes")];
+        pace.check()?;
+        assert_eq!(values, ["v", "2"]);
         let pushes = BTreeSet::from([cache.reply_text(), cache.reply_text()]);
         assert_eq!(pushes, ["invalidate h", "invalidate k"].map(String::from).into());
         node.stop();
+        Ok(())
     });
 }
 

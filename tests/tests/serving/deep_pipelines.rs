@@ -2,6 +2,7 @@
 //! with pipelines. The node buffers their replies, and clients that never read delay no other
 //! client.
 
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
@@ -9,7 +10,8 @@ use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, simple};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::temp_path;
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::stall::{Pace, retry_on_stall};
+use gridkv_tests::wait_for;
 
 use crate::info;
 
@@ -66,25 +68,23 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 /// replies to its pipeline, after some of those clients have been disconnected.
 #[test]
 fn non_reading_clients_delay_no_other() {
-    retry_on_stall(|| {
-        let node = Node::start_with(SHAPES[1], &[("waiting_limit", "8MiB")]);
-        let mut other = node.connect();
-        let value = "v".repeat(1 << 20);
-        let keys = node.key_per_shard();
-        other.set_each(&keys, &value);
-        let requests: Vec<u8> =
-            (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
-        let mut non_readers = [(); 8].map(|()| node.connect());
-        non_readers.iter_mut().for_each(|client| client.send_raw(&requests));
-        let unread = |client: &mut Client| info(client, "gridkv_unread_bytes");
-        wait_for("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
-        send_all_then_read(&mut node.connect(), &keys);
-        // Allow twice the limit on each core, plus the minimum that is sent to each client.
-        let unread_bytes = unread(&mut other);
-        assert!(unread_bytes < (2 * (2 * 8 + 8)) << 20, "{unread_bytes} bytes are unread");
-        drop(non_readers);
-        node.stop();
-    });
+    let node = Node::start_with(SHAPES[1], &[("waiting_limit", "8MiB")]);
+    let mut other = node.connect();
+    let value = "v".repeat(1 << 20);
+    let keys = node.key_per_shard();
+    other.set_each(&keys, &value);
+    let requests: Vec<u8> =
+        (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
+    let mut non_readers = [(); 8].map(|()| node.connect());
+    non_readers.iter_mut().for_each(|client| client.send_raw(&requests));
+    let unread = |client: &mut Client| info(client, "gridkv_unread_bytes");
+    wait_for("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
+    send_all_then_read(&mut node.connect(), &keys);
+    // Allow twice the limit on each core, plus the minimum that is sent to each client.
+    let unread_bytes = unread(&mut other);
+    assert!(unread_bytes < (2 * (2 * 8 + 8)) << 20, "{unread_bytes} bytes are unread");
+    drop(non_readers);
+    node.stop();
 }
 
 /// The output timeout does not disconnect a client that is still sending.
@@ -94,13 +94,17 @@ fn long_sending_client_is_not_cut_off() {
         let node = Node::start_with(SHAPES[1], &[("output_timeout", "400ms")]);
         let mut client = node.connect();
         let echo = encode(&["ECHO", &"v".repeat(100_000)]);
+        let mut pace = Pace::new(Duration::from_millis(200));
         let (started_at, mut count) = (Instant::now(), 0);
         while started_at.elapsed() < Duration::from_millis(1_200) || count < 100 {
-            client.send_raw(&echo);
+            pace.step(client.stream().write_all(&echo))?;
             count += 1;
             std::thread::sleep(Duration::from_millis(10));
         }
-        (0..count).for_each(|_| assert!(matches!(client.reply(), Value::Bulk(_))));
+        for _ in 0..count {
+            assert!(pace.step(client.try_reply_bytes())?.starts_with(b"$100000\r\n"));
+        }
         node.stop();
+        Ok(())
     });
 }

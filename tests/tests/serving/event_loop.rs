@@ -1,12 +1,12 @@
 //! Tests that long event loop iterations are reported by cause.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{report_field, text};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::http_get;
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::wait_for;
 
 fn metric(node: &Node, series: &str) -> f64 {
     report_field(&http_get(node.admin(), "/metrics").1, series)
@@ -20,28 +20,26 @@ fn longest_tick(node: &Node, cause: &str) -> f64 {
 /// A long iteration is reported with its cause, and reading the metric does not reset it.
 #[test]
 fn long_iteration_is_reported_with_its_cause() {
-    retry_on_stall(|| {
-        for shape in SHAPES {
-            let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
-            let store = node.blocking();
-            let stall = Duration::from_millis(200);
-            store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
-            // The closure's result is returned during the iteration, which is recorded only when it
-            // ends.
-            wait_for("the iteration has ended", || {
-                longest_tick(&node, "turn") >= stall.as_secs_f64()
-            });
-            for _ in 0..3 {
-                assert!(longest_tick(&node, "mailbox") >= stall.as_secs_f64());
-                assert!(longest_tick(&node, "turn") >= stall.as_secs_f64());
-            }
-            let report = text(&node.connect().cmd("INFO turns"));
-            let longest_micros: u128 = report_field(&report, "gridkv_turn_usec_max_mailbox");
-            assert!(longest_micros >= stall.as_micros());
-            // The iteration is not attributed to unrelated causes.
-            assert!(longest_tick(&node, "timers") < stall.as_secs_f64());
+    for shape in SHAPES {
+        let started_at = Instant::now();
+        let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
+        let store = node.blocking();
+        let stall = Duration::from_millis(200);
+        store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
+        // The closure's result is returned during the iteration, which is recorded only when it
+        // ends.
+        wait_for("the iteration has ended", || longest_tick(&node, "turn") >= stall.as_secs_f64());
+        for _ in 0..3 {
+            assert!(longest_tick(&node, "mailbox") >= stall.as_secs_f64());
+            assert!(longest_tick(&node, "turn") >= stall.as_secs_f64());
         }
-    });
+        let report = text(&node.connect().cmd("INFO turns"));
+        let longest_micros: u128 = report_field(&report, "gridkv_turn_usec_max_mailbox");
+        assert!(longest_micros >= stall.as_micros());
+        // The iteration is not attributed to unrelated causes, which a busy machine may also delay.
+        let timers = longest_tick(&node, "timers");
+        assert!(timers < stall.max(started_at.elapsed().saturating_sub(stall)).as_secs_f64());
+    }
 }
 
 #[test]

@@ -3,11 +3,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Instant;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, simple};
+use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, report_field, simple};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::program::http_get;
+use gridkv_tests::stall::{Stall, retry_on_stall};
+use gridkv_tests::wait_for;
 
 /// More keys than a command handles in one step.
 const KEY_COUNT: usize = 257;
@@ -67,8 +70,12 @@ fn many_keys_are_answered_at_lowest_bounds() {
     }
 }
 
-/// Returns how many replies another client receives while `work` runs.
-fn served_during(node: &Node, work: impl FnOnce()) -> usize {
+/// Checks that another client receives replies while `work` runs. It is a stall if the cores have
+/// polled their sockets often enough, but that client was not scheduled.
+fn check_served_during(node: &Node, work: impl FnOnce()) -> Result<(), Stall> {
+    let iterations =
+        || report_field::<usize>(&http_get(node.admin(), "/metrics").1, "gridkv_turns_total");
+    let (started_at, mut iteration_count) = (Instant::now(), 0);
     let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -79,20 +86,26 @@ fn served_during(node: &Node, work: impl FnOnce()) -> usize {
             }
         });
         wait_for("the other client is served", || count.swap(0, Ordering::Relaxed) > 0);
+        iteration_count = iterations();
+        count.store(0, Ordering::Relaxed);
         let result = catch_unwind(AssertUnwindSafe(work));
         is_done.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| resume_unwind(panic));
     });
-    count.into_inner()
+    if count.into_inner() >= 8 {
+        return Ok(());
+    }
+    assert!(iterations() - iteration_count >= SOURCE_COUNT / 2, "the work did not yield");
+    Err(Stall(started_at.elapsed()))
 }
 
 /// Transactions and commands on large amounts of data run in several steps of a few megabytes each,
 /// and no client sees a partial result.
 #[test]
 fn others_are_served_during_long_transactions() {
-    retry_on_stall(|| {
-        for shape in SHAPES {
-            let node = Node::start(shape);
+    for shape in SHAPES {
+        retry_on_stall(|| {
+            let node = Node::start_with(shape, &[("admin", "127.0.0.1:0")]);
             let mut client = node.connect();
             let value = "v".repeat(4 << 20);
             let keys = node.keys_per_shard(2);
@@ -101,19 +114,17 @@ fn others_are_served_during_long_transactions() {
                 (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
             let bitop = [&["BITOP", "OR", "to"][..], &sources].concat();
             let len = Value::Integer(4 << 20);
-            let served = served_during(&node, || assert_eq!(client.call(&bitop), len));
-            assert!(served >= 8, "{shape:?}: {served} served concurrently with BITOP");
+            check_served_during(&node, || assert_eq!(client.call(&bitop), len))?;
             let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
             let mut queued: Vec<&[&str]> = counts.iter().map(|args| &args[..]).collect();
             queued.extend([&["SET", "a", "1"][..], &bitop, &["INCR", "a"]]);
-            let served = served_during(&node, || {
+            check_served_during(&node, || {
                 let replies = client.exec(&queued).expect("nothing is watched");
                 assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
                 assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
-            });
-            assert!(served >= 8, "{shape:?}: {served} served concurrently with EXEC");
-        }
-    });
+            })
+        });
+    }
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use gridkv_tests::client::{Client, ReadEnd, bulk, encode, items, numbered_keys, ok, simple};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
-use gridkv_tests::{DEADLINE, retry_on_stall, wait_for};
+use gridkv_tests::stall::{Pace, retry_on_stall};
+use gridkv_tests::{DEADLINE, wait_for};
 
 use crate::info;
 
@@ -74,21 +75,24 @@ fn slow_reader_eventually_receives_all_replies() {
         let keys = node.key_per_shard();
         let requests: Vec<u8> =
             (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
+        // The node sees progress only after several reads.
+        let mut pace = Pace::new(Duration::from_millis(150));
         client.send_raw(&requests);
         // Read a little at a time for longer than the timeout. The client is slow, but makes
         // progress.
         let mut remaining = 8 * (value.len() + "$8388608\r\n\r\n".len());
         let started_at = Instant::now();
         while started_at.elapsed() < Duration::from_millis(2_500) {
-            remaining -= client.discard_input().expect("it is served as long as it reads");
+            remaining -= pace.step(client.discard_input())?;
             std::thread::sleep(Duration::from_millis(25));
         }
         while remaining > 0 {
-            remaining -= client.discard_input().expect("the rest comes too");
+            remaining -= pace.step(client.discard_input())?;
         }
         client.shutdown_write();
         assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
         node.stop();
+        Ok(())
     });
 }
 
@@ -116,16 +120,23 @@ fn client_timeout_disconnects_only_idle_clients() {
         let mut idle: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         let mut partial = node.connect();
         partial.send_raw(b"*2\r\n$3\r\nGET\r\n");
+        // The node's idle time can span two steps.
+        let mut pace = Pace::new(Duration::from_millis(500));
         let mut busy = node.connect();
         let deadline = Instant::now() + DEADLINE;
-        while info(&mut busy, "connected_clients") > 1 {
+        idle.push(partial);
+        let mut is_done = false;
+        while !is_done {
             assert!(Instant::now() < deadline, "idle clients are disconnected");
+            is_done = !idle.iter_mut().any(Client::has_no_input);
+            busy.send(&["PING"]);
+            assert_eq!(pace.step(busy.try_reply_bytes())?, b"+PONG\r\n");
         }
-        for client in idle.iter_mut().chain([&mut partial]) {
+        for client in &mut idle {
             assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
         }
-        assert_eq!(busy.cmd("PING"), simple("PONG"));
         node.stop();
+        Ok(())
     });
 }
 

@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, scan_with, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
-use gridkv_tests::{retry_on_stall, wait_for};
+use gridkv_tests::stall::{Pace, retry_on_stall};
+use gridkv_tests::wait_for;
 
 use crate::info;
 
@@ -148,15 +150,24 @@ fn prompt_readers_are_paused_but_stay_connected() {
             let (mut observer, keys) = (node.connect(), node.key_per_shard());
             observer.set_each(&keys, &value);
             let mut readers = [(); 8].map(|()| node.connect());
+            let expected = format!("${}\r\n{value}\r\n", value.len()).into_bytes();
+            let read = |reader: &mut Client, key: &String| {
+                let mut pace = Pace::new(Duration::from_secs(2));
+                reader.send_raw(format!("{name} {key}{range}\r\n").repeat(16).as_bytes());
+                (0..16).try_for_each(|_| {
+                    pace.step(reader.try_reply_bytes()).map(|it| assert!(it == expected))
+                })
+            };
             std::thread::scope(|scope| {
-                for (reader, key) in
-                    readers.iter_mut().zip(keys.iter().flat_map(|it| [it, it]).cycle())
-                {
-                    reader.send_raw(format!("{name} {key}{range}\r\n").repeat(16).as_bytes());
-                    scope.spawn(|| (0..16).for_each(|_| assert!(reader.reply() == bulk(&value))));
-                }
-            });
+                let mut keys = keys.iter().flat_map(|it| [it, it]).cycle();
+                let threads = readers.each_mut().map(|reader| {
+                    let key = keys.next().unwrap();
+                    scope.spawn(move || read(reader, key))
+                });
+                threads.into_iter().try_for_each(|it| it.join().unwrap())
+            })?;
             assert_eq!(info(&mut observer, "client_output_buffer_limit_disconnections"), 0);
+            Ok(())
         });
     }
 }
