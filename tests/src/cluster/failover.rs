@@ -71,6 +71,14 @@ impl FailoverClient {
         }
     }
 
+    /// Sends one request. Returns its reply, or the reason for its failure.
+    pub(crate) fn try_call<T: AsRef<[u8]>>(&mut self, args: &[T]) -> Result<Value, String> {
+        match self.call(args) {
+            CallOutcome::Value(reply) => Ok(reply),
+            CallOutcome::Refused(error) | CallOutcome::Unknown(error) => Err(error),
+        }
+    }
+
     /// Sends one request.
     pub fn call<T: AsRef<[u8]>>(&mut self, args: &[T]) -> CallOutcome {
         self.pipeline(&encode(args), 1)
@@ -128,7 +136,8 @@ fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutco
     CallOutcome::Value(last)
 }
 
-fn classify_error(text: &str) -> CallOutcome {
+/// Returns the outcome that an error reply stands for.
+pub(crate) fn classify_error(text: &str) -> CallOutcome {
     let text = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
     if REFUSALS.iter().any(|code| text.starts_with(code))
         || TIMEOUT_ERRORS.iter().any(|fragment| text.contains(fragment))

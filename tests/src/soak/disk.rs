@@ -2,7 +2,10 @@
 //! devices, e2fsprogs, Perl and root privileges.
 
 use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
@@ -12,14 +15,21 @@ use crate::process::run_tool;
 /// MiB free as full.
 const IMAGE_BYTES: u64 = 4 << 30;
 
+/// Freezes a file system, prints a line, and thaws the file system when standard input is closed.
+const FREEZE_SCRIPT: &str = r#"trap '' HUP INT TERM PIPE
+fsfreeze --freeze "$0" || exit
+echo
+read -r line
+fsfreeze --unfreeze "$0""#;
+
 /// A mounted image. Dropping it unmounts the image.
 #[derive(Debug)]
 pub(super) struct Disk(PathBuf);
 
 /// Blocks writes to the disk until it is dropped. Even `kill -9` cannot stop a process that is
-/// blocked in the meantime.
+/// blocked in the meantime, so a child process thaws the disk even if the test is killed.
 #[derive(Debug)]
-pub(super) struct FreezeGuard<'a>(&'a Disk);
+pub(super) struct FreezeGuard(Child);
 
 impl Disk {
     /// Mounts a new file system on a directory.
@@ -76,8 +86,16 @@ impl Disk {
         if devices.is_empty() { mount_image(&self.0) } else { Err(devices) }
     }
 
-    pub(super) fn freeze(&self) -> Result<FreezeGuard<'_>, String> {
-        run_tool(&["fsfreeze", "--freeze", &self.0.to_string_lossy()]).map(|_| FreezeGuard(self))
+    pub(super) fn freeze(&self) -> Result<FreezeGuard, String> {
+        let describe =
+            |error: std::io::Error| format!("cannot freeze {}: {error}", self.0.display());
+        let mut command = Command::new("sh");
+        command.args(["-c", FREEZE_SCRIPT]).arg(&self.0).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut guard = FreezeGuard(command.spawn().map_err(describe)?);
+        let output = guard.0.stdout.as_mut().expect("the output is piped");
+        output.read_exact(&mut [0]).map_err(describe)?;
+        Ok(guard)
     }
 }
 
@@ -87,11 +105,10 @@ fn mount_image(directory: &Path) -> Result<(), String> {
         .map(drop)
 }
 
-impl Drop for FreezeGuard<'_> {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
-        if let Err(error) = run_tool(&["fsfreeze", "--unfreeze", &self.0.0.to_string_lossy()]) {
-            crate::process::eprint_line(&error);
-        }
+        // Waiting closes the script's standard input. The script prints its own errors.
+        let _ = self.0.wait();
     }
 }
 

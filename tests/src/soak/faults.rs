@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use rustix::process::Signal;
 
-use super::certificate;
 use super::monitor::Monitor;
 use super::testbed::{ANCHOR, Testbed};
+use super::{certificate, disconnects, full_disks};
 use crate::cluster::failover::FailoverClient;
 use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
@@ -25,15 +25,18 @@ pub(super) enum Fault {
     BadNetwork,
     ClockStep,
     DiskFull,
+    FullCluster,
     SlowDisk,
+    HungDisk,
     DiskFailure,
     NewAddress,
     Certificates,
     JoinAndLeave,
+    Disconnect,
 }
 
 /// All faults, with their names for the command line and the report.
-pub(super) const FAULTS: [(Fault, &str); 13] = [
+pub(super) const FAULTS: [(Fault, &str); 16] = [
     (Fault::Kill, "kill"),
     (Fault::Restart, "restart"),
     (Fault::Pause, "stop"),
@@ -42,11 +45,14 @@ pub(super) const FAULTS: [(Fault, &str); 13] = [
     (Fault::BadNetwork, "bad-network"),
     (Fault::ClockStep, "clock-step"),
     (Fault::DiskFull, "disk-full"),
+    (Fault::FullCluster, "full-cluster"),
     (Fault::SlowDisk, "slow-disk"),
+    (Fault::HungDisk, "hung-disk"),
     (Fault::DiskFailure, "disk-failure"),
     (Fault::NewAddress, "new-address"),
     (Fault::Certificates, "certificates"),
     (Fault::JoinAndLeave, "join-and-leave"),
+    (Fault::Disconnect, "disconnect"),
 ];
 
 impl Fault {
@@ -58,9 +64,11 @@ impl Fault {
                 testbed.network.as_ref().err()
             }
             Self::ClockStep => sites.find_map(|site| site.clock.as_ref().err()),
-            Self::DiskFull | Self::SlowDisk | Self::DiskFailure => {
-                sites.find_map(|site| site.disk.as_ref().err())
-            }
+            Self::DiskFull
+            | Self::FullCluster
+            | Self::SlowDisk
+            | Self::HungDisk
+            | Self::DiskFailure => sites.find_map(|site| site.disk.as_ref().err()),
             _ => None,
         }
     }
@@ -92,10 +100,17 @@ impl Injector<'_> {
             Fault::ClockStep => self.step_clock(site),
             Fault::DiskFull => self.fill_disk(site),
             Fault::SlowDisk => self.slow_disk(site),
+            Fault::HungDisk => self.hang_disk(site),
             Fault::DiskFailure => self.fail_disks(site),
             Fault::NewAddress => self.move_node(site),
             Fault::Certificates => return self.renew_certificates(),
             Fault::JoinAndLeave => return self.replace_member(),
+            Fault::FullCluster => {
+                return full_disks::run(self.testbed, self.monitor, self.duration);
+            }
+            Fault::Disconnect => {
+                return disconnects::run(self.testbed, self.monitor, self.rng.fork(), self.duration);
+            }
         };
         let detail = detail.map_err(|error| format!("{name}: {error}"))?;
         Ok(format!("{name} for {:.1?}{detail}", self.duration))
@@ -180,14 +195,9 @@ impl Injector<'_> {
         let ballast = "b".repeat(100_000);
         let mut count = 0;
         let site = &mut self.testbed.sites[index];
-        let disk = site.disk.as_ref()?;
-        // `lsm` treats this much free space as full. If it really runs out of space, it needs a
-        // restart: see `backends.md`.
-        let is_lsm = site.member.arguments.iter().any(|it| it == "lsm");
-        let spare_bytes = if is_lsm { 256 << 20 } else { 0 };
         self.monitor.wait_for("a full disk", || {
             for _ in 0..4 {
-                disk.fill(spare_bytes)?;
+                site.fill_disk()?;
                 caller.call(&["SET", &format!("ballast:{count}"), &ballast, "EX", "10"]);
                 count += 1;
             }
@@ -195,7 +205,7 @@ impl Injector<'_> {
             is_full.then_some(()).ok_or_else(|| format!("not after {count} long values"))
         })?;
         self.monitor.sleep(self.duration)?;
-        disk.release()?;
+        site.disk.as_ref()?.release()?;
         Ok(format!(", after {count} long values"))
     }
 
@@ -214,6 +224,23 @@ impl Injector<'_> {
             count += 1;
         }
         Ok(format!(", {count} stalls"))
+    }
+
+    /// Blocks all writes to a disk until another node has reported it and all writers are served.
+    fn hang_disk(&mut self, site: usize) -> Result<String, String> {
+        let other = self.choose_site(|it| it != site);
+        let _frozen = self.testbed.sites[site].disk.as_ref()?.freeze()?;
+        let started_at = Instant::now();
+        let observer = self.testbed.member(other);
+        self.monitor.wait_for("a report of the hung disk", || {
+            let status = observer.status();
+            let is_reported = status["reasons"].to_string().contains("disk");
+            is_reported.then_some(()).ok_or_else(|| status.to_string())
+        })?;
+        let delay = started_at.elapsed();
+        self.monitor.wait_for_writers()?;
+        self.monitor.sleep(self.duration)?;
+        Ok(format!(" after its report, which took {delay:.1?}"))
     }
 
     /// Shuts down the file system of one or two running nodes, and later restarts them on what

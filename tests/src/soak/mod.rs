@@ -13,6 +13,7 @@
 //! | `queues` | producers and blocking consumers, which account for each job |
 //! | `history` | optional clients that record histories for a linearizability checker |
 //! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
+//! | `disconnects`, `full_disks` | the faults that have clients of their own |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
 //! | `monitor` | state shared between threads |
 //!
@@ -23,8 +24,10 @@
 mod certificate;
 mod clock;
 mod collections;
+mod disconnects;
 mod disk;
 mod faults;
+mod full_disks;
 mod growth;
 mod history;
 mod listener;
@@ -290,10 +293,7 @@ impl Soak<'_> {
         self.testbed.wait_healthy(monitor).map_err(with_name)?;
         self.write_to_all_replicas().map_err(with_name)?;
         let healthy_at = Instant::now();
-        monitor.wait_for("all writers to be served", || {
-            let count = monitor.state().served_at.values().filter(|at| **at > healthy_at).count();
-            (count == usize::from(WRITER_COUNT)).then_some(()).ok_or_else(|| format!("{count} are"))
-        })?;
+        monitor.wait_for_writers()?;
         monitor.state().round += 1;
         let (outage, recovery) = (monitor.state().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);

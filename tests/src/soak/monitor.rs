@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
+use super::WRITER_COUNT;
 use super::model::SharedCounter;
 use crate::client::encode;
 use crate::cluster::failover::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
@@ -138,6 +139,15 @@ impl Monitor {
         if let Some(previous) = state.served_at.insert(writer, Instant::now()) {
             state.outage = state.outage.max(previous.elapsed());
         }
+    }
+
+    /// Waits until each writer has received another successful reply.
+    pub(super) fn wait_for_writers(&self) -> Result<(), String> {
+        let started_at = Instant::now();
+        self.wait_for("all writers to be served", || {
+            let count = self.state().served_at.values().filter(|at| **at > started_at).count();
+            (count == usize::from(WRITER_COUNT)).then_some(()).ok_or_else(|| format!("{count} are"))
+        })
     }
 
     /// Returns an error if the run has failed or was interrupted.

@@ -51,6 +51,16 @@ pub(super) struct Site {
     pub(super) tls_address: SocketAddr,
 }
 
+impl Site {
+    /// Consumes the free space of the disk, including what the node has freed since the last call.
+    pub(super) fn fill_disk(&self) -> Result<(), String> {
+        // `lsm` treats this much free space as full. If it really runs out of space, it needs a
+        // restart: see `backends.md`.
+        let is_lsm = self.member.arguments.iter().any(|it| it == "lsm");
+        self.disk.as_ref()?.fill(if is_lsm { 256 << 20 } else { 0 })
+    }
+}
+
 impl Testbed {
     /// Prepares the sites without starting any node.
     pub(super) fn build(options: &Options) -> Result<Self, String> {
