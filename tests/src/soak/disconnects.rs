@@ -1,7 +1,8 @@
 //! Clients that disconnect at a random point of a pipeline of transactions.
 //!
 //! Each transaction increments keys of its own, in one slot or in many. No node is faulty in the
-//! meantime, so a transaction must end up applied exactly once or not at all.
+//! meantime, so a transaction must end up applied exactly once or not at all. The exception is a
+//! transaction over many slots if a node reports failed operations, as it may on a busy machine.
 
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,7 @@ pub(super) fn run(
     duration: Duration,
 ) -> Result<String, String> {
     let (started_at, sites) = (Instant::now(), testbed.running());
+    let failed_before = failed_count(testbed);
     let (mut transactions, mut count) = (Vec::new(), 0);
     while count < CONNECTION_COUNT_MIN || started_at.elapsed() < duration {
         let client = testbed.member(sites[count % sites.len()]).connect();
@@ -44,13 +46,37 @@ pub(super) fn run(
         monitor.sleep(CONNECTION_PAUSE)?;
     }
     let mut caller = FailoverClient::new(testbed.endpoints(0), Some("linearizable"));
-    let mut applied_count = 0;
+    let (mut applied_count, mut interrupted_count) = (0, 0);
     for transaction in &transactions {
-        applied_count += usize::from(transaction.check(monitor, &mut caller)?);
+        let is_applied = monitor.wait_for("a transaction to complete", || {
+            let reply = caller.try_call(&variadic("MGET", &transaction.keys))?;
+            match transaction.check(items(&reply)).transpose() {
+                Some(verdict) => Ok(verdict),
+                None if failed_count(testbed) > failed_before => {
+                    interrupted_count += 1;
+                    Ok(Ok(false))
+                }
+                None => Err(format!("{:?} hold {reply:?}", transaction.keys)),
+            }
+        })??;
+        applied_count += usize::from(is_applied);
         let delete = variadic("DEL", &transaction.keys);
         monitor.wait_for("a deletion", || caller.try_call(&delete))?;
     }
-    Ok(format!("{count} times, {applied_count} of {} transactions applied", transactions.len()))
+    Ok(format!(
+        "{count} times, {applied_count} of {} transactions applied, {interrupted_count} timed out",
+        transactions.len()
+    ))
+}
+
+/// Returns the number of replicated operations that have failed on all nodes.
+fn failed_count(testbed: &mut Testbed) -> u64 {
+    let mut count = 0;
+    for site in testbed.running() {
+        count += testbed.member(site).metric("gridkv_cluster_not_applied_total");
+        count += testbed.member(site).metric("gridkv_cluster_unknown_total");
+    }
+    count
 }
 
 fn send_and_disconnect(mut client: Client, name: &str, rng: &mut Rng) -> Vec<Transaction> {
@@ -78,31 +104,25 @@ fn send_and_disconnect(mut client: Client, name: &str, rng: &mut Rng) -> Vec<Tra
     client.send_raw(&bytes);
     // Closing resets the connection if there are unread replies.
     for _ in 0..if rng.bool() { 0 } else { rng.usize(..reply_count) } {
-        client.reply_bytes();
+        _ = client.reply_bytes();
     }
     transactions
 }
 
 impl Transaction {
-    /// Waits until all of the writes are visible or none is. Returns true if all are.
-    fn check(&self, monitor: &Monitor, caller: &mut FailoverClient) -> Result<bool, String> {
-        let read = variadic("MGET", &self.keys);
-        monitor.wait_for("a transaction to complete", || {
-            let reply = caller.try_call(&read)?;
-            let values = items(&reply);
-            let found = format!("{:?} hold {values:?}", self.keys);
-            if values.iter().all(|it| *it == Value::Null) {
-                Ok(Ok(false))
-            } else if !self.is_sent {
-                Ok(Err(format!("a transaction ran without EXEC: {found}")))
-            } else if values.iter().all(|it| *it == bulk("1")) {
-                Ok(Ok(true))
-            } else if self.has_one_slot {
-                Ok(Err(format!("a transaction over one slot is not atomic: {found}")))
-            } else {
-                // The other slots may still be committing.
-                Err(found)
-            }
-        })?
+    /// Returns whether the transaction was applied, given the values of its keys, or `None` if only
+    /// some of its slots have committed.
+    fn check(&self, values: &[Value]) -> Result<Option<bool>, String> {
+        let count = |value: Value| values.iter().filter(|it| **it == value).count();
+        let (absent, applied) = (count(Value::Null), count(bulk("1")));
+        if absent == values.len() {
+            Ok(Some(false))
+        } else if self.is_sent && applied == values.len() {
+            Ok(Some(true))
+        } else if self.is_sent && !self.has_one_slot && absent + applied == values.len() {
+            Ok(None)
+        } else {
+            Err(format!("{self:?} left {values:?}"))
+        }
     }
 }

@@ -109,7 +109,12 @@ impl Injector<'_> {
                 return full_disks::run(self.testbed, self.monitor, self.duration);
             }
             Fault::Disconnect => {
-                return disconnects::run(self.testbed, self.monitor, self.rng.fork(), self.duration);
+                return disconnects::run(
+                    self.testbed,
+                    self.monitor,
+                    self.rng.fork(),
+                    self.duration,
+                );
             }
         };
         let detail = detail.map_err(|error| format!("{name}: {error}"))?;
