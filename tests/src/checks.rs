@@ -83,7 +83,7 @@ pub fn check_databases(client: &mut Client, other: &mut Client) {
 
 /// Requests, each followed by its events as `key:event`.
 const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => k:incrby; LPUSH k x =>;
-    GETEX k PERSIST => k:persist; RENAME k j => k:rename_from j:rename_to; UNLINK j k => j:del;
+    GETEX k PERSIST => k:persist; RENAME k {k} => k:rename_from {k}:rename_to; UNLINK {k} j => {k}:del;
     MSET a EX => a:set; DEL a => a:del; SETNX b 1 => b:set; DEL b => b:del;
     RPUSH l a b c => l:rpush; LMPOP 1 l RIGHT => l:rpop; BLPOP l 0 => l:lpop;
     RPOPLPUSH l {l}2 => {l}2:lpush l:rpop l:del; SADD s a => s:sadd; SADD s a =>;
@@ -117,9 +117,8 @@ pub fn check_events(client: &mut Client, subscriber: &mut Client) {
         }
     }
     subscriber.cmd_ok("CONFIG SET notify-keyspace-events Eg");
-    check_replies(client, "SET k v; MOVE k 1 => 1");
-    assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:move_from k");
-    assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@1__:move_to k");
+    check_replies(client, "SET k v; COPY k j => 1");
+    assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:copy_to j");
 }
 
 /// Checks the embedded API for collections. Writes through `one` are read through `other`.

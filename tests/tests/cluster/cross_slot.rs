@@ -6,10 +6,6 @@ use gridkv_tests::client::{Client, encode_line, error_text, flatten, items, numb
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::{assert_contains, wait_for};
 
-fn start(spec: Spec) -> Cluster {
-    Cluster::start(3, &spec.with("--request-timeout 15s"))
-}
-
 fn multi(lines: impl IntoIterator<Item = String>) -> impl Iterator<Item = String> {
     ["MULTI".to_owned()].into_iter().chain(lines).chain(["EXEC".to_owned()])
 }
@@ -20,7 +16,7 @@ fn exec(client: &mut Client, lines: &str) -> Value {
 
 #[test]
 fn atomic_commands_are_refused_across_slots() {
-    let mut cluster = start(Spec::memory());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
     client.cmd_ok("SET a 1");
     for line in [
@@ -53,7 +49,7 @@ fn atomic_commands_are_refused_across_slots() {
 
 #[test]
 fn split_transaction_has_the_replies_of_redis() {
-    let mut cluster = start(Spec::memory());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
     let lines = "MSET a 1 b 2 c 3; INCR a; PING; MGET a b d; EXISTS a a e; DBSIZE; DEL a b f; SELECT 1; \
                  RPUSH l x; BLPOP l 0; SET k 1; PUBLISH c m; KEYS *; EVAL return(7) 0; SELECT 0; EVAL return(8) 0";
@@ -63,7 +59,7 @@ fn split_transaction_has_the_replies_of_redis() {
 
 #[test]
 fn split_transaction_is_atomic_for_each_slot() {
-    let mut cluster = start(Spec::memory());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut producer, mut consumer] = [0, 1].map(|it| cluster.members[it].connect());
     let pushing =
         std::thread::spawn(move || (0..300).for_each(|_| _ = producer.cmd("RPUSH buffer 1")));
@@ -78,7 +74,7 @@ fn split_transaction_is_atomic_for_each_slot() {
 
 #[test]
 fn split_transaction_outlives_its_client() {
-    let mut cluster = start(Spec::file());
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
     let lines = ["DECR a", "INCR fees", "RPUSH log 1", "INCR b"].map(str::to_owned);
     let request = Vec::from_iter(multi(lines).flat_map(|line| encode_line(&line)));
     (0..30).for_each(|_| cluster.members[0].connect().send_raw(&request));
@@ -88,7 +84,7 @@ fn split_transaction_outlives_its_client() {
 
 #[test]
 fn job_exists_before_it_is_announced() {
-    let mut cluster = start(Spec::file());
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
     let [mut producer, mut consumer] = [0, 1].map(|it| cluster.members[it].connect());
     for (index, job) in numbered_keys(150).iter().enumerate() {
         let [write, push] = [format!("HSET {job} f 1"), format!("LPUSH queue {job}")];
@@ -105,7 +101,7 @@ fn job_exists_before_it_is_announced() {
 
 #[test]
 fn partly_applied_write_is_unknown() {
-    let mut cluster = start(Spec::memory().with("--replicas 1"));
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);
     let mut client = cluster.members[0].connect();
     let (up, down): (Vec<_>, Vec<_>) =

@@ -16,8 +16,11 @@ fn fields_set_through_all_nodes_are_kept() {
         }
     });
     let mut client = cluster.members[0].connect();
-    client.cmd_ok("RENAME h moved");
-    assert_eq!([client.cmd_text("COPY moved h"), client.cmd_text("COPY moved h")], ["1", "0"]);
+    client.cmd_ok("RENAME h {h}moved");
+    assert_eq!(
+        [client.cmd_text("COPY {h}moved h"), client.cmd_text("COPY {h}moved h")],
+        ["1", "0"]
+    );
     client.cmd_ok("SET s v");
     assert_eq!(client.cmd_text("SCAN 0 MATCH [hs] TYPE hash COUNT 1000000"), "0 h");
     client.assert_error("GET h", "WRONGTYPE");

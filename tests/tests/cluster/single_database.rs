@@ -7,12 +7,12 @@ use gridkv_tests::pages::{assert_members, fill};
 use crate::backup::{snapshot, snapshot_paths};
 use crate::restores::{new_members, plan, restore};
 
-const SINGLE: &str = "--database-0 single --request-timeout 15s";
+const SINGLE: &str = "--database-0 single";
 
 #[test]
 fn untagged_keys_can_be_used_together() {
     let mut cluster =
-        Cluster::start(3, &Spec::file().with(SINGLE).with("--multi strict --shards 2"));
+        Cluster::start_ready(3, &Spec::file().with(SINGLE).with("--multi strict --shards 2"));
     let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
     fill(&mut client, "ZADD paged", 0..600, 50);
     check_replies(
@@ -31,7 +31,7 @@ fn untagged_keys_can_be_used_together() {
 
 #[test]
 fn single_database_is_separate_from_the_others() {
-    let mut cluster = Cluster::start(1, &Spec::memory().with(SINGLE).with("--replicas 1"));
+    let mut cluster = Cluster::start_ready(1, &Spec::memory().with(SINGLE).with("--replicas 1"));
     let [mut client, mut other] = [(); 2].map(|()| cluster.members[0].connect());
     check_databases(&mut client, &mut other);
 }
@@ -39,8 +39,10 @@ fn single_database_is_separate_from_the_others() {
 #[test]
 fn node_with_another_placement_cannot_join() {
     for (ours, theirs) in [("single", "sharded"), ("sharded", "single")] {
-        let mut cluster =
-            Cluster::start(1, &Spec::memory().with(&format!("--replicas 1 --database-0 {ours}")));
+        let mut cluster = Cluster::start_ready(
+            1,
+            &Spec::memory().with(&format!("--replicas 1 --database-0 {ours}")),
+        );
         let joiner = cluster.add_joiner();
         cluster.members[joiner].set("--database-0", theirs);
         cluster.members[joiner].start();
@@ -51,7 +53,8 @@ fn node_with_another_placement_cannot_join() {
 
 #[test]
 fn planned_restore_keeps_the_placement() {
-    let mut old = Cluster::start(1, &Spec::file().with(SINGLE).with("--replicas 1 --shards 3"));
+    let mut old =
+        Cluster::start_ready(1, &Spec::file().with(SINGLE).with("--replicas 1 --shards 3"));
     let keys = ["a", "b", "c", "d"];
     let mut client = old.members[0].connect();
     keys.iter().for_each(|key| fill(&mut client, &format!("ZADD {key}"), 0..300, 50));

@@ -259,6 +259,6 @@ fn numbered_database_needs_no_hash_tags() {
 
 #[test]
 fn exceeded_limit_aborts_the_transaction() {
-    let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1 --request-timeout 15s"));
+    let mut cluster = Cluster::start_ready(1, &Spec::memory().with("--replicas 1"));
     check_limits_abort(&mut cluster.members[0].connect());
 }

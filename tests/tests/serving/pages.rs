@@ -157,7 +157,7 @@ fn sort_with_patterns_has_a_bounded_cost() {
     assert_eq!(client.cmd_text("SORT l STORE out"), "32769");
 }
 
-/// `DBSIZE` makes the transaction run command by command.
+/// `DBSIZE` makes the transaction run in parts.
 #[test]
 fn unisolated_transaction_keeps_the_null_types() {
     let node = Node::on_one_core();

@@ -156,7 +156,11 @@ fn expensive_patterns_end_only_their_subscription() {
 #[test]
 fn events_have_the_names_of_valkey() {
     for node in Node::of_each_shape() {
-        check_events(&mut node.connect(), &mut node.connect());
+        let (mut client, mut subscriber) = (node.connect(), node.connect());
+        check_events(&mut client, &mut subscriber);
+        check_replies(&mut client, "MOVE k 1 => 1");
+        assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@11__:move_from k");
+        assert_eq!(subscriber.reply_text(), "pmessage __key* __keyevent@1__:move_to k");
     }
 }
 
