@@ -1,11 +1,14 @@
 """Black-box checks of engine/docs/GUARANTEES.md, with real server processes.
 
 A check knows only its promise, which its docstring quotes, and the user documentation. The checks use the loopback
-ports 23000 to 23999. Those that need libfaketime or the right to mount file systems are skipped without them.
+ports 23000 to 24999. Some need libfaketime, e2fsprogs or the right to mount file systems. The exit status is 1 if a
+check failed, and otherwise 77 if one could not run.
 """
 
 import argparse
 import collections
+import functools
+import multiprocessing
 import re
 import shutil
 import signal
@@ -17,21 +20,34 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 
-import writes, reads, deletions, clusters, messages, backups, limits  # noqa: E401, E402, F401 (they register checks)
-from client import Failure, Skip, expect_none  # noqa: E402
+# These modules register checks.
+import limits, disks, writes, several_keys, reads, deletions, clusters, messages, backups  # noqa: E401, E402, F401
+from client import Failure, Skip, expect, expect_none  # noqa: E402
 from harness import CHECKS, REPOSITORY, Cluster, check  # noqa: E402
+
+# No client of a server can observe these promises. The tests that they name use the public API of the library.
+EMBEDDED = [
+    "An embedded read that runs in the caller's thread sees every write and flush that was acknowledged before it.",
+    "A handle reads its own enqueued writes, and applies those of a key in order.",
+    "A dropped keyspace is empty immediately, and the space of its keys is reclaimed.",
+]
+# The status that Automake and Meson use for a skipped test.
+SKIPPED = 77
 
 
 @check(nodes=[0])
 def every_promise_is_quoted(_):
-    """Each promise in GUARANTEES.md appears verbatim in the docstring of a check."""
+    """Each promise in GUARANTEES.md appears verbatim in the docstring of a check, or is about the embedded API."""
     document = REPOSITORY / "engine/docs/GUARANTEES.md"
     if not document.exists():
         raise Skip("GUARANTEES.md not found; set GRIDKV_REPOSITORY")
     quoted = " ".join(" ".join(function.__doc__.split()) for function, *_ in CHECKS)
     text = re.sub(r" \(\[details]\[.*?]\)", "", document.read_text())
     promises = re.findall(r"^\| (.+?) \| `", re.sub(r"\[([^]]*)]\[.*?]", r"\1", text), re.M)  # Without links.
-    expect_none((promise for promise in promises if promise not in quoted), "promises are not quoted by any check")
+    expect(len(promises) == len(re.findall(r"^\| (?!promise)", text, re.M)) > 0, "some rows are not understood")
+    expect_none((p for p in promises if p not in quoted and p not in EMBEDDED), "promises are not quoted by any check")
+    expect_none((promise for promise in EMBEDDED if promise not in promises), "quotes are out of date")
+    return f"{len(promises)} promises, of which the {len(EMBEDDED)} about the embedded API are not checked here"
 
 
 def label(function, size, storage, variant):
@@ -64,12 +80,37 @@ def run(arguments, function, size, storage, variant):
     return verdict, comment
 
 
+def report(arguments, entry):
+    """Runs one check in a worker process, and returns its verdict and a line of output."""
+    start = time.monotonic()
+    verdict, comment = run(arguments, *entry)
+    line = f"{verdict[:4].upper()} {time.monotonic() - start:5.1f}s {label(*entry)}{': ' * bool(comment)}"
+    return verdict, line + " ".join(comment.split())
+
+
+def first_variants(entries):
+    """Keeps the first variant of each check for a standalone node, and the first for a cluster."""
+    chosen = {}
+    for entry in entries:
+        chosen.setdefault((entry[0], entry[1] > 1), entry)
+    return list(chosen.values())
+
+
+def terminate(*_):
+    """Unwinds, so that servers are killed and disks unmounted. A second signal must not interrupt that."""
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda *_: None)
+    sys.exit(143)
+
+
 def main():
     parser = argparse.ArgumentParser(prog="guarantees", description=__doc__)
     parser.add_argument("binary", nargs="?", type=lambda path: Path(path).resolve(), help="the gridkv binary")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="checks whose module.name contains one of these")
     parser.add_argument("--nodes", type=int, choices=(3, 5), help="leave out clusters of the other size")
     parser.add_argument("--previous", type=Path, metavar="BINARY", help="the release (after 0.2.0) to upgrade from")
+    parser.add_argument("--quick", action="store_true", help="run every check, but only in its first variant")
+    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run N checks at a time")
     parser.add_argument("--list", action="store_true", help="print the checks and their promises")
     arguments = parser.parse_args()
     selected = [
@@ -86,17 +127,17 @@ def main():
         return 0
     if not arguments.binary or not arguments.binary.is_file():
         parser.error("the path of a gridkv binary is required")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # Unwind, so that servers are killed and disks unmounted.
-    totals = collections.Counter()
-    for entry in selected:
-        start = time.monotonic()
-        verdict, comment = run(arguments, *entry)
-        totals[verdict] += 1
-        seconds = time.monotonic() - start
-        print(f"{verdict[:4].upper()} {seconds:5.1f}s {label(*entry)}{': ' * bool(comment)}", end="")
-        print(*comment.split(), flush=True)
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, terminate)
+    selected, totals = first_variants(selected) if arguments.quick else selected, collections.Counter()
+    with multiprocessing.get_context("fork").Pool(arguments.jobs) as pool:
+        for verdict, line in pool.imap_unordered(functools.partial(report, arguments), selected):
+            totals[verdict] += 1
+            print(line, flush=True)
+        pool.close()
+        pool.join()
     print(f"{totals['passed']} passed, {totals['failed']} failed, {totals['skipped']} skipped")
-    return 1 if totals["failed"] else 0
+    return 1 if totals["failed"] else SKIPPED if totals["skipped"] else 0
 
 
 sys.exit(main())

@@ -1,10 +1,11 @@
 """The client side of the harness: assertions, polling, a RESP2 client and background load."""
 
 import socket
+import struct
 import threading
 import time
 
-DEADLINE = 60  # Seconds. Only a server that is stuck reaches it.
+DEADLINE = 120  # Seconds. Only a server that is stuck reaches it.
 
 
 class Failure(Exception):
@@ -27,10 +28,10 @@ def expect_none(violations, what):
 
 def until(condition, what, deadline=DEADLINE):
     """Polls until `condition` returns a true value, and returns that value."""
-    end = time.monotonic() + deadline
+    end, pause = time.monotonic() + deadline, 0.01
     while not (result := condition()):
         expect(time.monotonic() < end, f"waited {deadline} s for {what}")
-        time.sleep(0.05)
+        time.sleep(pause := min(0.3, pause * 1.3))
     return result
 
 
@@ -55,6 +56,11 @@ def at(level, *command):
     return ("GRIDKV", "WITH", level, *command)
 
 
+def encode(commands):
+    text = (f"*{len(words)}\r\n" + "".join(f"${len(str(w))}\r\n{w}\r\n" for w in words) for words in commands)
+    return "".join(text).encode("latin-1")
+
+
 class Client:
     """One connection, opened on demand. Errors are returned as values."""
 
@@ -67,13 +73,17 @@ class Client:
             self.socket.close()
         self.socket = None
 
+    def reset(self):
+        """Closes the connection with a TCP reset."""
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.close()
+
     def send(self, commands):
         if not self.socket:
             self.socket = socket.create_connection(("127.0.0.1", self.node.port), DEADLINE)
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.reader = self.socket.makefile("rb")
-        text = (f"*{len(words)}\r\n" + "".join(f"${len(str(w))}\r\n{w}\r\n" for w in words) for words in commands)
-        self.socket.sendall("".join(text).encode("latin-1"))
+        self.socket.sendall(encode(commands))
 
     def read(self):
         line = self.reader.readline().decode("latin-1")
@@ -103,21 +113,29 @@ class Client:
             outcome = Error(f"{'UNKNOWN' if self.socket else 'UNSENT'} connection: {error}")
             replies += [outcome] * (len(commands) - len(replies))
             self.close()
+            time.sleep(0.01)  # The clients of a dead node must not spin.
         return replies
 
     def __call__(self, *command):
         return self.pipeline([command])[0]
 
     def retry(self, commands):
-        """Repeats each of these idempotent commands until it succeeds, and returns the replies."""
-        commands, end = list(commands), time.monotonic() + DEADLINE
+        """Repeats each of these idempotent commands until it succeeds, and returns the replies.
+
+        The pipeline gets shorter after errors, so that a slow server can finish it within its request timeout.
+        """
+        commands, depth, end = list(commands), 50, time.monotonic() + DEADLINE
         replies = [Error()] * len(commands)
-        while pending := [i for i, reply in enumerate(replies) if failed(reply)][:200]:
+        while pending := [i for i, reply in enumerate(replies) if failed(reply)][:depth]:
             for i, reply in zip(pending, self.pipeline(commands[i] for i in pending)):
                 replies[i] = reply
-                expect(not failed(reply) or time.monotonic() < end, f"{self.node}: {str(commands[i])[:80]}: {reply}")
+                end = end if failed(reply) else time.monotonic() + DEADLINE
+                expect(time.monotonic() < end, f"{self.node}: {str(commands[i])[:80]}: {reply}")
             if any(failed(replies[i]) for i in pending):
+                depth = max(1, depth // 4)
                 time.sleep(0.05)
+            else:
+                depth = min(200, depth * 2)
         return replies
 
     def must(self, *command):

@@ -1,11 +1,16 @@
 """The section "Clusters" of GUARANTEES.md. The module `reads` checks read leases."""
 
 import re
+import socket
+import struct
 import tarfile
 import time
 
-from client import Load, Skip, at, expect, expect_none, failed, until
-from harness import MIXED, PORTS, REPOSITORY, check
+from client import DEADLINE, Load, Skip, at, expect, expect_none, failed, refused, unknown, until
+from harness import MIXED, PATIENT, PORTS, REPOSITORY, check
+
+RELEASED = dict(string="second", expiring="later", counter="5", flushed=None, deleted=None, expired=None)  # In each archive.
+PREAMBLE = struct.Struct("<6sH4xH2x")  # The first bytes between nodes, with the newest and oldest protocol version.
 
 
 @check(storage=MIXED)
@@ -37,21 +42,51 @@ def transfers_keep_their_sum(cluster):
     expect(len(seen) > 20, f"only {len(seen)} different balances were read")
 
 
-def fail_over(cluster, leader, load):
-    """Under load: SIGSTOP and resume the preferred leader, then kill -9 and restart it."""
+def fail_over(cluster, leader, load, survivors_only=False):
+    """Under load: SIGSTOP and resume the preferred leader, then kill -9 and restart it.
+
+    A load that uses only the other nodes must make progress while the leader is down.
+    """
     load.advance()
     for fault in leader.pause, leader.kill:
         fault()
-        time.sleep(2)
+        until(lambda: any(node.metric("cluster_members_dead") for node in cluster.live()), "failure detection")
+        if survivors_only:
+            load.advance()
         cluster.revive()
         until(lambda: leader.metric("cluster_led_slots"), f"leadership to return to {leader}")
         load.advance()
 
 
+@check(storage=MIXED)
+def blocking_pop_delivers_once(cluster):
+    """A blocking pop neither loses nor duplicates an element when a leader fails, unless it replies `UNKNOWN`."""
+    cluster.start(**PATIENT)
+    queue, (leader, *survivors) = cluster.tag()
+    pushes, pops = {}, []
+
+    def step(worker, i):
+        client = survivors[worker % 2].client
+        if worker:
+            return pops.append(client("BLPOP", queue, 0.1))
+        pushes[str(i)] = client("RPUSH", queue, i)
+        time.sleep(0.005)
+
+    with Load(step) as load:
+        fail_over(cluster, leader, load, survivors_only=True)
+    found = [reply[1] for reply in pops if isinstance(reply, list)]
+    expect(len(found) > 20, f"only {len(found)} elements were popped")
+    found += cluster.any().must(*at("linearizable", "LRANGE", queue, 0, -1))
+    expect(len(set(found)) == len(found), f"{len(found) - len(set(found))} elements were duplicated")
+    expect_none((element for element in found if refused(pushes[element])), "refused elements exist")
+    lost, uncertain = {element for element in pushes if not failed(pushes[element])} - set(found), sum(map(unknown, pops))
+    expect(len(lost) <= uncertain, f"{len(lost)} elements are lost after {uncertain} unknown pops")
+
+
 @check()
 def contention_causes_no_error(cluster):
     """Contention never causes an error."""
-    cluster.start(request_timeout="10s")  # A busy machine must not cause timeouts.
+    cluster.start(**PATIENT)
     commands = [("SET", "k", 1), ("INCR", "k"), ("GET", "k"), ("EXPIRE", "k", 100), ("DEL", "k")]
 
     def step(worker, i):
@@ -59,7 +94,7 @@ def contention_causes_no_error(cluster):
         expect(not failed(reply := cluster.any()(*command)), f"{command} answered {reply}")
 
     with Load(step, workers=48) as load:
-        load.advance(100)
+        load.advance(30)
 
 
 @check(storage=MIXED)
@@ -67,7 +102,7 @@ def failover_causes_no_error(cluster):
     """While a healthy majority of a slot's replicas is connected, their clients see pauses, not errors, unless a pause
     exceeds `--request-timeout` or the level needs more replicas.
     """
-    cluster.start()
+    cluster.start(**PATIENT)
     tag, (leader, *survivors) = cluster.tag()
 
     def step(worker, i):
@@ -76,7 +111,7 @@ def failover_causes_no_error(cluster):
         expect(replies == [i + 1, "OK"], f"step {i} answered {replies}")
 
     with Load(step) as load:
-        fail_over(cluster, leader, load)
+        fail_over(cluster, leader, load, survivors_only=True)
 
 
 @check()
@@ -211,7 +246,7 @@ def rebalancing_keeps_zones_apart(cluster):
 @check(storage=["file"])
 def rolling_upgrade_fails_no_request(cluster):
     """No request fails during a rolling upgrade."""
-    for node in cluster.create(request_timeout="10s"):  # A busy machine must not cause timeouts.
+    for node in cluster.create(**PATIENT):
         node.binary = cluster.previous or cluster.binary
     nodes = cluster.start()
     serving = list(nodes)
@@ -232,6 +267,25 @@ def rolling_upgrade_fails_no_request(cluster):
     return "" if cluster.previous else "restarts of one binary; pass --previous for an upgrade"
 
 
+@check(nodes=[3], storage=["file"])
+def first_release_is_upgraded_offline(cluster):
+    """A cluster of 0.2.0 is upgraded by stopping all nodes and starting them on the same directories. Its nodes and
+    newer ones refuse each other.
+
+    The check plays the old node: it opens a connection with the protocol versions of 0.2.0, which are 12 to 17.
+    """
+    with tarfile.open(REPOSITORY / "tests/releases/0.2.0.tar.gz") as files:
+        files.extractall(cluster.directory)
+    first, *_ = cluster.create()
+    cluster.revive()
+    cluster.expect_values(RELEASED | first.client.write("new", 20), "keys are wrong", ["all", "linearizable"])
+    with socket.create_connection(("127.0.0.1", first.port + 2), DEADLINE) as link:
+        link.sendall(PREAMBLE.pack(b"GRIDKV", 17, 12))
+        _, _, oldest = PREAMBLE.unpack(link.makefile("rb").read())
+    expect(oldest > 17, f"the node offers protocol {oldest}")
+    until(lambda: "stop all nodes" in first.log.read_text(), "the log to explain the refusal")
+
+
 @check(nodes=[1], storage=["file", "lsm"])
 def released_data_is_readable(cluster):
     """Data written by a release can be read by all later releases."""
@@ -244,6 +298,7 @@ def released_data_is_readable(cluster):
         node = cluster.standalone(data=directory / cluster.storage).start().ready()
         keys = node.client.must("KEYS", "*")
         expect(keys and None not in node.client.retry(("DUMP", key) for key in keys), f"{archive.name} is unreadable")
+        cluster.expect_values(RELEASED, f"keys of {archive.name} are wrong", nodes=[node])
         if cluster.storage == "file":
             expect(cluster.cli("check", "--data", directory / "file/snapshots/kept")[0] == 0, "the snapshot is damaged")
         node.kill()

@@ -1,11 +1,12 @@
 """The section "Deletions" of GUARANTEES.md, and the second half of design promise 6."""
 
+import binascii
 import collections
 import itertools
 import shutil
 import time
 
-from client import Load, Skip, at, expect, refused, unknown, until
+from client import Load, at, expect, expect_none, refused, unknown, until
 from harness import MIXED, check
 
 
@@ -49,12 +50,15 @@ def delete_cancels_an_incomplete_write(cluster):
     The earlier write was unknown or at level `one`, and reached only a replica that is down during the deletion.
     """
     cluster.start()
-    tag, (holder, *others) = cluster.tag()
+    _, (holder, *others) = cluster.tag()
+    ranges = (range(first, last + 1) for first, last, replicas in holder.placement() if {*replicas} == {holder, *others})
+    slots = set(itertools.chain(*ranges))
     deletions = {}
 
     def step(worker, i):
         level, delete = cases[worker]
-        keys = [f"{tag}{worker}:{i}:{n}" for n in range(5)]
+        names = (f"{worker}:{i}:{n}" for n in itertools.count())  # Only keys without a hash tag take plain writes.
+        keys = list(itertools.islice((key for key in names if binascii.crc_hqx(key.encode(), 0) % 16384 in slots), 5))
         field = ["field"] * (delete == "HDEL")
         replies = holder.client.pipeline(at(level, "HSET" if field else "SET", key, *field, "token") for key in keys)
         for key, reply in zip(keys, replies):
@@ -69,6 +73,7 @@ def delete_cancels_an_incomplete_write(cluster):
         for node in others:
             node.pause()
         load.advance(2)
+    expect(any(case == "DEL after one" for case, _ in deletions.values()), "no write reached only one replica")
     cluster.kill([holder, *others])
     for node in others:
         node.start()
@@ -82,10 +87,28 @@ def delete_cancels_an_incomplete_write(cluster):
     return f"{dict(collections.Counter(case for case, _ in deletions.values()))}"
 
 
-@check(nodes=[0])
-def dropped_keyspace_is_empty(_):
-    """A dropped keyspace is empty immediately, and the space of its keys is reclaimed."""
-    raise Skip("embedded API only")
+@check(nodes=[3], storage=["cache"], policy=["volatile-lru", "allkeys-lru"])
+def evicted_key_stays_evicted(cluster, policy):
+    """In a cluster, an eviction is a deletion: no earlier value of the key returns. A `volatile-` policy evicts no value
+    that was written at `quorum` without an expiry.
+
+    One replica misses the new values and their eviction. Its old values all have an expiry.
+    """
+    first, _, outdated = cluster.start(max_memory="1MiB", sync_log="64KiB", eviction=policy)
+    keys, lasting = [f"k{i}" for i in range(240)], [f"lasting{i}" for i in range(20)]
+    old, new = "a" * 8000, "b" * 8000
+    first.client.retry(at("all", "SET", key, old, "EX", 3600) for key in lasting + keys[:70])
+    outdated.pause()
+    until(lambda: first.metric("cluster_members_dead"), "failure detection")
+    first.client.retry([("SET", key, new) for key in lasting] + [("SET", key, new, "EX", 3600) for key in keys])
+    until(lambda: None in first.client.values(keys[:70]).values(), "an eviction")
+    cluster.revive()
+    cluster.repair()
+    for node, level in itertools.product(cluster.nodes, ["one", "all"]):
+        values = node.client.values(lasting + keys, level)
+        expect_none((key for key, value in values.items() if value == old), f"earlier values are back at {node}")
+    if policy.startswith("volatile"):
+        cluster.expect_values(dict.fromkeys(lasting, new), "keys without an expiry were evicted")
 
 
 @check(storage=MIXED)

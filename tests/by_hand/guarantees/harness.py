@@ -8,6 +8,7 @@ import random
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -17,9 +18,26 @@ from client import DEADLINE, Client, Failure, Skip, expect_none, failed, until
 
 REPOSITORY = Path(os.environ.get("GRIDKV_REPOSITORY") or Path(__file__).resolve().parent / "../../..")
 SKEW = (0.2, -0.2, 0, 0.1, -0.1)  # Clock offsets in seconds; the default --max-clock-drift is 0.5.
-PORTS = itertools.cycle(range(23000, 23999, 3))
+CORES = min(2, len(os.sched_getaffinity(0)))
 MIXED = {3: "file", 5: "memory"}  # Covers both sizes and both backends in two runs.
+# For checks that allow no error: a busy machine must not cause timeouts.
+PATIENT = dict(request_timeout="30s", peer_timeout="30s")
 CHECKS = []
+
+
+def ports():
+    """Yields the first of three ports, from a block that this process has claimed by binding its lowest port."""
+    for first in range(23000, 25000, 100):
+        try:
+            claim = socket.create_server(("127.0.0.1", first))
+        except OSError:
+            continue
+        with claim:
+            yield from itertools.cycle(range(first + 1, first + 100, 3))
+    raise Skip("no block of ports is free")
+
+
+PORTS = ports()
 
 
 def check(nodes=(3, 5), storage=("memory",), **variants):
@@ -74,6 +92,7 @@ class Node:
     def start(self, **once):
         options = dict(data=self.data, listen=f"127.0.0.1:{self.port}", admin=f"127.0.0.1:{self.port + 1}")
         options |= dict(cores=1, core_ports=0, pinned="false", segment="1MiB", storage=self.cluster.storage)
+        options |= dict(script_timeout="10s")  # Allows for a debug build on a busy machine.
         if self in self.cluster.nodes and self.cluster.size > 1:
             seeds = ",".join(node.address for node in self.cluster.nodes if node is not self)
             options |= dict(node_id=self.name, cluster=self.address) | ({} if "bootstrap" in once else {"join": seeds})
@@ -113,14 +132,22 @@ class Node:
             connection.request("GET", path)
             response = connection.getresponse()
             return response.status, response.read().decode()
+        except TimeoutError:
+            if shutil.which("gdb"):
+                with self.log.open("ab") as log:
+                    command = ["gdb", "--batch", "--pid", str(self.process.pid), "-ex", "thread apply all backtrace"]
+                    subprocess.run(command, stdout=log, stderr=log, timeout=DEADLINE)
+            raise Failure(f"{self} did not answer {path} in {DEADLINE} s") from None
         except (OSError, http.client.HTTPException) as error:
             return 0, str(error)
         finally:
             connection.close()
 
+    def metrics(self):
+        return {name: float(value) for name, value in re.findall(r"^gridkv_(\w+) (\S+)", self.http("/metrics")[1], re.M)}
+
     def metric(self, name):
-        match = re.search(rf"^gridkv_{name} (\S+)", self.http("/metrics")[1], re.M)
-        return match and float(match[1])
+        return self.metrics().get(name)
 
     def answers(self, path="/readyz"):
         if not self.running:
@@ -175,6 +202,13 @@ class Cluster:
             raise Skip(f"cannot mount a file system: {result.stderr.strip()}")
         self.mounts.append(path)
 
+    def mount_image(self, node):
+        """Puts the data of a node on an ext4 file system in the file `image`, and returns the mount point."""
+        disk, node.data = node.data, node.data / "data"
+        subprocess.run(["mkfs.ext4", "-q", self.directory / "image", "128M"], check=True, capture_output=True)
+        self.mount(disk, "-o", "loop", self.directory / "image")
+        return disk
+
     def standalone(self, **options):
         """Creates a node outside the cluster, without starting it."""
         self.created.append(Node(self, f"n{len(self.created) + 1}", **options))
@@ -186,7 +220,7 @@ class Cluster:
         return self.nodes[-1]
 
     def create(self, skew=False, **options):
-        self.options = options
+        self.options = {name: value for name, value in options.items() if self.size > 1 or name not in PATIENT}
         return [self.add(clock=SKEW[i] if skew else 0) for i in range(self.size)]
 
     def start(self, **options):
@@ -206,13 +240,18 @@ class Cluster:
         wanted = dict(cluster_members_alive=len(self.nodes), cluster_moving_slots=0, cluster_lacking=0)
         for node in self.nodes:
             node.ready()
+
+        def is_settled():
+            epochs = []
+            for node in self.nodes:
+                if not wanted.items() <= (metrics := node.metrics()).items():
+                    return False
+                epochs.append(metrics["cluster_epoch"])
+            # The epoch keeps increasing during tombstone garbage collection.
+            return min(epochs) == epochs[0] and all(node.answers() for node in self.nodes)
+
         if self.size > 1:
-            until(
-                lambda: all(n.metric(name) == value for n in self.nodes for name, value in wanted.items())
-                and len({n.metric("cluster_epoch") for n in self.nodes}) == 1
-                and all(n.answers() for n in self.nodes),
-                "the cluster to settle",
-            )
+            until(is_settled, "the cluster to settle")
 
     def revive(self):
         """Resumes or restarts every member, and waits for the cluster to settle."""
@@ -231,7 +270,7 @@ class Cluster:
             node.kill()
         live = self.live()
         wanted = dict(cluster_members_alive=len(live), cluster_members_suspect=0)
-        until(lambda: all(n.metric(name) == count for n in live for name, count in wanted.items()), "failure detection")
+        until(lambda: all(wanted.items() <= node.metrics().items() for node in live), "failure detection")
 
     def erase(self, node):
         """Kills a node and restarts it without its data, in the documented way."""

@@ -5,14 +5,15 @@ import subprocess
 import time
 
 from client import DEADLINE, Load, expect, expect_none, failed, refused, until
-from harness import check
+from harness import PATIENT, check
 
-BOTH = ["memory", "file"]
+BOTH = ["file", "memory"]
+FULL = re.compile(r"full\b|max.?memory|^OOM", re.I)
 
 
-def start_small(cluster, **options):
+def start_small(cluster):
     """Starts a cluster whose nodes have 2 MiB of memory or 8 MiB of disk."""
-    for node in cluster.create(**options):
+    for node in cluster.create(**PATIENT):
         if cluster.storage == "memory":
             node.options["max_memory"] = "2MiB"
         else:
@@ -43,7 +44,7 @@ def fill(cluster, expiring=False):
         expiry = ("PX", int(1000 * (2 + time.monotonic() - start))) if expiring else ()
         batch = cluster.nodes[worker].client.pipeline(("SET", k, 1, *(expiry if n % 20 else ())) for n, k in enumerate(keys))
         replies.update(zip(keys, batch))
-        if sum(map(failed, batch)) > 30:
+        if sum(bool(FULL.search(reply)) for reply in batch) > 30:
             full.add(worker)
             time.sleep(0.05)
 
@@ -67,7 +68,7 @@ def full_cluster_recovers_when_keys_expire(cluster):
         time.sleep(0.5)
         return not any(any(map(failed, cluster.any().pipeline(probes[i : i + 50]))) for i in range(0, len(probes), 50))
 
-    until(takes_writes, "the cluster to take writes again", 90)
+    until(takes_writes, "the cluster to take writes again", 2 * DEADLINE)
     seconds = time.monotonic() - start
     until(lambda: all(node.answers("/readyz/writes") for node in nodes), "/readyz/writes to return 200")
     until(lambda: nodes[0].cli("status")[0] == 0, "`gridkv status` to say OK")
@@ -83,14 +84,14 @@ def full_cluster_recovers_when_keys_expire(cluster):
 def full_cluster_is_reported(cluster):
     """A full member shows in `gridkv status`, `/readyz/writes` and the log."""
     nodes = start_small(cluster)
-    offsets, full = {node: len(node.log.read_text()) for node in nodes}, re.compile(r"\bfull\b|max.memory", re.I)
+    offsets = {node: len(node.log.read_text()) for node in nodes}
     fill(cluster)
     signs = {
-        "status": lambda: (status := nodes[0].cli("status"))[0] != 0 and full.search(status[1].splitlines()[0]),
-        "/readyz/writes": lambda: any((r := n.http("/readyz/writes"))[0] == 503 and full.search(r[1]) for n in nodes),
-        "the log": lambda: any(full.search(node.log.read_text()[offsets[node] :]) for node in nodes),
+        "status": lambda: (status := nodes[0].cli("status"))[0] != 0 and FULL.search(status[1].splitlines()[0]),
+        "/readyz/writes": lambda: any((r := n.http("/readyz/writes"))[0] == 503 and FULL.search(r[1]) for n in nodes),
+        "the log": lambda: any(FULL.search(node.log.read_text()[offsets[node] :]) for node in nodes),
     }
-    end = time.monotonic() + 30
+    end = time.monotonic() + DEADLINE
     while (signs := {name: shows for name, shows in signs.items() if not shows()}) and time.monotonic() < end:
         cluster.any().pipeline(("SET", long_key(cluster, f"{time.monotonic()}:{i}"), 1) for i in range(20))
         time.sleep(0.2)
@@ -117,7 +118,7 @@ def write_refused_for_space_is_never_seen(cluster):
 
     Writes that fail in a full cluster say OOM or DISKFULL if no replica has them. Half of the failed keys are deleted.
     """
-    nodes = start_small(cluster, request_timeout="10s")  # A timeout would be a valid reason for UNKNOWN.
+    nodes = start_small(cluster)
     replies = fill(cluster)
     large = {f"large{i}": cluster.any()("SET", f"large{i}", "v" * 900_000) for i in range(6)}  # No replica has free space.
     stored = {key for node in nodes for key, value in node.client.values(large, "one").items() if value}
@@ -141,7 +142,7 @@ def repair_fails_while_replicas_differ(cluster):
 
     One member is too small for its share.
     """
-    first, small, *_ = cluster.create()
+    first, small, *_ = cluster.create(**PATIENT)
     if cluster.storage == "memory":
         small.options["max_memory"] = "1MiB"
     else:

@@ -6,7 +6,7 @@ import math
 import random
 import time
 
-from client import Load, at, expect, expect_none, failed, refused, unknown, until
+from client import DEADLINE, Load, at, expect, expect_none, failed, refused, unknown, until
 from harness import MIXED, check
 
 Operation = collections.namedtuple("Operation", "is_write value start end")
@@ -123,7 +123,7 @@ def expiry_happens_once(cluster):
     nodes = cluster.start(skew=True)
     for writer in nodes[:3]:
         writer.client.must(*at("linearizable", "SET", writer.name, "v", "PX", 600))
-        absent, end = set(), time.monotonic() + 60
+        absent, end = set(), time.monotonic() + DEADLINE
         for node in itertools.cycle(nodes):
             value = node.client.must(*at("linearizable", "GET", writer.name))
             expect(not (value and absent), f"{node} returns the key after {absent} reported it as expired")

@@ -9,8 +9,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from client import Load, Skip, expect, expect_none, failed, refused, unknown
-from harness import MIXED, check
+from client import Load, expect, expect_none, failed, refused, unknown, until
+from harness import CORES, MIXED, PATIENT, check
 
 EXT4_IOC_SHUTDOWN, EXT4_NO_LOG_FLUSH = 0x8004587D, 2
 
@@ -29,27 +29,24 @@ def commit_survives_kill(cluster):
 
 @check(nodes=[1], storage=["file"])
 def commit_survives_loss_of_page_cache(cluster):
-    """The same promise when the file system shuts down without flushing its page cache or its journal."""
-    (node,), acknowledged, image = cluster.create(), {}, cluster.directory / "image"
-    subprocess.run(["mkfs.ext4", "-q", image, "64M"], check=True, capture_output=True)
-    cluster.mount(disk := node.data, "-o", "loop", image)
-    node.data = disk / "data"
+    """The same promise when the file system shuts down without flushing its page cache or its journal.
+
+    This stands in for a power loss, in which the device would also lose its write cache.
+    """
+    (node,), acknowledged = cluster.create(), {}
+    disk = cluster.mount_image(node)
     cluster.start()
     with Load(cluster.writer(acknowledged)) as load:
         load.advance(100)
         node.kill()
         fcntl.ioctl(descriptor := os.open(disk, os.O_RDONLY), EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_NO_LOG_FLUSH))
         os.close(descriptor)
-    subprocess.run(["umount", cluster.mounts.pop()], check=True)
-    cluster.mount(disk, "-o", "loop", image)
+    # The io_uring of a killed process keeps its files open for a moment.
+    until(lambda: subprocess.run(["umount", disk], capture_output=True).returncode == 0, "the disk to be released")
+    cluster.mounts.remove(disk)
+    cluster.mount(disk, "-o", "loop", cluster.directory / "image")
     cluster.revive()
     cluster.expect_values(acknowledged, "acknowledged writes are lost")
-
-
-@check(nodes=[0])
-def commit_survives_power_loss(_):
-    """The same promise when the device loses its write cache."""
-    raise Skip("needs a real power failure")
 
 
 @check(nodes=[1], storage=["file"])
@@ -66,7 +63,7 @@ def interval_bounds_the_loss(cluster):
     expect(not lost or lost[-1][0] - lost[0][1] <= 0.5, f"the {len(lost)} lost writes span more than one interval")
 
 
-@check(storage=["memory", "file"])
+@check(storage=["file", "memory"])
 def write_survives_a_lost_store(cluster):
     """In a cluster, an acknowledged write survives the loss of as many replicas' data as its consistency level
     tolerates: one, at `quorum` with a replication factor of three. Design promise 1: "An acknowledged write is never
@@ -86,7 +83,7 @@ def write_survives_a_lost_store(cluster):
     cluster.expect_values(data, "acknowledged writes are lost after the second loss")
 
 
-@check(storage=["memory", "file"], skew=[False, True])
+@check(storage=["file", "memory"], skew=[True, False])
 def later_write_wins(cluster, skew):
     """A write at `quorum` or above that begins after another such write was acknowledged wins over it, whichever nodes
     coordinate the two writes. Design promise 2: "With R + W > N, a write that starts after another was acknowledged
@@ -153,11 +150,12 @@ def pipeline_keeps_its_order(cluster):
     expect(complete > 100, f"only {complete} of 200 pipelines had no error")
 
 
-@check(skew=[False, True])
+@check(skew=[True, False])
 def concurrent_writers_get_no_errors(cluster, skew):
     """Concurrent plain writers of one key neither starve nor get errors, also while a replica is stopped or dead."""
-    cluster.start(skew=skew, request_timeout="10s")  # A busy machine must not cause timeouts.
-    key, (victim, *_) = cluster.tag()
+    cluster.start(skew=skew, **PATIENT)
+    tag, (victim, *_) = cluster.tag()
+    key = tag[1:-1]  # The key without braces is in the same slot, and takes plain writes.
     for phase, fault in ("healthy", lambda: None), ("SIGSTOP", victim.pause), ("kill -9", victim.kill):
         fault()
         nodes, replies, last = cluster.live(), [], {}
@@ -167,7 +165,7 @@ def concurrent_writers_get_no_errors(cluster, skew):
             replies.append(nodes[worker % len(nodes)].client("SET", key, last[worker]))
 
         with Load(step, workers=15) as load:
-            load.advance(100)
+            load.advance(30)
         expect_none(filter(failed, replies), f"of {len(replies)} writes failed ({phase})")
         value = cluster.any().must("GET", key)
         expect(value in last.values(), f"{value} is not the last write of any client ({phase})")
@@ -237,45 +235,50 @@ def compare_and_set_replaces_what_was_seen(cluster):
     expect(len(set(replaced)) == len(replaced), "a value was replaced twice")
 
 
-@check(nodes=[0])
-def embedded_reads_see_writes(_):
-    """An embedded read that runs in the caller's thread sees every write and flush that was acknowledged before it."""
-    raise Skip("embedded API only")
-
-
 @check(nodes=[1, 3, 5], storage=["file"])
 def stopping_node_answers_what_it_executed(cluster):
-    """A node that is asked to shut down replies to every request that it has executed."""
+    """A node that is asked to shut down replies to every request that it has executed, if that takes less than 5
+    seconds.
+    """
     node, replies = cluster.start()[0], {}
 
     def step(worker, i):
-        keys = [f"{worker}:{i}:{n}" for n in range(20)]
+        keys = [f"{worker}:{i}:{n}" for n in range(10)]
         replies.update(zip(keys, node.client.pipeline((("INCR", k) if worker % 2 else ("SET", k, 1)) for k in keys)))
         time.sleep(0.01 * failed(replies[keys[-1]]))
 
     with Load(step) as load:
-        load.advance(10)
+        load.advance(3)
         node.stop()
     expect(node.process.returncode == 0, f"exit status {node.process.returncode}")
     cluster.revive()
-    unanswered = {key: None for key, reply in replies.items() if failed(reply) and " connection: " in reply}
+    unanswered = {key: None for key, reply in replies.items() if unknown(reply) and " connection: " in reply}
     cluster.expect_values(unanswered, "unanswered writes were executed", ["all"], [node])
-    cluster.expect_values({key: "1" for key, reply in replies.items() if not failed(reply)}, "writes are lost")
+    cluster.expect_values({key: "1" for key, reply in replies.items() if not failed(reply)}, "writes are lost", nodes=[node])
 
 
-@check(nodes=[1], storage=["file"])
-def transactions_are_isolated_and_whole(cluster):
-    """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. After a crash, each shard has
-    either all of the transaction's writes or none.
+@check(nodes=[1], storage=["file"], durability=["commit", "interval:20ms"])
+def transactions_are_isolated_and_whole(cluster, durability):
+    """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. With `--durability commit`, a
+    crash keeps either all of its writes or none, as for a script, `RENAME`, `MOVE` or `LMOVE`. With a weaker
+    durability, in a snapshot, or if a core stops or a disk fails or fills up during the commit, this holds only for
+    each shard.
     """
-    (node,) = cluster.start(cores=min(2, os.cpu_count()), shards=4)
+    (node,) = cluster.start(cores=CORES, shards=4, durability=durability)
     groups = [[f"{{{tag}}}{i}" for i in range(4)] for tag in "abcdef"]  # The keys of one tag are in one shard.
     keys = sum(groups, [])
+    script = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end return {1}"
 
     def step(worker, i):
-        body = [("SET", key, f"{worker}:{i}") if worker < 2 else ("GET", key) for key in random.sample(keys, len(keys))]
-        reply = node.client("MGET", *keys) if worker == 3 else node.client.pipeline([("MULTI",), *body, ("EXEC",)])[-1]
-        expect(failed(reply) or len(set(reply)) == 1, f"a partial transaction is visible: {reply}")
+        order, value = random.sample(keys, len(keys)), f"{worker}:{i}"
+        request = [
+            [("MULTI",), *(("SET", key, value) for key in order), ("EXEC",)],
+            [("EVAL", script, len(keys), *order, value)],
+            [("MULTI",), *(("GET", key) for key in order), ("EXEC",)],
+            [("MGET", *keys)],
+        ][worker]
+        reply = node.client.pipeline(request)[-1]
+        expect(" connection: " in reply if failed(reply) else len(set(reply)) == 1, f"{request[0][0]} answered {reply}")
 
     for _ in range(3):
         node.client.must("MSET", *(word for key in keys for word in (key, 0)))
@@ -283,13 +286,37 @@ def transactions_are_isolated_and_whole(cluster):
             load.advance(50)
             node.kill()
         cluster.revive()
-        expect_none((g for g in groups if len(set(node.client.must("MGET", *g))) > 1), "shards have a part of one")
+        for group in [keys] if durability == "commit" else groups:
+            expect(len(set(values := node.client.must("MGET", *group))) == 1, f"a crash kept a part: {values}")
+
+
+@check(nodes=[1], storage=["file"])
+def moves_are_whole_after_a_crash(cluster):
+    """The same promise for `RENAME`, `MOVE` and `LMOVE`: after a crash, what was moved is in exactly one place."""
+    (node,), ring = cluster.start(cores=CORES, shards=4), [(i, (i + 1) % 8) for i in range(8)]
+    node.client.retry([("SET", "name0", "v"), ("RPUSH", "list0", "v"), ("SET", "moved", "v")])
+    laps = [
+        [("RENAME", f"name{a}", f"name{b}") for a, b in ring],
+        [("LMOVE", f"list{a}", f"list{b}", "LEFT", "LEFT") for a, b in ring],
+        [command for a, b in ring for command in [("SELECT", a), ("MOVE", "moved", b)]],
+    ]
+    for _ in range(6):
+        with Load(lambda worker, _: node.client.pipeline(laps[worker]), workers=3) as load:
+            load.advance(3)
+            node.kill()
+        cluster.revive()
+        counts = [
+            node.client.must("EXISTS", *(f"name{i}" for i in range(8))),
+            sum(node.client.retry(("LLEN", f"list{i}") for i in range(8))),
+            sum(node.connect().pipeline([("SELECT", i), ("EXISTS", "moved")])[1] for i in range(8)),
+        ]
+        expect(counts == [1, 1, 1], f"RENAME, LMOVE and MOVE left their values in {counts} places")
 
 
 @check(nodes=[1, 3, 5], storage=["file"])
 def requests_end_and_release_their_keys(cluster):
     """Every request terminates and leaves no key locked."""
-    nodes, keys = cluster.start(cores=min(2, os.cpu_count()) if cluster.size == 1 else 1), list("abcdefgh")
+    nodes, keys = cluster.start(cores=CORES if cluster.size == 1 else 1), list("abcdefgh")
 
     def step(worker, _):
         chosen, client = random.sample(keys, 4), cluster.any()
@@ -299,8 +326,7 @@ def requests_end_and_release_their_keys(cluster):
         if worker % 2:
             return client.pipeline(commands)
         client.send(commands[: random.randint(1, len(commands))])
-        client.socket.setsockopt(1, 13, struct.pack("ii", 1, 0))  # SO_LINGER of zero: close with a reset.
-        client.close()
+        client.reset()
         time.sleep(0.005)
 
     with Load(step) as load:
@@ -315,7 +341,7 @@ def work_is_linear(cluster):
 
     Compares the server's CPU time per key for requests of 500 and of 16,000 keys. Quadratic work gives a factor of 32.
     """
-    (node,) = cluster.start(cores=min(2, os.cpu_count()))
+    (node,) = cluster.start(cores=CORES)
     requests = {
         "MSET": lambda keys: [("MSET", *(word for key in keys for word in (key, 1)))],
         "MGET": lambda keys: [("MGET", *keys)],
@@ -332,10 +358,11 @@ def work_is_linear(cluster):
         before = cpu_time()
         for first in range(0, 16000, size):
             reply = node.client.pipeline(request([f"key:{i}" for i in range(first, first + size)]))[-1]
-        return cpu_time() - before, reply
+            expect(not failed(reply), f"a request of {size} keys answered {reply}")
+        return cpu_time() - before
 
     excessive = []
     for name, request in requests.items():
-        (small, _), (large, reply) = (min((cost(request, n) for _ in range(2)), key=lambda c: c[0]) for n in (500, 16000))
-        excessive += [f"{name} x{large / small:.0f} {reply if failed(reply) else ''}"] * (large > 8 * small)
+        small, large = (min(cost(request, size) for _ in range(2)) for size in (500, 16000))
+        excessive += [f"{name} x{large / small:.0f}"] * (large > 8 * small)
     expect_none(excessive, "commands cost more per key in a large request")

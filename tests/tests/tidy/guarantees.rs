@@ -5,12 +5,13 @@ use super::{none, root};
 const PAGE: &str = "engine/docs/GUARANTEES.md";
 
 /// Returns the files that may contain the test with this module path and name.
-fn files_of(place: &str, name: &str) -> [String; 4] {
+fn files_of(place: &str, name: &str) -> [String; 5] {
     let path = place.replace("::", "/");
     let (package, file) = path.split_once('/').unwrap_or((&path, "lib"));
     let package = if package == "sim" { "tests/sim" } else { package };
     [
         format!("tests/tests/{path}.rs"),
+        format!("tests/by_hand/{path}.py"),
         format!("{package}/src/{file}.rs"),
         format!("{package}/src/{file}/mod.rs"),
         // Each simulator property has its own file.
@@ -32,7 +33,8 @@ fn each_guarantee_names_a_test_that_exists() {
         }
         for test in named {
             let (place, name) = test.rsplit_once("::").expect("a test has a place");
-            let head = format!("fn {name}(");
+            let keyword = if place.starts_with("guarantees::") { "def" } else { "fn" };
+            let head = format!("{keyword} {name}(");
             let has_it = |file: &String| {
                 std::fs::read_to_string(root().join(file)).is_ok_and(|text| {
                     text.contains(&head) || file.ends_with(&format!("/{name}.rs"))

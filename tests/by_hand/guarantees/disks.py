@@ -1,0 +1,92 @@
+"""The section "Disks" of GUARANTEES.md."""
+
+import contextlib
+import itertools
+import json
+import subprocess
+import time
+
+from client import Load, Skip, expect, expect_none, failed, refused, until
+from harness import PATIENT, check
+
+# Not even SIGKILL ends a process that waits for a frozen file system. This script thaws it when its input is closed,
+# which also happens if the check is killed.
+FREEZE = """trap '' HUP INT TERM PIPE; fsfreeze --freeze "$0" || exit; echo; read -r line; fsfreeze --unfreeze "$0" """
+
+
+@contextlib.contextmanager
+def frozen(disk):
+    pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with subprocess.Popen(["sh", "-c", FREEZE, disk], start_new_session=True, **pipes) as script:
+        if not script.stdout.readline():
+            raise Skip("cannot freeze a file system")
+        yield
+
+
+@check(nodes=[1, 3], storage=["file"], remedy=["restart and DEL", "DEL", "FLUSHALL"])
+def full_disks_can_be_freed(cluster, remedy):
+    """On full disks, keys can be read, deleted and flushed, also after a restart and however many writes were rejected.
+    Writes are then accepted again.
+    """
+    for node in cluster.create(shards=1, **PATIENT):
+        cluster.mount(node.data, "-t", "tmpfs", "-o", "size=16m", "tmpfs")
+    first, value, replies = cluster.start()[0], "v" * 50_000, {}
+    lists = [f"list{i}" for i in range(10)]
+    expect_none(filter(failed, first.client.pipeline(("RPUSH", key, *["e" * 100] * 200) for key in lists)), "pushes failed")
+    large = []
+    while not first.client("SET", key := f"large{len(large)}", value).startswith("DISKFULL"):
+        large.append(key)
+        expect(len(large) < 1000, "no write is rejected with DISKFULL")
+    writes = itertools.cycle([("HSET", "field", 1), ("SADD", 1), ("RPUSH", 1), ("INCR",)])
+    while sum(map(refused, replies.values())) < 4000:  # With 1 MiB segments, a record for each would exceed the reserve.
+        expect(len(replies) < 20_000, "small writes are not rejected")
+        keys = [f"new{len(replies) + i}" for i in range(200)]
+        replies.update(zip(keys, cluster.any().pipeline((name, key, *rest) for key, (name, *rest) in zip(keys, writes))))
+    if remedy == "restart and DEL":
+        cluster.kill(cluster.nodes)
+        cluster.revive()
+    lengths = first.client.pipeline(("LLEN", key) for key in lists)
+    expect_none((length for length in lengths if length != 200), "reads of lists went wrong")
+    expect(first.client("GET", large[0]) == value, "a value cannot be read")
+    removals = [("FLUSHALL",)] if remedy == "FLUSHALL" else [("DEL", key) for key in large + lists]
+    expect_none(filter(failed, first.client.pipeline(removals)), f"of {len(removals)} removals failed")
+    cluster.expect_values(first.client.write("after", 40, value) | dict.fromkeys(lists + large), "keys are wrong")
+    until(lambda: all(node.answers("/readyz/writes") for node in cluster.nodes), "/readyz/writes to return 200")
+    sample = {key: replies[key] for key in list(replies)[::23]}
+    for (key, reply), exists in zip(sample.items(), first.client.retry(("EXISTS", key) for key in sample)):
+        expect(not exists or not refused(reply), f"{key} exists after {reply}")
+        expect(failed(reply) or exists == (remedy != "FLUSHALL"), f"EXISTS {key} answered {exists}")
+
+
+@check(nodes=[1, 3], storage=["file"])
+def hung_disk_is_reported(cluster):
+    """A disk that completes no writes is reported by `gridkv status` on every node, and `gridkv drain` refuses to drain
+    a node that a quorum then depends on.
+    """
+    hung, *others = cluster.create()
+    disk, writer = cluster.mount_image(hung), cluster.start()[-1]
+    acknowledged = {}
+
+    def step(_, i):
+        if not failed(writer.client("SET", f"k{i}", i)):
+            acknowledged[f"k{i}"] = str(i)
+        time.sleep(0.05)
+
+    def is_reported(node):
+        status = json.loads(node.http("/status")[1])
+        return status["verdict"] != "ok" and "disk" in str(status["reasons"]) and node.cli("status")[0] != 0
+
+    with Load(step, workers=1) as load:
+        load.advance()
+        with frozen(disk):
+            for node in cluster.nodes:
+                until(lambda: is_reported(node), f"{node} to report the disk of {hung}")
+            for node in others:
+                status, text = node.cli("drain", "--wait", "1s")
+                expect(status != 0 and "can be stopped" not in text, f"{node} was drained: {text}")
+                node.ready().client.must("INCR", "served")
+        load.advance()
+    until(lambda: all(node.cli("status")[0] == 0 for node in cluster.nodes), "`gridkv status` to say OK")
+    cluster.expect_values(acknowledged, "acknowledged writes are lost")
+    for node in others[:1]:
+        until(lambda: node.cli("drain", "--wait", "1s")[0] == 0, "`gridkv drain` to succeed")
