@@ -8,7 +8,8 @@
 //! # Invariants
 //!
 //! - Of two entries with the same kind and name, the greater one is kept, in any order of arrival.
-//! - A change is greater than every entry that its node has seen, whatever the clocks show.
+//! - A change is greater than every entry for its name that its node has seen, whatever the
+//!   clocks show.
 //! - A deletion starts a new generation, so it also wins over changes that did not see it.
 //! - Users and their tombstones are never dropped. Scripts are dropped oldest first.
 
@@ -133,6 +134,15 @@ impl Catalog {
         let generation = self.get(kind, name).map_or(0, |it| it.generation);
         let generation = generation.saturating_add(value.is_none().into());
         Entry { kind, name: name.to_owned(), generation, version, value }
+    }
+
+    /// Like [`Catalog::draft`], for a user's change of its own rules. The entry has the lowest
+    /// possible version, so that it loses against a concurrent revocation.
+    pub fn draft_own(&self, name: &str, rules: Vec<u8>) -> Entry {
+        let (generation, version) =
+            self.get(Kind::User, name).map_or((0, 0), |it| (it.generation, it.version));
+        let version = version.saturating_add(1);
+        Entry { kind: Kind::User, name: name.to_owned(), generation, version, value: Some(rules) }
     }
 
     /// Returns true if these users stay within the limits, or do not add to the excess. O(n).

@@ -52,6 +52,7 @@ pub mod swim;
 pub mod time;
 pub mod token;
 pub mod topology;
+pub mod user_lease;
 pub mod wire;
 
 pub use hlc::HybridClock;

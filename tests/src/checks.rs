@@ -81,6 +81,33 @@ pub fn check_databases(client: &mut Client, other: &mut Client) {
     );
 }
 
+/// Checks the permissions for keys that a request does not name. Both clients use the same node.
+pub fn check_indirect_access(admin: &mut Client, client: &mut Client) {
+    admin.cmd_ok("ACL SETUSER app on >a ~* +exists (~app:* +@all)");
+    client.cmd_ok("AUTH app a");
+    for key in (0..8).map(|it| format!("app:{it}")) {
+        admin.cmd_ok("ACL LOG RESET");
+        let denied = format!("EVAL redis.call('get','secret') 1 {key}");
+        client.assert_error(&denied, "ERR ACL failure");
+        client.assert_error(&format!("GRIDKV ONCE id {denied}"), "ERR ACL failure");
+        client.exec(&[&denied.split(' ').collect::<Vec<_>>()]);
+        client.pipeline([denied.clone(), denied.replace("call", "pcall"), denied]);
+        let entry = "count 6 reason key context lua object secret username app";
+        assert_contains(&admin.cmd_text("ACL LOG"), &[entry]);
+    }
+    check_replies(admin, "SELECT 1; RPUSH app:l 1 => 1; SET secret1 v");
+    client.cmd_ok("SELECT 1");
+    for request in [
+        "SORT_RO app:l GET secret*",
+        "SORT app:l BY secret* ALPHA",
+        "EVAL return(redis.call('sort','app:l','get','secret*')) 0",
+    ] {
+        assert_contains(&client.cmd_error(request), &["insufficient ACL permissions"]);
+    }
+    admin.cmd_ok("ACL SETUSER app resetkeys (%R~* +sort_ro)");
+    check_replies(client, "SORT_RO app:l GET secret* => v");
+}
+
 /// Requests, each followed by its events as `key:event`.
 const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => k:incrby; LPUSH k x =>;
     GETEX k PERSIST => k:persist; RENAME k {k} => k:rename_from {k}:rename_to; UNLINK {k} j => {k}:del;

@@ -1,7 +1,8 @@
 //! Reconciles the [catalog](gridkv_cluster::catalog) with the other members, and persists its users.
 //!
 //! A node calls each reachable member that has not confirmed its current digest. A restarted node
-//! has no confirmations, so it calls all of them. Nothing is sent while nothing changes.
+//! has no confirmations, so it calls all of them. While nothing changes, only a node with
+//! credentials makes calls, which renew its [lease](user_lease).
 //!
 //! # Invariants
 //!
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 use futures_lite::FutureExt as _;
 use gridkv_cluster::NodeId;
 use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
+use gridkv_cluster::topology::Member;
+use gridkv_cluster::user_lease::{self, Contact};
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_storage::directory::TOPOLOGY;
 
@@ -37,6 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a starting member waits for a majority before it relies on its own copy.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of calls in one exchange. A full catalog takes about 70.
 const STEP_COUNT_MAX: usize = 256;
 
@@ -47,6 +51,8 @@ type Installer = Box<dyn Fn(&Catalog, &[Entry]) + Send + Sync>;
 struct Peer {
     /// The latest local digest whose entries the member is known to have.
     confirmed: Option<u64>,
+    /// This node has the entries that the member had at this time.
+    fetched_at: Option<gridkv_cluster::Instant>,
     retry_at: Option<Instant>,
 }
 
@@ -54,6 +60,8 @@ struct Peer {
 struct State {
     catalog: Catalog,
     peers: BTreeMap<NodeId, Peer>,
+    /// True if a core depends on the lease.
+    needs_lease: bool,
     member_since: Option<Instant>,
     resuming_since: Option<Instant>,
     /// The number of changes of users, and how many of them are durable.
@@ -163,6 +171,7 @@ pub(super) async fn on_delta(handle: &Handle, mut received: Delta) -> io::Result
 /// Returns true once both nodes have the entries that either had at the start.
 async fn exchange(handle: &Handle, node: NodeId) -> bool {
     let shared = handle.node().catalog();
+    let started_at = gridkv_cluster::Instant::ZERO + handle.node().started_at.elapsed();
     let mut request = Box::new(shared.lock().catalog.delta(None));
     for _ in 0..STEP_COUNT_MAX {
         let Delta { digest, is_complete, .. } = *request;
@@ -170,7 +179,15 @@ async fn exchange(handle: &Handle, node: NodeId) -> bool {
             break;
         };
         let is_done = reply.digest == digest || (is_complete && reply.is_complete);
-        let Ok(next) = on_delta(handle, *reply).await else { break };
+        let is_fetched = reply.is_complete;
+        let next = on_delta(handle, *reply).await;
+        // The entries are in effect even if they cannot be stored.
+        if is_fetched {
+            let mut state = shared.lock();
+            let fetched_at = &mut state.peers.entry(node).or_default().fetched_at;
+            *fetched_at = Some(started_at).max(*fetched_at);
+        }
+        let Ok(next) = next else { break };
         if is_done {
             shared.lock().peers.entry(node).or_default().confirmed = Some(digest);
             return true;
@@ -228,7 +245,40 @@ pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
     .await
 }
 
+/// Waits until each member has the entries that a majority has just stored, or has lost its lease.
+pub(crate) async fn outlast_leases(handle: &Handle) {
+    let deadline = Instant::now() + user_lease::DURATION;
+    let Ok(state) = handle.cluster_state().await else { return };
+    let mut pending: Vec<_> = state.topology.members.iter().map(Member::node).collect();
+    loop {
+        pending
+            .retain(|it| Some(*it) != state.local && !handle.node().catalog().is_confirmed_by(*it));
+        if pending.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        sleep(CONFIRMATION_POLL_INTERVAL).await;
+    }
+}
+
 impl PeerHost {
+    /// Returns the end of this node's lease and its contact, or `None` if it is not a member. The
+    /// first call starts the renewals.
+    pub(crate) fn user_lease(&self) -> Option<(Option<gridkv_cluster::Instant>, Contact)> {
+        let (core, replication) = (self.state(), self.replication()?);
+        let cluster = replication.state()?;
+        let (local, members) = (cluster.local?, &cluster.topology.members);
+        let mut reachable = replication.readable_nodes();
+        reachable.insert(local);
+        let contact =
+            if reachable.len() * 2 > members.len() { Contact::Majority } else { Contact::Minority };
+        let mut state = core.node.catalog().lock();
+        state.needs_lease = true;
+        let fetched_at = |node| {
+            if node == local { Some(core.instant()) } else { state.peers.get(&node)?.fetched_at }
+        };
+        Some((user_lease::expiry(members.iter().map(Member::node).map(fetched_at)), contact))
+    }
+
     /// Starts the exchanges that are due, if this is the control core. Returns true if the node has
     /// caught up with a majority since it started, or has stopped waiting for one.
     pub(crate) fn advance_catalog(&self) -> bool {
@@ -236,14 +286,18 @@ impl PeerHost {
         let Some(cluster) = replication.state().filter(|it| it.local.is_some()) else {
             return false;
         };
-        let State { catalog, peers, member_since, .. } = &mut *core.node.catalog().lock();
+        let State { catalog, peers, member_since, needs_lease, .. } =
+            &mut *core.node.catalog().lock();
         if core.id == CONTROL_CORE {
             peers.retain(|node, _| cluster.topology.by_node(*node).is_some());
             for node in
                 replication.readable_nodes().into_iter().filter(|it| Some(*it) != cluster.local)
             {
                 let peer = peers.entry(node).or_default();
-                if peer.confirmed != Some(catalog.digest()) && peer.retry_at <= Some(core.now) {
+                let renew_at = peer.fetched_at.map(|at| at + user_lease::RENEWAL_AGE);
+                let is_due = peer.confirmed != Some(catalog.digest())
+                    || (*needs_lease && renew_at <= Some(core.instant()));
+                if is_due && peer.retry_at <= Some(core.now) {
                     peer.retry_at = Some(core.now + RETRY_INTERVAL);
                     let handle = Handle::for_command(&core.node);
                     core.tasks.spawn_detached(Priority::Background, async move {

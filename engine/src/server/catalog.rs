@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
+use gridkv_cluster::user_lease::Standing;
 use gridkv_core::scripts::cache::digest;
 
 use super::driver::ServerCore;
@@ -40,6 +41,38 @@ pub(super) fn draft_script(catalog: &mut Catalog, kind: Kind, source: &[u8]) -> 
 }
 
 impl ServerCore {
+    /// Delays or resumes the clients of a cluster node, according to its lease on the users.
+    #[inline]
+    pub(super) fn check_user_lease(&mut self) {
+        let state = &self.state;
+        if state.is_replicated()
+            && state.shared.users.has_credentials()
+            && !state.user_lease.is_valid(state.instant())
+        {
+            self.update_user_lease();
+        }
+    }
+
+    #[cold]
+    fn update_user_lease(&mut self) {
+        let lease = PeerHost::user_lease(self);
+        let Self { server, state, .. } = self;
+        let now = state.instant();
+        let standing = lease.map_or(Standing::Isolated, |(expires_at, contact)| {
+            state.user_lease.update(now, expires_at, contact)
+        });
+        match standing {
+            Standing::Current => state.shared.users.set_current(),
+            Standing::Isolated => state.shared.users.set_outdated(),
+            Standing::Waiting => {}
+        }
+        let was_waiting = std::mem::replace(&mut state.awaits_users, standing == Standing::Waiting);
+        if was_waiting && !state.awaits_users {
+            server.resume_blocked(state);
+            server.wake_stalled(state);
+        }
+    }
+
     /// Does the periodic work of a cluster node, and resumes the clients that wait for the catalog.
     pub(super) fn tick_catalog(&mut self) {
         let state = &self.state;
@@ -52,7 +85,10 @@ impl ServerCore {
             return;
         }
         let was_waiting = state.awaits_catalog;
-        if PeerHost::advance_catalog(self) && std::mem::take(&mut self.state.awaits_catalog) {
+        if PeerHost::advance_catalog(self)
+            && std::mem::take(&mut self.state.awaits_catalog)
+            && !self.state.shared.users.has_credentials()
+        {
             self.state.shared.users.set_current();
         }
         if was_waiting {

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Instant, Now};
 use gridkv_core::account::{ClientMemory, UnreadReplies};
 use gridkv_core::core_forwarding::Mail;
@@ -89,6 +90,8 @@ impl Driver for ServerCore {
             blocked: BlockedClients::default(),
             scripts: ScriptCache::default(),
             awaits_catalog: base.is_replicated(),
+            user_lease: UserLease::default(),
+            awaits_users: false,
             delay_logged_at: None,
             batch: ParsedBatch::new(),
             known_token: None,
@@ -115,6 +118,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn serve(&mut self) -> bool {
+        self.check_user_lease();
         let Self { server, state, .. } = self;
         state.base.recorder.requests.begin_iteration(state.base.now);
         state.drain_read_samples();
@@ -163,6 +167,9 @@ impl Driver for ServerCore {
     // Inlined so that each call in the event loop compiles to one arm.
     #[inline(always)]
     fn handle(&mut self, event: DriverEvent) {
+        if matches!(event, DriverEvent::Replies(_) | DriverEvent::Message(_)) {
+            self.check_user_lease();
+        }
         let Self { server, state, .. } = self;
         match event {
             DriverEvent::Replies(batch) => {
@@ -207,7 +214,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn has_notifications(&self) -> bool {
-        self.state.feed.has_work()
+        self.state.feed.has_work() && !self.state.awaits_users
     }
 
     fn is_drained(&mut self) -> bool {

@@ -6,9 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::acl::User;
+use gridkv_core::acl::denied::Denial;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::scripts::cache::ScriptCache;
@@ -62,6 +64,9 @@ pub(crate) struct ServerState {
     pub(crate) scripts: ScriptCache,
     /// True until a cluster node has fetched the users and scripts after its start.
     pub(crate) awaits_catalog: bool,
+    pub(crate) user_lease: UserLease,
+    /// True while clients wait for that lease.
+    pub(crate) awaits_users: bool,
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) delay_logged_at: Option<Instant>,
     /// The start and end of the latest wait that was compared with the slow log threshold.
@@ -257,8 +262,17 @@ impl ServerState {
     pub(crate) fn publish_attached<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
+            self.log_denials(entries);
             self.routing.router.publish_all(&mut Publisher::default(), entries);
         }
         reply
+    }
+
+    /// Logs the denials among the entries that were attached to a reply.
+    pub(crate) fn log_denials(&self, entries: &[u8]) {
+        for (user, denial) in Denial::decode_all(entries) {
+            let (log, user) = (&self.shared.users.acl_log, User::new(&user));
+            log.record(denial, "lua", Some(&user), "(script)".to_owned(), self.now);
+        }
     }
 }

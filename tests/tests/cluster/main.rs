@@ -35,6 +35,7 @@ mod refusals;
 mod releases;
 mod restores;
 mod returns;
+mod revocation;
 mod secret;
 mod security;
 mod sentinel;

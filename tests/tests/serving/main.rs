@@ -25,6 +25,7 @@ mod pre_auth;
 mod program;
 mod redis_clients;
 mod restarts;
+mod revocation;
 mod scripts;
 mod secrets;
 mod slots;

@@ -3,6 +3,11 @@
 use super::User;
 use crate::commands::failure::Failure;
 use crate::commands::text;
+use crate::pubsub::{Entry, TopicKind};
+
+/// The topic of the denials within a script, which are [attached](crate::pubsub::published) to its
+/// reply. No client can subscribe to it. A payload is `| reason, 1 | user | space | object |`.
+const TOPIC: &[u8] = b"denials";
 
 /// Maximum number of bytes of a command name or key that a denial records.
 pub const OBJECT_BYTES_MAX: usize = 64;
@@ -57,6 +62,26 @@ impl Denial {
     /// Creates the denial for an unknown user name or a wrong password.
     pub fn login() -> Self {
         Self::new(Reason::Login, b"auth")
+    }
+
+    /// Appends the denial to a batch of entries.
+    pub(super) fn encode(&self, user: &User, entries: &mut Vec<u8>) {
+        let payload =
+            &[&[self.reason as u8], user.name.as_bytes(), b" ", self.object.as_bytes()].concat();
+        Entry::Message { kind: TopicKind::Events, channel: TOPIC, payload }.encode(entries);
+    }
+
+    /// Returns the denials in a batch of entries, each with the name of its user.
+    pub fn decode_all(entries: &[u8]) -> impl Iterator<Item = (String, Self)> {
+        Entry::decode_all(entries).filter_map(|entry| {
+            let Entry::Message { kind: TopicKind::Events, channel: TOPIC, payload } = entry else {
+                return None;
+            };
+            let (reason, names) = payload.split_first()?;
+            let (user, object) = std::str::from_utf8(names).ok()?.split_once(' ')?;
+            let reason = *Reason::ALL.get(usize::from(*reason))?;
+            Some((user.to_owned(), Self { reason, object: object.to_owned() }))
+        })
     }
 
     /// Returns the Redis error for this denial.

@@ -4,11 +4,13 @@
 pub mod denied;
 pub mod rules;
 
+use gridkv_cluster::token::database::Database;
 use sha2::{Digest as _, Sha256};
 
 use self::denied::{Denial, Reason};
 use self::rules::{CommandRules, KeyRule, Selector, join_selectors};
 use crate::commands::scope::PermissionCheck;
+use crate::commands::table::lookup;
 use crate::commands::{Command, key_use};
 use crate::pubsub::TopicKind;
 
@@ -23,6 +25,8 @@ pub type PasswordDigest = [u8; 32];
 pub struct User {
     /// The user name. Contains no whitespace.
     pub name: String,
+    /// Distinguishes the user from earlier ones of that name on this node, whose logins have ended.
+    pub incarnation: u64,
     /// False if the user is disabled and cannot log in.
     pub is_enabled: bool,
     /// True if any password is accepted.
@@ -51,8 +55,15 @@ fn to_hex(digest: &PasswordDigest) -> String {
 }
 
 impl PermissionCheck for User {
-    fn may_read_all_keys(&self) -> bool {
-        self.root.keys.iter().any(KeyRule::reads_all)
+    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
+        let mut readers = self.all_selectors().filter(|it| it.keys.iter().any(KeyRule::reads_all));
+        lookup(args).is_some_and(|command| readers.any(|it| it.check(command, args).is_ok()))
+    }
+
+    fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>) {
+        if let Err(denial) = self.check(command, args) {
+            denial.encode(self, entries);
+        }
     }
 
     fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
@@ -110,7 +121,11 @@ impl User {
 
     /// Returns true if the user may hold a subscription to this channel or pattern.
     pub fn may_subscribe(&self, kind: TopicKind, name: &[u8]) -> bool {
-        std::iter::once(&self.root).chain(&self.selectors).any(|it| it.allows_channel(kind, name))
+        self.all_selectors().any(|it| it.allows_channel(kind, name))
+    }
+
+    fn all_selectors(&self) -> impl Iterator<Item = &Selector> {
+        std::iter::once(&self.root).chain(&self.selectors)
     }
 
     /// Checks that the user may send a request.
@@ -127,10 +142,21 @@ impl User {
         Err(closest)
     }
 
-    /// Returns true if the user may receive notifications about `key`. Selectors are ignored,
-    /// because they apply only to their own commands.
-    pub fn may_read(&self, key: &[u8]) -> bool {
-        self.is_unrestricted || self.root.keys.iter().any(|rule| rule.allows(key, key_use::READ))
+    /// Returns true if a client in the `selected` database may be notified about the stored `key`.
+    /// The key patterns of selectors are ignored, because they apply only to their own commands.
+    pub fn may_read(&self, key: &[u8], selected: Database) -> bool {
+        if self.is_unrestricted {
+            return true;
+        }
+        let database = Database::of(key).index();
+        (database == 0 || database == selected.index() || self.may_select(database))
+            && self.root.keys.iter().any(|rule| rule.allows(key, key_use::READ))
+    }
+
+    fn may_select(&self, database: usize) -> bool {
+        let mut number = itoa::Buffer::new();
+        let args = [b"select", number.format(database).as_bytes()];
+        lookup(&args).is_some_and(|command| self.check(command, &args).is_ok())
     }
 
     /// Serializes the permissions as rules that [`User::with_permissions`] parses on another node.

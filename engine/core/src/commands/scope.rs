@@ -27,6 +27,9 @@ use crate::time_limit::TimeLimit;
 const REPLY_BYTES_MAX: usize = 256 << 20;
 const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
 
+/// Size of the logged denials of one script, beyond which further ones are not logged.
+const DENIAL_BYTES_MAX: usize = 8 << 10;
+
 /// Approximate time per key of a multi-key request.
 pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 
@@ -35,8 +38,11 @@ pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     /// Returns the reason why the user may not send this request, if any.
     fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
 
-    /// Returns true if the user may read any key, as the patterns of `SORT` do.
-    fn may_read_all_keys(&self) -> bool;
+    /// Appends the entry for the ACL log, if the user may not send this request.
+    fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>);
+
+    /// Returns true if this request may read any key, as the patterns of `SORT` do.
+    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool;
 }
 
 /// The shards on which a transaction runs.
@@ -88,6 +94,8 @@ pub struct TxnScope<'s> {
     pub(crate) progress: Progress,
     /// Encoded entries of the messages that are sent with the reply. See [`published`].
     pub(crate) published: Vec<u8>,
+    /// The entries for the denials of the running script. Unlike messages, they survive its failure.
+    denials: Vec<u8>,
 }
 
 /// The progress of a multi-key request, saved between steps.
@@ -126,6 +134,7 @@ impl<'s> TxnScope<'s> {
             may_pause: false,
             progress: Progress::default(),
             published: Vec::new(),
+            denials: Vec::new(),
         }
     }
 
@@ -229,8 +238,8 @@ impl<'s> TxnScope<'s> {
         (reply_bytes > max).then(message).map(Failure::limit)
     }
 
-    pub(super) fn may_read_all_keys(&self) -> bool {
-        self.permissions.is_none_or(PermissionCheck::may_read_all_keys)
+    pub(super) fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|it| it.may_read_all_keys(args))
     }
 
     pub(super) fn now(&self) -> gridkv_cluster::WallTime {
@@ -255,12 +264,15 @@ impl<'s> TxnScope<'s> {
     }
 
     /// Returns an error if the running script may not send this request.
-    pub(crate) fn script_denial(&self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
+    pub(crate) fn script_denial(&mut self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
         if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
         }
         let reason = self.permissions?.denial(command, args)?;
+        if self.denials.len() < DENIAL_BYTES_MAX {
+            self.permissions?.log_denial(command, args, &mut self.denials);
+        }
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
@@ -462,6 +474,12 @@ pub(crate) fn run_request(
                 scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
             }
             scope.script = outer_script;
+            if command.is_script() {
+                let denials = std::mem::take(&mut scope.denials);
+                if result != Err(Failure::Store(Error::Busy)) {
+                    scope.published.extend(denials);
+                }
+            }
             if let Err(failure) = result {
                 out.truncate(start_len);
                 scope.fail(failure, Reply::new(out, protocol))?;

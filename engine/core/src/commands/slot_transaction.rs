@@ -19,11 +19,13 @@ use super::scope::{PermissionCheck, TxnScope, run_request};
 use super::table::lookup;
 use super::{Command, Flag, KeyCall, KeyOp, Run, text};
 use crate::acl::User;
+use crate::acl::denied::Denial;
 use crate::coroutine;
 use crate::error::Error;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::Protocol;
+use crate::resp::Reply;
 use crate::shard::{RequestId, Shard};
 use crate::time_limit::TimeLimit;
 use crate::transaction::{Transaction, Watch};
@@ -168,16 +170,26 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
             _ => Ok(()),
         }
     };
-    if let Some((id, sequence)) = once {
+    let start = out.len();
+    let result = if let Some((id, sequence)) = once {
         // Include the protocol, because a client cannot parse a reply recorded in the other one.
         let version: &[u8] = if protocol == Protocol::Resp2 { b"2" } else { b"3" };
         let id = RequestId::new(id, sequence, &[&[version], args].concat());
-        out.extend(call.shard.once(call.key, id, |shard| {
+        let recorded = call.shard.once(call.key, id, |shard| {
             let mut recorded = Vec::new();
             run(shard, &mut recorded).map(|()| recorded)
-        })?);
+        });
+        recorded.map(|reply| out.extend(reply))
     } else {
-        run(call.shard, out)?;
+        run(call.shard, out)
+    };
+    match result {
+        // A failed script has undone its own writes, and its denials must reach the client's node.
+        Err(failure @ Failure::Text(_)) if Denial::decode_all(&messages).next().is_some() => {
+            out.truncate(start);
+            Reply::new(out, protocol).error(failure);
+        }
+        result => result?,
     }
     published::attach(out, &messages);
     Ok(())

@@ -281,7 +281,7 @@ impl<X> Sender<'_, X> {
     {
         let (flags, database) =
             (subscriptions.event_flags, format!("{}__:", Database::of(key).index()));
-        let key = name_of(key);
+        let (stored, key) = (key, name_of(key));
         for (letter, prefix, suffix, payload) in
             [(b'K', KEYSPACE, key, name), (b'E', KEYEVENT, name, key)]
         {
@@ -294,7 +294,7 @@ impl<X> Sender<'_, X> {
             subscriptions.visit_for_event(
                 channel,
                 self,
-                |sender, connection| sender.connections.may_read(connection, key),
+                |sender, connection| sender.connections.may_read(connection, stored),
                 |sender, recipient| sender.send(&run, &recipient),
             );
         }

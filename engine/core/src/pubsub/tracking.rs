@@ -113,7 +113,7 @@ impl<C> TrackingTable<C> {
     }
 
     /// Calls `notify` with each affected client and the keys that it must drop. `None` means all
-    /// keys.
+    /// keys. A broadcast passes stored keys, which identify their databases, instead of names.
     pub fn invalidate(
         &mut self,
         entries: &[u8],
@@ -127,8 +127,8 @@ impl<C> TrackingTable<C> {
         }
         let mut changed = Vec::new();
         for entry in Entry::decode_all(entries) {
-            let Entry::Changed { key, writer } = entry else { continue };
-            let key = name_of(key);
+            let Entry::Changed { key: stored, writer } = entry else { continue };
+            let key = name_of(stored);
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
             let skips_own = |(options, _): &(Options, C)| options.skips_own_writes;
@@ -143,30 +143,30 @@ impl<C> TrackingTable<C> {
                 }
             }
             if !self.prefixes.is_empty() {
-                changed.push((key, writer));
+                changed.push((key, stored, writer));
             }
         }
         self.notify_prefixes(changed, notify);
     }
 
-    /// Notifies the clients in [`Mode::Broadcast`]. `changed` holds each key with its writer.
+    /// Notifies the clients in [`Mode::Broadcast`]. `changed` holds names, stored keys and writers.
     fn notify_prefixes(
         &self,
-        mut changed: Vec<(&[u8], u64)>,
+        mut changed: Vec<(&[u8], &[u8], u64)>,
         mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
     ) {
         // Sorting makes the keys with a common prefix adjacent.
         changed.sort_unstable();
         let mut keys = Vec::new();
         for (prefix, clients) in &self.prefixes {
-            let from = &changed[changed.partition_point(|(key, _)| *key < &prefix[..])..];
-            let matching = &from[..from.partition_point(|(key, _)| key.starts_with(prefix))];
+            let from = &changed[changed.partition_point(|(key, ..)| *key < &prefix[..])..];
+            let matching = &from[..from.partition_point(|(key, ..)| key.starts_with(prefix))];
             for client in clients.iter().take_while(|_| !matching.is_empty()) {
                 let tracker @ (options, _) = &self.clients[client];
                 let is_skipped = |writer: &u64| writer == client && options.skips_own_writes;
-                let notified = matching.iter().filter(|(_, writer)| !is_skipped(writer));
+                let notified = matching.iter().filter(|(.., writer)| !is_skipped(writer));
                 keys.clear();
-                keys.extend(notified.map(|(key, _)| *key));
+                keys.extend(notified.map(|(_, stored, _)| *stored));
                 keys.dedup();
                 if !keys.is_empty() {
                     notify(*client, tracker, Some(&keys));

@@ -16,6 +16,7 @@
 //! a private-use domain, or a name from the node's configuration.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use futures_lite::future::block_on;
 use gridkv_core::commands::table::resolve;
@@ -25,6 +26,7 @@ use super::{HttpRequest, Method};
 use crate::api::handle::Handle;
 use crate::config::{ClientCertificates, Config};
 use crate::runtime::state::CoreState;
+use crate::server::driver::ServerCore;
 
 /// Domains that cannot be registered publicly, and the Kubernetes service domain.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];
@@ -115,6 +117,11 @@ fn is_safe_host(host: &str, config: &Config) -> bool {
 
 /// Authenticates the request's credentials and checks the user's permission for its method.
 fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Rejection> {
+    // Like a client's request, a change of the cluster waits for the lease on the users.
+    let awaits_users = |core: &mut ServerCore| core.state.awaits_users;
+    while request.method == Method::Post && block_on(handle.on_core(0, awaits_users)) == Ok(true) {
+        std::thread::sleep(Duration::from_millis(20));
+    }
     let (name, password) = match &request.credentials {
         Some((name, password)) => (&name[..], &password[..]),
         // Without credentials, try the default user, which may not require a password.

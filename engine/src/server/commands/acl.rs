@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::catalog::Kind;
+use gridkv_cluster::catalog::{Catalog, Kind};
 use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::acl::rules::{self, Selector, matching_commands};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::table::{all, resolve};
+use gridkv_core::commands::table::{all, lookup, resolve};
 use gridkv_core::commands::{Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
 
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
-use crate::peers::catalog::{Goal, persist, reconcile};
+use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile};
 use crate::runtime::clock::wall_time;
 use crate::server::users::{Change, Users};
 
@@ -216,34 +216,48 @@ pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
     reply_outcome(call, outcome)
 }
 
+/// Checks the caller's permissions again, because the node may have just learned of a change.
+fn authorize(call: &TaskCall, users: &Users) -> Result {
+    let removed = || Failure::text("ERR the user of this connection was removed");
+    let user = users.refresh(&call.client.user).ok_or_else(removed)?;
+    let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+    user.check(lookup(&args).ok_or(Failure::Syntax)?, &args).map_err(|it| it.failure(&user))
+}
+
 /// Changes the users of all members. Reading from a majority first ensures that `plan` sees every
 /// acknowledged change, so it cannot restore a password that was removed through another node.
 async fn change_in_cluster(
     call: &TaskCall,
     plan: impl FnOnce(&Users) -> Result<Vec<Change>, String>,
 ) -> Result {
-    let (node, mut problem) = (call.handle.node(), None);
+    // A change that the read does not see gets a later time, even if this node stalls.
+    let (node, started_at) = (call.handle.node(), wall_time());
     if !reconcile(&call.handle, Goal::Read).await {
         return Err(Failure::text("NOQUORUM changing users needs a majority of the members"));
     }
-    node.server().users.set_current();
-    node.catalog().update(|catalog| {
-        let changes =
-            plan(&node.server().users).map_err(|it| problem = Some(it)).unwrap_or_default();
-        let draft = |(name, rules): Change| {
-            catalog.draft(wall_time(), Kind::User, &name, rules.map(String::into_bytes))
+    let (users, mut may_revoke) = (&node.server().users, false);
+    users.set_current();
+    let draft_all = |catalog: &mut Catalog| {
+        authorize(call, users)?;
+        let changes = plan(users).map_err(|problem| Failure::text(format!("ERR {problem}")))?;
+        may_revoke =
+            changes.iter().any(|(name, rules)| rules.is_none() || users.get(name).is_some());
+        let draft = |(name, rules): Change| match rules.map(String::into_bytes) {
+            Some(rules) if name == call.client.user.name => catalog.draft_own(&name, rules),
+            rules => catalog.draft(started_at, Kind::User, &name, rules),
         };
         let entries: Vec<_> = changes.into_iter().map(draft).collect();
-        if catalog.has_space_for(&entries) {
-            return entries;
-        }
-        problem = Some("a cluster holds at most 16384 user names and 4 MiB of rules".to_owned());
-        Vec::new()
-    });
-    if let Some(problem) = problem {
-        return Err(Failure::text(format!("ERR {problem}")));
-    }
+        let full = "ERR a cluster holds at most 16384 user names and 4 MiB of rules";
+        catalog.has_space_for(&entries).then_some(entries).ok_or_else(|| Failure::text(full))
+    };
+    let mut outcome = Ok(());
+    node.catalog()
+        .update(|catalog| draft_all(catalog).map_err(|it| outcome = Err(it)).unwrap_or_default());
+    outcome?;
     if persist(&call.handle).await.is_ok() && reconcile(&call.handle, Goal::Commit).await {
+        if may_revoke {
+            outlast_leases(&call.handle).await;
+        }
         return Ok(());
     }
     Err(Failure::text(

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::token::database::Database;
 use gridkv_core::account::ClientAccounts;
+use gridkv_core::acl::User;
 
 use super::transactions::Watches;
 use crate::peers::redis_view::router::{CorePort, Router};
@@ -71,6 +72,8 @@ impl Liveness {
 /// The client properties available to commands that run as tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct TaskClient {
+    /// The user, as of the start of the command.
+    pub(crate) user: Arc<User>,
     /// The address that the client connected to.
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) core_port: Option<Arc<CorePort>>,

@@ -3,6 +3,7 @@
 //! An invalidation is queued behind the replies to all requests that have started. Even if it
 //! overtakes a read on another core, it therefore reaches the client after the value.
 
+use gridkv_cluster::token::database::name_of;
 use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::text;
@@ -173,12 +174,14 @@ impl Server {
         let mut budget = KEY_LIST_BYTES_MAX;
         state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
             let Some(session) = serving_session(&mut self.sessions, *connection) else { return };
-            let user = &session.client.user;
+            let (user, database) = (&session.client.user, session.client.database);
             // A broadcast may name keys that the client has never read, and may not read.
-            let unchecked =
-                keys.filter(|_| options.mode == Mode::Broadcast && !user.is_unrestricted());
-            let readable: Option<Vec<_>> =
-                unchecked.map(|all| all.iter().copied().filter(|key| user.may_read(key)).collect());
+            let readable = keys.filter(|_| options.mode == Mode::Broadcast).map(|keys| {
+                let readable = keys.iter().filter(|key| user.may_read(key, database));
+                let mut names: Vec<_> = readable.map(|key| name_of(key)).collect();
+                names.dedup();
+                names
+            });
             let keys = readable.as_deref().or(keys);
             let bytes =
                 keys.unwrap_or_default().iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();

@@ -55,7 +55,7 @@ impl Connections<ConnectionId> for OutputQueues<'_> {
 
     fn may_read(&mut self, id: ConnectionId, key: &[u8]) -> bool {
         serving_session(&mut self.server.sessions, id)
-            .is_some_and(|it| it.client.user.may_read(key))
+            .is_some_and(|it| it.client.user.may_read(key, it.client.database))
     }
 
     fn write(&mut self, id: ConnectionId, bytes: &[u8]) {
@@ -116,10 +116,12 @@ impl Server {
     /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind
     /// messages.
     pub(crate) fn on_delivery(&mut self, state: &mut ServerState, mut delivery: Delivery) {
+        self.refresh_users(state);
         let mut notified = FlushList::default();
         if delivery.invalidates_all || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
-            let entries = (!delivery.invalidates_all).then_some(&changes[..]);
+            let entries =
+                (!delivery.invalidates_all && !state.awaits_users).then_some(&changes[..]);
             self.send_invalidations(state, entries, &mut notified);
         }
         for redirect in delivery.redirects.drain(..) {

@@ -147,7 +147,7 @@ impl Server {
     /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
     pub(crate) fn notify_subscribers(&mut self, state: &mut ServerState) {
-        if state.feed.has_work() {
+        if state.feed.has_work() && !state.awaits_users {
             let mut notified = FlushList::default();
             self.send_messages(state, &mut notified);
             if state.feed.trackers.is_over_limit() {

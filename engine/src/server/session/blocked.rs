@@ -63,7 +63,10 @@ impl Session {
         let Some(mut blocked) = self.blocked.take() else { return };
         let is_closing = self.is_eof || self.phase != Phase::Serving;
         let pause = state.client_pause.filter(|_| !is_closing);
-        blocked.command.pause_if(|command| pause.is_some_and(|it| it.delays(command)));
+        let awaits_users = state.awaits_users && !is_closing;
+        blocked
+            .command
+            .pause_if(|command| awaits_users || pause.is_some_and(|it| it.delays(command)));
         if is_closing {
             // Libraries reconnect after a closed connection, but treat an error reply as fatal.
             blocked.command.cancel();
@@ -218,6 +221,9 @@ impl Server {
         }
         for id in std::mem::take(&mut state.blocked.ready) {
             let Some(session) = self.session_mut(id) else { continue };
+            if session.phase == Phase::Serving {
+                session.refresh_user(state);
+            }
             session.advance_blocked(state);
             self.serve(state, id);
         }

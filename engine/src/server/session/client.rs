@@ -199,6 +199,7 @@ impl Client {
     /// Returns the client properties that tasks need.
     pub(crate) fn for_task(&self, accounts: ClientAccounts) -> TaskClient {
         TaskClient {
+            user: Arc::clone(&self.user),
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             core_port: self.core_port.clone(),
             is_tls: self.is_tls,

@@ -415,6 +415,9 @@ impl Session {
                 Pause::AwaitsReplies
             });
         }
+        if state.awaits_users {
+            return Some(Pause::Blocked);
+        }
         let limit = state.settings.waiting_limit;
         let exceeds_share = state.unread.must_pause(self.private_bytes(), limit);
         exceeds_share.then_some(Pause::UnreadLimit)
@@ -641,9 +644,9 @@ impl Session {
     #[cold]
     fn reload_user(&mut self, state: &ServerState) {
         let users = &state.shared.users;
-        let known = std::mem::replace(&mut self.client.users_version, users.version());
-        match users.get(&self.client.user.name) {
-            Some(user) if user.is_enabled && !users.is_revoked_since(&user.name, known) => {
+        self.client.users_version = users.version();
+        match users.refresh(&self.client.user) {
+            Some(user) => {
                 self.client.user = user;
                 if !state.feed.permits_subscriptions(&self.client) {
                     let message = "NOPERM the user no longer has access to a channel";

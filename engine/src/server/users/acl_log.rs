@@ -26,7 +26,7 @@ const UNKNOWN_USER: &str = "(unknown)";
 pub(crate) struct AclLogEntry {
     pub(crate) id: u64,
     pub(crate) denial: Denial,
-    /// `toplevel`, `multi` for a queued request, or `admin` for a request on the admin port.
+    /// `toplevel`, `multi` for a queued request, `lua` within a script, or `admin` on the admin port.
     pub(crate) context: &'static str,
     pub(crate) user: String,
     pub(crate) client: String,

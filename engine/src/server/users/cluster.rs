@@ -3,8 +3,7 @@
 //! A tombstone hides a configured user. The default user cannot be deleted, so its tombstone
 //! restores the configured one.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gridkv_cluster::catalog::Entry;
@@ -20,8 +19,6 @@ pub(crate) type Change = (String, Option<String>);
 struct SharedUser {
     user: Option<Arc<User>>,
     generation: u64,
-    /// Logins from before this version of the table were checked against an outdated definition.
-    revoked_at: u64,
 }
 
 #[derive(Debug, Default)]
@@ -29,7 +26,7 @@ pub(super) struct Layers {
     /// The users of the ACL file and the `password` option.
     pub(super) configured: Table,
     shared: BTreeMap<String, SharedUser>,
-    /// True once the node has caught up with its cluster.
+    /// False while logins may be checked against outdated passwords.
     is_current: bool,
 }
 
@@ -61,38 +58,47 @@ impl Users {
     pub(super) fn configure(&self, users: Table) {
         let mut layers = self.layers();
         layers.configured = users;
-        self.rebuild(&layers);
+        self.rebuild(&layers, &BTreeSet::new());
         self.warn_of_overrides(&layers);
     }
 
     /// Puts entries of the catalog into effect.
     pub(crate) fn install(&self, entries: &[&Entry]) {
         let layers = &mut *self.layers();
+        let mut revoked = BTreeSet::new();
         for Entry { name, generation, value, .. } in entries {
             let user = value.as_ref().map(|rules| parse(name, rules));
             let shared = layers.shared.entry(name.clone()).or_default();
             let has_missed_deletion = shared.generation != *generation && name != DEFAULT_USER;
             let has_other_passwords =
                 self.get(name).zip(user.as_ref()).is_some_and(|(old, new)| {
+                    let kept = new.password_digests();
                     !new.is_nopass
-                        && (old.is_nopass || old.password_digests() != new.password_digests())
+                        && (old.is_nopass
+                            || old.password_digests().iter().any(|it| !kept.contains(it)))
                 });
             if has_missed_deletion || (!layers.is_current && has_other_passwords) {
-                shared.revoked_at = self.version() + 1;
+                revoked.insert(name);
             }
             (shared.user, shared.generation) = (user, *generation);
         }
-        self.rebuild(layers);
+        self.rebuild(layers, &revoked);
     }
 
-    fn rebuild(&self, layers: &Layers) {
+    /// Replaces the table, and ends the logins of the `revoked` users.
+    fn rebuild(&self, layers: &Layers, revoked: &BTreeSet<&String>) {
         let mut users = layers.configured.clone();
         users.retain(|name, _| name == DEFAULT_USER || !layers.shared.contains_key(name));
         users.extend(
             layers.shared.iter().filter_map(|(name, it)| Some((name.clone(), it.user.clone()?))),
         );
-        *self.users.write().unwrap_or_else(PoisonError::into_inner) = users;
-        self.version.fetch_add(1, Ordering::Release);
+        let mut current = self.users.write().unwrap_or_else(PoisonError::into_inner);
+        for (name, user) in &mut users {
+            let previous = current.get(name).filter(|_| !revoked.contains(name));
+            Arc::make_mut(user).incarnation = self.next_incarnation(previous);
+        }
+        *current = users;
+        self.publish(&current);
     }
 
     fn warn_of_overrides(&self, layers: &Layers) {
@@ -119,9 +125,9 @@ impl Users {
         }
     }
 
-    /// Returns true if a login at this version of the table is no longer valid.
-    pub(crate) fn is_revoked_since(&self, name: &str, version: u64) -> bool {
-        self.layers().shared.get(name).is_some_and(|it| it.revoked_at > version)
+    /// Records that the node accepts logins although it may have missed changes.
+    pub(crate) fn set_outdated(&self) {
+        self.layers().is_current = false;
     }
 
     /// Returns true if the catalog overrides the `password` option.

@@ -40,7 +40,7 @@ impl<'a> Sort<'a> {
         let mut options = Options(&args[2..]);
         while let Some(option) = options.keyword() {
             let mut pattern = || match options.value()? {
-                pattern if !pattern.contains(&b'*') || scope.may_read_all_keys() => Ok(pattern),
+                pattern if !pattern.contains(&b'*') || scope.may_read_all_keys(args) => Ok(pattern),
                 _ => Err(error(format!(
                     "{option} option of SORT denied due to insufficient ACL permissions."
                 ))),

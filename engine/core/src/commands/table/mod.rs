@@ -140,7 +140,7 @@ pub fn resolve<'a>(
 
 /// Like [`resolve`], given all arguments of the request.
 #[inline]
-pub(crate) fn lookup(args: &[&[u8]]) -> Option<&'static Command> {
+pub fn lookup(args: &[&[u8]]) -> Option<&'static Command> {
     resolve(args.first()?, || args.get(1).copied())
 }
 

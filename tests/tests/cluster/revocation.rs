@@ -1,0 +1,97 @@
+//! A member that has missed a change of users does not act on the old permissions.
+
+use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
+use gridkv_tests::client::{Client, encode_line, ok};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::wait_for;
+
+const CREATE: &str = "ACL SETUSER old on >a ~* &* +@all";
+const REMOVED: &str = "ERR the user of this connection was removed";
+
+fn log_in(member: &mut Member) -> Client {
+    let mut client = member.connect();
+    client.cmd_ok("AUTH old a");
+    client
+}
+
+/// Starts three members that know the user `old`.
+fn start() -> Cluster {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    cluster.connect_all().iter_mut().for_each(|it| it.cmd_ok(CREATE));
+    cluster
+}
+
+#[test]
+fn resumed_member_serves_no_deleted_user() {
+    let mut cluster = start();
+    let mut admin = cluster.members[0].connect();
+    let mut clients = [(); 5].map(|()| log_in(&mut cluster.members[2]));
+    clients[3].cmd("SUBSCRIBE news");
+    clients[4].send_raw(&encode_line("BLPOP jobs 0"));
+    wait_for_blocked(&mut clients[0], 1);
+    cluster.members[2].pause();
+    check_replies(&mut admin, "ACL DELUSER old => 1; PUBLISH news m => 0; RPUSH jobs a => 1");
+    for (client, request) in clients.iter_mut().zip([CREATE, "SET k v", "LRANGE jobs 0 0"]) {
+        client.send_raw(&encode_line(request));
+    }
+    cluster.members[2].resume();
+    assert_eq!(clients.each_mut().map(Client::reply_text), [REMOVED; 5]);
+    check_replies(&mut admin, "ACL USERS => default; GET k => -; LLEN jobs => 1");
+}
+
+#[test]
+fn outdated_file_of_joiner_grants_nothing() {
+    let (_directory, file) = temp_path("users.acl");
+    std::fs::write(&file, "user old on >a ~* +@all\n").unwrap();
+    let mut cluster =
+        Cluster::start(1, &Spec::memory().with(&format!("--acl-file {}", utf8(&file))));
+    let mut admin = cluster.members[0].connect();
+    check_replies(&mut admin, "ACL DELUSER old => 1");
+    cluster.members[0].pause();
+    cluster.add_joiner();
+    cluster.members[1].start();
+    let mut old = log_in(&mut cluster.members[1]);
+    cluster.members[0].resume();
+    wait_for("the node joins", || {
+        (0..500).any(|_| !old.cmd_error("ACL SETUSER new on nopass").starts_with("NOQUORUM"))
+    });
+    check_replies(&mut admin, "ACL USERS => default");
+}
+
+#[test]
+fn login_with_outdated_password_ends_after_isolation() {
+    let mut cluster = start();
+    cluster.members[2].kill();
+    cluster.members[0].connect().cmd_ok("ACL SETUSER old <a >b");
+    cluster.members[..2].iter_mut().for_each(Member::kill);
+    cluster.members[2].start();
+    let mut old = log_in(&mut cluster.members[2]);
+    cluster.members[0].start();
+    assert_eq!(old.reply_text(), REMOVED);
+}
+
+#[test]
+fn user_cannot_overwrite_its_revocation() {
+    let mut cluster = start();
+    let mut admin = cluster.members[0].connect();
+    for _ in 0..5 {
+        cluster.members[2].connect().cmd_ok(CREATE);
+        let mut clients = [(); 4].map(|()| log_in(&mut cluster.members[2]));
+        clients.iter_mut().for_each(|it| it.send_raw(&encode_line(CREATE).repeat(20)));
+        assert_eq!(clients[0].reply(), ok());
+        admin.cmd_ok("ACL SETUSER old -@all");
+        for client in &mut clients {
+            client.shutdown_write();
+            client.read_to_end();
+        }
+        log_in(&mut cluster.members[2]).assert_error("GET k", "NOPERM");
+    }
+}
+
+#[test]
+fn denial_at_leader_is_logged_at_origin() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let member = &mut cluster.members[0];
+    check_indirect_access(&mut member.connect(), &mut member.connect());
+}

@@ -1,0 +1,96 @@
+//! Changes of users apply at once to the connections of all cores.
+
+use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
+use gridkv_tests::client::{Client, encode_line, ok};
+use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::program::Program;
+
+const CREATE: &str = "ACL SETUSER app reset on >a ~* &* +@all";
+
+/// Opens a connection as `app` on each core.
+fn log_in(node: &Program) -> [Client; 4] {
+    [(); 4].map(|()| {
+        let mut client = node.connect();
+        client.cmd_ok("AUTH app a");
+        client
+    })
+}
+
+fn start(options: &[&str]) -> Program {
+    Program::start(&[&["--cores", "4", "--pinned", "false"], options].concat())
+}
+
+#[test]
+fn recreated_user_inherits_no_connections() {
+    let (_directory, file) = temp_path("users.acl");
+    std::fs::write(&file, "").unwrap();
+    let node = start(&["--acl-file", utf8(&file)]);
+    let mut admin = node.connect();
+    for removal in ["ACL DELUSER app", "ACL SETUSER app off", "ACL LOAD"] {
+        admin.cmd_ok(CREATE);
+        let mut clients = log_in(&node);
+        // A change that leaves the user enabled disconnects no client.
+        admin.cmd_ok(CREATE);
+        clients.iter_mut().for_each(|it| check_replies(it, "MULTI; SET k v => QUEUED"));
+        assert_eq!(admin.pipeline([removal, CREATE].map(str::to_owned))[1], ok());
+        for client in &mut clients {
+            client.assert_error("EXEC", "ERR the user of this connection was removed");
+        }
+    }
+}
+
+#[test]
+fn revoked_waiter_takes_no_element() {
+    let node = start(&[]);
+    let mut admin = node.connect();
+    for revocation in ["ACL SETUSER app resetkeys", "ACL SETUSER app -blpop", "ACL DELUSER app"] {
+        admin.cmd_ok(CREATE);
+        let mut clients = log_in(&node);
+        clients.iter_mut().for_each(|it| it.send_raw(&encode_line("BLPOP jobs 0")));
+        wait_for_blocked(&mut admin, clients.len());
+        admin.cmd(revocation);
+        admin.cmd("RPUSH jobs a b c d");
+        for reply in clients.each_mut().map(Client::reply_text) {
+            assert!(reply.starts_with("NOPERM") || reply.ends_with("was removed"), "{reply}");
+        }
+        check_replies(&mut admin, "LLEN jobs => 4; DEL jobs => 1");
+    }
+}
+
+#[test]
+fn revoked_tracker_learns_no_key_names() {
+    let node = start(&[]);
+    let mut admin = node.connect();
+    admin.cmd_ok(CREATE);
+    let mut clients = log_in(&node);
+    for client in &mut clients {
+        client.cmd("HELLO 3");
+        client.cmd_ok("CLIENT TRACKING ON BCAST");
+    }
+    check_replies(&mut admin, "ACL SETUSER app resetkeys ~*open; SET {t}secret v; SET {t}open v");
+    assert_eq!(clients.each_mut().map(Client::reply_text), ["invalidate {t}open"; 4]);
+}
+
+#[test]
+fn confined_user_sees_only_its_databases() {
+    // With one core, the notifications of all databases arrive in order.
+    let node = Program::start(&["--cores", "1", "--keyspace-events", "EA"]);
+    let mut admin = node.connect();
+    admin.cmd_ok(&format!("{CREATE} -select +select|3"));
+    let [mut subscriber, mut tracker, ..] = log_in(&node);
+    subscriber.cmd("PSUBSCRIBE __key*");
+    tracker.cmd("HELLO 3");
+    tracker.cmd_ok("CLIENT TRACKING ON BCAST");
+    for number in [0, 3] {
+        check_replies(&mut admin, &format!("SELECT 5; SET secret v; SELECT {number}; SET open v"));
+        let event = format!("pmessage __key* __keyevent@{number}__:set open");
+        assert_eq!([subscriber.reply_text(), tracker.reply_text()], [&event, "invalidate open"]);
+    }
+}
+
+#[test]
+fn indirect_access_is_denied_and_logged() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Program::on_disk(directory.path(), "--cores 2 --pinned false");
+    check_indirect_access(&mut node.connect(), &mut node.connect());
+}
