@@ -61,6 +61,8 @@ spec:
       # Prometheus needs `basic_auth` with the user `default` and the password.
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7381"}
     spec:
+      # Nodes find each other through DNS, and take their options from GRIDKV_* variables.
+      enableServiceLinks: false
       # Clients get 20 s to disconnect, and then the node closes its write-ahead logs.
       terminationGracePeriodSeconds: 90
       securityContext:

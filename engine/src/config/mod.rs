@@ -494,7 +494,8 @@ impl Config {
     }
 
     /// Sets options from `GRIDKV_*` environment variables. Ignores other variables, the
-    /// benchmark's `GRIDKV_BENCH_*`, and `GRIDKV_CONFIG`, which names the configuration file.
+    /// benchmark's `GRIDKV_BENCH_*`, `GRIDKV_CONFIG`, which names the configuration file, and the
+    /// variables that Kubernetes sets for a Service whose name starts with `gridkv`.
     ///
     /// # Errors
     ///
@@ -506,7 +507,10 @@ impl Config {
         // Sort by name, so that the same environment always gives the same error.
         for (variable, text) in variables.collect::<BTreeMap<_, _>>() {
             let Some(name) = variable.strip_prefix("GRIDKV_") else { continue };
-            if name != "CONFIG" && !name.starts_with("BENCH_") {
+            if name != "CONFIG"
+                && !name.starts_with("BENCH_")
+                && !text::is_service_link(name, &text)
+            {
                 self.set_from(&name.to_ascii_lowercase(), &text, &variable)?;
             }
         }

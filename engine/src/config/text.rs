@@ -190,3 +190,16 @@ pub(super) fn cpu_list(text: &str) -> ParseResult<Vec<usize>> {
 pub(super) fn join(items: impl Iterator<Item = impl fmt::Display>) -> String {
     items.map(|item| item.to_string()).collect::<Vec<_>>().join(",")
 }
+
+/// Returns true for an environment variable with which Kubernetes announces a Service.
+pub(super) fn is_service_link(name: &str, value: &str) -> bool {
+    let words: Vec<&str> = name.split('_').collect();
+    (0..words.len()).any(|start| match words[start..] {
+        ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT", _, "TCP" | "UDP" | "SCTP", ..] => {
+            true
+        }
+        // A plain number is a mistaken attempt to set the node's port.
+        ["PORT"] => value.contains("://"),
+        _ => false,
+    })
+}

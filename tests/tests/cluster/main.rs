@@ -21,6 +21,7 @@ mod faults;
 mod forming;
 mod full;
 mod hashes;
+mod kubernetes;
 mod leases;
 mod messages;
 mod once;
