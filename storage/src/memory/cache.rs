@@ -95,6 +95,7 @@ impl MemoryStorage {
             if self.memory_bytes() <= bytes || !self.evict(&[], now) {
                 return false;
             }
+            self.request_shared_reads();
         }
         self.memory_bytes() > bytes
     }

@@ -197,6 +197,7 @@ impl MemoryStorage {
         slot: Option<SlotRef>,
         now: WallTime,
     ) -> Result<(), Error> {
+        self.count_shared_reads();
         let slot = self.reserve_memory(token, mutation, slot, now)?;
         if let Some(lfu) = &mut self.lfu
             && slot.is_none_or(|it| !self.is_cache && self.table.item(it).is_tombstone())
@@ -414,8 +415,8 @@ impl Records for MemoryStorage {
     }
 
     fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
-        self.gate = Some(gate);
         Some(Arc::new(shared::TableReader {
+            gate: Arc::clone(&self.gate.insert(gate).state),
             table: self.table.share_reads(),
             is_cache: self.is_cache,
         }))

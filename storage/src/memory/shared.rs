@@ -5,19 +5,23 @@ use std::sync::Arc;
 use gridkv_cluster::{Token, TokenKey, Version};
 
 use super::{MemoryStorage, record};
-use crate::backend::shared::SharedTable;
-use crate::backend::{LogPosition, Record};
-use crate::table::Reader;
+use crate::backend::shared::{ReadBuffer, SharedTable, State};
+use crate::backend::{LogPosition, Record, Tombstones};
 use crate::table::item::Item;
+use crate::table::{Reader, stamp_at};
+
+/// Maximum number of reads by other threads that one write adds to the frequency sketch.
+const READS_PER_WRITE: usize = 32;
 
 pub(super) struct TableReader {
+    pub(super) gate: Arc<State>,
     pub(super) table: Arc<Reader>,
     pub(super) is_cache: bool,
 }
 
 impl SharedTable for TableReader {
     fn find(&self, token: Token, key: &[u8], visit: &mut dyn FnMut(Option<&Record<'_>>, Version)) {
-        let visit = |item: Option<Item<'_>>| match item {
+        let mut visit = |item: Option<Item<'_>>| match item {
             Some(item) if !item.is_tombstone() => {
                 let record = record(item);
                 visit(Some(&record), record.version);
@@ -27,7 +31,20 @@ impl SharedTable for TableReader {
             None if self.is_cache => {}
             None => visit(None, Version::ZERO),
         };
-        self.table.find(token, |item| item.has_key(key), visit);
+        self.table.find(
+            token,
+            |item| item.has_key(key),
+            |found| {
+                let is_first = found.is_some_and(|(_, stamp)| stamp.set(stamp_at(self.gate.now())));
+                match self.gate.reads.get() {
+                    Some(reads) if is_first => reads.push(token),
+                    // The core counts a cache miss itself.
+                    Some(reads) if found.is_some() || !self.is_cache => reads.push_repeated(token),
+                    _ => {}
+                }
+                visit(found.map(|(item, _)| item));
+            },
+        );
     }
 
     fn prefetch(&self, token: Token) {
@@ -38,12 +55,37 @@ impl SharedTable for TableReader {
         self.table.find(
             token,
             |it| token_key.token(it.key()) == token,
-            |it| Some(it?.key().to_vec()),
+            |it| Some(it?.0.key().to_vec()),
         )?
     }
 }
 
 impl MemoryStorage {
+    /// Has other threads report their reads from now on, unless access stamps suffice.
+    pub(super) fn request_shared_reads(&self) {
+        if let Some(gate) = &self.gate
+            && (self.lfu.is_some() || self.tombstones != Tombstones::Drop)
+        {
+            gate.state.reads.get_or_init(|| ReadBuffer::new(self.table.totals().key_count));
+        }
+    }
+
+    /// Adds reads of other threads to the frequency sketch, once half of the memory is in use. The
+    /// shard of a replica takes them instead, because it also reports them to the other replicas.
+    #[inline]
+    pub(super) fn count_shared_reads(&mut self) {
+        let (Some(gate), Some(bytes_max)) = (&self.gate, self.memory_bytes_max) else { return };
+        let Some(reads) = gate.state.reads.get() else {
+            if self.memory_bytes() > bytes_max / 2 {
+                self.request_shared_reads();
+            }
+            return;
+        };
+        if let Some(lfu) = self.lfu.as_mut().filter(|_| self.tombstones == Tombstones::Drop) {
+            reads.take(READS_PER_WRITE).for_each(|token| lfu.sketch.record(token));
+        }
+    }
+
     /// Prepares other threads for a change of a key, which is durable at `position`.
     #[inline]
     pub(crate) fn before_write(&mut self, token: Token, position: impl FnOnce() -> LogPosition) {

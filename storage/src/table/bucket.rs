@@ -19,7 +19,7 @@
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-use super::slot::HeapSlot;
+use super::slot::{HeapSlot, STAMP_COUNT};
 use super::sync::{AtomicU16, AtomicU32, AtomicU64};
 use crate::cpu::{equal_bytes, prefetch_line};
 
@@ -186,6 +186,23 @@ pub(super) const fn home(position: u64, depth: u8, len: usize) -> usize {
     ((((position << depth) >> 32) * len as u64) >> 32) as usize
 }
 
+/// The access stamp of a slot, which other threads may set.
+///
+/// A race with the writer can lose an update, or apply it to the slot's next item. That affects
+/// only the order of eviction.
+#[derive(Clone, Copy)]
+pub(crate) struct SharedStamp<'a>(&'a AtomicU16);
+
+impl SharedStamp<'_> {
+    /// Sets the stamp, and keeps the flag that shares its word. Returns true if it has changed.
+    #[inline]
+    pub(crate) fn set(self, stamp: u16) -> bool {
+        let old = self.0.load(Relaxed);
+        let new = old & STAMP_COUNT | stamp;
+        new != old && self.0.compare_exchange(old, new, Relaxed, Relaxed).is_ok()
+    }
+}
+
 /// Probes from `home`, concurrently with the writer, until `accept` returns a result. The slots that
 /// it receives have only their cells.
 #[inline(always)]
@@ -194,7 +211,7 @@ pub(super) fn find_shared<T>(
     home: usize,
     tag: Tag,
     accept: impl Fn(HeapSlot) -> Option<T>,
-) -> Option<T> {
+) -> Option<(T, SharedStamp<'_>)> {
     let mut index = home;
     for _ in 0..buckets.len() {
         let bucket = &buckets[index];
@@ -203,7 +220,7 @@ pub(super) fn find_shared<T>(
             if cell != NO_CELL
                 && let Some(found) = accept(HeapSlot(cell.into()))
             {
-                return Some(found);
+                return Some((found, SharedStamp(&bucket.stamps[slot])));
             }
         }
         if bucket.overflow_count() == 0 {

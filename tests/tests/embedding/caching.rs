@@ -77,3 +77,27 @@ fn listener_is_notified_of_expiry_after_restart() {
         assert_eq!(removal, Ok((b"session".to_vec(), RemovalCause::Expired)), "{storage}");
     }
 }
+
+#[test]
+fn eviction_keeps_keys_that_threads_read() {
+    let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let kept = [Eviction::Lru, Eviction::Lfu].map(|policy| {
+        let node = Node::open(builder(SHAPES[0]).max_memory(2 << 20, policy));
+        let store = node.blocking();
+        let write = |key: usize| store.set(key.to_string(), [0; 1_000]).unwrap();
+        let read = || (0..100).filter(|it| store.exists(it.to_string()).unwrap()).count();
+        (0..100).for_each(write);
+        for round in 1..=6 {
+            // Access times have a resolution of one second.
+            let previous = second();
+            gridkv_tests::wait_for("the next second", || {
+                policy == Eviction::Lfu || second() > previous
+            });
+            write(100);
+            read();
+            (round * 600..(round + 1) * 600).for_each(write);
+        }
+        read()
+    });
+    assert!(kept.iter().all(|it| *it >= 90), "{kept:?}");
+}

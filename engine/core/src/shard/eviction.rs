@@ -17,7 +17,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 32;
 pub(crate) struct Evictions {
     /// True for a replica with a memory limit and an eviction policy.
     pub(crate) is_enabled: bool,
-    ranks_by_use: bool,
+    pub(super) ranks_by_use: bool,
     /// The reads that have not been reported to the replicas of their keys.
     pub(crate) reads: Vec<Token>,
     /// The number of keys that this shard has had evicted since the last reset.

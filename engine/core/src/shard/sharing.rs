@@ -9,6 +9,8 @@ use super::{Key, Shard};
 
 /// One in this many shared reads is reported to the core.
 pub const SAMPLE_INTERVAL: u8 = 64;
+/// Maximum number of shared reads that a replica reports per event loop iteration.
+const REPORTED_COUNT_MAX: usize = 128;
 
 pub(super) struct Sharing {
     gate: Rc<Gate>,
@@ -80,6 +82,11 @@ impl Shard {
     /// Counts the sampled reads of other threads as accesses to their keys, and visits those keys.
     pub fn take_samples(&mut self, mut visit: impl FnMut(Key<'_>)) {
         let Some(sharing) = &mut self.sharing else { return };
+        if self.evictions.ranks_by_use {
+            for token in sharing.reader.take_reads(REPORTED_COUNT_MAX) {
+                self.evictions.on_read(token);
+            }
+        }
         let numbers = sharing.taken_count..sharing.reader.sample_count();
         sharing.taken_count = numbers.end;
         for bytes in sharing.reader.take_samples(numbers, &self.token_key) {

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use gridkv_cluster::leader::Lease;
 use gridkv_cluster::{Slot, Token, WallTime};
 
+use super::reads::ReadBuffer;
 use super::stripe::{ALL_KEYS, Stripe};
 use crate::backend::{Durability, LogPosition};
 
@@ -30,7 +31,7 @@ const fn locate(Token(token): Token) -> (usize, u64) {
     ((token >> 12) as usize % STRIPE_COUNT, bits)
 }
 
-/// The only words that readers write, aligned to avoid false sharing.
+/// Words that readers write, aligned to avoid false sharing.
 #[repr(align(128))]
 pub(super) struct Samples {
     pub(super) count: AtomicU64,
@@ -39,7 +40,7 @@ pub(super) struct Samples {
     leased_slots: [AtomicU64; SLOT_COUNT / 64],
 }
 
-pub(super) struct State {
+pub(crate) struct State {
     stripes: [Stripe; STRIPE_COUNT + 1],
     /// One bit for each slot that is served.
     slots: [AtomicU64; SLOT_COUNT / 64],
@@ -47,9 +48,17 @@ pub(super) struct State {
     leases: OnceLock<Box<[[AtomicU64; 2]]>>,
     pub(super) now_millis: AtomicU64,
     pub(super) samples: Samples,
+    /// Created when the store approaches its memory limit.
+    pub(crate) reads: OnceLock<ReadBuffer>,
 }
 
 impl State {
+    /// Returns the core's time.
+    #[inline]
+    pub(crate) fn now(&self) -> WallTime {
+        WallTime::from_millis(self.now_millis.load(Relaxed))
+    }
+
     /// See [`Stripe::check`].
     #[inline]
     pub(super) fn check(&self, token: Token) -> Option<[u32; 2]> {
@@ -98,7 +107,7 @@ struct Holds {
 /// The writing end of a shard's gate, used by the shard and its store. It takes about 130 KiB, and
 /// another 256 KiB with leases.
 pub struct Gate {
-    pub(super) state: Arc<State>,
+    pub(crate) state: Arc<State>,
     holds: Box<[RefCell<Holds>]>,
     /// The stripes that have been written, each with the position that must be durable.
     queue: RefCell<VecDeque<(LogPosition, usize)>>,
@@ -114,6 +123,7 @@ impl Gate {
             stripes: from_fn(|_| Stripe::default()),
             slots: from_fn(|_| AtomicU64::new(u64::MAX)),
             leases: OnceLock::new(),
+            reads: OnceLock::new(),
             now_millis: AtomicU64::new(0),
             samples: Samples {
                 count: AtomicU64::new(0),

@@ -14,6 +14,7 @@
 //!   command may still extend it.
 
 mod gate;
+mod reads;
 mod stripe;
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -23,7 +24,9 @@ use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Now, Token, TokenKey, ValueType, Version, WallTime};
 
 pub use self::gate::Gate;
-use self::gate::{SAMPLE_COUNT, State};
+use self::gate::SAMPLE_COUNT;
+pub(crate) use self::gate::State;
+pub(crate) use self::reads::ReadBuffer;
 use super::record::Record;
 
 /// A read makes this many attempts, because most keys are hidden for less than a microsecond.
@@ -141,6 +144,11 @@ impl SharedReader {
     pub fn sample(&self, token: Token) {
         let number = self.state.samples.count.fetch_add(1, Relaxed);
         self.state.samples.tokens[number as usize % SAMPLE_COUNT].store(token.0, Relaxed);
+    }
+
+    /// Removes up to `count` reads that were recorded for eviction. Only the core may call this.
+    pub fn take_reads(&self, count: usize) -> impl Iterator<Item = Token> {
+        self.state.reads.get().into_iter().flat_map(move |it| it.take(count))
     }
 
     /// Returns the total number of samples.

@@ -47,6 +47,7 @@ impl Model {
             assert_ne!(item, FREED);
             (item.0 == key).then_some(item.1)
         })
+        .map(|(value, _)| value)
     }
 
     fn find_pinned(&self, slot: usize) -> Option<u8> {

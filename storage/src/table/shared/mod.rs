@@ -35,7 +35,7 @@ use gridkv_cluster::{ShardRange, Token};
 
 use self::epochs::Epochs;
 use self::routes::{Routes, Words};
-use super::bucket::{self, Bucket, Tag};
+use super::bucket::{self, Bucket, SharedStamp, Tag};
 use super::item::Item;
 use super::slot::{HeapSlot, INDEX_BITS, Page};
 use crate::cpu::prefetch_line;
@@ -132,7 +132,7 @@ impl Reader {
         &self,
         token: Token,
         accept: impl Fn(Item<'_>) -> bool,
-        visit: impl FnOnce(Option<Item<'_>>) -> T,
+        visit: impl FnOnce(Option<(Item<'_>, SharedStamp<'_>)>) -> T,
     ) -> Option<T> {
         thread_local! {
             static HINT: Cell<usize> = const { Cell::new(0) };
