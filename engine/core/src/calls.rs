@@ -231,6 +231,15 @@ pub fn sorted_insert(member: Vec<u8>, score: f64) -> Call<bool> {
     })
 }
 
+/// `ZADD NX`, which returns a popped member unless it has been added again.
+pub fn sorted_restore((member, score): Scored) -> Call<u64> {
+    let args = vec!["NX".into(), format!("{score:e}").into(), member];
+    call!(SortedSet, "ZADD", args, to_count, |set, args| {
+        let [old, _] = set.change(&args[2], |old| check_score(old.unwrap_or(score)).map(Some))?;
+        Ok(old.is_none().into())
+    })
+}
+
 /// `ZINCRBY`
 pub fn sorted_increment(member: Vec<u8>, delta: f64) -> Call<f64> {
     let decode = |reply| to_text(reply)?.parse().ok();

@@ -150,21 +150,51 @@ enum JobKind {
     ScanStep,
 }
 
-/// A job made of a closure and the channel for its result.
-struct ClosureJob<T, F> {
+/// The destination of a job's result. It is dropped without a result if the core stops.
+pub trait Completion<T>: Send {
+    /// Takes the result, on the job's core.
+    fn complete(self, result: Result<T, Error>);
+
+    /// Returns true if the result is known to be unwanted.
+    fn is_abandoned(&self) -> bool {
+        false
+    }
+}
+
+impl<T: Send> Completion<T> for oneshot::Sender<Result<T, Error>> {
+    fn complete(self, result: Result<T, Error>) {
+        // The receiver may have been dropped.
+        let _ = self.send(result);
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.is_closed()
+    }
+}
+
+impl<T, F: FnOnce(Result<T, Error>) + Send> Completion<T> for F {
+    fn complete(self, result: Result<T, Error>) {
+        self(result);
+    }
+}
+
+/// A job made of a closure and the destination of its result.
+struct ClosureJob<T, F, C> {
     token: Option<Token>,
     header: JobHeader,
     kind: JobKind,
     work: F,
     hooks: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
-    sender: oneshot::Sender<Result<T, Error>>,
+    sender: C,
 }
 
 /// Receives the result of a job. Fails if the job's core stops.
 pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
-impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJob<T, F> {
+impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send, C: Completion<T>> Job
+    for ClosureJob<T, F, C>
+{
     fn access(&self) -> Access {
         self.header.access
     }
@@ -184,7 +214,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn is_wanted(&self) -> bool {
-        self.kind != JobKind::ScanStep || !self.sender.is_closed()
+        self.kind != JobKind::ScanStep || !self.sender.is_abandoned()
     }
 
     fn ordered_at(&self) -> Option<Level> {
@@ -226,9 +256,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
         let Self { result, sender, work, .. } = *self;
         // The caller may rely on the release of what the closure holds.
         drop(work);
-        let result = outcome.and_then(|()| result.expect("the job has run"));
-        // The receiver may have been dropped.
-        let _ = sender.send(result);
+        sender.complete(outcome.and_then(|()| result.expect("the job has run")));
     }
 }
 
@@ -248,8 +276,19 @@ pub fn retryable_with_key<T: Send + 'static>(
     hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
+    (with_completion(header, token, work, hooks, sender), receiver)
+}
+
+/// Like [`retryable_with_key`], but passes the result to `sender`.
+pub fn with_completion<T: Send + 'static>(
+    header: JobHeader,
+    token: Option<Token>,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    hooks: ReplicationHooks<T>,
+    sender: impl Completion<T> + 'static,
+) -> Box<dyn Job> {
     let kind = JobKind::Retryable;
-    (Box::new(ClosureJob { token, header, kind, work, hooks, result: None, sender }), receiver)
+    Box::new(ClosureJob { token, header, kind, work, hooks, result: None, sender })
 }
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops

@@ -193,6 +193,11 @@ impl Batch {
 
     /// Runs the operations. The results are in the order in which the operations were added.
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
+        if self.items_by_core.iter().flatten().any(|item| self.handle.is_pending(item.token))
+            && let Err(error) = self.handle.await_enqueued().await
+        {
+            return vec![Err(error); self.count];
+        }
         // Each placeholder is overwritten below.
         let mut results = vec![Err(Error::Closed); self.count];
         let mut receivers = Vec::new();

@@ -31,6 +31,39 @@ pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Resu
     result.map_err(|panic| panic_error(&*panic, outcome))
 }
 
+/// An application's closure or result, which a core may have to drop. Its destructor then runs
+/// under the same protection as a closure.
+#[derive(Clone)]
+pub(crate) struct Guarded<T>(Option<T>);
+
+impl<T> Guarded<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self(Some(value))
+    }
+
+    pub(crate) const fn get(&self) -> &T {
+        self.0.as_ref().expect("the value lives until drop")
+    }
+
+    pub(crate) const fn get_mut(&mut self) -> &mut T {
+        self.0.as_mut().expect("the value lives until drop")
+    }
+
+    pub(crate) fn into_inner(mut self) -> T {
+        self.0.take().expect("the value lives until drop")
+    }
+}
+
+impl<T> Drop for Guarded<T> {
+    fn drop(&mut self) {
+        if let Some(value) = self.0.take()
+            && let Err(error) = catch_panic(Outcome::NotApplied, || drop(value))
+        {
+            tracing::error!(%error, "a destructor of the application panicked");
+        }
+    }
+}
+
 /// Converts a panic payload into an error that carries its message.
 pub(crate) fn panic_error(panic: &dyn Any, outcome: Outcome) -> Error {
     let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -39,22 +72,28 @@ pub(crate) fn panic_error(panic: &dyn Any, outcome: Outcome) -> Error {
 }
 
 /// Runs a closure whose writes take effect individually, not atomically.
-pub(crate) fn run<T>(shard: &mut Shard, work: impl FnOnce(&mut Shard) -> T) -> Result<T, Error> {
-    catch_panic(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.reset_after_panic())
+pub(crate) fn run<T>(
+    shard: &mut Shard,
+    work: impl FnOnce(&mut Shard) -> T,
+) -> Result<Guarded<T>, Error> {
+    catch_panic(Outcome::Unknown, || Guarded::new(work(shard)))
+        .inspect_err(|_| shard.reset_after_panic())
 }
 
-/// Updates a key with an application closure. If the closure panics, the key is unchanged.
+/// Returns the work that updates a key with an application closure. If the closure panics, the key
+/// is unchanged.
 pub(crate) fn update<T>(
-    shard: &mut Shard,
-    key: &[u8],
-    change: impl FnOnce(Current<'_>) -> (Update, T),
-) -> Result<T, Error> {
-    shard.update_with(key, |current| {
-        match catch_panic(Outcome::NotApplied, || change(current)) {
-            Ok((update, result)) => (update, Ok(result)),
-            Err(error) => (Update::Keep, Err(error)),
-        }
-    })?
+    change: impl FnMut(Current<'_>) -> (Update, T),
+) -> impl FnMut(&mut Shard, &[u8]) -> Result<Guarded<T>, Error> {
+    let mut change = Guarded::new(change);
+    move |shard, key| {
+        shard.update_with(key, |current| {
+            match catch_panic(Outcome::NotApplied, || change.get_mut()(current)) {
+                Ok((update, result)) => (update, Ok(Guarded::new(result))),
+                Err(error) => (Update::Keep, Err(error)),
+            }
+        })?
+    }
 }
 
 /// Adapts a closure for `update` to `update_with`.
@@ -67,13 +106,36 @@ pub(crate) fn keep_expiry<T>(
     }
 }
 
+/// The error of a transaction. The caller's thread converts it to the application's type.
+pub(crate) enum Abort<E> {
+    Store(Error),
+    Application(Guarded<E>),
+}
+
+impl<E> From<Error> for Abort<E> {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
 /// Runs a transaction on the keys that share the hash tag of `key`.
-pub(crate) fn transaction<T, E: From<Error>>(
+pub(crate) fn transaction<T, E>(
     shard: &mut Shard,
     key: &[u8],
-    work: impl FnOnce(&mut Shard) -> Result<T, E>,
-) -> Result<T, E> {
+    work: &mut Guarded<impl FnMut(&mut Shard) -> Result<T, E>>,
+) -> Result<Guarded<T>, Abort<E>> {
     shard.with_hash_tag(key, |shard| {
-        shard.transaction(|shard| catch_panic(Outcome::NotApplied, || work(shard))?)
+        shard.transaction(|shard| {
+            let result = catch_panic(Outcome::NotApplied, || work.get_mut()(shard))?;
+            result.map(Guarded::new).map_err(|error| Abort::Application(Guarded::new(error)))
+        })
+    })
+}
+
+/// Returns the result of a [`transaction`] to the application.
+pub(crate) fn release<T, E: From<Error>>(result: Result<Guarded<T>, Abort<E>>) -> Result<T, E> {
+    result.map(Guarded::into_inner).map_err(|abort| match abort {
+        Abort::Store(error) => error.into(),
+        Abort::Application(error) => error.into_inner(),
     })
 }

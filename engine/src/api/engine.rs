@@ -25,11 +25,22 @@ impl std::fmt::Debug for Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.stop_admin();
+        // Errors have already been logged.
+        let _ = self.stop();
     }
 }
 
 impl Engine {
+    /// Shuts down, unless that has happened. A core cannot wait for itself, so it starts a thread.
+    fn stop(&mut self) -> Result<(), ShutdownError> {
+        if self.threads.includes_current() {
+            let engine = Self { admin: self.admin.take(), threads: self.threads.take() };
+            std::thread::spawn(move || drop(engine));
+        }
+        self.stop_admin();
+        self.threads.stop()
+    }
+
     /// Stops the admin port before the cores, so that it never calls a stopped core.
     fn stop_admin(&mut self) {
         let admin = self.admin.take();
@@ -74,7 +85,8 @@ impl Engine {
     }
 
     /// Stops accepting clients and calls, sends outstanding replies for up to five seconds, and
-    /// stops the cores' threads.
+    /// stops the cores' threads. On one of those threads, as in a closure or its destructor, it
+    /// only starts the shutdown, whose errors are then logged.
     ///
     /// # Errors
     ///
@@ -82,8 +94,7 @@ impl Engine {
     /// not leave its event loop within five more seconds, or does not close its stores within a
     /// minute. Its thread is left running.
     pub fn shutdown(mut self) -> Result<(), ShutdownError> {
-        self.stop_admin();
-        self.threads.stop()
+        self.stop()
     }
 
     /// Like [`Engine::shutdown`], but does not block the executor. A separate thread waits for the

@@ -19,7 +19,7 @@ use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update,
 use gridkv_core::shards::Shards;
 use gridkv_core::wait::{Completed, DurablePoint};
 
-use crate::api::closure;
+use crate::api::closure::{self, Guarded};
 use crate::api::handle::Handle;
 use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
@@ -149,13 +149,15 @@ impl Local {
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         let key = key.as_ref();
+        self.handle.await_enqueued().await?;
+        let mut work = Guarded::new(work);
         let run = |shard: &mut Shard| Ok(closure::transaction(shard, key, &mut work));
         match self.try_locally(Access::Any, key, run).await {
-            Some(result) => result?,
-            None => self.handle.transaction(key, work).await,
+            Some(result) => closure::release(result?),
+            None => self.handle.transaction(key, work.into_inner()).await,
         }
     }
 
@@ -172,10 +174,10 @@ impl Local {
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
-        let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
-        self.apply(Access::Write, key.as_ref(), update).await
+        let update = closure::update(change);
+        self.apply(Access::Write, key.as_ref(), update).await.map(Guarded::into_inner)
     }
 
     /// Waits until all writes of this core are on disk.
@@ -183,9 +185,12 @@ impl Local {
     /// # Errors
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
+    /// Enqueued writes are awaited and reported as by [`Handle::sync`].
     pub async fn sync(&self) -> Result<(), Error> {
         let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::sync_and_hold);
-        self.handle.on_shards(self.core(), hold_all).await
+        self.handle.await_enqueued().await?;
+        self.handle.on_shards(self.core(), hold_all).await?;
+        self.handle.take_enqueued_error()
     }
 
     /// Returns the value of `key`. See [`Handle::get`].
@@ -300,7 +305,10 @@ impl Local {
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if !self.owns_token(token) || !self.shard_access.is_uncontended(token, access) {
+        if !self.owns_token(token)
+            || self.handle.is_pending(token)
+            || !self.shard_access.is_uncontended(token, access)
+        {
             return None;
         }
         match self.attempt(token, work).transpose()? {
@@ -339,9 +347,13 @@ pub(crate) async fn run_and_report<T>(
     task: impl Future<Output = T>,
     sender: oneshot::Sender<Result<T, Error>>,
 ) {
-    let result = AssertUnwindSafe(task).catch_unwind().await;
+    // A task that is cancelled at shutdown is also dropped on the core.
+    let mut task = Guarded::new(Box::pin(task));
+    let result = AssertUnwindSafe(task.get_mut()).catch_unwind().await;
+    drop(task);
+    let result = result.map_err(|panic| closure::panic_error(&*panic, Outcome::Unknown));
     // The receiver may have been dropped.
-    let _ = sender.send(result.map_err(|panic| closure::panic_error(&*panic, Outcome::Unknown)));
+    drop(Guarded::new(sender.send(result)));
 }
 
 /// A future for the result of a task on a core ([`Handle::spawn_on`]). Dropping it detaches the

@@ -17,4 +17,5 @@ pub(crate) mod scan;
 pub(crate) mod settings;
 pub(crate) mod single_flight;
 pub(crate) mod typed;
+pub(crate) mod undelivered;
 pub(crate) mod value;

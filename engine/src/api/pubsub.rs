@@ -139,6 +139,7 @@ impl Handle {
         if payload.len() > max_bytes {
             return Err(Error::ValueTooLarge { bytes: payload.len(), max_bytes });
         }
+        self.await_enqueued().await?;
         let core = self.node().layout.core_of(self.token_of(&channel));
         let (sender, receiver) = oneshot::async_channel();
         let publish = move |state: &mut CoreState| {

@@ -220,9 +220,9 @@ impl<D: Driver> EventLoop<'_, D> {
         }
     }
 
-    /// Returns true if no key operation is in progress or deferred.
+    /// Returns true if no key operation is in progress, deferred or in the mailbox.
     fn is_idle(&self) -> bool {
-        self.driver.state().core.is_idle() && self.deferred.is_empty()
+        self.driver.state().core.is_idle() && self.deferred.is_empty() && self.mailbox.is_empty()
     }
 
     /// Returns true if another iteration would make progress without a new event.

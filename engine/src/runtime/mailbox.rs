@@ -137,6 +137,21 @@ impl Port {
         if self.sender.len() >= CAPACITY {
             return Err(TrySendError::Full(message));
         }
+        self.send(message, ring_doorbell)
+    }
+
+    /// Posts a message even if the mailbox is full. It is dropped if the core has stopped.
+    pub(crate) fn post_now(&self, message: Message) {
+        drop(self.send(message, || {
+            self.doorbell.ring();
+        }));
+    }
+
+    fn send(
+        &self,
+        message: Message,
+        ring_doorbell: impl FnOnce(),
+    ) -> Result<(), TrySendError<Message>> {
         self.sender.try_send(message)?;
         // Ringing includes a fence between the send above and the check below. See `set_stopped`.
         ring_doorbell();

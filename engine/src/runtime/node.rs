@@ -15,6 +15,7 @@ use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::keyspaces::Keyspaces;
 use crate::api::single_flight::SingleFlight;
+use crate::api::undelivered::Undelivered;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
 use crate::runtime::cpus::CpuClaims;
@@ -66,6 +67,7 @@ pub(crate) struct Node {
     pub(crate) shared_readers: Vec<OnceLock<SharedReader>>,
     pub(crate) pubsub: PubSub,
     pub(crate) removal_listener: Option<OnRemoval>,
+    pub(crate) undelivered: Undelivered,
     pub(crate) single_flight: SingleFlight,
     pub(crate) keyspaces: Keyspaces,
     /// Notified when a core stops.

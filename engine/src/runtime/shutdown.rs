@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::api::handle::Handle;
+use crate::api::undelivered;
 use crate::error::ShutdownError;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::startup::{CoreThreads, POLL_INTERVAL};
@@ -22,8 +23,28 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl CoreThreads {
+    /// Returns true if the calling thread is one of these.
+    pub(crate) fn includes_current(&self) -> bool {
+        self.threads.iter().any(|it| it.thread().id() == std::thread::current().id())
+    }
+
+    /// Moves the threads and their resources to a new owner.
+    pub(crate) fn take(&mut self) -> Self {
+        Self {
+            node: Arc::clone(&self.node),
+            threads: take(&mut self.threads),
+            hosted_core: self.hosted_core.take(),
+            socket_files: self.socket_files.take(),
+            data: self.data.take(),
+        }
+    }
+
     /// Stops accepting requests, sends outstanding replies, and stops the cores.
     pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
+        // Both are taken below, so the cores are stopped only once.
+        if self.threads.is_empty() && self.hosted_core.is_none() {
+            return Ok(());
+        }
         if !self.node.process.is_current() {
             // In a forked child, the threads, socket files and directory lock belong to the parent.
             forget(take(&mut self.threads));
@@ -33,6 +54,7 @@ impl CoreThreads {
             return Ok(());
         }
         self.node.closed.store(true, Ordering::Release);
+        undelivered::return_all(&self.node);
         self.drain();
         let result = self.quit_and_join();
         if let Some(change_logs) = &self.node.change_logs {
@@ -116,10 +138,7 @@ impl CoreThreads {
 
 impl Drop for CoreThreads {
     fn drop(&mut self) {
-        // `stop` takes both, so it does not run twice.
-        if !self.threads.is_empty() || self.hosted_core.is_some() {
-            // Errors have already been logged.
-            let _ = self.stop();
-        }
+        // Errors have already been logged.
+        let _ = self.stop();
     }
 }

@@ -25,6 +25,7 @@ use crate::api::closure::OnRemoval;
 use crate::api::handle::Handle;
 use crate::api::local::{Local, Service};
 use crate::api::single_flight::SingleFlight;
+use crate::api::undelivered::Undelivered;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
 use crate::error::OpenError;
@@ -174,6 +175,7 @@ impl CoreThreads {
             snapshots: Snapshots::new(data.as_ref(), start_time, &config)?,
             shared_readers: vec![OnceLock::new(); reader_count],
             removal_listener: on_removal,
+            undelivered: Undelivered::default(),
             single_flight: SingleFlight::default(),
             keyspaces: Default::default(),
             core_stopped: Event::new(),

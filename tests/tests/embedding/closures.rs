@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, poll_once};
 use gridkv::{Engine, Error, Expiry, Outcome, Shard, Update};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
@@ -123,4 +123,44 @@ fn forked_child_fails_and_spares_the_parent() {
     assert_eq!(status, 0);
     assert!(open().is_err(), "the directory is still locked");
     assert_eq!(store.take("key"), Ok(Some(b"value".to_vec())));
+}
+
+#[derive(Clone)]
+struct PanicOnDrop;
+
+impl Drop for PanicOnDrop {
+    fn drop(&mut self) {
+        assert!(std::thread::panicking(), "on purpose");
+    }
+}
+
+#[test]
+fn panic_in_destructor_spares_the_core() {
+    let node = Node::on_one_core();
+    let store = node.handle();
+    let release = crate::block_core(&store, "");
+    // The calls are cancelled, so the core drops both their closures and their results.
+    let [a, b, c] = [PanicOnDrop, PanicOnDrop, PanicOnDrop];
+    block_on(async {
+        poll_once(store.update("key", move |_| (None, a.clone()))).await;
+        poll_once(store.transaction("key", move |_| Ok::<_, Error>(b.clone()))).await;
+        poll_once(store.run_on_all(move |_| c.clone())).await;
+        poll_once(store.run_on("key", |_| PanicOnDrop)).await;
+        poll_once(store.spawn_on("key", async |_| PanicOnDrop)).await;
+    });
+    drop(release);
+    assert_eq!(store.blocking().set("key", "value"), Ok(()));
+}
+
+#[test]
+fn engine_can_be_dropped_on_its_core() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().cores(1).storage("file").data(directory.path()).open();
+    let engine = open().unwrap();
+    let store = engine.handle().blocking();
+    assert_eq!(store.run_on("key", move |_| engine.shutdown()), Ok(Ok(())));
+    let engine = gridkv_tests::wait_for_some("the directory is unlocked", || open().ok());
+    let store = engine.handle().blocking();
+    assert_eq!(store.update("key", move |_| (None, engine.core_count())), Ok(1));
+    gridkv_tests::wait_for("the directory is unlocked", || open().is_ok());
 }

@@ -92,3 +92,41 @@ fn receiver_wakes_for_a_push_and_shutdown() {
     engine.shutdown().unwrap();
     assert_eq!(store.wait(recv), Err(Error::Closed));
 }
+
+#[test]
+fn undelivered_elements_are_returned() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().cores(1).storage("file").data(directory.path()).open().unwrap();
+    let engine = open();
+    let store = engine.handle();
+    let (list, sorted) = (store.list("list"), store.sorted_set("sorted"));
+    for element in ["a", "b", "c", "d", "e"] {
+        block_on(list.push(End::Back, element)).unwrap();
+    }
+    block_on(sorted.insert("a", 1.5)).unwrap();
+    let cancel = || {
+        let (release, mut receiver) = (crate::block_core(&store, ""), list.receiver(End::Front));
+        assert_eq!(block_on(poll_once(receiver.recv())), None);
+        (receiver, release)
+    };
+    // The receiver is dropped after its pop has completed.
+    let (receiver, _) = cancel();
+    assert_eq!(block_on(list.count()), Ok(4));
+    drop(receiver);
+    assert_eq!(block_on(list.range(0..1)).unwrap(), [b"a"]);
+
+    // One receiver outlives the engine, and the other pops are still in flight at its shutdown.
+    let (mut survivor, _) = cancel();
+    let (receiver, release) = cancel();
+    assert_eq!(block_on(poll_once(list.pop(End::Back))), None);
+    assert_eq!(block_on(poll_once(sorted.receiver(End::Back).recv())), None);
+    drop((receiver, release));
+    engine.shutdown().unwrap();
+    assert_eq!(block_on(survivor.recv()), Err(Error::Closed));
+    let engine = open();
+    assert_eq!(block_on(engine.handle().list("list").count()), Ok(5));
+    assert_eq!(
+        block_on(engine.handle().sorted_set("sorted").rank_and_score("a")),
+        Ok(Some((0, 1.5)))
+    );
+}

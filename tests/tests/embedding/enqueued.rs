@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{Error, Expiry, SetOptions};
+use gridkv::{Error, Expiry, Handle, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::slow::Control;
 
 use crate::block_core;
 
@@ -80,4 +81,46 @@ fn call_behind_slow_work_gets_current_time() {
         .unwrap();
     drop(release);
     assert!(store.get_versioned("key").unwrap().unwrap().expires_at >= Some((start + hour).into()));
+}
+
+/// Starts `call` while an enqueued increment of `{t}n` from 1 to 2 waits for the disk. Returns
+/// true if the call has waited for it.
+fn waits_for_enqueued<T>(call: impl AsyncFnOnce(&Handle) -> Result<T, Error>) -> bool {
+    let control = Control::default();
+    let node = Node::open(control.install(builder(SHAPES[0])));
+    let (store, other) = (node.handle(), node.blocking());
+    other.set("{t}n", "1").expect("the store is open");
+    control.put_on_disk("{t}n");
+    let receipt = block_on(store.enqueue_increment("{t}n", 1)).expect("the store is open");
+    let mut call = Box::pin(call(&store));
+    let has_waited =
+        (0..10).all(|_| other.sync().is_ok() && block_on(poll_once(&mut call)).is_none());
+    control.complete_all_reads();
+    has_waited && block_on(call).is_ok() && block_on(receipt) == Ok(2)
+}
+
+#[test]
+fn calls_on_several_keys_follow_enqueued_writes() {
+    let waited = [
+        waits_for_enqueued(async |it| it.sync().await),
+        waits_for_enqueued(async |it| it.clear().await),
+        waits_for_enqueued(async |it| it.transaction("{t}", |it| it.set(b"{t}n", b"9")).await),
+        waits_for_enqueued(async |it| it.run_on("{t}", |_| ()).await),
+        waits_for_enqueued(async |it| it.run_on_all(|_| ()).await),
+        waits_for_enqueued(async |it| it.spawn_on("{t}", async |_| ()).await),
+        waits_for_enqueued(async |it| it.keys().next().await),
+        waits_for_enqueued(async |it| it.publish("channel", "written").await),
+    ];
+    assert_eq!(waited, [true; 8]);
+}
+
+#[test]
+fn sync_reports_errors_of_dropped_receipts() {
+    let node = Node::on_one_core();
+    let store = node.blocking();
+    store.set("key", "text").unwrap();
+    drop(store.enqueue_increment("key", 1));
+    assert_eq!(store.sync(), Err(Error::NotAnInteger));
+    assert_eq!(block_on(store.enqueue_increment("key", 1).unwrap()), Err(Error::NotAnInteger));
+    assert_eq!(store.sync(), Ok(()), "each error is reported once");
 }

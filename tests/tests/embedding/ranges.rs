@@ -79,3 +79,24 @@ fn typed_entries_come_in_the_order_of_numbers() {
         assert_eq!(entries.next().await, Ok(None));
     }));
 }
+
+#[test]
+fn restrictions_of_a_scan_intersect() {
+    for (storage, is_ordered) in [("memory", false), ("memory", true), ("lsm", true)] {
+        let directory = tempfile::tempdir().unwrap();
+        let builder = Engine::builder().cores(1).storage(storage).data(directory.path());
+        let engine = builder.ordered_index(is_ordered).open().unwrap();
+        let store = engine.handle().blocking();
+        for key in ["a:1", "a:5", "a:7", "b:1", "b:5"] {
+            store.set(key, "").unwrap();
+        }
+        let keys = || store.keys().unwrap();
+        assert_eq!(keys().prefix("a:").range("a:5"..).count(), 2);
+        assert_eq!(keys().range(.."b:5").prefix("b:").count(), 1);
+        assert_eq!(keys().range("a:5"..).range(..="b:1").count(), 3);
+        assert_eq!(keys().prefix("a:").prefix("b:").count(), 0);
+        let mut started = keys();
+        started.next();
+        assert_eq!(started.prefix("c:").count(), 0);
+    }
+}

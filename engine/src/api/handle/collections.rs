@@ -4,14 +4,17 @@ use std::fmt;
 use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 
+use gridkv_cluster::Token;
 use gridkv_core::calls::{self, Call, End, EntryId, Scored, StreamEntry};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, ReplicationHooks};
+use gridkv_core::job::{Access, Completion, Job, ReplicationHooks};
 use gridkv_core::pubsub::{Topic, TopicKind};
 
 use super::{Handle, KeyRequest};
 use crate::api::keyspaces::Keyspace;
 use crate::api::pubsub::Subscription;
+use crate::api::undelivered::Delivery;
+use crate::runtime::mailbox::Message;
 
 /// A key of a store.
 #[derive(Clone, Debug)]
@@ -20,16 +23,72 @@ struct Target {
     key: Vec<u8>,
 }
 
+/// The calls that remove an element from one end, and that return it there.
+#[derive(Clone)]
+struct Pop<T> {
+    end: End,
+    remove: fn(End) -> Call<Option<T>>,
+    restore: fn(End, T) -> Call<u64>,
+}
+
+fn list_pop(end: End) -> Pop<Vec<u8>> {
+    Pop { end, remove: calls::list_pop, restore: calls::list_push }
+}
+
+fn sorted_pop(end: End) -> Pop<Scored> {
+    Pop { end, remove: calls::sorted_pop, restore: |_, member| calls::sorted_restore(member) }
+}
+
 impl Target {
-    async fn run<T: Send + 'static>(&self, call: Call<T>) -> Result<T, Error> {
+    fn request<T>(&self, call: &Call<T>) -> (KeyRequest, ReplicationHooks<T>) {
         let access = if call.is_write() { Access::Write } else { Access::Read };
         let request =
             KeyRequest { access, key: self.key.clone(), payload_bytes: call.payload_bytes() };
         let equivalent = self.handle.is_replicated().then(|| call.equivalent(&self.key)).flatten();
-        let work = call.into_work();
-        self.handle
-            .on_owner_with(request, work, ReplicationHooks { set_version: None, equivalent })
-            .await
+        (request, ReplicationHooks { set_version: None, equivalent })
+    }
+
+    async fn run<T: Send + 'static>(&self, call: Call<T>) -> Result<T, Error> {
+        let (request, hooks) = self.request(&call);
+        self.handle.on_owner_with(request, call.into_work(), hooks).await
+    }
+
+    fn job<T: Send + 'static>(
+        &self,
+        token: Token,
+        call: Call<T>,
+        completion: impl Completion<T> + 'static,
+    ) -> Box<dyn Job> {
+        let (request, hooks) = self.request(&call);
+        self.handle.keyed_job(token, request, call.into_work(), hooks, completion)
+    }
+
+    /// Pops an element. If the future is dropped, the element is returned to the collection.
+    async fn pop<T: Clone + Send + 'static>(&self, pop: Pop<T>) -> Result<Option<T>, Error> {
+        let (target, Pop { end, remove, restore }) = (self.clone(), pop);
+        let (sender, receiver) = oneshot::async_channel();
+        let complete = move |result: Result<Option<T>, Error>| {
+            let hold = |element: T| Ok((target.hold(restore(end, element.clone()))?, element));
+            drop(sender.send(result.and_then(|it| it.map(hold).transpose())));
+        };
+        let token = self.handle.token_of(&self.key);
+        let job = Message::Job(self.job(token, remove(end), complete));
+        self.handle.post(self.handle.node().layout.core_of(token), job).await?;
+        let popped = self.handle.wait_for(receiver).await??;
+        popped.map(|(delivery, element)| delivery.accept().map(|()| element)).transpose()
+    }
+
+    /// Registers the call that returns a popped element. During shutdown, starts it and fails.
+    fn hold(&self, restore: Call<u64>) -> Result<Delivery, Error> {
+        let key = self.key.clone();
+        let report = move |result: Result<u64, Error>| {
+            if let Err(error) = result {
+                tracing::error!(key = %key.escape_ascii(), %error, "cannot return an undelivered element");
+            }
+        };
+        let job = self.job(self.handle.token_of(&self.key), restore, report);
+        let delivery = Delivery::new(self.handle.node(), job);
+        self.handle.check_usable().map(|()| delivery)
     }
 
     /// Subscribes to the changes of the key.
@@ -40,8 +99,19 @@ impl Target {
         self.handle.subscribe_to(Topic { kind: TopicKind::Key, name: self.key.clone() }).await
     }
 
-    fn receiver<T>(&self, call: Call<Option<T>>) -> Receiver<T> {
-        Receiver { target: self.clone(), call, attempt: None, changes: None }
+    /// Waits until another attempt may find an element. The first call only subscribes, because the
+    /// next attempt sees the changes that precede the subscription.
+    async fn changed(&self, changes: &mut Option<Subscription>) -> Result<(), Error> {
+        match changes {
+            None => *changes = Some(self.watch().await?),
+            // The changes end when the key's core stops, which the next attempt reports.
+            Some(changes) => _ = changes.next().await,
+        }
+        Ok(())
+    }
+
+    fn receiver<T>(&self, pop: Pop<T>) -> Receiver<T> {
+        Receiver { target: self.clone(), pop, attempt: None, changes: None }
     }
 }
 
@@ -95,9 +165,10 @@ impl ListHandle {
         self.0.run(calls::list_push(end, element.into())).await
     }
 
-    /// Removes an element without waiting for one. Dropping the future may lose the element.
+    /// Removes an element without waiting for one. Dropping the future returns the element, like
+    /// dropping a [`Receiver`].
     pub async fn pop(&self, end: End) -> Result<Option<Vec<u8>>, Error> {
-        self.0.run(calls::list_pop(end)).await
+        self.0.pop(list_pop(end)).await
     }
 
     /// Returns the elements at those of `indexes` that exist.
@@ -108,7 +179,7 @@ impl ListHandle {
     /// Returns a receiver that waits for elements and pops them.
     #[must_use]
     pub fn receiver(&self, end: End) -> Receiver<Vec<u8>> {
-        self.0.receiver(calls::list_pop(end))
+        self.0.receiver(list_pop(end))
     }
 }
 
@@ -183,15 +254,16 @@ impl SortedSetHandle {
         self.0.run(calls::sorted_by_score(scores, count)).await
     }
 
-    /// Removes a member without waiting for one. Dropping the future may lose the member.
+    /// Removes a member without waiting for one. Dropping the future returns the member, like
+    /// dropping a [`Receiver`].
     pub async fn pop(&self, end: End) -> Result<Option<Scored>, Error> {
-        self.0.run(calls::sorted_pop(end)).await
+        self.0.pop(sorted_pop(end)).await
     }
 
     /// Returns a receiver that waits for members and pops them.
     #[must_use]
     pub fn receiver(&self, end: End) -> Receiver<Scored> {
-        self.0.receiver(calls::sorted_pop(end))
+        self.0.receiver(sorted_pop(end))
     }
 }
 
@@ -223,7 +295,13 @@ impl StreamHandle {
     /// Like [`StreamHandle::read`], but waits for at least one entry. It changes nothing, so the
     /// future can be dropped at any time.
     pub async fn wait(&self, after: EntryId, count: u64) -> Result<Vec<StreamEntry>, Error> {
-        self.0.receiver(calls::stream_read(after, count.max(1))).recv().await
+        let mut changes = None;
+        loop {
+            if let Some(entries) = self.0.run(calls::stream_read(after, count.max(1))).await? {
+                return Ok(entries);
+            }
+            self.0.changed(&mut changes).await?;
+        }
     }
 }
 
@@ -231,6 +309,10 @@ type Attempt<T> = Pin<Box<dyn Future<Output = Result<Option<T>, Error>> + Send>>
 
 /// Pops the elements of a list or sorted set as they arrive. Each element goes to one receiver or
 /// client. A change wakes all receivers of the key, and they are served in no particular order.
+///
+/// An element that was popped but not received returns to its end of the collection when the
+/// receiver is dropped or the engine shuts down. That is a write in the background. The element is
+/// lost if the process crashes first, or if the write fails, which is logged.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -241,17 +323,13 @@ type Attempt<T> = Pin<Box<dyn Future<Output = Result<Option<T>, Error>> + Send>>
 /// let mut receiver = jobs.receiver(End::Front);
 /// jobs.push(End::Back, "resize").await?;
 /// assert_eq!(receiver.recv().await?, b"resize");
-/// // After a cancelled `recv`, the receiver may hold an element.
-/// if let Some(job) = receiver.close().await? {
-///     jobs.push(End::Front, job).await?;
-/// }
 /// # Ok(())
 /// # })
 /// # }
 /// ```
 pub struct Receiver<T> {
     target: Target,
-    call: Call<Option<T>>,
+    pop: Pop<T>,
     /// The pop in flight. It outlives the future that started it.
     attempt: Option<Attempt<T>>,
     changes: Option<Subscription>,
@@ -269,8 +347,8 @@ impl<T: Clone + Send + 'static> Receiver<T> {
     /// # Cancellation
     ///
     /// Dropping the future, as a timeout does, loses nothing and starts no further pop. The result
-    /// of a pop in flight goes to the next `recv` or to [`Receiver::close`]. **Dropping the receiver
-    /// instead may lose that one element.**
+    /// of a pop in flight goes to the next `recv` or to [`Receiver::close`]. Keep the receiver
+    /// between calls, because a timeout that is shorter than a write would otherwise undo each pop.
     ///
     /// # Errors
     ///
@@ -278,18 +356,15 @@ impl<T: Clone + Send + 'static> Receiver<T> {
     pub async fn recv(&mut self) -> Result<T, Error> {
         loop {
             let attempt = self.attempt.get_or_insert_with(|| {
-                let (target, call) = (self.target.clone(), self.call.clone());
-                Box::pin(async move { target.run(call).await })
+                let (target, pop) = (self.target.clone(), self.pop.clone());
+                Box::pin(async move { target.pop(pop).await })
             });
             let result = attempt.await;
             self.attempt = None;
-            match (result?, &mut self.changes) {
-                (Some(element), _) => return Ok(element),
-                // The next attempt sees the changes that precede the subscription.
-                (None, None) => self.changes = Some(self.target.watch().await?),
-                // The changes end when the key's core stops, which the next attempt reports.
-                (None, Some(changes)) => _ = changes.next().await,
+            if let Some(element) = result? {
+                return Ok(element);
             }
+            self.target.changed(&mut self.changes).await?;
         }
     }
 

@@ -1,16 +1,16 @@
 //! Writes whose caller does not wait for the result.
 //!
 //! A handle tracks the keys of its unfinished writes in a Bloom filter. A call for such a key goes
-//! to the core, where it runs after them.
+//! to the core, where it runs after them. Other calls wait at a [`Barrier`] for all earlier writes.
 //!
 //! ```text
 //!   filter word   63..48 number of unfinished writes   47..0 their bits, reset at a count of 0
 //! ```
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use event_listener::Event;
@@ -18,12 +18,14 @@ use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::equivalent;
 use gridkv_core::error::Error;
-use gridkv_core::job::{JobResult, ReplicationHooks};
+use gridkv_core::job::ReplicationHooks;
 use gridkv_core::shard::{SetOptions, SetOutcome, Shard};
 use gridkv_net::ring::Doorbell;
 
+use super::barrier::Barrier;
 use super::{Handle, KeyRequest};
 use crate::runtime::mailbox::Message;
+use crate::runtime::tasks::check_yielding;
 
 /// Maximum number of unfinished writes of a handle. A caller at the limit resumes at half of it.
 const PENDING_COUNT_MAX: usize = 1_024;
@@ -37,6 +39,9 @@ pub(super) struct PendingWrites {
     filter: [AtomicU64; WORD_COUNT],
     count: AtomicUsize,
     drained: Event,
+    barrier: Barrier,
+    /// The first error that no receipt has delivered.
+    unread_error: Mutex<Option<Error>>,
     /// The level of the first write. Calls at all levels are ordered as if they had this one.
     pub(super) level: Level,
 }
@@ -44,7 +49,12 @@ pub(super) struct PendingWrites {
 impl PendingWrites {
     fn new(level: Level) -> Arc<Self> {
         let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
-        Arc::new(Self { filter, count: AtomicUsize::new(0), drained: Event::new(), level })
+        let (count, drained, barrier, unread_error) = Default::default();
+        Arc::new(Self { filter, count, drained, barrier, unread_error, level })
+    }
+
+    fn unread_error(&self) -> MutexGuard<'_, Option<Error>> {
+        self.unread_error.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[inline]
@@ -93,11 +103,37 @@ impl Drop for PendingWrite {
     }
 }
 
+/// Holds back the [`Barrier`] until the result of a write has been sent.
+struct Unfinished {
+    writes: Arc<PendingWrites>,
+    epoch: u32,
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        self.writes.barrier.leave(self.epoch);
+    }
+}
+
+/// The error of a write. If it is dropped unread, [`Handle::sync`] reports it.
+struct Failed {
+    writes: Arc<PendingWrites>,
+    error: Option<Error>,
+}
+
+impl Drop for Failed {
+    fn drop(&mut self) {
+        if let Some(error) = self.error.take() {
+            self.writes.unread_error().get_or_insert(error);
+        }
+    }
+}
+
 /// The result of an [enqueued write](Handle::enqueue_set). Await it, or pass it to
 /// [`Blocking::wait`](crate::Blocking::wait), for the acknowledgement. Dropping it does not cancel
-/// the write, but discards its error.
+/// the write, and leaves its error to the next [`Handle::sync`].
 pub struct Receipt<T> {
-    result: JobResult<T>,
+    result: oneshot::AsyncReceiver<Result<T, Failed>>,
     /// Rung when the caller starts to wait, because the core may be waiting for more writes.
     doorbell: Option<Arc<Doorbell>>,
 }
@@ -110,7 +146,8 @@ impl<T> Future for Receipt<T> {
         if let Some(doorbell) = self.doorbell.take_if(|_| result.is_pending()) {
             doorbell.ring();
         }
-        result.map(|result| result.unwrap_or(Err(Error::Interrupted)))
+        let read = |mut failed: Failed| failed.error.take().expect("an error is read once");
+        result.map(|result| result.map_err(|_| Error::Interrupted)?.map_err(read))
     }
 }
 
@@ -124,8 +161,9 @@ impl Handle {
     /// Like [`Handle::set`], but returns as soon as the write is queued. It waits only while this
     /// handle has about 1,000 unfinished writes or 16 MiB in them, or the core's mailbox is full.
     ///
-    /// Later single-key calls for `key` on this handle and all its clones, blocking ones included,
-    /// run after the write. For all others, it takes effect by the time its [`Receipt`] completes.
+    /// Later calls on this handle and all its clones, blocking ones included, run after the write if
+    /// they may access `key`. So do [`Handle::sync`], snapshots and publications. For other handles,
+    /// the write takes effect by the time its [`Receipt`] completes.
     /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch. In a cluster,
     /// a read at [`Consistency::One`](crate::Consistency::One) may miss it like any other write.
     ///
@@ -214,19 +252,45 @@ impl Handle {
             .get_or_init(|| PendingWrites::new(self.level))
             .add(token, request.key.len() + request.payload_bytes)
             .await;
+        let unfinished = Unfinished {
+            epoch: pending.writes.barrier.enter(),
+            writes: Arc::clone(&pending.writes),
+        };
+        let (sender, result) = oneshot::async_channel();
+        let complete = move |result: Result<T, Error>| {
+            let fail =
+                |error| Failed { writes: Arc::clone(&unfinished.writes), error: Some(error) };
+            drop(sender.send(result.map_err(fail)));
+            drop(unfinished);
+        };
         let work = move |shard: &mut Shard, key: &[u8]| {
             let _captured = &pending;
             work(shard, key)
         };
-        let (job, result) = self.keyed_job(token, request, work, hooks);
+        let job = self.keyed_job(token, request, work, hooks, complete);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Enqueued(job)).await?;
         Ok(Receipt { result, doorbell: Some(Arc::clone(self.node.ports[core].doorbell())) })
     }
 
+    /// Waits until the writes that this handle and its clones have enqueued so far are finished.
+    pub(crate) async fn await_enqueued(&self) -> Result<(), Error> {
+        if let Some(pending) = self.pending.get().filter(|it| !it.barrier.is_idle()) {
+            self.check_usable()?;
+            check_yielding().await?;
+            pending.barrier.wait().await;
+        }
+        Ok(())
+    }
+
+    /// Returns and forgets the first error whose receipt was dropped unread.
+    pub(crate) fn take_enqueued_error(&self) -> Result<(), Error> {
+        self.pending.get().and_then(|it| it.unread_error().take()).map_or(Ok(()), Err)
+    }
+
     /// Returns true if an enqueued write of this key may be unfinished.
     #[inline]
-    pub(super) fn is_pending(&self, token: Token) -> bool {
+    pub(crate) fn is_pending(&self, token: Token) -> bool {
         self.pending
             .get()
             .map(|it| it.locate(token))

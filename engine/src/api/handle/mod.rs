@@ -4,6 +4,7 @@
 //! core that owns the key. The result returns through a one-shot channel, so the future works with
 //! any executor. If the future of a write is dropped, the write may or may not take effect.
 
+mod barrier;
 pub(crate) mod collections;
 pub(crate) mod enqueue;
 pub(crate) mod hashes;
@@ -21,7 +22,8 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, EquivalentCommand, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{
-    Access, Job, JobHeader, JobResult, ReplicationHooks, once, retryable, retryable_with_key,
+    Access, Completion, Job, JobHeader, JobResult, ReplicationHooks, once, retryable,
+    with_completion,
 };
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
@@ -260,13 +262,18 @@ impl Handle {
     }
 
     /// Waits until all writes of this node are on disk, including those made with a weaker
-    /// [`SetOptions::durability`].
+    /// [`SetOptions::durability`]. It first waits for the earlier [enqueued](Handle::enqueue_set)
+    /// writes of this handle and its clones.
     ///
     /// # Errors
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
+    /// Otherwise, the first error of an enqueued write whose receipt was dropped unread since the
+    /// previous call. The other writes are on disk in that case.
     pub async fn sync(&self) -> Result<(), Error> {
-        self.on_all_shards(Access::Local, Shard::sync_and_hold).await.map(|_| ())
+        self.await_enqueued().await?;
+        self.on_all_shards(Access::Local, Shard::sync_and_hold).await?;
+        self.take_enqueued_error()
     }
 
     /// Returns storage counters and sizes, summed over all shards.
@@ -300,6 +307,7 @@ impl Handle {
     /// Returns a [`SnapshotError`]. No partial snapshot is left behind.
     pub async fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
         self.check_usable()?;
+        self.await_enqueued().await?;
         snapshot::start(self, name, None)?.await.unwrap_or_else(|_| Err(Error::Interrupted.into()))
     }
 
@@ -310,6 +318,7 @@ impl Handle {
     /// As [`Handle::get`], plus [`Error::LogFailed`] and [`Error::NotDurable`]. Some shards may
     /// have been cleared.
     pub async fn clear(&self) -> Result<(), Error> {
+        self.await_enqueued().await?;
         if let Some(cluster) = self.node.cluster {
             return cluster.clear(self).await;
         }
@@ -411,12 +420,13 @@ impl Handle {
         KeyRequest { access, key, payload_bytes }: KeyRequest,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
-    ) -> (Box<dyn Job>, JobResult<T>) {
+        completion: impl Completion<T> + 'static,
+    ) -> Box<dyn Job> {
         let (level, ordered_at) =
             (self.level, self.pending.get().filter(|_| self.is_pending(token)).map(|it| it.level));
         let header = JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at };
         let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
-        retryable_with_key(header, Some(token), work, hooks)
+        with_completion(header, Some(token), work, hooks, completion)
     }
 
     /// Like [`Handle::on_owner`], with a payload size and replication hooks.
@@ -427,7 +437,8 @@ impl Handle {
         hooks: ReplicationHooks<T>,
     ) -> Result<T, Error> {
         let (token, access) = (self.token_of(&request.key), request.access);
-        let (job, receiver) = self.keyed_job(token, request, work, hooks);
+        let (sender, receiver) = oneshot::async_channel();
+        let job = self.keyed_job(token, request, work, hooks, sender);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.

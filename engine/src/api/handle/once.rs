@@ -5,7 +5,7 @@ use gridkv_core::job::ReplicationHooks;
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
 use super::{Handle, KeyRequest};
-use crate::api::closure;
+use crate::api::closure::{self, Guarded};
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
 ///
@@ -127,9 +127,11 @@ impl Once {
     pub async fn update_with(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Current<'_>) -> (Update, Vec<u8>) + Send + 'static,
+        change: impl FnMut(Current<'_>) -> (Update, Vec<u8>) + Send + 'static,
     ) -> Result<Vec<u8>, Error> {
-        let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
+        let mut update = closure::update(change);
+        let update =
+            move |shard: &mut Shard, key: &[u8]| update(shard, key).map(Guarded::into_inner);
         self.run(key.as_ref(), self.request_id(&[b"update_with"]), 0, update).await
     }
 

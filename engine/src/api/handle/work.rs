@@ -7,7 +7,7 @@ use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
 use super::Handle;
-use crate::api::closure;
+use crate::api::closure::{self, Guarded};
 use crate::api::local::{JoinHandle, Local, run_and_report};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
@@ -36,10 +36,13 @@ impl Handle {
         }
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
-        let work = |shard: &mut Shard| closure::run(shard, work);
+        self.await_enqueued().await?;
+        let work = Guarded::new(work);
+        let work = |shard: &mut Shard| closure::run(shard, work.into_inner());
         let work = move |shards: &mut Shards| shards.by_token(token).with_blocking_reads(work);
         // The closure may access any key, so it waits until none is locked.
-        self.wait_for(self.post_to_shards(core, Access::Any, work).await?).await??
+        let receiver = self.post_to_shards(core, Access::Any, work).await?;
+        self.wait_for(receiver).await??.map(Guarded::into_inner)
     }
 
     /// Atomically replaces the value of `key` with the one that `change` returns, keeping its
@@ -80,10 +83,10 @@ impl Handle {
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
+        change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
-        let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
-        self.on_owner(Access::Write, key.as_ref().to_vec(), update).await
+        let update = closure::update(change);
+        self.on_owner(Access::Write, key.as_ref().to_vec(), update).await.map(Guarded::into_inner)
     }
 
     /// Runs `work` with the shard of `key` on the core that owns it, and commits all its writes
@@ -129,14 +132,17 @@ impl Handle {
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        mut work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
+        work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
+        self.await_enqueued().await?;
+        let mut work = Guarded::new(work);
         if self.is_replicated() {
             let work = move |shard: &mut Shard, key: &[u8]| {
                 Ok(closure::transaction(shard, key, &mut work))
             };
             let handle = self.with_consistency(Level::Linearizable);
-            return handle.on_owner(Access::Write, key.as_ref().to_vec(), work).await?;
+            let result = handle.on_owner(Access::Write, key.as_ref().to_vec(), work).await?;
+            return closure::release(result);
         }
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
@@ -147,7 +153,7 @@ impl Handle {
         let hooks = ReplicationHooks::default();
         let (job, receiver) = retryable_with_key(JobHeader::ANY_KEY, Some(token), work, hooks);
         self.post(core, Message::Job(job)).await?;
-        self.wait_for(receiver).await??
+        closure::release(self.wait_for(receiver).await??)
     }
 
     /// Spawns a task on the core that owns `key`, where it accesses that core's keys without a
@@ -184,6 +190,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         task: impl FnOnce(Local) -> F + Send + 'static,
     ) -> Result<JoinHandle<T>, Error> {
+        self.await_enqueued().await?;
         let core = self.node.layout.core_of(self.token_of(key.as_ref()));
         let (sender, receiver) = oneshot::async_channel();
         // The task's calls keep working while the engine shuts down.
@@ -210,7 +217,10 @@ impl Handle {
         if self.is_replicated() {
             return Err(Error::Replicated);
         }
-        let work = move |shard: &mut Shard| closure::run(shard, &work);
-        self.on_all_shards(Access::Any, work).await?.into_iter().collect()
+        self.await_enqueued().await?;
+        let work = Guarded::new(work);
+        let work = move |shard: &mut Shard| closure::run(shard, work.get());
+        let results = self.on_all_shards(Access::Any, work).await?;
+        results.into_iter().map(|it| it.map(Guarded::into_inner)).collect()
     }
 }

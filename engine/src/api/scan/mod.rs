@@ -77,6 +77,7 @@ impl Handle {
     ///
     /// Returns the same errors as [`Handle::get`]. The call can be retried.
     pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
+        self.await_enqueued().await?;
         let (mut keys, mut next) = (Vec::new(), from.token());
         while let Some(from) = next {
             let range = KeyRange::from_prefix(prefix.as_ref().to_vec());
@@ -111,12 +112,26 @@ impl std::fmt::Debug for Keys {
 impl Keys {
     /// Restricts the scan to keys that start with `prefix`; see [`Keys::range`].
     #[must_use]
-    pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
-        self.position = Some(Position { range: KeyRange::from_prefix(prefix.into()), token: None });
+    pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
+        self.restrict(KeyRange::from_prefix(prefix.into()))
+    }
+
+    /// Intersects the remaining part of the scan with `keys`.
+    fn restrict(mut self, keys: KeyRange) -> Self {
+        self.buffered.retain(|key| keys.contains(key));
+        self.step = None;
+        self.position = self.position.and_then(|Position { range, token }| {
+            let first = range.first.max(keys.first);
+            let end = range.end.into_iter().chain(keys.end).min();
+            end.as_ref()
+                .is_none_or(|end| first < *end)
+                .then_some(Position { range: KeyRange { first, end }, token })
+        });
         self
     }
 
-    /// Restricts the scan to keys in a lexicographic range.
+    /// Restricts the scan to keys in a lexicographic range. A key must satisfy all ranges and
+    /// prefixes that are given.
     ///
     /// With `lsm` storage or an [ordered index](crate::Builder::ordered_index), keys are returned
     /// in order and the cost is proportional to the number of results. Otherwise the scan examines
@@ -137,7 +152,7 @@ impl Keys {
     /// # }
     /// ```
     #[must_use]
-    pub fn range<K: AsRef<[u8]>>(mut self, keys: impl RangeBounds<K>) -> Self {
+    pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
         // The immediate successor of a key is that key followed by a zero byte.
         let successor = |key: &K| [key.as_ref(), &[0]].concat();
         let first = match keys.start_bound() {
@@ -150,8 +165,7 @@ impl Keys {
             Bound::Excluded(key) => Some(key.as_ref().to_vec()),
             Bound::Unbounded => None,
         };
-        self.position = Some(Position { range: KeyRange { first, end }, token: None });
-        self
+        self.restrict(KeyRange { first, end })
     }
 
     /// Converts this into a scan over keys and values. Values are read shortly after their keys; a
@@ -269,6 +283,7 @@ impl Iterator for BlockingKeys {
 
 /// Runs one scan step in key order, or in token order if the store does not maintain key order.
 async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
+    handle.await_enqueued().await?;
     let Position { range, token } = position;
     if token.is_none()
         && let Some((keys, next)) = ordered::step(&handle, &range).await?
