@@ -37,6 +37,11 @@ impl QuorumConfig {
         self.effective_size(self.write, len).max(acks_min)
     }
 
+    /// Returns how many of `len` replicas intersect both every write quorum and every majority.
+    pub fn backup_size(self, len: usize) -> usize {
+        len + 1 - majority(len).min(self.write_size(len, 0))
+    }
+
     /// Returns the read quorum for a set of `len` replicas.
     pub fn read_size(self, len: usize) -> usize {
         self.effective_size(self.read, len)

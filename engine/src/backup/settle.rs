@@ -1,7 +1,7 @@
 //! Waits for the outcome of the batches that slot leaders have proposed before a snapshot's cut.
 //!
-//! A cluster-wide snapshot waits for all members before any of them rolls its log. Otherwise the
-//! only member that logs a delayed batch might already have newer records of some of its keys.
+//! A cluster-wide snapshot waits for a quorum of each slot before a member rolls its log. Otherwise
+//! the only member that logs a delayed batch might already have newer records of some of its keys.
 
 use std::time::{Duration, Instant};
 

@@ -129,7 +129,7 @@ pub enum SnapshotError {
     #[error("slots moved while the snapshot was taken: try again after rebalancing")]
     Moved,
     /// The node has accepted writes whose outcome it cannot learn without a majority of replicas.
-    #[error("the outcome of recent writes is unknown: try again when all members are reachable")]
+    #[error("the outcome of recent writes is unknown: try again when a majority is reachable")]
     Unsettled,
     /// The snapshot's files could not be created.
     #[error(transparent)]
@@ -275,7 +275,7 @@ impl Snapshots {
             };
             let started = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &should_stop);
             if let Err(why) = started {
-                tracing::warn!(why, "cannot take the scheduled snapshot on all members");
+                tracing::warn!(why, "cannot take the scheduled snapshot on a quorum");
                 if !should_stop() {
                     snapshots.take_local(&handle, interval);
                 }
@@ -512,7 +512,12 @@ impl Coordinator {
         let is_replica_of = |slot: &Slot| {
             state.placement.replica_set(slot.first()).current().contains(&local.node())
         };
+        let quorums = self.handle.node().config.cluster.quorums();
+        let quorum_of = |slot: Slot| {
+            quorums.backup_size(state.placement.replica_set(slot.first()).current().len())
+        };
         Ok(Some(Ownership {
+            quorum: Slot::all().map(quorum_of).max(),
             member: local.name.to_string(),
             members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
             slots: Slot::all().filter(|slot| is_complete && is_replica_of(slot)).collect(),
@@ -546,7 +551,8 @@ impl Coordinator {
         } else {
             initial.flush_version
         };
-        Ok(Some(ClusterPart { member: current.member, members: current.members, slots, cleared }))
+        let Ownership { member, members, quorum, .. } = current;
+        Ok(Some(ClusterPart { member, members, slots, quorum, cleared }))
     }
 
     /// Waits, for a bounded time, until the wall clock has passed the cut.
@@ -620,6 +626,8 @@ struct Ownership {
     members: Vec<String>,
     /// The slots for which the member has complete replicas.
     slots: BTreeSet<Slot>,
+    /// See [`ClusterPart::quorum`].
+    quorum: Option<usize>,
     flush_version: Version,
 }
 

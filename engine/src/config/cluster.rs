@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
@@ -125,6 +126,10 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    pub(crate) const fn quorums(&self) -> QuorumConfig {
+        QuorumConfig { write: self.write_quorum, read: self.read_quorum }
+    }
+
     /// Returns invalid values, which `Config::default` overwrites with those of `OPTIONS`.
     pub(super) const fn placeholder() -> Self {
         Self {

@@ -65,7 +65,7 @@ mod transport;
 pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::quorum::{Config, QuorumConfig};
+use gridkv_cluster::quorum::Config;
 use gridkv_core::pubsub::announcer::Announcer;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_net::ring::{ConnectionId, Received};
@@ -137,11 +137,5 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
         has_read_leases: options.has_read_leases,
         op_count_max: OP_COUNT_MAX,
         op_bytes_max: OP_BYTES_MAX,
-    }
-}
-
-impl ClusterConfig {
-    pub(crate) const fn quorums(&self) -> QuorumConfig {
-        QuorumConfig { write: self.write_quorum, read: self.read_quorum }
     }
 }

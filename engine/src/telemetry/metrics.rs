@@ -162,8 +162,13 @@ fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
         ("upload_bytes_total", "counter", "Bytes of uploaded snapshots.", sent_bytes),
         ("upload_failures_total", "counter", "Failed uploads and removals.", failed_count),
         ("uploads_waiting", "gauge", "Snapshots waiting for upload.", pending_count),
-        ("upload_failing", "gauge", "1 while uploads fail or are damaged.", is_failing.into()),
-        ("upload_timestamp_seconds", "gauge", "Time of the newest snapshot uploaded.", newest),
+        (
+            "upload_failing",
+            "gauge",
+            "1 while uploads fail, are damaged or lack a quorum.",
+            is_failing.into(),
+        ),
+        ("upload_timestamp_seconds", "gauge", "Time of the newest complete upload.", newest),
     ] {
         metric(out, &format!("snapshot_{name}"), kind, help, value);
     }

@@ -7,13 +7,14 @@
 //! DIR/snapshots/NAME/SENT         present once the snapshot is uploaded: see `snapshot_files.rs`
 //! DIR/snapshots/NAME/shard-0000/  a hard link to each WAL segment, or a copy if linking fails
 //!
-//! format = 1
+//! format = 2                         1 without a quorum
 //! cut = "019a1b2c3d4effff"
 //! created_ms = 1795305600000
 //! [part]                             only in a cluster
 //! member = "n1"
 //! members = ["n1", "n2", "n3"]
 //! slots = [[0, 16383]]
+//! quorum = 2
 //! cleared = ["019a1b2c3d000001", 2]  the last FLUSHALL
 //! [[shards]]
 //! files = [{ name = "0000000001.log", bytes = 67108864 }]
@@ -29,11 +30,13 @@
 //! - A snapshot is read-only. A node that ran on it would write to the original node's files
 //!   through the hard links.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -50,7 +53,9 @@ pub(super) const SNAPSHOT: &str = "SNAPSHOT";
 /// Suffix of a snapshot's name until it is complete.
 const PARTIAL_SUFFIX: &str = ".partial";
 
-const FORMAT: u64 = 1;
+const FORMAT: u64 = 2;
+/// The format of a snapshot without [`ClusterPart::quorum`].
+const FIRST_FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
 
 /// Maximum size of the `SNAPSHOT` file, in bytes. A longer file is invalid.
@@ -114,9 +119,39 @@ pub struct ClusterPart {
     pub members: Vec<String>,
     /// Inclusive ranges of the slots of which the member has a complete replica.
     pub slots: Vec<(u16, u16)>,
+    /// The number of replicas of a slot that together hold all its writes that were acknowledged at
+    /// quorum. Releases up to 0.3.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<usize>,
     /// Version of the last flush before the cut that was known to the member.
     #[serde(default, with = "version")]
     pub cleared: Version,
+}
+
+impl ClusterPart {
+    /// Reads the part from a `SNAPSHOT` file. Returns `None` if it is damaged or has no part.
+    #[must_use]
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        FileList::parse(bytes).ok()?.part
+    }
+
+    /// Returns the number of slots that fewer than `count` distinct members have in these parts.
+    #[must_use]
+    pub fn count_slots_below(parts: &[&Self], count: usize) -> usize {
+        let members: BTreeMap<_, _> = parts.iter().map(|it| (&it.member, &it.slots)).collect();
+        let mut counts = vec![0; SLOT_COUNT.into()];
+        for (first, last) in members.into_values().flatten() {
+            let range = counts.get_mut(usize::from(*first)..=usize::from(*last));
+            range.into_iter().flatten().for_each(|it| *it += 1);
+        }
+        counts.into_iter().filter(|it| *it < count).count()
+    }
+
+    /// Returns the number of slots without a quorum in these parts, or `None` if it is not recorded.
+    #[must_use]
+    pub fn count_slots_without_quorum(parts: &[&Self]) -> Option<usize> {
+        Some(Self::count_slots_below(parts, parts.iter().filter_map(|it| it.quorum).max()?))
+    }
 }
 
 /// Serializes a version as a pair of timestamp and node id.
@@ -221,7 +256,11 @@ impl Directory {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<SnapshotInfo, DirectoryError> {
         let mut list = FileList {
-            format: FORMAT,
+            format: if spec.part.as_ref().is_some_and(|it| it.quorum.is_some()) {
+                FORMAT
+            } else {
+                FIRST_FORMAT
+            },
             cut: Hex(spec.cut.0),
             // TOML integers are signed.
             created_ms: spec.created_ms.min(i64::MAX.unsigned_abs()),
@@ -346,7 +385,10 @@ impl FileList {
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
-        let list: Self = unseal(bytes, FORMAT)?;
+        let list: Self = match unseal(bytes, FORMAT) {
+            Err(ManifestError::Format(FIRST_FORMAT)) => unseal(bytes, FIRST_FORMAT),
+            result => result,
+        }?;
         // Reject path traversal: a listed name must refer to a file in the shard's directory.
         let is_safe_name = |file: &ListedFile| SnapshotName::new(&file.name).is_ok();
         if list.shards.iter().flat_map(|shard| &shard.files).all(is_safe_name) {

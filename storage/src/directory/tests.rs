@@ -282,6 +282,7 @@ fn spec<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> SnapshotSpec<'a
             member: "n1".to_owned(),
             members: vec!["n1".to_owned(), "n2".to_owned()],
             slots: vec![(0, 99), (200, 16_383)],
+            quorum: Some(2),
         }),
     }
 }

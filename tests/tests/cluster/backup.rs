@@ -3,10 +3,10 @@
 use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, text};
-use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::data::temp_path;
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::program::{Finished, Program, run_cli};
-use gridkv_tests::{assert_contains, wait_for};
+use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
 pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Finished {
     cluster.admin(1, &["snapshot", name, "--cluster"])
@@ -39,7 +39,10 @@ fn cluster_snapshot_restores_into_one_node() {
         assert_eq!(client.cmd(&format!("DEL key:{key}")), Value::Integer(1));
         client.cmd_ok(&format!("SET key:{} new", key + 100));
     }
-    snapshot(&mut cluster, "early").assert_failure("n3 is unreachable");
+    let early = snapshot_paths(&snapshot(&mut cluster, "early"));
+    let (_root, data) = temp_path("early");
+    let restored = restore_into(utf8(&data), &[&early[0], &early[1]], &[]);
+    assert_contains(restored.assert_success(), &["restored 200 keys"]);
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_ready();
@@ -93,10 +96,14 @@ fn member_snapshot_contains_all_its_replicas() {
         let paths = snapshot_paths(&snapshot(&mut cluster, "all"));
         let all = restore(&paths.iter().collect::<Vec<_>>(), &[]);
         assert!(all.stdout.contains(&format!("restored {key_count} keys")), "{all:?}");
+        let quorum = restore(&paths[1..].iter().collect::<Vec<_>>(), &[]);
+        assert_contains(quorum.assert_success(), &[&format!("restored {key_count} keys")]);
         for path in &paths {
             run_cli(&["check", "--data", path]).assert_success();
             let alone = restore(&[path], &[]);
             if member_count == 3 {
+                alone.assert_failure("lack a quorum");
+                let alone = restore(&[path], &["--partial"]);
                 assert!(alone.stdout.contains("restored 300 keys"), "{alone:?}");
                 assert!(alone.stdout.contains("without the snapshots of"), "{alone:?}");
             } else {
@@ -174,4 +181,27 @@ fn failed_scheduled_part_is_taken_alone() {
     assert!(!snapshot(&mut cluster, "auto-twice").status.success());
     cluster.members[0].wait_for_log(&["snapshot failed"]);
     cluster.members[0].wait_for_log(&["snapshot taken"]);
+}
+
+/// The member that is down would have started the snapshots.
+#[test]
+fn schedule_continues_without_the_first_member() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file().with("--shards 1"));
+    cluster.members[1].connect().fill(100);
+    cluster.members.iter_mut().for_each(|it| assert!(it.terminate().success()));
+    cluster.set_all("--snapshot-every", "3s");
+    cluster.set_all("--snapshot-keep", "99");
+    cluster.members[1..].iter_mut().for_each(Member::start);
+    let folders = [1, 2].map(|it| cluster.members[it].data.join("snapshots"));
+    let parts = wait_for_some("a common snapshot", || {
+        let names = std::fs::read_dir(&folders[0]).ok()?.flatten().map(|it| it.file_name());
+        let mut pairs =
+            names.map(|name| folders.each_ref().map(|it| it.join(&name).display().to_string()));
+        pairs.find(|it| !it[0].ends_with(".partial") && std::fs::exists(&it[1]).unwrap())
+    });
+    let (_root, data) = temp_path("restored");
+    assert_contains(
+        restore_into(utf8(&data), &parts.each_ref(), &[]).assert_success(),
+        &["restored 100 keys"],
+    );
 }

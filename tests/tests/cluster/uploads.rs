@@ -9,6 +9,7 @@ use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{Finished, Program, run_cli};
 use gridkv_tests::wait_for;
 
+use crate::backup::snapshot;
 use crate::restores::{new_members, plan, restore};
 
 const SECRET: &str = "open-sesame";
@@ -149,7 +150,8 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
         health(&node).starts_with(reported) && has_metric(&node, "uploads_waiting 0")
     });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
-    let restored = remote.restore("latest", "new", &[]);
+    remote.restore("latest", "new", &[]).assert_failure("--from auto-1.");
+    let restored = remote.restore("latest", "new", &["--partial"]);
     assert!(restored.stdout.contains("skipping") && restored.stdout.contains("restored 1 keys"));
 }
 
@@ -195,17 +197,13 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     }
     old.start_all();
     wait_for("a full upload", || remote.list().iter().any(|it| it.ends_with("3 parts  complete")));
-    // The schedule continues while a member is down, and `latest` skips the incomplete snapshots.
-    old.members[2].kill();
-    old.members[0]
-        .wait_for_log(&["cannot take the scheduled snapshot on all members", "n3 is unreachable"]);
-    old.members[0].wait_for_log(&["snapshot taken"]);
-    old.members[..2].iter_mut().for_each(Member::kill);
+    old.members.iter_mut().for_each(Member::kill);
+    let listed = remote.list().into_iter().rfind(|it| it.ends_with("3 parts  complete")).unwrap();
+    let id = listed.split(' ').next().unwrap();
 
     let (mut new, members) = new_members(2);
     let at = ["--at", remote.target.as_str()];
-    let planned =
-        plan(&members, "plan", &[&at[..], &["--from", "latest", "--replicas", "1"]].concat());
+    let planned = plan(&members, "plan", &[&at[..], &["--from", id, "--replicas", "1"]].concat());
     for (member, scratch) in new.members.iter().zip(["0", "1GiB"]) {
         restore(member, &planned, &[&at[..], &["--scratch", scratch]].concat()).assert_success();
     }
@@ -213,4 +211,36 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     new.wait_until_ready();
     let mut client = new.members[1].connect();
     (0..100).for_each(|key| assert_eq!(client.cmd(&format!("GET key:{key}")), bulk("value")));
+}
+
+#[test]
+fn backups_continue_while_a_quorum_remains() {
+    const NEWEST: &str = "gridkv_snapshot_upload_timestamp_seconds";
+    let remote = Remote::new();
+    let mut spec = Spec::file().with("--shards 1 --snapshot-to-keep 1 --snapshot-to");
+    spec.arguments.push(remote.target.clone());
+    let mut cluster = Cluster::start_ready(3, &spec);
+    cluster.members[2].kill();
+    cluster.members[0].connect().fill(100);
+    for (count, name) in [(1, "auto-1"), (2, "auto-2")] {
+        assert!(snapshot(&mut cluster, name).stderr.contains("without n3"));
+        for member in &mut cluster.members[..2] {
+            member.wait_for_metric("gridkv_snapshot_uploads_total", count);
+        }
+    }
+    wait_for("retention", || remote.names() == ["auto-2"]);
+    assert!(remote.list()[0].ends_with("complete without n3"));
+    assert!(remote.restore("latest", "new", &[]).assert_success().contains("restored 100 keys"));
+
+    // The snapshots of one member are not a backup.
+    cluster.kill_and_detect(&[1]);
+    cluster.admin(0, &["snapshot", "refused", "--cluster"]).assert_failure("no quorum");
+    let survivor = &mut cluster.members[0];
+    let newest = survivor.metric(NEWEST);
+    survivor.connect().cmd("GRIDKV SNAPSHOT auto-3");
+    survivor.connect().cmd("GRIDKV SNAPSHOT auto-4");
+    survivor.wait_for_metric("gridkv_snapshot_upload_failing", 1);
+    assert!(newest > 0 && survivor.metric(NEWEST) == newest);
+    remote.restore("latest", "older", &[]).assert_failure("--from auto-2.");
+    remote.restore("auto-4", "alone", &[]).assert_failure("--partial");
 }

@@ -34,7 +34,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub use self::receipt::{Receipt, SnapshotId, UploadedFile, UploadedPart, list_parts, owner};
+pub use self::receipt::{
+    Receipt, SnapshotId, UploadedFile, UploadedPart, is_complete, list_parts, owner,
+};
 pub(crate) use self::retention::SCHEDULED_PREFIX;
 pub use self::target::{SnapshotTarget, Store};
 pub(crate) use self::uploader::{UploadMetrics, Uploader};

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! format = 1
-//! members = ["a", "b", "c"]       every member that has a part of the snapshot
+//! members = ["a", "b", "c"]       every member of the cluster
 //! [[files]]
 //! path = "shard-0000/0000000001.log"
 //! bytes = 67108864
@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use gridkv_storage::directory::{from_sealed_toml, to_sealed_toml};
+use gridkv_storage::directory::{ClusterPart, SnapshotFiles, from_sealed_toml, to_sealed_toml};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -125,6 +125,33 @@ pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
     // An upload that is repeated after a crash may find damage only the second time.
     parts.dedup_by(|next, previous| (&next.id, &next.owner) == (&previous.id, &previous.owner));
     Ok(parts)
+}
+
+/// Returns true if the undamaged parts of the snapshot `id` among `parts` are those of all members,
+/// or of a quorum of each slot. Downloads up to two small files for each part.
+///
+/// # Errors
+///
+/// Fails if the store cannot be read.
+pub fn is_complete(
+    store: &dyn Store,
+    id: &SnapshotId,
+    parts: &[UploadedPart],
+) -> Result<bool, String> {
+    let [_, file_list] = SnapshotFiles::METADATA;
+    let mut claims = Vec::new();
+    for part in parts.iter().filter(|it| it.id == *id && !it.is_damaged) {
+        let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else {
+            return Ok(false);
+        };
+        if receipt.missing_members(id, parts).is_empty() {
+            return Ok(true);
+        }
+        if receipt.files.iter().any(|it| it.path == file_list) {
+            claims.extend(ClusterPart::parse(&store.get(&part.file_key(file_list))?));
+        }
+    }
+    Ok(ClusterPart::count_slots_without_quorum(&claims.iter().collect::<Vec<_>>()) == Some(0))
 }
 
 /// The manifest of the files that a node has uploaded for a snapshot.

@@ -1,8 +1,8 @@
 //! Deletes a node's old snapshots from a remote store.
 //!
-//! A snapshot is *complete* if every member of its cluster has uploaded an undamaged part, and the
+//! A snapshot is *complete* if a quorum of each slot has uploaded undamaged parts, and the
 //! store lists all files of this node's part. Only complete snapshots count towards retention, so
-//! while one member's uploads fail, the others keep their parts of the last restorable snapshots.
+//! while too many uploads fail, the members keep their parts of the last restorable snapshots.
 //!
 //! # Invariants
 //!
@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::receipt::{Receipt, SnapshotId, UploadedPart, list_parts};
+use super::receipt::{self, Receipt, SnapshotId, UploadedPart, list_parts};
 use super::target::{Store, is_safe_component};
 
 /// Prefix of the names of scheduled snapshots.
@@ -98,7 +98,7 @@ fn is_complete(
     let Some(listed) = files.get(&part.id) else { return Ok(false) };
     let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else { return Ok(false) };
     let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
-    Ok(has_files && receipt.missing_members(&part.id, parts).is_empty())
+    Ok(has_files && receipt::is_complete(store, &part.id, parts)?)
 }
 
 fn remove_files(

@@ -3,7 +3,10 @@
 //! It has no queue: it uploads the snapshots in the data directory that are not marked as sent,
 //! newest first. An upload that fails or is interrupted by a restart is therefore retried for as
 //! long as its snapshot exists.
+//!
+//! In a cluster, it then polls the store until the other members have completed the snapshot.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,14 +15,19 @@ use std::time::{Duration, Instant};
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 
-use super::receipt::{SnapshotId, UploadedPart};
-use super::retention::prune;
+use super::receipt::{SnapshotId, UploadedPart, is_complete, list_parts};
+use super::retention::{SCHEDULED_PREFIX, prune};
 use super::target::Store;
 use super::upload::upload;
 
 /// Initial and maximum backoff after a failure. The backoff doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// How long a scheduled snapshot may lack the parts of other members, unless another follows it.
+const INCOMPLETE_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+/// Number of incomplete snapshots that are polled.
+const INCOMPLETE_COUNT_MAX: usize = 4;
 
 /// Nice value of the thread and its commands, so that the cores take precedence.
 const NICE: i32 = 10;
@@ -32,7 +40,7 @@ pub(crate) struct UploadMetrics {
     pub(crate) failed_count: u64,
     /// Number of snapshots waiting for upload.
     pub(crate) pending_count: u64,
-    /// The cut of the newest undamaged uploaded snapshot as a Unix time in milliseconds, or 0 if
+    /// The cut of the newest complete uploaded snapshot as a Unix time in milliseconds, or 0 if
     /// there is none.
     pub(crate) newest_ms: u64,
     /// The operation that failed in the last round. The cause is only logged, because it comes from
@@ -40,6 +48,8 @@ pub(crate) struct UploadMetrics {
     failure: Option<String>,
     /// The newest snapshot that was uploaded with damaged records.
     damaged: Option<SnapshotId>,
+    /// A scheduled snapshot for which the parts of other members are overdue.
+    overdue: Option<SnapshotId>,
     /// The snapshot being uploaded.
     current: Option<SnapshotName>,
 }
@@ -49,6 +59,11 @@ impl UploadMetrics {
     pub(crate) fn describe_problem(&self) -> Option<String> {
         if let Some(failure) = &self.failure {
             return Some(format!("{failure}; see the log"));
+        }
+        if let Some(SnapshotId { name, .. }) = &self.overdue {
+            return Some(format!(
+                "too few members have uploaded snapshot {name}; see `gridkv snapshots`"
+            ));
         }
         let damaged = self.damaged.as_ref().filter(|id| id.cut_ms >= self.newest_ms)?;
         Some(format!("snapshot {} was uploaded with damaged records; see the log", damaged.name))
@@ -96,6 +111,7 @@ impl Uploader {
             shared: Arc::clone(&shared),
             quit: Arc::clone(&quit),
             last_upload: None,
+            incomplete: BTreeMap::new(),
         };
         let thread = std::thread::Builder::new().name("gridkv-upload".to_owned());
         let thread = thread.spawn(move || worker.run(&parker))?;
@@ -147,6 +163,8 @@ struct UploadWorker {
     quit: Arc<AtomicBool>,
     /// The last uploaded part, until the snapshots it supersedes have been deleted.
     last_upload: Option<UploadedPart>,
+    /// The uploaded parts that follow the newest complete snapshot, with the times of their uploads.
+    incomplete: BTreeMap<UploadedPart, Instant>,
 }
 
 impl UploadWorker {
@@ -155,8 +173,12 @@ impl UploadWorker {
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
         let mut backoff = BACKOFF_MIN;
         while !self.is_stopping() {
+            let sent_count = self.shared.metrics().sent_count;
             let failure = self.upload_pending();
-            let succeeded = failure.is_none();
+            if self.shared.metrics().sent_count > sent_count {
+                backoff = BACKOFF_MIN;
+            }
+            let succeeded = failure.is_none() && self.incomplete.is_empty();
             self.shared.metrics().failure = failure;
             if succeeded {
                 backoff = BACKOFF_MIN;
@@ -183,7 +205,10 @@ impl UploadWorker {
                     return self.record_failure("cannot list snapshots", &error.to_string());
                 }
             };
-            let prune_failure = self.prune();
+            let prune_failure = match self.check_incomplete() {
+                Ok(()) => self.prune(),
+                Err(reason) => self.record_failure("cannot check uploaded snapshots", &reason),
+            };
             self.shared.metrics().pending_count = unsent.len() as u64;
             let Some(name) = unsent.into_iter().find(|name| !tried.contains(name)) else {
                 return failure.or(prune_failure);
@@ -215,10 +240,39 @@ impl UploadWorker {
         metrics.sent_bytes += bytes;
         if uploaded.is_damaged {
             metrics.damaged = metrics.damaged.take().max(Some(id.clone()));
+        } else if snapshot.info.part.is_some() {
+            self.incomplete.insert(uploaded.clone(), Instant::now());
         } else {
             metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }
         self.last_upload = Some(uploaded);
+        Ok(())
+    }
+
+    /// Looks for the newest snapshot that the other members have completed, and updates the metrics.
+    fn check_incomplete(&mut self) -> Result<(), String> {
+        if self.incomplete.is_empty() {
+            return Ok(());
+        }
+        let parts = list_parts(&*self.store)?;
+        let mut newest_ms = self.shared.metrics().newest_ms;
+        for part in self.incomplete.keys().rev() {
+            if part.id.cut_ms > newest_ms && is_complete(&*self.store, &part.id, &parts)? {
+                newest_ms = part.id.cut_ms;
+                self.last_upload = Some(part.clone());
+            }
+        }
+        self.incomplete.retain(|part, _| part.id.cut_ms > newest_ms);
+        while self.incomplete.len() > INCOMPLETE_COUNT_MAX {
+            self.incomplete.pop_first();
+        }
+        let mut scheduled =
+            self.incomplete.iter().filter(|(it, _)| it.id.name.starts_with(SCHEDULED_PREFIX));
+        let oldest = scheduled.next();
+        let overdue = oldest
+            .filter(|(_, at)| scheduled.next().is_some() || at.elapsed() > INCOMPLETE_TIME_MAX);
+        let mut metrics = self.shared.metrics();
+        (metrics.newest_ms, metrics.overdue) = (newest_ms, overdue.map(|(it, _)| it.id.clone()));
         Ok(())
     }
 

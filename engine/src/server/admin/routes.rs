@@ -113,10 +113,7 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
 fn snapshot(handle: &Handle, name: Option<String>) -> Response {
     let Some(name) = name else { return Response::line(400, "missing parameter name=NAME") };
     match backup::snapshot_cluster(handle, &name) {
-        Ok(parts) => {
-            let lines = parts.iter().map(|part| format!("{} {}", part.member, part.path));
-            Response::line(200, lines.collect::<Vec<_>>().join("\n"))
-        }
+        Ok(lines) => Response::line(200, lines.join("\n")),
         Err(error) => Response::line(409, error),
     }
 }

@@ -1,5 +1,7 @@
 //! `gridkv snapshot`: takes a snapshot on a running node and prints its directory.
 
+use std::io::Write as _;
+
 use clap::{Arg, ArgMatches, Command};
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
@@ -15,7 +17,7 @@ pub(super) fn command() -> Command {
         .about("takes a snapshot on a running node and prints its directory")
         .arg(name.help("letters, digits, `-`, `_` and `.` [default: the current time]"))
         .arg(password)
-        .arg(switch("cluster", "takes a snapshot on every member of the cluster"))
+        .arg(switch("cluster", "takes a snapshot on every reachable member of the cluster"))
         .args(admin_flags())
         // A single node is contacted on its client port, so `--admin` would be ignored and the
         // request could reach another node.
@@ -32,7 +34,13 @@ pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
 fn snapshot_cluster(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
     let result = admin::post(&admin_address(matches)?, &format!("/snapshot?name={name}"))?;
-    Ok(result.trim_end().to_owned())
+    let (missing, parts): (Vec<_>, Vec<_>) =
+        result.lines().partition(|it| it.starts_with("without "));
+    for line in missing {
+        // The snapshot is complete even if the warning cannot be written.
+        let _ = writeln!(std::io::stderr(), "warning: the snapshot is complete {line}");
+    }
+    Ok(parts.join("\n"))
 }
 
 fn snapshot_node(matches: &ArgMatches) -> Result<String, String> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
-use gridkv::remote::{Store, UploadedPart, list_parts};
+use gridkv::remote::{Store, UploadedPart, is_complete, list_parts};
 
 use super::{flag, print_line, sources};
 
@@ -22,21 +22,21 @@ pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
-        let state = describe_state(&*store, parts);
+        let state = describe_state(&*store, parts).unwrap_or_else(|reason| reason);
         print_line(&format!("{id}  {time}  {} parts  {state}", parts.len()));
     }
     Ok(())
 }
 
 /// Describes a snapshot as complete, damaged or missing parts.
-fn describe_state(store: &dyn Store, parts: &[UploadedPart]) -> String {
-    if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
-        return format!("has damaged records in {}", damaged.owner);
-    }
-    let receipt = parts[0].receipt(store);
-    match receipt.as_ref().map(|it| it.missing_members(&parts[0].id, parts)) {
-        Ok(missing) if missing.is_empty() => "complete".to_owned(),
-        Ok(missing) => format!("missing {}", missing.join(", ")),
-        Err(reason) => reason.clone(),
-    }
+fn describe_state(store: &dyn Store, parts: &[UploadedPart]) -> Result<String, String> {
+    let id = &parts[0].id;
+    let damaged = parts.iter().find(|it| it.is_damaged);
+    let missing = parts[0].receipt(store)?.missing_members(id, parts).join(", ");
+    Ok(match (is_complete(store, id, parts)?, damaged) {
+        (true, _) if missing.is_empty() => "complete".to_owned(),
+        (true, _) => format!("complete without {missing}"),
+        (false, Some(damaged)) => format!("has damaged records in {}", damaged.owner),
+        (false, None) => format!("missing {missing}"),
+    })
 }

@@ -11,9 +11,10 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::remote::{Receipt, Store, UploadedFile, UploadedPart, list_parts};
+use gridkv::remote::{Receipt, Store, UploadedFile, UploadedPart, is_complete, list_parts};
 use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
@@ -31,7 +32,7 @@ pub(super) fn flags() -> [Arg; 3] {
     [
         flag("from", "SNAPSHOT", from).action(ArgAction::Append),
         flag("at", "TARGET", "the snapshot's upload target, as in --snapshot-to"),
-        switch("partial", "restores the available data even if some slots are in no snapshot"),
+        switch("partial", "restores the available data even if acknowledged writes may be missing"),
     ]
 }
 
@@ -73,7 +74,7 @@ impl Sources {
                 Self { snapshots: opened.collect::<Result<_, _>>()?, scratch: None }
             }
             (Some(store), [name]) => {
-                let parts = select_parts(&*store, name)?;
+                let parts = select_parts(&*store, name, matches)?;
                 Self::from_store(store, parts, destination)?
             }
             (Some(_), _) => {
@@ -103,13 +104,13 @@ impl Sources {
         Ok(Self { snapshots, scratch: Some(scratch) })
     }
 
-    /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
+    /// Fails if the snapshots lack a quorum of a slot, unless `--partial` is given. Returns true if
     /// every member's snapshot is present, and otherwise prints the missing members.
     pub(super) fn check_coverage(&self, matches: &ArgMatches) -> Result<bool, String> {
         let parts: Vec<Option<&ClusterPart>> =
             self.snapshots.iter().map(|it| it.info.part.as_ref()).collect();
         let gaps = Gaps::new(&parts);
-        if gaps.slot_count > 0 && !matches.get_flag("partial") {
+        if (gaps.slot_count > 0 || gaps.minority_count > 0) && !matches.get_flag("partial") {
             return Err(gaps.to_string());
         }
         if !gaps.members.is_empty() {
@@ -166,21 +167,36 @@ fn open_local(path: &str) -> Result<Source, String> {
 }
 
 /// Returns the parts of the snapshot selected by `selector`: an ID, the newest snapshot with that
-/// name, or the newest complete one for `latest`.
-fn select_parts(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, String> {
+/// name, or the newest complete one for `latest`. Skipping a newer one requires `--partial`.
+fn select_parts(
+    store: &dyn Store,
+    selector: &str,
+    matches: &ArgMatches,
+) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
     let is_match = |it: &&UploadedPart| it.id.name == selector || it.id.to_string() == selector;
     if let Some(named) = all.iter().rfind(is_match) {
-        return Ok(all.iter().filter(|part| part.id == named.id).cloned().collect());
+        // Damaged parts are used only if they are needed.
+        let is_complete = is_complete(store, &named.id, &all)?;
+        let parts = all.iter().filter(|it| it.id == named.id && !(is_complete && it.is_damaged));
+        return Ok(parts.cloned().collect());
     }
     let remedy = "list the snapshots with `gridkv snapshots --at TARGET`";
     if selector != LATEST {
         return Err(format!("snapshot `{selector}` not found; {remedy}"));
     }
     for parts in all.chunk_by(|previous, next| previous.id == next.id).rev() {
-        let UploadedPart { id, is_damaged, .. } = &parts[0];
-        if !is_damaged && parts[0].receipt(store)?.missing_members(id, parts).is_empty() {
-            return Ok(parts.to_vec());
+        let (id, newest) = (&parts[0].id, &all[all.len() - 1].id);
+        if is_complete(store, id, parts)? {
+            if id != newest && !matches.get_flag("partial") {
+                let age = Duration::from_millis(newest.cut_ms - id.cut_ms);
+                return Err(format!(
+                    "{newest} is incomplete, and the newest complete snapshot is {} older; to \
+                     restore it without the newer data, use --from {id} or add --partial",
+                    humantime::format_duration(age)
+                ));
+            }
+            return Ok(parts.iter().filter(|it| !it.is_damaged).cloned().collect());
         }
         print_line(&format!("skipping {id}, which is incomplete"));
     }
@@ -276,6 +292,8 @@ pub(super) fn write_error(path: &Path) -> impl FnOnce(std::io::Error) -> String 
 struct Gaps {
     /// Number of slots that no snapshot contains.
     slot_count: usize,
+    /// Number of slots for which the snapshots are known to lack a quorum.
+    minority_count: usize,
     /// Members whose snapshots were not supplied.
     members: Vec<String>,
 }
@@ -283,16 +301,16 @@ struct Gaps {
 impl Gaps {
     /// `None` stands for the snapshot of a standalone node, which contains all slots.
     fn new(parts: &[Option<&ClusterPart>]) -> Self {
-        let has_slot = |part: &ClusterPart, slot| {
-            part.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
-        };
-        let is_missing =
-            |slot: &u16| !parts.iter().any(|it| it.is_none_or(|part| has_slot(part, *slot)));
+        let claims: Option<Vec<_>> = parts.iter().copied().collect();
         let supplied: BTreeSet<&String> = parts.iter().flatten().map(|part| &part.member).collect();
         let all: BTreeSet<&String> =
             parts.iter().flatten().flat_map(|part| &part.members).collect();
         Self {
-            slot_count: (0..SLOT_COUNT).filter(is_missing).count(),
+            slot_count: claims.as_ref().map_or(0, |it| ClusterPart::count_slots_below(it, 1)),
+            minority_count: claims
+                .filter(|_| all != supplied)
+                .and_then(|it| ClusterPart::count_slots_without_quorum(&it))
+                .unwrap_or(0),
             members: all.difference(&supplied).map(ToString::to_string).collect(),
         }
     }
@@ -306,6 +324,13 @@ impl Display for Gaps {
                 f,
                 "{count} of {SLOT_COUNT} slots are in no snapshot; add the snapshots of \
                  {members}, or restore the available data with --partial"
+            )
+        } else if self.minority_count > 0 {
+            write!(
+                f,
+                "without the snapshots of {members}, {} slots lack a quorum and may miss \
+                 acknowledged writes; add them, or restore the available data with --partial",
+                self.minority_count
             )
         } else {
             let loss = "writes that only they had received are missing";
