@@ -35,6 +35,7 @@ pub mod data;
 pub mod durability;
 pub mod flood;
 pub mod fragile;
+pub mod full;
 pub mod gated;
 pub mod model;
 pub mod network;

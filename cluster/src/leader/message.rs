@@ -90,6 +90,19 @@ pub struct Receipt<'a> {
 }
 packed!(Receipt<'a> { origin, id, expires_at, is_new, count, results });
 
+impl Receipt<'_> {
+    /// Marks a batch whose commands work off a backlog, so that full replicas admit it from their
+    /// reserve. It answers no group and has expired, so the next batch omits it.
+    pub const CONSUMER_MARK: Self = Self {
+        origin: u64::MAX,
+        id: 0,
+        expires_at: WallTime::EPOCH,
+        is_new: true,
+        count: 0,
+        results: List::EMPTY,
+    };
+}
+
 /// The durable state of one replica of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadState<'a> {

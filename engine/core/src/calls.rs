@@ -10,7 +10,7 @@ use crate::collections::Direction;
 use crate::equivalent::{EquivalentCommand, to_bool, to_integer, to_value};
 use crate::error::{Error, Result};
 use crate::resp::Value;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, Role, Shard};
 use crate::types::{Cut, List, Set, SortedSet, Stream, StreamId, window};
 
 /// Limit on the elements that one call returns, in bytes, and the overhead charged for each.
@@ -73,9 +73,14 @@ pub struct Call<T> {
     /// The command's name, and the decoder of its reply. `None` for a read.
     command: Option<(&'static str, Decoder<T>)>,
     work: Arc<Work<T>>,
+    role: Role,
 }
 
 impl<T> Call<T> {
+    fn consuming(self) -> Self {
+        Self { role: Role::Consumer, ..self }
+    }
+
     /// Returns true if the call may change its key.
     pub const fn is_write(&self) -> bool {
         self.command.is_some()
@@ -101,7 +106,9 @@ impl<T> Call<T> {
     where
         T: Send + 'static,
     {
-        Shard::in_steps(move |shard, key| (self.work)(shard, shard.key(key), &self.args))
+        Shard::in_steps(move |shard, key| {
+            shard.with_role(self.role, |it| (self.work)(it, it.key(key), &self.args))
+        })
     }
 }
 
@@ -111,6 +118,7 @@ macro_rules! call {
         Call {
             args: Vec::new(),
             command: None,
+            role: Role::Producer,
             work: Arc::new(move |shard, key, _| $type::read(shard, key, |$view| $body)),
         }
     };
@@ -118,6 +126,7 @@ macro_rules! call {
         Call {
             args: $values,
             command: Some(($name, $decode)),
+            role: Role::Producer,
             work: Arc::new(move |shard, key, $args| $type::update(shard, key, |$view| $body)),
         }
     };
@@ -178,6 +187,7 @@ pub fn list_pop(end: End) -> Call<Option<Vec<u8>>> {
     call!(List, end.choose("LPOP", "RPOP"), Vec::new(), to_value, |list, _| {
         Ok(collect(|add| list.pop(end.direction(), 1, |it| add(0, it.to_vec())))?.pop())
     })
+    .consuming()
 }
 
 /// `LRANGE`
@@ -200,7 +210,7 @@ pub fn set_insert(member: Vec<u8>) -> Call<bool> {
 
 /// `SREM`
 pub fn set_remove(member: Vec<u8>) -> Call<bool> {
-    call!(Set, "SREM", vec![member], to_bool, |set, args| set.remove(&args[0]))
+    call!(Set, "SREM", vec![member], to_bool, |set, args| set.remove(&args[0])).consuming()
 }
 
 /// `SISMEMBER`
@@ -252,7 +262,7 @@ pub fn sorted_increment(member: Vec<u8>, delta: f64) -> Call<f64> {
 
 /// `ZREM`
 pub fn sorted_remove(member: Vec<u8>) -> Call<bool> {
-    call!(SortedSet, "ZREM", vec![member], to_bool, |set, args| set.remove(&args[0]))
+    call!(SortedSet, "ZREM", vec![member], to_bool, |set, args| set.remove(&args[0])).consuming()
 }
 
 /// `ZRANK WITHSCORE`
@@ -285,6 +295,7 @@ pub fn sorted_pop(end: End) -> Call<Option<Scored>> {
         let popped = scored(set, window(0..set.len(), end.direction(), 0, 1))?.pop();
         popped.map(|it| set.remove(&it.0).map(|_| it)).transpose()
     })
+    .consuming()
 }
 
 /// `XLEN`
@@ -321,6 +332,7 @@ pub fn stream_trim(len: u64) -> Call<u64> {
         let count = stream.len().saturating_sub(len);
         stream.trim(count).map(|()| count)
     })
+    .consuming()
 }
 
 /// `XREAD`. The result is `None` instead of empty.

@@ -17,6 +17,7 @@
 //! the write's position. The same applies to a reply that exposes a record which is not yet durable
 //! ([`Log::pending_position`]). A store without a WAL always reports itself as durable.
 
+mod error;
 mod eviction;
 mod key_range;
 mod observer;
@@ -35,6 +36,7 @@ use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
+pub use self::error::{Error, ReadError};
 pub use self::eviction::Eviction;
 pub use self::key_range::KeyRange;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
@@ -128,30 +130,6 @@ pub struct Ticket(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(pub u64);
 
-/// A failure to read one record. Other records may still be readable.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReadError {
-    /// The disk returned an I/O error.
-    #[error("cannot read {file} at offset {offset}: {reason}")]
-    Disk {
-        /// Name of the file.
-        file: String,
-        /// Offset of the record in the file, in bytes.
-        offset: u64,
-        /// Error message of the operating system.
-        reason: String,
-    },
-    /// The record is corrupt: the bytes read differ from the bytes written.
-    #[error("the record in {file} at offset {offset} is damaged")]
-    Damaged {
-        /// Name of the file.
-        file: String,
-        /// Offset of the record in the file, in bytes.
-        offset: u64,
-    },
-}
-
 /// The result of one step of a scan, or of sampling a random key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<T> {
@@ -172,40 +150,6 @@ pub enum Applied {
     },
     /// The store already has this version or a newer one. Nothing changed.
     Superseded,
-}
-
-/// The state of the store that prevented a mutation from being applied. The key is unchanged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// The WAL or memory is temporarily out of space, or the current record must be read first.
-    /// When the ticket is ready, retry and then release the ticket.
-    #[error("the store is waiting for disk I/O")]
-    Busy(Ticket),
-    /// The disk is full. Deletions are still accepted.
-    #[error("the disk is full")]
-    DiskFull,
-    /// A WAL write has failed, so the store rejects all further writes. Mutations that were applied
-    /// but are not yet durable will never become durable.
-    #[error("the write-ahead log has failed: the store is read-only")]
-    LogFailed,
-    /// The memory limit is reached, and eviction is not allowed or did not free enough.
-    #[error("out of memory: {used_bytes} of {max_bytes} bytes in use, {needed_bytes} more needed")]
-    OutOfMemory {
-        /// Bytes in use by the store.
-        used_bytes: u64,
-        /// The store's limit in bytes.
-        max_bytes: u64,
-        /// Bytes that the write would have added.
-        needed_bytes: u64,
-    },
-    /// The key or the value exceeds the size limit of a record.
-    #[error("record too large: key of {key_bytes} bytes, value of {value_bytes} bytes")]
-    TooLarge {
-        /// Length of the key, in bytes.
-        key_bytes: usize,
-        /// Length of the value, in bytes.
-        value_bytes: usize,
-    },
 }
 
 /// Point reads and writes on the records of one shard.
@@ -291,6 +235,21 @@ pub trait Records {
     /// The same as [`Records::apply`]. [`Error::TooLarge`] is also returned if the batch as a whole
     /// is too large. The store is unchanged.
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
+
+    /// Like [`Records::admit`], after that has rejected a consumer's batch for lack of space. Commands
+    /// such as `XREADGROUP` add a little data in order to remove more, so a store should let them
+    /// exceed its memory limit by a quarter, and use reserved disk space.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Records::admit`].
+    fn admit_consumer(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.admit(mutations, now)
+    }
 
     /// Like [`Records::admit`], for a transaction over several shards that all have admitted. It
     /// should not fail halfway, so at least [`RESERVED_HEAD_BYTES_MAX`] are admitted like a deletion.

@@ -14,6 +14,9 @@ pub enum Reserve {
     /// Like [`Reserve::Repair`], but without a memory limit. Used while a node that lost its data
     /// fetches it again.
     Recovery,
+    /// For a record of a batch that was admitted and is now committed. Its slot serves nothing until
+    /// it is stored, so it has no memory limit, and the claim of a deletion on a full disk.
+    Committed,
 }
 
 #[cfg(feature = "memory")]
@@ -26,6 +29,6 @@ impl Reserve {
     /// Returns true if a repair may be stored although the limit has been reached. `live_bytes` is
     /// the memory used by all values including the new one, or `None` for a tombstone.
     pub(crate) fn admits(self, live_bytes: Option<u64>, max_bytes: u64) -> bool {
-        self == Self::Recovery || live_bytes.is_none_or(|bytes| bytes <= Self::limit(max_bytes))
+        self != Self::Repair || live_bytes.is_none_or(|bytes| bytes <= Self::limit(max_bytes))
     }
 }

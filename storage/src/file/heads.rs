@@ -23,7 +23,7 @@ use super::index::Location;
 use super::inventory::{read, read_error};
 use super::log::{Append, AppendError, Priority};
 use super::read_ahead::{ByteRange, ReadAhead};
-use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX};
+use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk};
 
 /// The live record of each slot that has ever had a head.
@@ -67,7 +67,7 @@ impl<D: Disk> FileStorage<D> {
         let mutation = Mutation::new(&key, head, Version::ZERO);
         self.check_size(&mutation)?;
         let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
-        let priority = if is_small { Priority::Deletion } else { Priority::Client };
+        let priority = if is_small { Priority::Deletion } else { Priority::Repair };
         let location = self.append(&to_append(slot, &mutation, priority))?;
         self.index_head(slot, &mutation, location);
         Ok(())
@@ -94,7 +94,16 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(location.file).live_bytes += meta.record_bytes();
         if let Some(previous) = self.heads.insert(slot, meta) {
             self.log.file_mut(previous.location.file).live_bytes -= previous.record_bytes();
+        } else {
+            self.reserve_for_heads();
         }
+    }
+
+    /// Makes the WAL of a replica reserve space for the heads that its slots may still get.
+    pub(super) fn reserve_for_heads(&mut self) {
+        let [first, last] = [self.range.first(), self.range.last()].map(|it| it.slot().number());
+        let count = u64::from(last - first + 1).saturating_sub(self.heads.len() as u64);
+        self.log.missing_head_count = (self.tombstones == Tombstones::Keep).then_some(count);
     }
 
     /// Adds the heads to live byte counts that were computed from the index alone.

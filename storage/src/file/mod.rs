@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `format` | the on-disk format of a segment |
 //! | `log` | appends, group commit, segment files |
+//! | `admission` | the claim of each write on scarce disk space and memory |
 //! | `index` | the location of each key's record, in 26 bytes per key |
 //! | `replication` | the replication interface: tombstones, full mutations |
 //! | `heads` | the consensus state of each slot |
@@ -41,6 +42,7 @@
 //! tombstone, or converts the expired record into one, as long as an older segment may hold a
 //! record of the key.
 
+mod admission;
 mod checkpoint;
 mod compact;
 mod damage;
@@ -84,7 +86,7 @@ pub use self::error::RecoveryError;
 use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
-use self::log::{Append, AppendError, Priority, Wal};
+use self::log::{Append, Priority, Wal};
 pub use self::offline::{
     CollectionCheck, OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport,
     check_shard, has_damaged_records, is_file_backend, read_copies, restore,
@@ -282,7 +284,7 @@ impl<D: Disk> FileStorage<D> {
             mutation: written,
             token,
             fingerprint: key_id.fingerprint,
-            priority: if is_dead { Priority::Deletion } else { priority },
+            priority,
         })?;
         let meta = RecordMeta {
             location,
@@ -340,7 +342,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Appends a clear. It frees space, so it has a deletion's priority.
+    /// Appends a clear. It frees everything, so it may use the last block.
     fn append_clear(&mut self, version: Version) -> Result<Location, Error> {
         self.append(&Append {
             kind: Kind::Clear,
@@ -348,31 +350,18 @@ impl<D: Disk> FileStorage<D> {
             mutation: &Mutation::new(b"", None, version),
             token: Token::MIN,
             fingerprint: 0,
-            priority: Priority::Deletion,
+            priority: Priority::Flush,
         })
     }
 
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
-        let appended = self.log.append(append);
-        let location = appended.map_err(|error| self.rejection_error(error, append.priority))?;
+        let location = self.with_space(append.priority, |log, priority| {
+            log.append(&Append { priority, ..*append })
+        })?;
         // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
         self.log.client_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
         Ok(location)
-    }
-
-    /// Converts the WAL's rejection of a record into the error for the caller.
-    fn rejection_error(&mut self, error: AppendError, priority: Priority) -> Error {
-        match error {
-            AppendError::Busy => Error::Busy(self.reads.wait_for_space()),
-            // A deletion waits for compaction, which now also accepts files with a small gain.
-            AppendError::Full if priority == Priority::Deletion && self.can_reclaim() => {
-                self.trigger_compaction();
-                Error::Busy(self.reads.wait_for_space())
-            }
-            AppendError::Full | AppendError::Unwritable => Error::DiskFull,
-            AppendError::Failed => Error::LogFailed,
-        }
     }
 
     /// Accounts for a record that the index now points to.

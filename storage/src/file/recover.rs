@@ -115,7 +115,6 @@ impl<D: Disk> FileStorage<D> {
         let mut log =
             Wal::new(disk, segment_bytes, file_options.durability, recovered, token_key_id);
         log.set_shared_space(file_options.space);
-        log.keeps_ballast = options.tombstones == Tombstones::Keep;
         log.pending_free = inventory.torn_files;
         let mut store = Self {
             log,
@@ -200,13 +199,15 @@ impl<D: Disk> FileStorage<D> {
         for file in std::mem::take(&mut self.log.pending_free) {
             self.log.write_free_header(file);
         }
+        self.reserve_for_heads();
         self.run_until(|log| log.has_active() || log.is_full())?;
-        if !self.log.has_active() {
-            self.resume_last_segment()?;
-        }
         if self.log.disk.files().iter().any(|(file, _)| *file == FileId::CHECKPOINT) {
             // The checkpoint is now stale.
             self.log.delete(FileId::CHECKPOINT);
+        }
+        if !self.log.has_active() {
+            self.resume_last_segment()?;
+            self.log.cannot_resume = true;
         }
         Ok(())
     }

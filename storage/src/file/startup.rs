@@ -30,8 +30,8 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Resumes appending to the last segment if the disk is full and no file is free, so that
-    /// compaction can copy records and deletions can free space. The space after the segment's
+    /// Resumes appending to the last segment if the disk is full and the reserve needs the rest
+    /// of that segment. The space after the segment's
     /// records is durably zeroed before anything is appended. All other segments are sealed by
     /// then, so no truncated data remains.
     pub(super) fn resume_last_segment(&mut self) -> Result<(), RecoveryError> {
@@ -40,8 +40,11 @@ impl<D: Disk> FileStorage<D> {
             // If even overwrites run out of space, the first successful write starts the run.
             return Ok(());
         }
-        let sealed = self.log.numbered_files().filter(|(_, file)| file.state == FileState::Sealed);
-        let Some((file, &last)) = sealed.max_by_key(|(_, file)| file.id) else { return Ok(()) };
+        let segments = self.log.numbered_files().filter(|(_, file)| file.has_records());
+        let Some((file, &last)) = segments.max_by_key(|(_, file)| file.id) else { return Ok(()) };
+        if last.state != FileState::Sealed || self.log.disk.is_hard_linked(file) {
+            return Ok(());
+        }
         let data_end = last.data_end as usize;
         let bytes = read(&mut self.log.disk, file, 0, data_end)?;
         let scanned = scan(last.id, &bytes, &self.token_key);
@@ -49,7 +52,8 @@ impl<D: Disk> FileStorage<D> {
             // The segment is corrupt. Reads of the corrupt part will report it.
             return Ok(());
         }
-        match self.zero_tail(file, data_end, last.bytes as usize) {
+        let reset = self.log.reset_free_headers();
+        match reset.and_then(|()| self.zero_tail(file, data_end, last.bytes as usize)) {
             Err(error) if is_out_of_space(&error) => {
                 self.log.on_out_of_space(&error);
                 return Ok(());

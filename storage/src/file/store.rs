@@ -8,9 +8,9 @@ use bytes::Bytes;
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
-use super::format::{record_bytes, record_bytes_max, toc_bytes};
+use super::format::{record_bytes, record_bytes_max};
 use super::index::{KeyId, RecordMeta};
-use super::log::{FileState, Priority};
+use super::log::{FileState, Priority, Wal};
 use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
@@ -42,21 +42,6 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Returns true if the index may accept a new key beyond the memory limit. See [`Reserve`].
-    fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
-        let Some(max_bytes) = self.memory_bytes_max else { return true };
-        let Some(reserve) = reserve else {
-            // A deletion is accepted at the limit, as long as retained tombstones fit the reserve.
-            let keeps_tombstones = self.tombstones == Tombstones::Keep;
-            let fits = !keeps_tombstones || self.index.live_bytes() < Reserve::limit(max_bytes);
-            return mutation.value.is_none() && fits;
-        };
-        let totals = self.index.totals();
-        let entry_bytes =
-            self.index.live_bytes() / (totals.key_count + totals.tombstone_count).max(1);
-        reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
-    }
-
     /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
     fn merge(
         &mut self,
@@ -86,7 +71,7 @@ impl<D: Disk> FileStorage<D> {
         if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
             self.reserve_memory(&[key_id], now)?;
         }
-        let priority = if reserve.is_some() { Priority::Repair } else { Priority::Client };
+        let priority = self.priority_of(mutation, meta, reserve);
         let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
         if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
             self.reclaim_memory(0, now);
@@ -162,33 +147,30 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        let (mut bytes, mut new_keys) = (0, Vec::new());
-        let mut priority = Priority::Deletion;
-        for (token, mutation) in mutations {
-            self.check_size(mutation)?;
-            bytes += record_bytes(payload_bytes(mutation));
-            if mutation.value.is_some() {
-                priority = Priority::Client;
-                let key_id = self.key_id(*token, mutation.key);
-                new_keys.extend(self.index.find(key_id).is_none().then_some(key_id));
-            }
-        }
-        self.reserve_memory(&new_keys, now)?;
-        if !self.log.fits_segment(bytes + toc_bytes(mutations.len())) {
-            return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
-        }
-        let admitted = self.log.admit_batch(bytes, mutations.len(), priority);
-        admitted.map_err(|error| self.rejection_error(error, priority))
+        self.admit_as(mutations, now, Priority::Client)
+    }
+
+    fn admit_consumer(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        let limit = self.memory_bytes_max;
+        self.memory_bytes_max = limit.map(Reserve::limit);
+        let admitted = self.admit_as(mutations, now, Priority::Consumer);
+        self.memory_bytes_max = limit;
+        admitted
     }
 
     fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        let admitted = self.admit(mutations, now);
-        let bytes = mutations.iter().map(|(_, it)| record_bytes(payload_bytes(it))).sum();
-        if admitted != Err(Error::DiskFull) || bytes > RESERVED_HEAD_BYTES_MAX {
-            return admitted;
+        let bytes: usize = mutations.iter().map(|(_, it)| record_bytes(payload_bytes(it))).sum();
+        match self.admit(mutations, now) {
+            Err(Error::DiskFull) if bytes > RESERVED_HEAD_BYTES_MAX => {
+                self.admit_as(mutations, now, Priority::Repair)
+            }
+            Err(Error::DiskFull) => self.admit_as(mutations, now, Priority::Deletion),
+            admitted => admitted,
         }
-        let admitted = self.log.admit_batch(bytes, mutations.len(), Priority::Deletion);
-        admitted.map_err(|error| self.rejection_error(error, Priority::Deletion))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -273,6 +255,7 @@ impl<D: Disk> Log for FileStorage<D> {
             self.reclaim_memory(0, self.now);
         }
         if self.log.accepts_writes() {
+            self.log.starved = None;
             self.reads.wake_space_waiters();
         }
     }
@@ -337,7 +320,7 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll(&mut self) -> Result<(), Error> {
-        self.log.force_roll().map_err(|error| self.rejection_error(error, Priority::Client))
+        self.with_space(Priority::Client, Wal::force_roll)
     }
 
     fn closed_segments(&self) -> Option<Vec<String>> {
@@ -478,7 +461,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.is_reclaiming_memory = true;
         let clear_segment = self.log.file(location.file).id;
         for file in self.log.files.iter_mut().flatten() {
-            file.live_bytes = 0;
+            (file.live_bytes, file.expired_bytes) = (0, 0);
             if file.id < clear_segment && is_newest {
                 // The clear record shadows everything that this file's tombstones shadow.
                 file.tombstone_bytes = 0;

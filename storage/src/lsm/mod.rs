@@ -62,15 +62,17 @@ use self::range_scan::Listings;
 use self::record::{RecordMeta, StoreState, StoredRecord, expiry_key, tree_key};
 use self::resident::ResidentSet;
 use self::scan::ScannedRecord;
-use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer};
+use self::threads::{
+    Completion, DELETION_FREE_BYTES_MIN, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
+};
 use self::trees::Trees;
 use crate::backend::{
-    DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer, Options,
-    ReadError, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
+    Applied, DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer,
+    Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Wakeup;
-use crate::memory::MemoryStorage;
+use crate::memory::{MemoryStorage, check_size};
 use crate::registry::{Backend, OpenError, Retention};
 
 /// The record cache gets the cache memory divided by this. The rest caches tree blocks.
@@ -377,6 +379,34 @@ impl LsmStorage {
             self.replace(token, mutation.key, old, None);
         }
         old.is_some_and(|old| old.is_live(now))
+    }
+
+    /// Applies a mutation if it is newer than the stored record. Writing a value requires
+    /// `free_bytes_min` bytes of free disk space.
+    fn check_and_merge(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+        free_bytes_min: u64,
+    ) -> Result<Applied, Error> {
+        self.now = now;
+        check_size(mutation)?;
+        let Some(mut meta) = self.known_meta(token, mutation.key) else {
+            return Err(Error::Busy(self.load(token, mutation.key)));
+        };
+        let newest = meta.map_or(self.state.floor, |meta| meta.version);
+        if mutation.version <= newest {
+            return Ok(Applied::Superseded);
+        }
+        self.check_space(mutation.value.map_or(DELETION_FREE_BYTES_MIN, |_| free_bytes_min))?;
+        if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
+            && self.tombstones == Tombstones::Drop
+        {
+            self.expire(token, mutation.key, expired);
+            meta = None;
+        }
+        Ok(Applied::Won { replaced: self.merge(token, mutation, now, meta) })
     }
 
     /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.

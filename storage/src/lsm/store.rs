@@ -13,7 +13,10 @@ use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
 use super::resident::Entry as ResidentEntry;
 use super::scan::{ScanPage, ScannedRecord};
-use super::threads::{DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
+use super::threads::{
+    CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
+    ReadRequest,
+};
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
 use crate::backend::shared::{Gate, SharedTable};
 use crate::backend::{
@@ -36,36 +39,6 @@ const SAMPLE_RECORDS: usize = 32;
 const CLEARED_PER_CALL: usize = 4_096;
 /// Number of records examined in each event loop iteration after that.
 const CLEARED_PER_TICK: usize = 256;
-
-impl LsmStorage {
-    /// Applies a mutation if it is newer than the stored record. Writing a value requires
-    /// `free_bytes_min` bytes of free disk space.
-    fn check_and_merge(
-        &mut self,
-        token: Token,
-        mutation: &Mutation<'_>,
-        now: WallTime,
-        free_bytes_min: u64,
-    ) -> Result<Applied, Error> {
-        self.now = now;
-        check_size(mutation)?;
-        let Some(mut meta) = self.known_meta(token, mutation.key) else {
-            return Err(Error::Busy(self.load(token, mutation.key)));
-        };
-        let newest = meta.map_or(self.state.floor, |meta| meta.version);
-        if mutation.version <= newest {
-            return Ok(Applied::Superseded);
-        }
-        self.check_space(mutation.value.map_or(DELETION_FREE_BYTES_MIN, |_| free_bytes_min))?;
-        if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
-            && self.tombstones == Tombstones::Drop
-        {
-            self.expire(token, mutation.key, expired);
-            meta = None;
-        }
-        Ok(Applied::Won { replaced: self.merge(token, mutation, now, meta) })
-    }
-}
 
 impl Records for LsmStorage {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -118,10 +91,11 @@ impl Records for LsmStorage {
         token: Token,
         mutation: &Mutation<'_>,
         now: WallTime,
-        _: Reserve,
+        reserve: Reserve,
     ) -> Result<Applied, Error> {
-        // A repair may use half of the space that client writes leave for deletions.
-        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN.midpoint(DELETION_FREE_BYTES_MIN))
+        let is_committed = reserve == Reserve::Committed;
+        let bytes_min = if is_committed { DELETION_FREE_BYTES_MIN } else { REPAIR_FREE_BYTES_MIN };
+        self.check_and_merge(token, mutation, now, bytes_min)
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -138,6 +112,17 @@ impl Records for LsmStorage {
         }
         let has_value = mutations.iter().any(|(_, mutation)| mutation.value.is_some());
         self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_FREE_BYTES_MIN })
+    }
+
+    fn admit_consumer(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        match self.admit(mutations, now) {
+            Err(Error::DiskFull) => self.check_space(CONSUMER_FREE_BYTES_MIN),
+            admitted => admitted,
+        }
     }
 
     fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -337,7 +322,7 @@ impl Replicable for LsmStorage {
     fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
         check_size(&Mutation::new(b"", head, Version::ZERO))?;
         let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
-        self.check_space(if is_small { DELETION_FREE_BYTES_MIN } else { FREE_BYTES_MIN })?;
+        self.check_space(if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN })?;
         self.pending.heads.insert(slot, head.map(fjall::Slice::from));
         self.append();
         Ok(())

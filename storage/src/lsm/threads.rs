@@ -32,6 +32,9 @@ const READER_COUNT: usize = 8;
 /// The disk counts as full with less free space than this, because fjall does not survive a failed
 /// write.
 pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
+/// Repairs and consumers may use parts of the space that other writes leave.
+pub(super) const REPAIR_FREE_BYTES_MIN: u64 = FREE_BYTES_MIN / 2;
+pub(super) const CONSUMER_FREE_BYTES_MIN: u64 = FREE_BYTES_MIN / 4;
 /// With less free space than this, deletions are also rejected.
 pub(super) const DELETION_FREE_BYTES_MIN: u64 = 4 << 20;
 /// Interval between checks of the free disk space.

@@ -11,8 +11,8 @@
 //! - A version at or below the floor does not create a record.
 //! - Every change updates the statistics, which are sums over the items in the table.
 //! - After a successful write, memory use is within the limit. The exceptions are a limit that was
-//!   lowered, a write that did not enlarge the record, a deletion, a repair (see [`Reserve`]), and
-//!   a replica whose caller evicts.
+//!   lowered, a write that did not enlarge the record, a deletion, a repair (see [`Reserve`]), a
+//!   consumer's write, and a replica whose caller evicts.
 
 mod cache;
 mod eviction;
@@ -390,6 +390,18 @@ impl Records for MemoryStorage {
             check_size(mutation)?;
         }
         self.reserve_batch_memory(mutations, now)
+    }
+
+    fn admit_consumer(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+    ) -> Result<(), Error> {
+        let limit = self.memory_bytes_max;
+        self.memory_bytes_max = limit.map(Reserve::limit);
+        let admitted = self.admit(mutations, now);
+        self.memory_bytes_max = limit;
+        admitted
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {

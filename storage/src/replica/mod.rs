@@ -364,8 +364,9 @@ impl<S> ReplicaStore<S> {
         token: Token,
         mutation: &Mutation<'_>,
         now: WallTime,
+        reserve: Reserve,
     ) -> Result<(), Error> {
-        if self.store.repair(token, mutation, now, Reserve::Repair)? != Applied::Superseded {
+        if self.store.repair(token, mutation, now, reserve)? != Applied::Superseded {
             self.consumers.on_applied(token, mutation);
         }
         Ok(())

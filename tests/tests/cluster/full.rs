@@ -1,7 +1,8 @@
-//! Clusters that reach `--max-memory` report it, and recover once the live data fits again.
+//! Clusters that reach `--max-memory` or fill their disks report it, and recover once the live data fits again.
 
 use gridkv_tests::client::{Client, ok};
-use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::full::{self, SmallDisk};
 use gridkv_tests::wait_for;
 use serde_json::Value;
 
@@ -84,4 +85,27 @@ fn repair_fails_while_replicas_differ() {
 
     cluster.members[1].kill();
     assert!(!cluster.admin(0, &["repair"]).status.success(), "a member is missing");
+}
+
+#[test]
+fn consumers_are_served_at_the_memory_limit() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 1MiB"));
+    full::check_consumers_at_memory_limit(&mut cluster.members[0].connect());
+}
+
+#[test]
+fn full_disks_are_freed_after_rejected_writes() {
+    let mut cluster = Cluster::new(3, &Spec::file().with("--shards 1 --request-timeout 15s"));
+    let disks = cluster.members.iter().map(|member| SmallDisk::mount(&member.data));
+    let Some(disks) = disks.collect::<Option<Vec<_>>>() else { return };
+    disks.iter().for_each(|disk| disk.resize("20m"));
+    cluster.start_all();
+    full::fill_disk(&mut cluster.members[0].connect(), 14_000);
+    full::check_removals(&mut cluster.members[0].connect(), 0);
+    cluster.members[0].kill();
+    cluster.members[1..].iter_mut().for_each(|member| assert!(member.terminate().success()));
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_until_ready();
+    full::check_removals(&mut cluster.members[1].connect(), 1);
+    full::check_flush(&mut cluster.members[2].connect());
 }

@@ -6,6 +6,7 @@ use gridkv::{Engine, OpenError};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
+use gridkv_tests::full::{self, SmallDisk};
 use gridkv_tests::node::{Node, Shape};
 use gridkv_tests::process::{eprint_line, run_tool};
 use gridkv_tests::program::Program;
@@ -105,33 +106,6 @@ fn unusable_directory_is_refused_with_advice() {
     Node::open(reopened(1, &data)).stop();
 }
 
-/// A small separate file system, which is unmounted when dropped. `mount` returns `None` if
-/// mounting is not possible.
-struct SmallDisk<'a>(&'a Path);
-
-impl<'a> SmallDisk<'a> {
-    fn mount(path: &'a Path) -> Option<Self> {
-        std::fs::create_dir_all(path).expect("a directory can be made");
-        if run_tool(&["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", utf8(path)]).is_err() {
-            eprint_line("SKIPPED: no file system can be mounted here");
-            return None;
-        }
-        Some(Self(path))
-    }
-
-    fn resize(&self, size: &str) {
-        let options = format!("remount,size={size}");
-        run_tool(&["mount", "-o", &options, utf8(self.0)]).expect("a tmpfs can be resized");
-    }
-}
-
-impl Drop for SmallDisk<'_> {
-    fn drop(&mut self) {
-        // Unmount lazily, because the node of a failed test may still be using it.
-        let _ = run_tool(&["umount", "-l", utf8(self.0)]);
-    }
-}
-
 #[test]
 fn lsm_starts_on_a_full_disk() {
     let (_root, path) = temp_path("disk");
@@ -177,9 +151,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     assert_eq!(client.call(&["GET", "key:0"]), bulk(&value));
     assert_eq!(client.call(&["SET", "another", &value]), refused);
     for number in 0..written - 2 {
-        // A delete may be rejected briefly while files of dead records are being freed.
-        let delete = format!("DEL key:{number}");
-        wait_for("the deletion is accepted", || client.cmd(&delete) == Value::Integer(1));
+        assert_eq!(client.cmd(&format!("DEL key:{number}")), Value::Integer(1));
     }
     let is_accepted = || client.call(&["SET", "another", &value]) == ok();
     wait_for("writes are accepted again", is_accepted);
@@ -191,6 +163,22 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     assert_eq!(client.cmd("GET another"), bulk(&value));
     assert_eq!(client.cmd(&format!("GET key:{last}")), bulk(&value));
     assert_eq!(client.cmd("GET key:0"), Value::Null);
+}
+
+#[test]
+fn full_disk_is_freed_after_rejected_writes() {
+    let (_root, path) = temp_path("disk");
+    let Some(disk) = SmallDisk::mount(&path) else { return };
+    disk.resize("16m");
+    let start = || Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
+    let mut program = start();
+    full::fill_disk(&mut program.connect(), 12_000);
+    for round in 0..3 {
+        full::check_removals(&mut program.connect(), round);
+        assert!(program.terminate().success());
+        program = start();
+    }
+    full::check_flush(&mut program.connect());
 }
 
 /// Every kind of graceful shutdown preserves all data.

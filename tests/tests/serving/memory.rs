@@ -158,3 +158,9 @@ fn transaction_above_a_segment_names_the_limit() {
     let error = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
     assert!(flatten(&error).contains("log segment"), "{error:?}");
 }
+
+#[test]
+fn consumers_are_served_at_the_memory_limit() {
+    let program = Program::start(&["--max-memory", "2MiB", "--cores", "2", "--shards", "2"]);
+    gridkv_tests::full::check_consumers_at_memory_limit(&mut program.connect());
+}

@@ -59,7 +59,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
-use crate::shard::{KEY_BYTES_MAX, Key, Shard};
+use crate::shard::{KEY_BYTES_MAX, Key, Role, Shard};
 
 /// The Redis version that the server reports to clients and scripts. redis-py disables its
 /// client-side cache for earlier versions.
@@ -281,6 +281,19 @@ impl Command {
         self.group == "scripting" && self.keys.first > 0
     }
 
+    /// Returns [`Role::Consumer`] for the writes that Valkey serves at its memory limit, and for moves
+    /// between lists. A command that runs others leaves the role to them.
+    #[inline(always)]
+    pub(crate) fn role(&self) -> Role {
+        let is_consumer = match self.run {
+            _ if !self.has(Flag::Write) || self.has(Flag::Internal) => false,
+            Run::MultiKey(_) if self.group == "list" => true,
+            Run::MultiKey(_) if self.is_script() => false,
+            _ => !self.has(Flag::DenyOom),
+        };
+        if is_consumer { Role::Consumer } else { Role::Producer }
+    }
+
     /// Returns the kind of access that the command makes to a replicated key.
     #[inline]
     pub(crate) fn access(&self) -> Access {
@@ -449,7 +462,8 @@ impl Command {
             Run::Key(run) => {
                 let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                run(&mut KeyCall { shard, key, args, reply, value }).map(|()| PartOutcome::Reply)
+                let call = |shard: &mut Shard| run(&mut KeyCall { shard, key, args, reply, value });
+                shard.with_role(self.role(), call).map(|()| PartOutcome::Reply)
             }
             Run::PerKey(op) => per_key::run(op, shard, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),

@@ -18,7 +18,7 @@ use crate::pubsub::{Entry, TopicKind, published};
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
 use crate::shard::dry_run::Savepoint;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, Role, Shard};
 use crate::shards::Shards;
 use crate::time_limit::TimeLimit;
 
@@ -294,6 +294,15 @@ impl<'s> TxnScope<'s> {
         result
     }
 
+    /// Like [`Shard::with_role`], for all shards of the transaction.
+    pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.shards().first().map_or(role, |shard| shard.role);
+        self.shards_mut().iter_mut().for_each(|shard| shard.role = outer.max(role));
+        let result = work(self);
+        self.shards_mut().iter_mut().for_each(|shard| shard.role = outer);
+        result
+    }
+
     /// Buffers a message until the writes commit. Returns the number of its subscribers on this
     /// node.
     fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
@@ -466,7 +475,8 @@ pub(crate) fn run_request(
             let outer_script = scope.script;
             scope.script = if command.is_script() { Some(command) } else { outer_script };
             let has_events = events::start(scope.changed_keys(), command);
-            let result = run(scope, args, &mut Reply::new(out, protocol));
+            let result =
+                scope.with_role(command.role(), |it| run(it, args, &mut Reply::new(out, protocol)));
             if has_events {
                 // A request that pauses between its parts keeps their writes.
                 let keeps_writes = result.is_ok() || scope.progress.done_count > 0;

@@ -179,7 +179,7 @@ impl Trio {
         self.cores[node - 1]
             .shards
             .by_token(token)
-            .merge_all([record].into_iter(), Version::ZERO)
+            .merge_all([record].into_iter(), Version::ZERO, gridkv_storage::Reserve::Repair)
             .unwrap();
     }
 }

@@ -286,7 +286,7 @@ impl Shard {
                 self.stage(*token, write)
             });
         }
-        self.admit(&writes).map(|()| self.apply_all(&writes))
+        self.admit(&writes, self.role).map(|()| self.apply_all(&writes))
     }
 }
 

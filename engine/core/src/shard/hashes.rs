@@ -9,7 +9,7 @@ use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
 use super::collections::Mode;
-use super::{Key, Shard, parse_integer};
+use super::{Key, Role, Shard, parse_integer};
 use crate::collections::Kind;
 use crate::collections::hash::{self, Selection, Summary};
 use crate::error::{Error, Result};
@@ -72,7 +72,8 @@ impl<'a> ShardHash<'a> {
     /// Removes a field, and the key if that was its last field. Returns true if the field existed.
     pub fn delete(self, field: &[u8]) -> Result<bool> {
         let key = self.shard.checked_key(self.key)?;
-        self.shard.edit_hash(key, &mut smallvec![Edit::Remove(field)]).map(|count| count > 0)
+        let edits = &mut smallvec![Edit::Remove(field)];
+        self.shard.with_role(Role::Consumer, |it| it.edit_hash(key, edits)).map(|count| count > 0)
     }
 
     /// Adds `delta` to the decimal integer in a field and returns the sum. The field keeps its

@@ -15,6 +15,7 @@
 //! A call records the log position that must be durable before its reply may be sent. That position
 //! covers its own write and any write whose value it has read. The core holds the reply until then.
 
+mod admission;
 pub(crate) mod batch;
 pub(crate) mod collections;
 mod databases;
@@ -52,6 +53,7 @@ use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats,
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
+pub(crate) use self::admission::Role;
 use self::dependencies::Dependencies;
 pub use self::eviction::KEYSPACES_KEY;
 pub use self::hashes::{FieldMap, ShardHash};
@@ -294,6 +296,8 @@ pub struct Shard {
     spare_writes: overlay::WriteSet,
     /// Tracks the commands that run for a slot leader.
     pub(crate) batch: batch::BatchAccess,
+    /// The role of the running command.
+    pub(crate) role: Role,
     /// The hash tag that all keys of the current call must have.
     hash_tag: Option<SmallVec<[u8; 32]>>,
     /// True if values on disk are read synchronously. `pinned` pins the values read that way.
@@ -359,6 +363,7 @@ impl Shard {
             now: WallTime::EPOCH,
             value_bytes_max,
             memory_limit: None,
+            role: Role::Producer,
             evictions: eviction::Evictions::default(),
             longest_value,
             budget,

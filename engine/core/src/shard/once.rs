@@ -21,7 +21,7 @@ use std::time::Duration;
 use gridkv_cluster::token::hidden;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::{Key, Overlay, Shard};
+use super::{Key, Overlay, Role, Shard};
 use crate::error::{Error, OnceRefusal, Result};
 
 /// Retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
@@ -102,7 +102,10 @@ impl Shard {
             let reply = work(shard)?;
             if matches!(&shard.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
                 let receipt = id.receipt(&reply).map_err(Error::Once)?;
-                shard.write_hidden(receipt_key, &receipt, Some(shard.now + RETENTION))?;
+                // The other writes determine whether a full store admits the transaction.
+                shard.with_role(Role::Consumer, |it| {
+                    it.write_hidden(receipt_key, &receipt, Some(it.now + RETENTION))
+                })?;
             }
             Ok(reply)
         })

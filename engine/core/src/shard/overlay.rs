@@ -17,7 +17,7 @@ use gridkv_storage::Record;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::{Key, Overlay, Shard, Versioned};
+use super::{Key, Overlay, Role, Shard, Versioned};
 use crate::error::{Error, Result};
 
 /// A transaction may always hold this many bytes of values, regardless of other transactions.
@@ -55,6 +55,7 @@ pub struct KeyWrite {
     pub(crate) value_type: ValueType,
     /// The expiry, or `None` if the value never expires.
     pub expires_at: Option<WallTime>,
+    pub(crate) role: Role,
 }
 
 impl KeyWrite {
@@ -96,6 +97,8 @@ struct Entry {
     value_type: ValueType,
     version: Version,
     expires_at: Option<WallTime>,
+    /// [`Role::Producer`] if a producer has contributed to the value.
+    role: Role,
     /// The index in the undo log at which the key was last saved. It may be stale.
     undo_index: usize,
 }
@@ -151,6 +154,7 @@ impl WriteSet {
                 version: record.as_ref().map_or(Version::ZERO, |it| it.version),
                 expires_at: record.as_ref().and_then(|it| it.expires_at),
                 value: record.map(|it| it.value),
+                role: Role::Consumer,
                 undo_index: 0,
             };
             self.bytes += entry.bytes();
@@ -205,12 +209,13 @@ impl WriteSet {
     pub(crate) fn into_writes(mut self) -> Vec<KeyWrite> {
         self.entries.retain(|entry| entry.is_dirty);
         self.entries.sort_unstable_by_key(|entry| entry.version);
-        let to_write = |Entry { key, token, value, value_type, expires_at, .. }| KeyWrite {
+        let to_write = |Entry { key, token, value, value_type, expires_at, role, .. }| KeyWrite {
             key: key.into_vec(),
             token,
             value,
             value_type,
             expires_at,
+            role,
         };
         self.entries.into_iter().map(to_write).collect()
     }
@@ -273,9 +278,13 @@ impl WriteSet {
         Some(self.entries[self.position(key)?].version)
     }
 
-    /// Adds a write regardless of the memory bound.
+    pub(crate) fn role(&self) -> Role {
+        Role::of_all(self.entries.iter().map(|entry| entry.role))
+    }
+
+    /// Adds a write that no command has requested, regardless of the memory bound.
     pub(crate) fn put(&mut self, token: Token, mutation: &Mutation<'_>) {
-        self.write(token, mutation, |_| Ok(())).expect("only the check can fail");
+        self.write(token, mutation, Role::Consumer, |_| Ok(())).expect("only the check can fail");
     }
 
     /// Adds a write, unless `check` rejects the resulting size in bytes.
@@ -283,11 +292,13 @@ impl WriteSet {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
+        role: Role,
         check: impl FnOnce(usize) -> Result<()>,
     ) -> Result<()> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
         let position = self.position(Key { bytes: key, token });
         let existing = position.map(|position| &self.entries[position]);
+        let role = value.map_or(Role::Consumer, |_| existing.map_or(role, |it| it.role.min(role)));
         // A rollback needs only the first version of a key after a savepoint.
         let undo_index = existing.map_or(usize::MAX, |existing| existing.undo_index);
         let is_saved = |savepoint: &usize| {
@@ -309,6 +320,7 @@ impl WriteSet {
             value_type,
             version,
             expires_at,
+            role,
             undo_index: if must_save { self.undo_log.len() } else { undo_index },
         };
         let previous = self.insert(position, write);
@@ -383,13 +395,12 @@ impl Shard {
         if let Some(Overlay::WriteSet(writes)) = &mut self.overlay
             && writes.bytes + mutation.value.map_or(0, <[u8]>::len) <= SMALL_TRANSACTION_BYTES
         {
-            writes.put(token, mutation);
-            return Ok(());
+            return writes.write(token, mutation, self.role, |_| Ok(()));
         }
         let mut writes = self.suspend_write_set();
         let concurrent_bytes = writes.concurrent_bytes;
         let check = |bytes| self.check_transaction_bytes(bytes, concurrent_bytes);
-        let staged = writes.write(token, mutation, check);
+        let staged = writes.write(token, mutation, self.role, check);
         self.resume_write_set(writes);
         staged
     }
@@ -402,7 +413,7 @@ impl Shard {
         let mut set = self.suspend_write_set();
         assert!(set.savepoints.is_empty(), "these writes cannot be rolled back");
         set.entries.reserve(writes.len());
-        for KeyWrite { key, token, value, value_type, expires_at } in writes {
+        for KeyWrite { key, token, value, value_type, expires_at, role } in writes {
             let (position, version) =
                 (set.position(Key { bytes: &key, token }), self.clock.tick(self.now));
             let entry = Entry {
@@ -413,6 +424,7 @@ impl Shard {
                 value_type,
                 version,
                 expires_at,
+                role: position.map_or(role, |at| set.entries[at].role.min(role)),
                 undo_index: 0,
             };
             set.bytes += entry.bytes();
@@ -485,48 +497,6 @@ impl Shard {
         mutations
     }
 
-    /// Checks that mutations can be applied now. Fails like [`Shard::write`].
-    pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
-        if mutations.is_empty() {
-            return Ok(());
-        }
-        let admitted = self.replica.store_mut().admit(mutations, self.now);
-        self.on_admission(admitted, mutations.len())
-    }
-
-    fn on_admission(
-        &mut self,
-        admitted: Result<(), gridkv_storage::Error>,
-        count: usize,
-    ) -> Result<()> {
-        admitted.map_err(|error| match error {
-            // Each value was checked when it was written.
-            gridkv_storage::Error::TooLarge { value_bytes, .. } if count > 1 => {
-                Error::TransactionTooLarge { bytes: value_bytes }
-            }
-            error => self.on_store_error(error),
-        })
-    }
-
-    /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
-    /// used their space since, the store exceeds its memory limit or uses reserved disk space.
-    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
-        if mutations.is_empty() {
-            return Ok(());
-        }
-        let readmit = |shard: &mut Self| {
-            let admitted = shard.replica.store_mut().readmit(mutations, shard.now);
-            shard.on_admission(admitted, mutations.len())
-        };
-        let admitted = readmit(self);
-        let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
-        let Some((bytes, eviction)) = self.memory_limit else { return admitted };
-        self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
-        let admitted = readmit(self);
-        self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
-        admitted
-    }
-
     pub(crate) const fn has_memory_limit(&self) -> bool {
         self.memory_limit.is_some()
     }
@@ -581,7 +551,7 @@ impl Shard {
     /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
     pub(crate) fn admit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
-        let admitted = writes.check().and_then(|()| self.admit(&writes.mutations()));
+        let admitted = writes.check().and_then(|()| self.admit(&writes.mutations(), writes.role()));
         self.resume_write_set(writes);
         admitted
     }
@@ -593,7 +563,7 @@ impl Shard {
         writes.check()?;
         if !writes.is_empty() {
             let mutations = writes.mutations();
-            self.admit(&mutations).map(|()| self.apply_all(&mutations))?;
+            self.admit(&mutations, writes.role()).map(|()| self.apply_all(&mutations))?;
         }
         self.recycle_write_set(writes);
         Ok(())

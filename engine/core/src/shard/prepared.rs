@@ -28,8 +28,8 @@ use gridkv_cluster::wire::codec::{List, Packed};
 use gridkv_cluster::{Instant, Mutation, ValueType, Version, WallTime};
 use gridkv_storage::Durability;
 
-use super::Shard;
 use super::overlay::KeyWrite;
+use super::{Role, Shard};
 use crate::error::{Error, Result};
 use crate::shards::try_map_all;
 use crate::wait::HoldState;
@@ -89,7 +89,14 @@ impl Shard {
         let value_type = if value.is_some() { ValueType::Collection } else { ValueType::String };
         // Stores search only the hidden records without an expiry for the owners of collections.
         let expires_at = value.is_some().then_some(WallTime::MAX);
-        KeyWrite { token: self.token_key.token(&key), key, value, value_type, expires_at }
+        KeyWrite {
+            token: self.token_key.token(&key),
+            key,
+            value,
+            value_type,
+            expires_at,
+            role: Role::Consumer,
+        }
     }
 
     /// Applies writes atomically, using reserved space if necessary.
@@ -192,6 +199,7 @@ impl Shard {
                 value: value.map(<[u8]>::to_vec),
                 value_type,
                 expires_at,
+                role: Role::Consumer,
             };
             let mut writes: Vec<_> = List::new(&packed).iter().map(to_write).collect();
             writes.retain(|it| self.range.contains(it.token));

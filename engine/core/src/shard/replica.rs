@@ -8,9 +8,9 @@ use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
 use gridkv_cluster::{HybridClock, Mutation, Slot, Token, Version};
 use gridkv_storage::replica::Response;
-use gridkv_storage::{Accepted, LogPosition, ReadError};
+use gridkv_storage::{Accepted, LogPosition, ReadError, Reserve};
 
-use super::{Key, Shard};
+use super::{Key, Role, Shard};
 use crate::error::{Error, Result};
 use crate::reply_to::ReplicaReplyTo;
 use crate::wait::Wait;
@@ -196,11 +196,9 @@ impl Shard {
     pub(crate) fn admit_batch(
         &mut self,
         records: &[(Token, Mutation<'_>)],
+        role: Role,
     ) -> Result<(), RecordError> {
-        self.replica
-            .store_mut()
-            .admit(records, self.now)
-            .map_err(|error| self.on_replica_error(error))
+        self.admit_to_store(records, role).map_err(|error| self.on_replica_error(error))
     }
 
     /// Merges committed records, using the reserve if necessary. Those up to `horizon` are ignored,
@@ -209,10 +207,11 @@ impl Shard {
         &mut self,
         records: impl Iterator<Item = (Token, Mutation<'m>)>,
         horizon: Version,
+        reserve: Reserve,
     ) -> Result<(), RecordError> {
         let mut result = Ok(());
         for (token, record) in records.filter(|(_, record)| record.version > horizon) {
-            if let Err(error) = self.replica.merge(token, &record, self.now) {
+            if let Err(error) = self.replica.merge(token, &record, self.now, reserve) {
                 result = Err(self.on_replica_error(error));
                 if result != Err(RecordError::Busy)
                     || self.missing.tickets.len() >= MERGE_WAIT_COUNT_MAX

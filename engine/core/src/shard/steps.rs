@@ -29,7 +29,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::overlay::KeyWrite;
 use super::task_reads::{Exchange, TaskReads};
-use super::{Key, Shard, ShardOptions, Versioned};
+use super::{Key, Role, Shard, ShardOptions, Versioned};
 use crate::account::WorkBudget;
 use crate::collections::root::{Id, PageKey};
 use crate::coroutine::{self, Coroutine};
@@ -450,7 +450,8 @@ impl Shard {
         if self.is_in_batch() {
             self.load_for_batch(writes.iter().map(|it| (&it.key[..], false)))?;
             return writes.iter().try_for_each(|it| {
-                self.write_in_batch(it.token, it.mutation(Version::ZERO)).map(drop)
+                let mutation = it.mutation(Version::ZERO);
+                self.with_role(it.role, |shard| shard.write_in_batch(it.token, mutation)).map(drop)
             });
         }
         if self.overlay.is_some() {
@@ -461,6 +462,7 @@ impl Shard {
             try_map_all(&*writes, |it| self.contains(Key { bytes: &it.key, token: it.token }))?;
         }
         let mutations = self.assign_versions(writes);
-        self.admit(&mutations).map(|()| self.apply_all(&mutations))
+        let role = Role::of_all(writes.iter().map(|it| it.role));
+        self.admit(&mutations, role).map(|()| self.apply_all(&mutations))
     }
 }

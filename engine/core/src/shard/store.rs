@@ -7,12 +7,12 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Mutation, NodeId, Token, ValueType, Version, WallTime};
 use gridkv_storage::changes::ChangeLog;
 use gridkv_storage::{
-    Accepted, Applied, Durability, Entry, Eviction, KeyRange, LogPosition, Lookup, OnDisk,
-    ReadError, Step, Ticket,
+    Accepted, Applied, Durability, Entry, Error as StoreError, Eviction, KeyRange, LogPosition,
+    Lookup, OnDisk, ReadError, Step, Ticket,
 };
 
 use super::dependencies::Dependencies;
-use super::{KEY_BYTES_MAX, Key, Overlay, SMALL_VALUE_BYTES, Shard, parse_integer};
+use super::{KEY_BYTES_MAX, Key, Overlay, Role, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 use crate::wait::{Completed, DurablePoint, HoldState, Wait, Waits};
@@ -258,13 +258,20 @@ impl Shard {
                 Ok(replaced)
             }
             Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
+            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
+                if self.role == Role::Consumer =>
+            {
+                let (replaced, batch) = (self.contains(key)?, [(token, mutation)]);
+                self.admit(&batch, self.role)?;
+                self.apply_all(&batch);
+                Ok(replaced)
+            }
             Err(error) => Err(self.on_store_error(error)),
         }
     }
 
     /// Converts the store's rejection of a write into the caller's error.
-    pub(super) fn on_store_error(&mut self, error: gridkv_storage::Error) -> Error {
-        use gridkv_storage::Error as StoreError;
+    pub(super) fn on_store_error(&mut self, error: StoreError) -> Error {
         match error {
             StoreError::Busy(ticket) => self.missing.need_ticket(ticket),
             StoreError::DiskFull => Error::DiskFull,
@@ -527,6 +534,7 @@ impl Shard {
         self.overlay = None;
         self.steps.set_time_limit(None);
         self.hash_tag = None;
+        self.role = Role::Producer;
         self.write_durability = self.durability;
         self.hold = None;
         self.end_blocking_reads();

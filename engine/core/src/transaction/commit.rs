@@ -11,7 +11,7 @@ use crate::collections::root::Id;
 use crate::error::{Error, Result};
 use crate::shard::overlay::KeyWrite;
 use crate::shard::prepared::Lane;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, Role};
 use crate::shards::{Shards, try_map_all};
 
 /// The number of new pages whose keys are looked up on disk together.
@@ -45,7 +45,7 @@ impl Commit {
         self.done_count > 0
     }
 
-    /// Applies the writes. Fails like [`Shard::set`]. After [`Error::Busy`], the next call resumes
+    /// Applies the writes. Fails like [`Shard::set`](crate::shard::Shard::set). After [`Error::Busy`], the next call resumes
     /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
@@ -119,7 +119,7 @@ impl Commit {
             }
             let shard = shards.by_token(page.token);
             let mutations = shard.assign_versions(std::slice::from_ref(page));
-            shard.admit(&mutations).map(|()| shard.apply_all(&mutations))?;
+            shard.admit(&mutations, page.role).map(|()| shard.apply_all(&mutations))?;
             // The record that follows the pages has a later hold.
             shard.take_hold();
             shard.budget().add(cost(page));
@@ -138,9 +138,9 @@ impl Commit {
         }
         let by_shard: ShardMutations<'_> =
             shards.iter_mut().map(|it| it.assign_versions(&self.writes)).collect();
-        let admit = if self.is_prepared { Shard::readmit } else { Shard::admit };
+        let role = Role::of_all(self.writes.iter().map(|it| it.role));
         for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
-            admit(shard, mutations)?;
+            if self.is_prepared { shard.readmit(mutations) } else { shard.admit(mutations, role) }?;
         }
         Ok(by_shard)
     }

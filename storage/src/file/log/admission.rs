@@ -1,8 +1,10 @@
 //! Admission control for the WAL: how much each priority may append, and when to roll over.
 
-use super::{AppendError, COMMIT_BYTES_MAX, Priority, Purpose, QUEUE_BYTES_MAX, Wal};
+use super::{
+    AppendError, COMMIT_BYTES_MAX, FileMeta, FileState, Priority, Purpose, QUEUE_BYTES_MAX, Wal,
+};
 use crate::disk::{BLOCK_BYTES, Disk};
-use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, toc_bytes};
+use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, SegmentId, toc_bytes};
 
 impl<D: Disk> Wal<D> {
     /// Ensures that the active segment has space for `bytes` bytes of records in one commit.
@@ -33,6 +35,9 @@ impl<D: Disk> Wal<D> {
         if !self.has_space(bytes, priority) {
             self.roll(priority, bytes)?;
         }
+        if priority == Priority::Client {
+            self.waiting_record_bytes.take_if(|waiting| *waiting <= bytes);
+        }
         Ok(())
     }
 
@@ -53,75 +58,57 @@ impl<D: Disk> Wal<D> {
         self.is_in_batch = is_in_batch;
     }
 
-    /// Returns true if a record and its table of contents entry fit into the active segment.
-    pub(super) fn has_space(&self, bytes: usize, priority: Priority) -> bool {
+    /// Returns true if a record fits into the active segment, and leaves the reserve.
+    fn has_space(&self, bytes: usize, priority: Priority) -> bool {
         let Some(active) = &self.active else { return false };
         let open_bytes =
             self.open_commit.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
-        let end = (active.end + open_bytes + bytes).next_multiple_of(BLOCK_BYTES);
-        let toc = toc_bytes(active.toc.count() as usize + 1);
-        end + toc + self.reserved_for_others(active.bytes, priority) <= active.bytes
+        // The first writes of a new store do not wait until the reserve is allocated.
+        let is_early = || {
+            let divisor = if self.is_short() { 8 } else { 2 };
+            self.totals.segment_count == 1
+                && active.end + open_bytes + bytes <= DATA_START + active.bytes / divisor
+        };
+        active.rest_after(open_bytes + bytes, 1).is_some_and(|rest| {
+            rest + self.totals.empty_bytes >= self.reserved_bytes(priority) || is_early()
+        })
     }
 
-    /// Returns the bytes of the active segment that are reserved for higher priorities.
-    pub(super) fn reserved_for_others(&self, file_bytes: usize, priority: Priority) -> usize {
-        let is_last_segment = self.is_last_segment();
-        match priority {
-            Priority::Compaction => 0,
-            // Compaction has nothing to copy.
-            Priority::Deletion if self.has_single_segment() => 0,
-            // Compaction needs the entire segment for the records that it copies.
-            Priority::Deletion if is_last_segment && self.expects_space => file_bytes,
-            Priority::Deletion if is_last_segment => {
-                file_bytes - deletion_reserve_bytes(file_bytes)
-            }
-            Priority::Deletion => 0,
-            // Space that becomes free must restore the ballast first.
-            Priority::Client if self.is_ballast_missing() && self.cannot_create_file() => {
-                file_bytes
-            }
-            Priority::Client | Priority::Repair if is_last_segment => file_bytes,
-            Priority::Client | Priority::Repair if self.may_roll(priority) => 0,
-            Priority::Client | Priority::Repair => deletion_reserve_bytes(file_bytes),
+    /// Returns true if a record leaves the reserve when it starts a new segment.
+    pub(super) fn can_afford_roll(&self, bytes: usize, priority: Priority) -> bool {
+        let commit_bytes = (COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
+        self.totals.empty_bytes >= self.reserved_bytes(priority) + commit_bytes as u64
+    }
+
+    /// Returns true if a record may start a new segment now.
+    pub(super) fn may_roll(&self, bytes: usize, priority: Priority) -> bool {
+        self.spare.is_some_and(|spare| fits_empty_file(self.file(spare).bytes as usize, bytes))
+            && self.can_afford_roll(bytes, priority)
+    }
+
+    /// Records that an append has no space, and returns its error.
+    pub(super) fn reject(&mut self, bytes: usize, priority: Priority) -> AppendError {
+        self.waiting_record_bytes = self.waiting_record_bytes.max(Some(bytes));
+        let is_request = !matches!(priority, Priority::Client | Priority::Compaction);
+        if is_request {
+            self.starved = self.starved.max(Some((priority, bytes)));
         }
+        let is_coming = |file: &FileMeta| {
+            let has_header = file.state == FileState::Preparing && file.id != SegmentId(0);
+            (has_header || file.state == FileState::Free)
+                && fits_empty_file(file.bytes as usize, bytes)
+        };
+        let should_wait = !self.cannot_create_file()
+            || (is_request && self.expects_space)
+            || (self.can_afford_roll(bytes, priority)
+                && self.files.iter().flatten().any(is_coming));
+        if should_wait { AppendError::Busy } else { AppendError::Full }
     }
 
-    fn has_single_segment(&self) -> bool {
-        self.files.iter().flatten().filter(|file| file.has_records()).count() <= 1
-    }
-
-    /// Returns true if no file is available after the active one, even for compaction.
-    pub(super) fn is_last_segment(&self) -> bool {
-        self.cannot_create_file()
-            && self.spare.is_none()
-            && self.free.is_empty()
-            && !self.is_preparing
-    }
-
-    /// Returns true if appends of this priority may roll over to the next segment.
-    pub(super) fn may_roll(&self, priority: Priority) -> bool {
-        self.spare.is_some()
-            && (priority == Priority::Compaction || !self.free.is_empty())
-            && (priority != Priority::Client || !self.is_ballast_missing())
-    }
-
-    /// Returns true if even deletions have no space, and only compaction can free some.
-    pub(in crate::file) fn is_exhausted(&self) -> bool {
-        self.cannot_create_file()
-            && self.waiting_record_bytes.is_some()
-            && !self.may_roll(Priority::Deletion)
-    }
-
-    /// If the active segment is the last, returns how many bytes of records compaction can copy
-    /// into it. Half of the free space is left for their table of contents entries.
-    pub(in crate::file) fn last_segment_space(&self) -> Option<u64> {
-        if !self.is_last_segment() {
-            return None;
-        }
-        let active = self.active.as_ref()?;
-        let toc = toc_bytes(active.toc.count() as usize);
-        let used = active.end + toc + 4 * BLOCK_BYTES;
-        Some(active.bytes.saturating_sub(used) as u64 / 2)
+    /// Returns the highest priority that has been denied space, if any.
+    pub(in crate::file) fn denied_priority(&self) -> Option<Priority> {
+        let client = self.waiting_record_bytes.map(|_| Priority::Client);
+        self.starved.map(|(priority, _)| priority).or(client)
     }
 
     /// Returns true while a file is being marked as free.
@@ -134,7 +121,12 @@ impl<D: Disk> Wal<D> {
         let is_space_expected = self.is_preparing
             || self.create_retry_at.is_some()
             || (self.cannot_create_file() && self.expects_space);
-        let has_space = self.may_roll(Priority::Client) || !is_space_expected;
+        let client = (Priority::Client, self.waiting_record_bytes.unwrap_or(0));
+        let (priority, bytes) = self.starved.unwrap_or(client);
+        let has_space = !is_space_expected
+            || self.may_roll(bytes, priority)
+            // Without a record, the caller may be waiting to roll over.
+            || (bytes > 0 && self.has_space(bytes, priority));
         let can_accept = has_space
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit_bytes != Some(0)
@@ -165,13 +157,8 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Returns the bytes of a last segment that are reserved for deletions.
-pub(super) const fn deletion_reserve_bytes(bytes: usize) -> usize {
-    bytes / 8
-}
-
-/// Returns true if a record fits into an otherwise empty file.
+/// Returns true if a record takes at most seven eighths of an otherwise empty file.
 pub(super) fn fits_empty_file(file_bytes: usize, bytes: usize) -> bool {
     let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
-    end + toc_bytes(1) + deletion_reserve_bytes(file_bytes) <= file_bytes
+    end + toc_bytes(1) + file_bytes / 8 <= file_bytes
 }

@@ -36,9 +36,14 @@ impl<D: Disk> Wal<D> {
         let is_release = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
         let can_release = has_emptied
             || self.has_unreleased_space
-            || self.free.len() > 1
+            || self.surplus_file().is_some()
             || self.operations.values().any(is_release);
         self.space.set_can_release(can_release);
+    }
+
+    /// Returns true if the WAL needs another file, and its last attempt to create one failed.
+    pub(in crate::file) fn is_short(&self) -> bool {
+        self.cannot_create_file() || self.space_wait_started_at.is_some()
     }
 
     /// Returns true if space must be released as fast as possible.
@@ -97,7 +102,8 @@ impl<D: Disk> Wal<D> {
     /// Returns true if a write is pending, whose outcome will show whether space is available.
     fn has_pending_writes(&self) -> bool {
         let has_commits = !self.queue.is_empty() || self.open_commit.is_some();
-        let needs_file = self.needs_spare() || self.needs_free() || !self.pending_free.is_empty();
+        let needs_file =
+            self.needs_spare() || self.needs_new_file() || !self.pending_free.is_empty();
         has_commits || !self.sealing.is_empty() || needs_file || self.is_busy()
     }
 

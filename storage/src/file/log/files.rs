@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Purpose, Wal, fits_empty_file};
-use crate::disk::{Disk, FileId, Op, is_out_of_space};
+use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Priority, Purpose, Wal, capacity, fits_empty_file};
+use crate::disk::{Disk, FileId, Op, is_out_of_space, run_blocking};
 use crate::file::format::{SegmentHeader, SegmentId, size_u32};
 use crate::file::index::FILE_COUNT_MAX;
 
@@ -102,13 +102,16 @@ impl OldestSegments {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Prepares a spare file for the next segment, plus one free file.
+    /// Prepares a spare file for the next segment, and free files for the reserve.
     pub(super) fn prepare_files(&mut self) {
         if self.is_closed || self.is_preparing {
             return;
         }
-        self.reserve_ballast();
+        if self.active.is_none() {
+            self.update_totals();
+        }
         if self.needs_spare()
+            && (self.has_active() || self.has_reserve() || self.cannot_resume)
             && let Some(file) = self.take_free()
         {
             if let Some(undersized) = self.spare.take() {
@@ -118,29 +121,27 @@ impl<D: Disk> Wal<D> {
         }
         if self.needs_new_file() {
             self.create();
+        } else {
+            self.on_space_available();
         }
-    }
-
-    /// Returns true if writes are held back until another file is available.
-    fn is_file_awaited(&self) -> bool {
-        self.waiting_record_bytes.is_some()
-            || (self.is_ballast_missing() && self.cannot_create_file())
     }
 
     pub(super) fn needs_spare(&self) -> bool {
         let Some(active) = &self.active else { return true };
         let is_missing = self.spare.is_none_or(|spare| !self.is_large_enough(spare));
-        is_missing && (self.is_file_awaited() || active.end > active.bytes / 8)
+        let is_awaited = self.waiting_record_bytes.is_some() || self.is_short();
+        is_missing && (is_awaited || active.end > active.bytes / 8)
     }
 
-    /// A free file is requested later than the spare, so that compaction may supply it first.
-    pub(super) fn needs_free(&self) -> bool {
-        let Some(active) = &self.active else { return false };
-        self.is_file_awaited() || active.end > active.bytes / 2
-    }
-
-    fn needs_new_file(&self) -> bool {
-        self.needs_spare() || (self.needs_free() && self.free.is_empty())
+    pub(super) fn needs_new_file(&self) -> bool {
+        // A store that is never written needs no reserve.
+        let is_used = self.totals.segment_count > 1
+            || self.active.as_ref().is_some_and(|active| active.toc.count() > 0);
+        self.needs_spare()
+            || (is_used && self.writable_bytes() < self.target_bytes())
+            || self
+                .waiting_record_bytes
+                .is_some_and(|it| !self.can_afford_roll(it, Priority::Client))
     }
 
     /// Returns the time at which to retry creating a file, if one is still needed.
@@ -156,7 +157,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns the index of the largest file in the free list.
-    pub(super) fn largest_free(&self) -> Option<usize> {
+    fn largest_free(&self) -> Option<usize> {
         (0..self.free.len()).max_by_key(|at| self.file(self.free[*at]).bytes)
     }
 
@@ -229,6 +230,7 @@ impl<D: Disk> Wal<D> {
         *self.file_mut(file) = FileMeta::new(FileState::Free, SegmentId(0), bytes);
         assert!(!self.free.contains(&file), "the file is already on the free list");
         self.free.push(file);
+        self.update_totals();
     }
 
     pub(super) fn complete_create(&mut self, file: FileId, result: &io::Result<()>) {
@@ -293,9 +295,6 @@ impl<D: Disk> Wal<D> {
         assert!(self.spare.is_none(), "only one spare file exists at a time");
         self.file_mut(file).state = FileState::Spare;
         self.spare = Some(file);
-        if !self.free.is_empty() {
-            self.on_space_available();
-        }
     }
 
     /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
@@ -321,6 +320,23 @@ impl<D: Disk> Wal<D> {
         self.write_free_header(file);
     }
 
+    /// Makes every free file an empty segment, blocking the caller. Its old header may state where
+    /// the segment ends that is about to be resumed. A free header would let segment numbers repeat.
+    pub(in crate::file) fn reset_free_headers(&mut self) -> io::Result<()> {
+        for &file in &self.free {
+            if !self.disk.is_hard_linked(file) {
+                let header = self.header(Some(self.next_segment), self.file(file).bytes);
+                self.next_segment.0 += 1;
+                let buffer = SegmentHeader { prior_end: None, ..header }.encode();
+                run_blocking(
+                    &mut self.disk,
+                    Op::Write { file, offset: 0, buffer, is_durable: true },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
     pub(in crate::file) fn write_free_header(&mut self, file: FileId) {
         let buffer = self.header(None, self.file(file).bytes).encode();
         self.submit(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
@@ -342,9 +358,20 @@ impl<D: Disk> Wal<D> {
         self.on_writable();
         self.push_free(file);
         self.last_freed = Some(file);
-        if self.free.len() > 1 || self.spare.is_some() {
-            self.on_space_available();
+        if self.is_short() && self.writable_bytes() >= self.target_bytes() {
+            // A write that still does not fit is rejected again.
+            self.waiting_record_bytes = None;
         }
+    }
+
+    /// Returns the position in the free list of a file that the reserve does not need. The most
+    /// recently freed file is kept, because its header has the highest version.
+    pub(super) fn surplus_file(&self) -> Option<usize> {
+        let kept_bytes = self.target_bytes() + self.waiting_record_bytes.unwrap_or(0) as u64;
+        let surplus_bytes = self.totals.empty_bytes.checked_sub(kept_bytes)?;
+        let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.last_freed);
+        let smallest = others.min_by_key(|at| self.file(self.free[*at]).bytes);
+        smallest.filter(|at| capacity(self.file(self.free[*at])) <= surplus_bytes)
     }
 
     /// Returns the time of the next removal of a surplus free file, or of the next step that
@@ -352,7 +379,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn delete_due_at(&self) -> Option<Instant> {
         // Until the first segment exists, a free file may hold the only copy of the floor.
         let is_running = self.active.is_some() && !self.is_closed;
-        let has_more = self.free.len() > 1 && is_running;
+        let has_more = is_running && self.surplus_file().is_some();
         let pause = if self.needs_space() { DELETE_INTERVAL_SHORT } else { DELETE_INTERVAL };
         (has_more || self.has_unreleased_space).then_some(self.deleted_at + pause)
     }
@@ -361,9 +388,7 @@ impl<D: Disk> Wal<D> {
         self.is_idle = is_idle;
     }
 
-    /// When due, releases space of the last removed file or removes a surplus free file. The most
-    /// recently freed file is kept for the next segment, because its header has the highest
-    /// version.
+    /// When due, releases space of the last removed file or removes a surplus free file.
     pub(super) fn release_surplus(&mut self) {
         if self.delete_due_at().is_none_or(|at| self.now < at) {
             return;
@@ -375,8 +400,7 @@ impl<D: Disk> Wal<D> {
             self.has_unreleased_space = self.disk.release_space(bytes);
             return;
         }
-        let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.last_freed);
-        if let Some(at) = others.min_by_key(|at| self.file(self.free[*at]).bytes) {
+        if let Some(at) = self.surplus_file() {
             let file = self.free.swap_remove(at);
             self.file_mut(file).state = FileState::Releasing;
             self.delete(file);
@@ -385,6 +409,7 @@ impl<D: Disk> Wal<D> {
 
     pub(in crate::file) fn delete(&mut self, file: FileId) {
         self.submit(Purpose::Delete(file), Op::Delete { file });
+        self.update_totals();
     }
 
     pub(in crate::file) fn oldest_segments(&self) -> OldestSegments {

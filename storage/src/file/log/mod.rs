@@ -16,8 +16,7 @@
 //!   stay readable. A write that only runs out of space has not failed, and is retried in full.
 //! - A segment is sealed only after all of its commits are durable. They are also durable before
 //!   the next segment is written, so recovery always finds a prefix of the WAL.
-//! - Appends other than compaction's roll over to the next file only if another free file remains,
-//!   so compaction always has an entire file available, however full the disk is.
+//! - Appends leave a [reserve], so that deletions and compaction can free a full disk.
 //!
 //! # Why files are zero-filled and recycled
 //!
@@ -35,10 +34,10 @@
 //! and the speed of the disk.
 
 mod admission;
-mod ballast;
 mod commit;
 mod disk_full;
 mod files;
+mod reserve;
 mod schedule;
 mod seal;
 mod staged;
@@ -56,6 +55,8 @@ use gridkv_cluster::{Instant, Mutation, Token, Version};
 use self::admission::fits_empty_file;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
+use self::reserve::FileTotals;
+pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
 use super::format::{
     COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
@@ -115,22 +116,27 @@ pub(super) enum AppendError {
     Failed,
 }
 
-/// The source of a record, which determines its claim on scarce space. On a full disk, part of the
-/// last segment is reserved for deletions, and an entire file for compaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The source of a record, which determines its claim on the [reserve]. The weakest comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Priority {
     Client,
-    /// A value from another replica. It may use the [`ballast`].
+    /// A write that adds data in order to work off a backlog.
+    Consumer,
+    /// A value from another replica.
     Repair,
+    /// A write that adds no live data, or completes one that was admitted.
     Deletion,
+    /// A deletion for which compaction can free nothing: the disk never had space for the reserve.
+    Overdraft,
     /// A record copied by compaction so that its old file can be freed.
     Compaction,
+    Flush,
 }
 
 impl Priority {
     /// Returns true for records that can increase the live data.
     const fn adds_data(self) -> bool {
-        matches!(self, Self::Client | Self::Repair)
+        matches!(self, Self::Client | Self::Consumer | Self::Repair)
     }
 }
 
@@ -211,9 +217,17 @@ pub(super) struct Wal<D> {
     is_in_batch: bool,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
-    /// A free file that client writes cannot use, and whether this WAL keeps one. See [`ballast`].
-    ballast: Option<FileId>,
-    pub(super) keeps_ballast: bool,
+    totals: FileTotals,
+    /// True if the run must start a new segment even without the reserve.
+    pub(super) cannot_resume: bool,
+    /// For a replica, the number of its slots that have no head yet.
+    pub(super) missing_head_count: Option<u64>,
+    /// The writable bytes that the running compaction will add when it completes.
+    pub(super) expected_bytes: u64,
+    /// The strongest request that has found no space in the reserve, with its size.
+    pub(super) starved: Option<(Priority, usize)>,
+    /// Position of the last record that is not a copy by compaction.
+    requested: LogPosition,
     /// While this node is releasing space: when to retry creating a file, and when the first
     /// attempt failed.
     create_retry_at: Option<Instant>,
@@ -295,8 +309,12 @@ impl<D: Disk> Wal<D> {
             durable_floor: Version::ZERO,
             is_in_batch: false,
             full_until: None,
-            ballast: None,
-            keeps_ballast: false,
+            totals: FileTotals::default(),
+            cannot_resume: false,
+            missing_head_count: None,
+            expected_bytes: 0,
+            starved: None,
+            requested: LogPosition(0),
             create_retry_at: None,
             space_wait_started_at: None,
             blocked_until: None,
@@ -389,6 +407,9 @@ impl<D: Disk> Wal<D> {
             payload_bytes: size_u32(payload),
         });
         open.record_count += 1;
+        if append.priority != Priority::Compaction {
+            self.requested = open.position;
+        }
         if append.kind.has_version() {
             self.version_max = self.version_max.max(version);
         }
@@ -448,16 +469,8 @@ impl<D: Disk> Wal<D> {
 
     /// Rolls over to the next segment to make space for a record of `bytes` bytes.
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), AppendError> {
-        self.release_ballast(priority);
-        let is_usable = |spare: &FileId| {
-            self.may_roll(priority) && fits_empty_file(self.file(*spare).bytes as usize, bytes)
-        };
-        let Some(spare) = self.spare.filter(is_usable) else {
-            self.waiting_record_bytes = Some(self.waiting_record_bytes.unwrap_or(0).max(bytes));
-            // A deletion waits for the space that compaction is about to free.
-            let should_wait = !priority.adds_data() && self.expects_space;
-            let is_full = self.cannot_create_file() && !should_wait;
-            return Err(if is_full { AppendError::Full } else { AppendError::Busy });
+        let Some(spare) = self.spare.filter(|_| self.may_roll(bytes, priority)) else {
+            return Err(self.reject(bytes, priority));
         };
         self.spare = None;
         self.waiting_record_bytes = None;
@@ -479,6 +492,7 @@ impl<D: Disk> Wal<D> {
         let toc = TocBuilder::new(bytes);
         let end = DATA_START;
         self.active = Some(ActiveSegment { file, id, bytes, end, commit_index: 0, toc });
+        self.update_totals();
     }
 
     /// Returns the end of a file's written commits, whether or not they are durable.
@@ -488,13 +502,13 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Rolls over even if the active segment has space, so that it no longer changes.
-    pub(super) fn force_roll(&mut self) -> Result<(), AppendError> {
+    pub(super) fn force_roll(&mut self, priority: Priority) -> Result<(), AppendError> {
         if self.has_failed {
             return Err(AppendError::Failed);
         }
         match &self.active {
             Some(active) if active.toc.count() == 0 => Ok(()),
-            _ => self.roll(Priority::Client, 0),
+            _ => self.roll(priority, 0),
         }
     }
 

@@ -8,12 +8,17 @@
 //!
 //! No timer is set while nothing needs to be written or synced, so an idle core can sleep.
 
+use std::time::Duration;
+
 use gridkv_cluster::Instant;
 
 use super::seal::SealJob;
 use super::{COMMIT_BYTES_LAZY, LAZY_INTERVAL, Wal};
 use crate::backend::Durability;
 use crate::disk::Disk;
+
+/// Limits how long a read of a record that was just copied waits on a full disk.
+const PACKING_DELAY: Duration = Duration::from_millis(100);
 
 impl<D: Disk> Wal<D> {
     /// Returns the time at which [`Wal::tick`] next has work, if no other event occurs first.
@@ -43,10 +48,19 @@ impl<D: Disk> Wal<D> {
     /// it, for syncing them.
     pub(super) fn flush_deadline(&self) -> Option<Instant> {
         match self.durability {
+            Durability::Commit if self.is_packing() => Some(self.pending_since()? + PACKING_DELAY),
             Durability::Commit => self.pending_since(),
             Durability::Interval(interval) => Some(self.pending_since()? + interval / 2),
             Durability::None => Some(self.unwritten_since()? + LAZY_INTERVAL),
         }
+    }
+
+    /// Returns true if only compaction's copies are waiting while space is short. They are gathered
+    /// into large commits, because the padding of small ones can exceed what compaction frees.
+    fn is_packing(&self) -> bool {
+        self.is_short()
+            && self.requested.max(self.sync_target) <= self.durable
+            && self.queue.is_empty()
     }
 
     pub(super) fn is_flush_due(&self) -> bool {
@@ -67,7 +81,7 @@ impl<D: Disk> Wal<D> {
         }
         let Some(open) = &self.open_commit else { return false };
         self.sync_target >= open.position
-            || open.bytes.len() >= COMMIT_BYTES_LAZY
+            || (open.bytes.len() >= COMMIT_BYTES_LAZY && !self.is_short())
             || self.is_flush_due()
     }
 

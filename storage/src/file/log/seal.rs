@@ -83,9 +83,9 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Returns true if the WAL cannot make progress: no operation is in flight, and either writes
-    /// are blocked or all segments are sealed and no file is free.
+    /// are blocked or all segments are sealed and the reserve is incomplete.
     pub(in crate::file) fn is_stuck(&self) -> bool {
-        let is_exhausted = self.sealing.is_empty() && self.free.is_empty();
+        let is_exhausted = self.sealing.is_empty() && (self.free.is_empty() || !self.has_reserve());
         (is_exhausted || self.is_blocked()) && !self.is_busy()
     }
 

@@ -3,7 +3,6 @@
 use super::*;
 use crate::contract::version;
 use crate::disk::{Faults, SimulatedDisk};
-use crate::file::format::toc_bytes;
 
 const SEGMENT_BYTES: usize = 256 << 10;
 /// Time between two event loop iterations.
@@ -80,8 +79,7 @@ impl Fixture {
     }
 
     /// Appends until a record is rejected as full, or stays rejected as busy for 1,000 iterations.
-    /// Returns the used share of the active file, in 32nds, and the rejection.
-    fn fill(&mut self, priority: Priority) -> (usize, AppendError) {
+    fn fill(&mut self, priority: Priority) -> AppendError {
         let mut tries = 0;
         loop {
             match self.append(500, priority) {
@@ -90,72 +88,41 @@ impl Fixture {
                     tries += 1;
                     self.tick(TICK);
                 }
-                Err(error) => {
-                    let active = self.log.active.as_ref().unwrap();
-                    let open_bytes =
-                        self.log.open_commit.as_ref().map_or(0, |open| open.bytes.len());
-                    let contents = toc_bytes(active.toc.count() as usize);
-                    let used = active.end + open_bytes + contents;
-                    return (used.div_ceil(active.bytes / 32), error);
-                }
+                Err(error) => return error,
             }
         }
     }
 }
 
-/// On a full disk, an eighth of a file is reserved for deletions and an entire file for compaction.
 #[test]
-fn full_disk_reserves_space_for_deletions_and_compaction() {
-    let mut fx = Fixture::with_capacity(4);
-    assert_eq!(fx.fill(Priority::Client), (28, AppendError::Full));
-    assert!(fx.log.accepts_writes(), "waiters are notified that the disk is full");
-    assert_eq!(fx.fill(Priority::Deletion), (32, AppendError::Full));
-    assert_eq!(fx.log.last_segment_space(), None, "there is a file after this one");
-    assert!(fx.log.is_exhausted());
-    // A deletion waits for the space that compaction is about to free.
-    fx.log.set_expects_space(true);
-    assert_eq!(fx.fill(Priority::Deletion), (32, AppendError::Busy));
-    assert!(!fx.log.accepts_writes());
-    assert_eq!(fx.fill(Priority::Client), (32, AppendError::Full));
-    fx.append(500, Priority::Compaction).unwrap();
-    assert_eq!(fx.log.create_due_at(), None, "another file is not needed yet");
-    let space = fx.log.last_segment_space().unwrap() as usize;
-    assert!((SEGMENT_BYTES * 3 / 8..SEGMENT_BYTES / 2).contains(&space), "{space}");
-    assert_eq!(fx.fill(Priority::Deletion), (2, AppendError::Busy), "all of it is needed");
-    fx.log.set_expects_space(false);
-    assert_eq!(fx.fill(Priority::Client), (2, AppendError::Full));
-    assert_eq!(fx.fill(Priority::Deletion), (4, AppendError::Full));
-    assert_eq!(fx.fill(Priority::Compaction), (32, AppendError::Full));
+fn each_priority_leaves_space_for_the_next() {
+    use Priority::{Client, Compaction, Consumer, Deletion, Flush, Overdraft, Repair};
+    let mut fx = Fixture::with_capacity(6);
+    fx.log.missing_head_count = Some(100);
+    for priority in [Client, Consumer, Repair, Deletion, Overdraft, Compaction, Flush] {
+        fx.append(500, priority).unwrap();
+        assert_eq!(fx.fill(priority), AppendError::Full);
+        assert!(fx.log.accepts_writes(), "waiters are notified that the disk is full");
+        assert!(priority > Deletion || fx.log.writable_bytes() > SEGMENT_BYTES as u64);
+    }
 }
 
-/// The first freed file is reserved for compaction, so the disk counts as full until a second is
-/// freed.
 #[test]
-fn freed_spare_file_ends_the_shortage() {
-    for has_next in [true, false] {
-        let mut fx = Fixture::with_capacity(4);
-        fx.fill(Priority::Deletion);
-        fx.append(500, Priority::Compaction).unwrap();
-        fx.run_until(Wal::is_quiescent);
-        let free_one = |fx: &mut Fixture| {
-            let is_sealed =
-                |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Sealed);
-            let sealed = fx.log.files.iter().position(is_sealed).unwrap();
-            fx.log.free(FileId(sealed as u32));
-            assert!(fx.log.is_freeing());
-            fx.run_until(|log| !log.is_busy());
-            assert!(!fx.log.is_freeing());
-        };
-        free_one(&mut fx);
+fn freed_files_end_the_shortage() {
+    let mut fx = Fixture::with_capacity(5);
+    fx.fill(Priority::Deletion);
+    fx.log.set_expects_space(true);
+    assert_eq!(fx.fill(Priority::Deletion), AppendError::Busy, "it waits for compaction");
+    assert_eq!(fx.fill(Priority::Client), AppendError::Full);
+    assert!(!fx.log.accepts_writes());
+    fx.fill(Priority::Compaction);
+    fx.run_until(Wal::is_quiescent);
+    for file in 0..2 {
         assert!(fx.log.is_full());
-        while has_next && fx.log.spare.is_none() {
-            fx.append(500, Priority::Compaction).unwrap();
-            fx.tick(TICK);
-        }
-        assert!(fx.log.is_full());
-        free_one(&mut fx);
-        assert!(!fx.log.is_full());
+        fx.log.free(FileId(file));
+        fx.run_until(|log| !log.is_busy());
     }
+    assert!(!fx.log.is_full() && fx.log.accepts_writes());
 }
 
 /// A record must fit alongside the headers, the table of contents and the reserve of one eighth.
@@ -188,7 +155,7 @@ fn full_disk_is_retried_only_when_needed() {
     fx.append(500, Priority::Client).unwrap();
 }
 
-/// The next file is created once the active one starts to fill, and another when it is half full.
+/// The next file is created at the first write, and another before clients would reach the reserve.
 #[test]
 fn spare_files_are_made_ahead_of_need() {
     let mut fx = Fixture::new(SEGMENT_BYTES, Durability::Commit);
@@ -201,7 +168,7 @@ fn spare_files_are_made_ahead_of_need() {
             created_at.push(fx.log.active.as_ref().unwrap().end / BLOCK_BYTES);
         }
     }
-    assert_eq!(created_at, [9, 33], "of 64 blocks");
+    assert_eq!(created_at, [3, 21], "of 64 blocks");
 }
 
 /// File sizes follow the amount of live data, not the total ever written.
@@ -229,13 +196,12 @@ fn file_sizes_double_up_to_the_limit() {
     };
     assert_eq!(sizes(&fx), [4]);
     assert_eq!(fx.append(9 << 20, Priority::Client), Err(AppendError::Busy));
-    assert!(!fx.log.is_exhausted(), "space will be freed");
-    fx.run_until(|log| log.may_roll(Priority::Client));
-    assert_eq!(sizes(&fx), [4, 16, 32]);
+    fx.run_until(|log| log.may_roll(9 << 20, Priority::Client));
+    assert_eq!(sizes(&fx), [4, 16, 32, 64]);
     fx.append(9 << 20, Priority::Client).unwrap();
     assert_eq!(fx.append(33 << 20, Priority::Client), Err(AppendError::Busy));
-    fx.run_until(|log| log.files.len() == 4 && !log.is_busy());
-    assert_eq!(sizes(&fx), [4, 16, 32, 64]);
+    fx.run_until(|log| log.may_roll(33 << 20, Priority::Client));
+    assert_eq!(sizes(&fx), [4, 16, 32, 64, 64]);
 }
 
 /// A spare file that is too small for the waiting record is replaced by a larger one.
@@ -245,14 +211,14 @@ fn small_spare_file_yields_to_larger_one() {
     fx.append(600 << 10, Priority::Client).unwrap();
     fx.run_until(|log| log.spare.is_some());
     assert_eq!(fx.append(5 << 20, Priority::Client), Err(AppendError::Busy));
-    fx.run_until(|log| log.spare.is_some_and(|spare| log.file(spare).bytes > 5 << 20));
+    fx.run_until(|log| log.may_roll(5 << 20, Priority::Client));
     fx.append(5 << 20, Priority::Client).unwrap();
 }
 
 /// Space is released gradually, because a device may stall client I/O while it processes discards.
 #[test]
 fn surplus_files_are_removed_singly_smallest_first() {
-    let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
+    let sizes = [1, 2, 3, 4, 6, 6, 6].map(|size| size << 20);
     for is_idle in [false, true] {
         let mut fx = Fixture::with_files(8 << 20, Durability::Commit, &sizes);
         fx.log.set_idle(is_idle);
@@ -321,11 +287,11 @@ fn interval_syncs_at_half_and_blocks_at_whole() {
     fx.append(500, Priority::Client).unwrap();
     assert_eq!(fx.log.due_at(), Some(start + interval / 2));
     fx.tick(interval / 2 - Duration::from_nanos(1));
-    assert!(!fx.log.is_busy());
+    assert!(fx.log.in_flight.is_none());
     // From here on, no disk operation completes.
     let (half, late) = (start + interval / 2, start + interval);
     fx.log.tick(half);
-    assert!(fx.log.is_busy());
+    assert!(fx.log.in_flight.is_some());
     fx.log.tick(start + (interval - Duration::from_nanos(1)));
     fx.append(500, Priority::Client).unwrap();
     fx.log.tick(late);
@@ -352,8 +318,8 @@ fn written_prefix_ends_at_first_unfinished_commit() {
     let end = fx.log.active.as_ref().unwrap().end;
     assert_eq!(fx.log.written_end(first), end);
     fx.append(500, Priority::Client).unwrap();
-    fx.log.force_roll().unwrap();
-    fx.log.force_roll().unwrap();
+    fx.log.force_roll(Priority::Client).unwrap();
+    fx.log.force_roll(Priority::Client).unwrap();
     let second = fx.log.active.as_ref().unwrap().file;
     assert_ne!(first, second);
     fx.append(500, Priority::Client).unwrap();
@@ -398,7 +364,7 @@ fn closed_segment_is_durable_with_durability_none() {
     assert_eq!((fx.log.written, fx.log.durable), (fx.log.position, LogPosition(0)));
     assert_eq!((fx.log.due_at(), fx.log.is_busy()), (None, false));
     let first = fx.log.active.as_ref().unwrap().file;
-    fx.log.force_roll().unwrap();
+    fx.log.force_roll(Priority::Client).unwrap();
     fx.log.write_toc();
     assert!(!fx.log.is_busy(), "the TOC waits until its records are durable");
     fx.run_until(Wal::is_quiescent);
@@ -456,7 +422,7 @@ fn log_reports_its_buffered_memory() {
     let contents = 200 << 10..5 << 20;
     assert!(contents.contains(&reported(&fx)), "{}", reported(&fx));
     let before = reported(&fx);
-    fx.log.force_roll().unwrap();
+    fx.log.force_roll(Priority::Client).unwrap();
     let all = before..before + (2 << 20);
     assert!(all.contains(&reported(&fx)), "the contents are not written yet");
     fx.log.write_toc();

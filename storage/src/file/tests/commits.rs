@@ -18,7 +18,11 @@ fn writes_during_a_commit_are_grouped() {
         let before = fx.stats();
         fx.set(b"first", &round.to_be_bytes());
         fx.tick();
-        assert_eq!(disk.in_flight_count(), 1, "the first commit is in flight");
+        assert_eq!(
+            fx.stats().commit_count,
+            before.commit_count + 1,
+            "the first commit is in flight"
+        );
         for number in 0..50_u32 {
             fx.set(&number.to_be_bytes(), &round.to_be_bytes());
         }

@@ -63,7 +63,7 @@ fn compaction_catches_up_by_itself() {
 fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
     let disk = SimulatedDisk::new(9, Faults::NONE);
     let mut fx = Fixture::open(disk, file_options(1 << 20, 0));
-    for number in 0..30_000 {
+    for number in 0..26_000 {
         // Overwrite a third, which is too little to trigger compaction under heavy writes.
         fx.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
         fx.tick();
@@ -78,7 +78,8 @@ fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
         fx.tick_after(Duration::from_micros(10));
         if compacted(&fx) > before {
             if is_full {
-                // Simulate a failure to create a file.
+                // Simulate a failure to create a file that the reserve needs.
+                fx.store.log.missing_head_count = Some(1 << 20);
                 fx.store.log.full_until = Some(Instant::from_nanos(u64::MAX));
             }
             let nanos = fx.clock - *started_at.get_or_insert(fx.clock);

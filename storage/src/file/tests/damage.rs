@@ -152,6 +152,8 @@ fn damaged_clear_record_is_detected() {
     fx.set(&key(0), &[1; 1_000]);
     fx.commit();
     let (file, offset) = fx.location_of(&key(0));
+    // Compaction must not free the file.
+    fx.store.pin();
     let removed = contract::version(1);
     fx.store.clear(removed).unwrap();
     fx.commit();

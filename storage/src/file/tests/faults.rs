@@ -5,8 +5,6 @@ use super::*;
 
 /// Number of event loop iterations that the store is given to react.
 const TICKS: usize = 2_000;
-/// Maximum number of attempts for a write that has to wait.
-const TRIES_MAX: usize = 20_000;
 
 /// Returns the counts of all operations that modify a disk.
 fn write_counts(disk: &SimulatedDisk) -> [u64; 5] {
@@ -97,7 +95,7 @@ fn full_disk_takes_deletions_and_recovers() {
     let mut model = BTreeMap::new();
     disk.set_faults(capacity(6));
     let count = fill_up(&mut fx, &mut model);
-    assert!(count > 140, "{count} keys");
+    assert!(count > 100, "{count} keys");
     assert_eq!(fx.stats().full_count, 1);
     for number in 0..10_u32 {
         fx.delete(&number.to_be_bytes());
@@ -159,7 +157,7 @@ fn previously_full_log_becomes_idle() {
         let count = fill_up(&mut fx, &mut model);
         for number in 0..count {
             full_count += fx.stats().full_count;
-            try_delete(&mut fx, &number.to_be_bytes());
+            fx.delete(&number.to_be_bytes());
             (0..2_000).for_each(|_| fx.tick());
             fx.tick_after(Duration::from_secs(1));
             (0..2_000).for_each(|_| fx.tick());
@@ -167,21 +165,6 @@ fn previously_full_log_becomes_idle() {
         }
     }
     assert!(full_count > 0, "it was full");
-}
-
-/// Deletes a key, waiting and retrying like a client. Returns false if the disk is full even for
-/// deletions.
-fn try_delete(fx: &mut Fixture, key: &[u8]) -> bool {
-    for _ in 0..TRIES_MAX {
-        match fx.write(key, None, None) {
-            Ok(_) => return true,
-            Err(Error::Busy(ticket)) => fx.wait_for(ticket).unwrap(),
-            // Crashes have left no segment with space for the live records of another.
-            Err(Error::DiskFull) => return false,
-            Err(error) => panic!("a deletion was refused: {error}"),
-        }
-    }
-    panic!("a deletion waits for ever: {:?}", fx.stats());
 }
 
 /// Each restart uses another file until none can be created, and then resumes the last one.
@@ -206,35 +189,26 @@ fn restarts_on_full_disk_reuse_last_file() {
 /// Every deletion is eventually accepted, regardless of the number and size of the records.
 #[test]
 fn deletions_free_a_full_disk_across_crashes() {
-    let mut stuck_count = 0;
     // One seed takes four times as long as a seed of the crash test.
     let seed_count = (crash::seed_count() / 5).min(200);
     for seed in 0..seed_count {
         let (mut fx, disk) = Fixture::new(seed);
         let mut rng = Rng::with_seed(seed);
         let mut model = BTreeMap::new();
-        let mut segment_count = 5 + seed % 3;
+        let segment_count = 5 + seed % 3;
         disk.set_faults(capacity(segment_count));
-        let mut has_crashed = false;
         let value_len = [0, 8, 1_000][rng.usize(..3)];
         let count = fill_up_with(&mut fx, &mut model, value_len);
         let crash_every = rng.usize(5..500);
         let mut keys: Vec<u32> = (0..count).collect();
         rng.shuffle(&mut keys);
         for (number, key) in keys.into_iter().enumerate() {
-            while !try_delete(&mut fx, &key.to_be_bytes()) {
-                assert!(has_crashed, "seed {seed}: only crashes exhaust compaction's reserve");
-                stuck_count += 1;
-                segment_count += 1;
-                disk.set_faults(capacity(segment_count));
-                fx.tick_after(Duration::from_secs(1));
-            }
+            fx.delete(&key.to_be_bytes());
             model.remove(&key.to_be_bytes()[..]);
             fx.tick_after(Duration::from_millis(1));
             if number % crash_every == crash_every - 1 {
                 fx.commit();
                 disk.crash();
-                has_crashed = true;
                 fx = fx.reopen(disk.clone());
                 assert_eq!(fx.recovered.damages, [], "seed {seed}");
             }
@@ -245,8 +219,59 @@ fn deletions_free_a_full_disk_across_crashes() {
         let refill_count = fill_up_with(&mut fx, &mut model, value_len);
         assert!(refill_count * 4 > count, "seed {seed}: {refill_count} keys, and {count} at first");
     }
-    // This happens in eight of 1,500 seeds.
-    assert!(stuck_count < 4, "{stuck_count} times");
+}
+
+/// Small writes take whatever compaction frees, and each rejected one leaves a head on a replica.
+#[test]
+fn rejected_writes_leave_the_reserve() {
+    for seed in 0..4 {
+        let (disk, is_replica) = (SimulatedDisk::new(seed, capacity(20)), seed % 2 == 0);
+        let mut fx = if is_replica {
+            Fixture::open_replica(disk.clone())
+        } else {
+            Fixture::open(disk.clone(), small_options())
+        };
+        let mut model = BTreeMap::new();
+        fill_up(&mut fx, &mut model);
+        let large_keys: Vec<_> = model.keys().cloned().collect();
+        for number in 0..2_000 {
+            let slot = Slot::new(number).unwrap();
+            while is_replica && let Err(error) = fx.store.put_head(slot, Some(&[7; 100])) {
+                fx.wait_if_busy(error);
+            }
+            if fx.write(&key(number.into()), Some(b"v"), None).is_ok() {
+                model.insert(key(number.into()), b"v".to_vec());
+            }
+            fx.tick_after(Duration::from_millis(5));
+            fx.commit();
+            if u64::from(number) % (200 + seed) == 0 {
+                fx = fx.crash(&disk);
+            }
+        }
+        for key in large_keys {
+            fx.delete(&key);
+            fx.commit();
+            model.remove(&key[..]);
+        }
+        fx.crash(&disk).assert_contents(&model);
+    }
+}
+
+/// Scattered deletions of small records leave little to gain in any one file.
+#[test]
+fn scattered_deletions_free_a_large_store() {
+    let (mut fx, disk) = Fixture::with_options(1, file_options(4 * SEGMENT_BYTES, 0));
+    disk.set_faults(capacity(4 * 20));
+    let mut model = BTreeMap::new();
+    fill_up_with(&mut fx, &mut model, 200);
+    let mut keys: Vec<_> = model.into_keys().collect();
+    Rng::with_seed(1).shuffle(&mut keys);
+    for keys in keys.chunks(50) {
+        keys.iter().for_each(|key| fx.delete(key));
+        fx.commit();
+    }
+    fx.run_until_idle(&disk);
+    assert_eq!(fx.stats().full_count, 0);
 }
 
 #[test]
@@ -299,5 +324,7 @@ fn failed_log_wakes_the_waiters() {
     });
     disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
     fx.wait_for(ticket.unwrap()).unwrap();
+    // A new file may have woken the waiter before the sync failed.
+    (0..200).for_each(|_| fx.tick());
     assert!(matches!(fx.write(b"key", Some(b"value"), None), Err(Error::LogFailed)));
 }

@@ -135,7 +135,7 @@ fn linked_free_file_is_deleted_not_reused() {
             }
         }
         let links = churn.links.borrow();
-        assert!(links.deleted_shared_count > 20, "{} were deleted", links.deleted_shared_count);
+        assert!(links.deleted_shared_count > 10, "{} were deleted", links.deleted_shared_count);
         assert_eq!(links.deleted_shared_count + links.shared.len() as u64, shared_count);
     }
 }

@@ -399,7 +399,7 @@ fn observer_learns_of_every_change() {
     let changes: [fn(&mut Fixture, Token, Mutation<'_>); 6] = [
         |it, _, write| it.write(1, write.key, b"value", 2),
         |it, token, write| assert!(it.shard.apply(token, &write, START).is_ok()),
-        |it, token, write| it.shard.merge(token, &write, START).unwrap(),
+        |it, token, write| it.shard.merge(token, &write, START, Reserve::Repair).unwrap(),
         |it, token, write| it.shard.apply_all(&[(token, write)], START),
         |it, _, write| it.shard.clear(write.version).unwrap(),
         |it, _, _| assert_eq!(it.shard.store_mut().collect_expired(1_000, WallTime::MAX), 1),

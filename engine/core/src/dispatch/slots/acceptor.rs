@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Digest, TokenRange};
 use gridkv_cluster::leader::{
-    Ballot, Batch, Head, HeadState, Message, Records, TENURE, Term, Witnesses,
+    Ballot, Batch, Head, HeadState, Message, Receipt, Records, TENURE, Term, Witnesses,
 };
 use gridkv_cluster::quorum::{RecordError, ReplicaState};
 use gridkv_cluster::wire::codec::{List, Packed};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Timestamp, Token, Version, WallTime, probe};
+use gridkv_storage::Reserve;
 use smallvec::SmallVec;
 
 use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::propose::RECEIPT_MARGIN;
-use crate::shard::{KEY_BYTES_MAX, Key};
+use crate::shard::{KEY_BYTES_MAX, Key, Role};
 
 /// A slot with more entries gets no digest. Its new leader relies on anti-entropy instead.
 const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
@@ -168,7 +169,7 @@ impl SlotDriver<'_> {
                 {
                     return Err(DRIFT);
                 }
-                self.shard().admit_batch(records)?;
+                self.shard().admit_batch(records, role_of(batch))?;
             }
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
@@ -215,7 +216,11 @@ impl SlotDriver<'_> {
 
     pub(super) fn apply_open_batch(&mut self) -> Result {
         let horizon = self.view.topology.gc.horizon();
-        self.shards.by_token(self.slot.first()).merge_all(self.state.head.records(), horizon)
+        self.shards.by_token(self.slot.first()).merge_all(
+            self.state.head.records(),
+            horizon,
+            Reserve::Committed,
+        )
     }
 
     /// Merges records from another replica's store.
@@ -226,7 +231,7 @@ impl SlotDriver<'_> {
     fn merge_indexed(&mut self, records: &[(Token, Mutation<'_>)]) -> Result {
         self.observe(records.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default())?;
         let horizon = self.view.topology.gc.horizon();
-        self.shard().merge_all(records.iter().copied(), horizon)
+        self.shard().merge_all(records.iter().copied(), horizon, Reserve::Repair)
     }
 
     /// Returns true if this replica has the witnesses or newer records (R2).
@@ -398,4 +403,9 @@ impl SlotDriver<'_> {
 /// Returns true if `head` shows that the batch `id` was committed.
 fn proves_commit(head: &HeadState<'_>, id: Ballot) -> bool {
     head.batch.follows(id) || (!head.is_open && head.batch.id == id)
+}
+
+fn role_of(batch: &Batch<'_>) -> Role {
+    let is_marked = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
+    if is_marked { Role::Consumer } else { Role::Producer }
 }

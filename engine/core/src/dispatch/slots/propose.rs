@@ -13,9 +13,9 @@ use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{Phase, SPARE_BYTES_MAX, Scratch};
 use crate::account::WorkBudget;
-use crate::shard::Key;
 use crate::shard::batch::Current;
 use crate::shard::overlay::WriteSet;
+use crate::shard::{Key, Role};
 
 /// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
 /// All nodes must use the same value.
@@ -195,6 +195,9 @@ impl SlotDriver<'_> {
         pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
         self.pack_history(history);
         self.pack_receipts(time, receipts);
+        if writes.role() == Role::Consumer && mutations.iter().any(|(_, it)| it.value.is_some()) {
+            Receipt::CONSUMER_MARK.pack(receipts);
+        }
         let previous = self.state.head.accepted();
         let id = Ballot { sequence: previous.sequence + 1, ..previous };
         let batch = Batch {

@@ -127,6 +127,10 @@ impl SlotDriver<'_> {
                 Err(RecordError::Refused(Reason::Drift)) => {
                     response = &Message::Refused(Reason::Drift);
                 }
+                // The command itself may need no space, so another full replica should try it.
+                Err(RecordError::Refused(Reason::DiskFull | Reason::OutOfMemory)) => {
+                    return Err(RecordError::Refused(Reason::Recovering));
+                }
                 result => result?,
             },
             // No replica with a correct clock would accept that batch.

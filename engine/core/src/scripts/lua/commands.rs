@@ -6,6 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::token::database::Database;
 
 use super::context::MEMORY_BYTES_MAX;
+use super::source::ScriptFlags;
 use crate::commands::databases::{parse_database, qualify};
 use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TxnScope, Undeclared, run_request};
@@ -13,6 +14,7 @@ use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, Run};
 use crate::job::Access;
 use crate::resp::{Protocol, Reply};
+use crate::shard::Role;
 use crate::transaction::Args;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
@@ -41,7 +43,7 @@ pub(super) struct CommandRunner<'a, 's> {
     pub(super) scope: &'a mut TxnScope<'s>,
     keys: DeclaredKeys<'a, [u8]>,
     database: Database,
-    access: Access,
+    flags: ScriptFlags,
     /// The result of `TIME`, which does not change during a script.
     time: Option<Duration>,
     /// The size that the write set of the transaction may reach, in bytes.
@@ -64,7 +66,11 @@ pub(super) trait Host {
 }
 
 impl<'a, 's> CommandRunner<'a, 's> {
-    pub(super) fn new(scope: &'a mut TxnScope<'s>, keys: &'a [&'a [u8]], access: Access) -> Self {
+    pub(super) fn new(
+        scope: &'a mut TxnScope<'s>,
+        keys: &'a [&'a [u8]],
+        flags: ScriptFlags,
+    ) -> Self {
         // A script can always rename or copy a value of the maximum size.
         let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
         let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
@@ -76,7 +82,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
             scope,
             keys,
             database,
-            access,
+            flags,
             time,
             write_set_bytes_max,
             must_wait: false,
@@ -97,7 +103,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
         if !command.runs_in_transaction() || command.is_script() {
             return self.run_keyless(command, args, &mut Reply::new(out, protocol));
         }
-        if self.access == Access::Read && command.has(Flag::Write) {
+        if self.flags.access == Access::Read && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Err(Failure::text(text));
         }
@@ -115,7 +121,11 @@ impl<'a, 's> CommandRunner<'a, 's> {
                 self.must_wait |= !self.keys.contains(key) && !self.scope.claim(key)?;
             }
         }
-        Ok(run_request(command, args, self.scope, protocol, out)?)
+        if command.has(Flag::Write) {
+            self.flags.role.get_or_insert_with(|| command.role());
+        }
+        let role = self.flags.role.unwrap_or(Role::Producer);
+        Ok(self.scope.with_role(role, |scope| run_request(command, args, scope, protocol, out))?)
     }
 
     /// Runs the commands that need neither a connection nor other cores.

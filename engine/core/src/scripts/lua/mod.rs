@@ -190,9 +190,9 @@ pub(super) fn run(
     arguments: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let (access, source) = split_shebang(script)?;
+    let (flags, source) = split_shebang(script)?;
     let budget = scope.budget().clone();
-    let mut commands = CommandRunner::new(scope, keys, access);
+    let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result = with_lua(&budget, |interpreter| {

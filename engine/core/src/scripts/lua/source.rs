@@ -11,6 +11,7 @@ use super::native::OUT_OF_MEMORY;
 use crate::commands::failure::Failure;
 use crate::commands::text;
 use crate::job::Access;
+use crate::shard::Role;
 
 /// Maximum script length, in bytes. Compiling such a script typically takes 25 ms, and cannot be
 /// interrupted.
@@ -51,11 +52,19 @@ fn on_compiler_stack<T>(
     corosensei::on_stack(stack.map_err(|_| Error::runtime(OUT_OF_MEMORY))?, work)
 }
 
-/// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the
+/// The effect of a script's flags.
+#[derive(Clone, Copy)]
+pub(super) struct ScriptFlags {
+    pub(super) access: Access,
+    /// `None` if the first write command determines it.
+    pub(super) role: Option<Role>,
+}
+
+/// Parses a first line such as `#!lua flags=no-writes`. Returns its flags, and the
 /// rest of the script from the end of that line on, so that line numbers are preserved.
-pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
+pub(super) fn split_shebang(script: &[u8]) -> Result<(ScriptFlags, &[u8]), Failure> {
     if !script.starts_with(b"#!") {
-        return Ok((Access::Write, script));
+        return Ok((ScriptFlags { access: Access::Write, role: None }, script));
     }
     let invalid = |text: &str| Err(Failure::text(format!("ERR {text}")));
     let Some(end) = memchr::memchr(b'\n', script) else { return invalid("Invalid script shebang") };
@@ -66,7 +75,7 @@ pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
         "#!lua" => {}
         engine => return invalid(&format!("Unexpected engine in script shebang: {engine}")),
     }
-    let mut access = Access::Write;
+    let (mut access, mut role) = (Access::Write, None);
     for word in words {
         let Some(flags) = word.strip_prefix("flags=") else {
             return invalid(&format!("Unknown lua shebang option: {word}"));
@@ -74,12 +83,13 @@ pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
         for flag in flags.split(',').filter(|flag| !flag.is_empty()) {
             match flag {
                 "no-writes" => access = Access::Read,
-                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                "allow-oom" => role = Some(Role::Consumer),
+                "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
                 _ => return invalid(&format!("Unexpected flag in script shebang: {flag}")),
             }
         }
     }
-    Ok((access, body))
+    Ok((ScriptFlags { access, role }, body))
 }
 
 /// In Lua 5.1, `\x`, `\u` and `\z` in a quoted string stand for these letters, but in Luau they

@@ -24,6 +24,8 @@
 //!   once dead data exceeds 120% of the live data, clients may write only as much as compaction has
 //!   read, so space stays bounded under any load.
 
+mod shortage;
+
 use std::io;
 use std::time::Duration;
 
@@ -35,7 +37,7 @@ use super::format::{
     peek_record, read_record, record_bytes, size_u32,
 };
 use super::index::{KeyId, Location, RecordMeta};
-use super::log::{Append, FileMeta, FileState, OldestSegments, Priority};
+use super::log::{Append, AppendError, FileMeta, FileState, OldestSegments, Priority};
 use super::purge::Purge;
 use super::{FileStorage, is_expired, scan};
 use crate::backend::LogPosition;
@@ -106,6 +108,8 @@ pub(super) struct Compaction {
     buffer: Buffer,
     /// Files without live records. Each is freed once the WAL is durable up to its position.
     emptied: Vec<(FileId, LogPosition)>,
+    /// Files whose records did not fit. They are skipped until another file has been emptied.
+    abandoned: Vec<FileId>,
 }
 
 /// The progress of compacting one segment.
@@ -184,7 +188,7 @@ impl<D: Disk> FileStorage<D> {
             return is_due.then(|| compaction.interval_end.max(compaction.next_pick_at));
         };
         let is_runnable = matches!(job.stage, Stage::NeedsRead | Stage::Copying { .. });
-        let is_stalled = compaction.is_stalled || self.log.has_backlog();
+        let is_stalled = compaction.is_stalled || self.log.has_backlog() || self.is_unsealed(job);
         let can_continue = is_runnable && !self.log.has_failed() && !is_stalled;
         can_continue.then(|| self.pause_until(job).unwrap_or_else(|| self.log.now()))
     }
@@ -201,18 +205,22 @@ impl<D: Disk> FileStorage<D> {
             let continues = self.step_compaction(&mut job);
             match job.stage {
                 Stage::Done => self.mark_emptied(&job),
-                Stage::Abandoned => {}
+                Stage::Abandoned => self.compaction.abandoned.push(job.file),
                 _ => self.compaction.job = Some(job),
             }
             if !continues {
                 break;
             }
         }
-        let mut emptied = self.compaction.emptied.iter();
-        let can_free = emptied.any(|(file, _)| self.log.may_free(*file));
+        let can_free = self.can_free();
         let expects_space = self.compaction.job.is_some() || can_free || self.log.is_freeing();
-        self.log.set_expects_space(expects_space && !self.compaction.is_stalled);
+        self.log.set_expects_space(expects_space);
+        self.log.expected_bytes = self.expected_bytes();
         self.log.publish_surplus(can_free && self.pin_count == 0);
+    }
+
+    fn can_free(&self) -> bool {
+        self.compaction.emptied.iter().any(|(file, _)| self.log.may_free(*file))
     }
 
     /// Returns the end of the current pause, or `None` if space is short.
@@ -223,6 +231,10 @@ impl<D: Disk> FileStorage<D> {
     /// Returns true if another step may follow in this event loop iteration.
     fn step_compaction(&mut self, job: &mut Job) -> bool {
         match job.stage {
+            _ if self.is_unsealed(job) => {
+                self.close_segment(job);
+                false
+            }
             Stage::NeedsRead => {
                 let is_paused = self.pause_until(job).is_some_and(|until| self.log.now() < until);
                 if is_paused || (self.log.has_backlog() && !job.is_urgent) {
@@ -247,6 +259,10 @@ impl<D: Disk> FileStorage<D> {
         }
         file.state = FileState::Emptied;
         self.compaction.emptied.push((job.file, self.log.appended()));
+        self.compaction.abandoned.clear();
+        if self.log.is_short() {
+            self.free_emptied();
+        }
     }
 
     fn free_emptied(&mut self) {
@@ -274,27 +290,17 @@ impl<D: Disk> FileStorage<D> {
         if self.log.now() < self.compaction.next_pick_at {
             return None;
         }
-        let selected = self.pick_segment();
+        if !self.log.is_short() {
+            self.compaction.abandoned.clear();
+        } else if self.can_free() || self.log.is_freeing() {
+            // The next job needs the space that the last one has borrowed.
+            return None;
+        }
+        let selected = self.pick_for_space().or_else(|| self.pick_segment());
         if selected.is_none() {
             self.compaction.next_pick_at = self.log.now() + PICK_INTERVAL;
         }
         selected
-    }
-
-    /// Returns true if compaction can reclaim space.
-    pub(super) fn can_reclaim(&self) -> bool {
-        let is_in_progress = self.compaction.job.is_some()
-            || !self.compaction.emptied.is_empty()
-            || self.log.is_freeing();
-        let space = self.log.last_segment_space();
-        let oldest_segments = self.log.oldest_segments();
-        let has_gain = |(number, file): (FileId, &FileMeta)| {
-            let retained = retained_bytes(number, file, &oldest_segments);
-            matches!(file.state, FileState::Sealed | FileState::Sealing)
-                && space.is_none_or(|space| retained <= space)
-                && gain(file, retained) > BLOCK_BYTES as u64
-        };
-        is_in_progress || self.log.numbered_files().any(has_gain)
     }
 
     /// Makes the next search for a file happen immediately.
@@ -307,7 +313,6 @@ impl<D: Disk> FileStorage<D> {
     fn pick_segment(&mut self) -> Option<Job> {
         let segment_bytes = self.log.segment_bytes as u64;
         let oldest_segments = self.log.oldest_segments();
-        let space = self.log.last_segment_space();
         let (mut retained_sum, mut dead_bytes) = (0, 0);
         let mut best: Option<Candidate> = None;
         let mut oldest: Option<Candidate> = None;
@@ -316,7 +321,7 @@ impl<D: Disk> FileStorage<D> {
             let retained = retained_bytes(number, file, &oldest_segments);
             retained_sum += retained;
             tombstone_bytes += retained - file.compacted_bytes();
-            if file.state != FileState::Sealed || space.is_some_and(|space| retained > space) {
+            if file.state != FileState::Sealed || !self.can_copy(number, retained) {
                 continue;
             }
             let gain = gain(file, retained);
@@ -343,25 +348,21 @@ impl<D: Disk> FileStorage<D> {
         let is_oldest =
             oldest.is_some_and(|it| it.segment < oldest_segments.oldest_except(it.file));
         let pins_tombstones = is_oldest && tombstone_bytes * 8 > retained_sum + segment_bytes;
-        let is_exhausted = self.log.is_exhausted();
-        let Candidate { retained, gain, file, segment } =
-            if pins_tombstones { oldest? } else { best? };
-        let gain_min = u64::from(self.log.file(file).bytes) * GAIN_PERCENT_MIN / 100;
-        let is_worthwhile = if is_exhausted {
-            gain >= BLOCK_BYTES as u64
-        } else {
-            is_over_limit && gain >= gain_min
-        };
-        if !pins_tombstones && !is_worthwhile {
-            return None;
-        }
-        let is_urgent = is_exhausted
-            || dead_bytes
-                > retained_sum * DEAD_PERCENT_URGENT / 100 + SLACK_SEGMENTS_URGENT * segment_bytes;
-        let is_empty = retained == 0 && self.log.file(file).live_bytes == 0;
+        let candidate = if pins_tombstones { oldest? } else { best? };
+        let gain_min = u64::from(self.log.file(candidate.file).bytes) * GAIN_PERCENT_MIN / 100;
+        let is_worthwhile = pins_tombstones || (is_over_limit && candidate.gain >= gain_min);
+        let is_urgent = dead_bytes
+            > retained_sum * DEAD_PERCENT_URGENT / 100 + SLACK_SEGMENTS_URGENT * segment_bytes;
+        (is_worthwhile && self.returns_space(&candidate))
+            .then(|| Job { is_urgent, ..self.new_job(candidate) })
+    }
+
+    fn new_job(&self, Candidate { retained, file, segment, .. }: Candidate) -> Job {
+        let FileMeta { state, live_bytes, .. } = *self.log.file(file);
+        let is_empty = retained == 0 && live_bytes == 0 && state == FileState::Sealed;
         let stage = if is_empty { Stage::Done } else { Stage::NeedsRead };
-        let oldest_other = oldest_segments.oldest_except(file);
-        Some(Job { file, segment, oldest_other, offset: DATA_START, is_urgent, stage })
+        let oldest_other = self.log.oldest_segments().oldest_except(file);
+        Job { file, segment, oldest_other, offset: DATA_START, is_urgent: true, stage }
     }
 
     /// Returns the client bytes written in the previous or the current interval, whichever is
@@ -550,7 +551,8 @@ impl<D: Disk> FileStorage<D> {
             }
             Kind::Head => {
                 let copied = self.copy_head(mutation, location);
-                return if copied.is_ok() { CopyOutcome::Done } else { self.on_append_rejected() };
+                return copied
+                    .map_or_else(|it| self.on_append_rejected(it), |()| CopyOutcome::Done);
             }
             Kind::Value | Kind::Tombstone | Kind::Expired | Kind::Clear => {}
         }
@@ -593,7 +595,10 @@ impl<D: Disk> FileStorage<D> {
                 append.mutation = &tombstone;
             }
         }
-        let Ok(to) = self.log.append(&append) else { return self.on_append_rejected() };
+        let to = match self.log.append(&append) {
+            Ok(to) => to,
+            Err(error) => return self.on_append_rejected(error),
+        };
         self.compacted_bytes += record.bytes as u64;
         if let Some(meta) = meta {
             self.relocate(key_id, meta, append.mutation, to);
@@ -601,10 +606,10 @@ impl<D: Disk> FileStorage<D> {
         CopyOutcome::Done
     }
 
-    fn on_append_rejected(&mut self) -> CopyOutcome {
+    fn on_append_rejected(&mut self, error: AppendError) -> CopyOutcome {
         self.compaction.is_stalled = true;
         // Another file may have fewer records to copy.
-        if self.log.is_exhausted() { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
+        if error == AppendError::Full { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
     }
 
     /// Copies a purge record, unless all segments that could contain the purged records are gone.
@@ -614,7 +619,7 @@ impl<D: Disk> FileStorage<D> {
         }
         match self.append_purge(&Purge::from_entry(entry), Priority::Compaction) {
             Ok(()) => CopyOutcome::Done,
-            Err(_) => self.on_append_rejected(),
+            Err(error) => self.on_append_rejected(error),
         }
     }
 

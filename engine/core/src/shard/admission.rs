@@ -1,0 +1,92 @@
+//! Admits writes to a store that may be out of memory or disk space.
+//!
+//! A full store must still serve the commands that empty it, and some of them first add a little:
+//! `XREADGROUP` records pending entries, and a worker's script moves a job to a list of active ones.
+//! As in Valkey, admission therefore depends on the command, and not only on its growth.
+
+use gridkv_cluster::{Mutation, Token};
+use gridkv_storage::Error as StoreError;
+
+use super::Shard;
+use crate::error::{Error, Result};
+
+/// Determines whether a write may use the store's reserve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Role {
+    Producer,
+    /// See [`gridkv_storage::Records::admit_consumer`].
+    Consumer,
+}
+
+impl Role {
+    /// Returns the role of writes that commit together.
+    pub(crate) fn of_all(roles: impl Iterator<Item = Self>) -> Self {
+        roles.min().unwrap_or(Self::Consumer)
+    }
+}
+
+impl Shard {
+    /// Gives the writes of `work` this role, unless they are already part of a consumer's work.
+    #[inline(always)]
+    pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.role;
+        self.role = outer.max(role);
+        let result = work(self);
+        self.role = outer;
+        result
+    }
+
+    pub(super) fn admit_to_store(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        role: Role,
+    ) -> Result<(), StoreError> {
+        let store = self.replica.store_mut();
+        match store.admit(mutations, self.now) {
+            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
+                if role == Role::Consumer =>
+            {
+                store.admit_consumer(mutations, self.now)
+            }
+            admitted => admitted,
+        }
+    }
+
+    /// Checks that mutations can be applied now. Fails like [`Shard::write`].
+    pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], role: Role) -> Result<()> {
+        if mutations.is_empty() {
+            return Ok(());
+        }
+        let admitted = self.admit_to_store(mutations, role);
+        self.on_admission(admitted, mutations.len())
+    }
+
+    fn on_admission(&mut self, admitted: Result<(), StoreError>, count: usize) -> Result<()> {
+        admitted.map_err(|error| match error {
+            // Each value was checked when it was written.
+            StoreError::TooLarge { value_bytes, .. } if count > 1 => {
+                Error::TransactionTooLarge { bytes: value_bytes }
+            }
+            error => self.on_store_error(error),
+        })
+    }
+
+    /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
+    /// used their space since, the store exceeds its memory limit or uses reserved disk space.
+    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
+        if mutations.is_empty() {
+            return Ok(());
+        }
+        let readmit = |shard: &mut Self| {
+            let admitted = shard.replica.store_mut().readmit(mutations, shard.now);
+            shard.on_admission(admitted, mutations.len())
+        };
+        let admitted = readmit(self);
+        let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
+        let Some((bytes, eviction)) = self.memory_limit else { return admitted };
+        self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
+        let admitted = readmit(self);
+        self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
+        admitted
+    }
+}

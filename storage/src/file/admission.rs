@@ -1,0 +1,121 @@
+//! Decides what claim a write has on the last disk space and memory.
+
+use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
+
+use super::format::{record_bytes, toc_bytes};
+use super::index::RecordMeta;
+use super::log::{AppendError, Priority, Wal};
+use super::{FileStorage, is_expired};
+use crate::backend::{Error, Reserve, Tombstones};
+use crate::disk::Disk;
+
+impl<D: Disk> FileStorage<D> {
+    /// Returns true if the index may accept a new key beyond the memory limit. See [`Reserve`].
+    pub(super) fn may_exceed_limit(
+        &self,
+        mutation: &Mutation<'_>,
+        reserve: Option<Reserve>,
+    ) -> bool {
+        let Some(max_bytes) = self.memory_bytes_max else { return true };
+        let Some(reserve) = reserve else {
+            // A deletion is accepted at the limit, as long as retained tombstones fit the reserve.
+            let keeps_tombstones = self.tombstones == Tombstones::Keep;
+            let fits = !keeps_tombstones || self.index.live_bytes() < Reserve::limit(max_bytes);
+            return mutation.value.is_none() && fits;
+        };
+        let totals = self.index.totals();
+        let entry_bytes =
+            self.index.live_bytes() / (totals.key_count + totals.tombstone_count).max(1);
+        reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
+    }
+
+    /// Returns the priority of a single mutation that replaces `old`.
+    pub(super) fn priority_of(
+        &self,
+        mutation: &Mutation<'_>,
+        old: Option<RecordMeta>,
+        reserve: Option<Reserve>,
+    ) -> Priority {
+        let is_replica = self.tombstones == Tombstones::Keep;
+        let is_dead =
+            mutation.value.is_none() || (!is_replica && is_expired(mutation.expires_at, self.now));
+        let shrinks = mutation.value_type != ValueType::String
+            && old.is_some_and(|old| payload_bytes(mutation) < old.payload_bytes as usize);
+        match reserve {
+            // This tombstone frees nothing, and stays until it is collected.
+            None if is_dead && is_replica && old.is_none() => Priority::Repair,
+            _ if is_dead || shrinks => Priority::Deletion,
+            Some(Reserve::Committed) => Priority::Deletion,
+            Some(_) => Priority::Repair,
+            None => Priority::Client,
+        }
+    }
+
+    /// Admits a batch with `priority`, or like a deletion if it removes data.
+    pub(super) fn admit_as(
+        &mut self,
+        mutations: &[(Token, Mutation<'_>)],
+        now: WallTime,
+        priority: Priority,
+    ) -> Result<(), Error> {
+        let (mut bytes, mut added, mut replaced, mut new_keys) = (0, 0, 0, Vec::new());
+        let (mut has_value, mut has_string) = (false, false);
+        for (token, mutation) in mutations {
+            self.check_size(mutation)?;
+            let key_id = self.key_id(*token, mutation.key);
+            let old = self.index.find(key_id);
+            bytes += record_bytes(payload_bytes(mutation));
+            added += payload_bytes(mutation);
+            replaced += old.map_or(0, |old| old.payload_bytes as usize);
+            if mutation.value.is_some() {
+                has_value = true;
+                has_string |= mutation.value_type == ValueType::String;
+                new_keys.extend(old.is_none().then_some(key_id));
+            }
+        }
+        self.reserve_memory(&new_keys, now)?;
+        if !self.log.fits_segment(bytes + toc_bytes(mutations.len())) {
+            return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
+        }
+        let shrinks = match priority {
+            Priority::Client => added < replaced && !has_string,
+            _ => added <= replaced,
+        };
+        // The sweep of a collection must get past pages that are already gone.
+        let frees_nothing =
+            !has_value && replaced == 0 && !mutations.iter().any(|(_, it)| is_hidden(it.key));
+        let priority = if frees_nothing && self.tombstones == Tombstones::Keep {
+            Priority::Repair
+        } else if !has_value || shrinks {
+            Priority::Deletion
+        } else {
+            priority
+        };
+        self.with_space(priority, |log, priority| log.admit_batch(bytes, mutations.len(), priority))
+    }
+
+    /// Runs an operation that needs space in the WAL, and converts its error for the caller.
+    pub(super) fn with_space<T>(
+        &mut self,
+        priority: Priority,
+        operation: impl Fn(&mut Wal<D>, Priority) -> Result<T, AppendError>,
+    ) -> Result<T, Error> {
+        let result = match operation(&mut self.log, priority) {
+            Err(AppendError::Full) if priority != Priority::Client && self.can_reclaim() => {
+                self.trigger_compaction();
+                Err(AppendError::Busy)
+            }
+            Err(AppendError::Full) if priority == Priority::Deletion => {
+                operation(&mut self.log, Priority::Overdraft)
+            }
+            result => result,
+        };
+        result.map_err(|error| match error {
+            AppendError::Busy => Error::Busy(self.reads.wait_for_space()),
+            AppendError::Full | AppendError::Unwritable => Error::DiskFull,
+            AppendError::Failed => Error::LogFailed,
+        })
+    }
+}

@@ -1,0 +1,110 @@
+//! Compaction on a full disk, where it is the only source of space.
+//!
+//! It starts before the WAL's reserve is used up, so that deletions rarely wait, and settles for a
+//! smaller gain once they do. The active segment is a candidate too: every commit takes a block, so
+//! deletions and heads turn the reserve into padding there.
+
+use super::{Candidate, GAIN_PERCENT_MIN, Job, Stage, gain, retained_bytes};
+use crate::disk::{BLOCK_BYTES, Disk, FileId};
+use crate::file::FileStorage;
+use crate::file::format::DATA_START;
+use crate::file::log::{AppendError, FileMeta, FileState, Priority, capacity};
+
+/// The copies of a segment's records need at most their size divided by this for padding.
+const PADDING_DIVISOR: u64 = 128;
+
+/// Returns an upper bound on the space for copies of `retained` bytes of a file's records. Their
+/// table of contents is no larger than they are, or than the one that the file has.
+fn copy_bytes(file: &FileMeta, retained: u64) -> u64 {
+    let toc_bytes = u64::from(file.bytes - file.data_end).saturating_sub(BLOCK_BYTES as u64);
+    retained + retained.min(toc_bytes)
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Returns true if compaction can free space for the appends that were denied.
+    pub(in crate::file) fn can_reclaim(&self) -> bool {
+        self.compaction.job.is_some()
+            || self.can_free()
+            || self.log.is_freeing()
+            || self.pick_for_space().is_some()
+    }
+
+    /// Chooses the file that frees the most space, if the disk is full.
+    pub(super) fn pick_for_space(&self) -> Option<Job> {
+        if !self.log.is_short() {
+            return None;
+        }
+        let (oldest_segments, denied) = (self.log.oldest_segments(), self.log.denied_priority());
+        let (mut candidates, mut oldest, mut tombstone_bytes) = (Vec::new(), None, 0);
+        for (number, file) in self.log.numbered_files() {
+            let retained = retained_bytes(number, file, &oldest_segments);
+            let is_active = file.state == FileState::Active;
+            let gain = match file.state {
+                FileState::Active => {
+                    u64::from(file.data_end).saturating_sub(DATA_START as u64 + retained)
+                }
+                FileState::Sealing | FileState::Sealed => gain(file, retained),
+                _ => continue,
+            };
+            tombstone_bytes += retained - file.compacted_bytes();
+            let share = u64::from(file.bytes) * GAIN_PERCENT_MIN / 100;
+            let gain_min = match denied {
+                None | Some(Priority::Client) if is_active => retained.max(2 * share),
+                None => share,
+                Some(_) => retained / PADDING_DIVISOR,
+            };
+            let candidate = Candidate { retained, gain, file: number, segment: file.id };
+            if gain > gain_min + BLOCK_BYTES as u64 {
+                candidates.push(candidate);
+            } else if file.id == oldest_segments.oldest() && !is_active {
+                oldest = Some((candidate, share));
+            }
+        }
+        candidates.sort_unstable_by_key(|it| std::cmp::Reverse(it.gain));
+        // Tombstones are dropped only after the segments that precede them have been rewritten.
+        let oldest =
+            oldest.filter(|it| denied >= Some(Priority::Deletion) && tombstone_bytes > it.1);
+        candidates.extend(oldest.map(|(candidate, _)| candidate));
+        let is_feasible =
+            |it: &Candidate| self.can_copy(it.file, it.retained) && self.returns_space(it);
+        candidates.into_iter().find(is_feasible).map(|it| self.new_job(it))
+    }
+
+    /// Returns false if the disk is too full for `retained` bytes of a file's records.
+    pub(super) fn can_copy(&self, number: FileId, retained: u64) -> bool {
+        let file = self.log.file(number);
+        !self.log.is_short()
+            || (retained == 0 && file.state != FileState::Active)
+            || (copy_bytes(file, retained).max(1) <= self.log.compaction_space(file)
+                && !self.compaction.abandoned.contains(&number))
+    }
+
+    /// Returns false if the copies would use up the reserve, because a snapshot keeps the file.
+    pub(super) fn returns_space(&self, candidate: &Candidate) -> bool {
+        !self.log.is_short()
+            || candidate.retained == 0
+            || !self.log.disk.is_hard_linked(candidate.file)
+    }
+
+    /// Returns a lower bound on the writable space that the rest of the running job adds.
+    pub(super) fn expected_bytes(&self) -> u64 {
+        let file = self.compaction.job.as_ref().map(|job| self.log.file(job.file));
+        file.filter(|file| file.state != FileState::Active && self.log.is_short()).map_or(0, |it| {
+            capacity(it).saturating_sub(copy_bytes(it, it.compacted_bytes() + it.tombstone_bytes))
+        })
+    }
+
+    pub(super) fn is_unsealed(&self, job: &Job) -> bool {
+        matches!(self.log.file(job.file).state, FileState::Active | FileState::Sealing)
+    }
+
+    /// Closes the job's segment if it is still active, and starts the writes that this needs.
+    pub(super) fn close_segment(&mut self, job: &mut Job) {
+        if self.log.file(job.file).state == FileState::Active {
+            if self.log.force_roll(Priority::Compaction) == Err(AppendError::Full) {
+                job.stage = Stage::Abandoned;
+            }
+            self.log.tick(self.log.now());
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The reserve: preallocated space that lets a WAL free a full disk.
+//!
+//! The *writable* space is the rest of the active segment and all empty files. An append must leave
+//! the shares of all higher [priorities](Priority) unused. With `F` the size of the largest file:
+//!
+//! | share | size | reason |
+//! |---|---|---|
+//! | flush | one block | |
+//! | compaction | a little more than `F` | The live records of any segment fit. |
+//! | deletions | `F`/8, and 1/64 of the segments | That many tombstones make some segment worth compacting. |
+//! | heads (replicas) | enough for every slot that has none | Even a rejected request may elect a leader. |
+//! | repairs (replicas) | 7/8 `F` | No tombstone is collected until the replicas have converged. |
+//! | consumers | `F`/8 | They record a job before they remove it. |
+//!
+//! # Invariants
+//!
+//! - Only [`Priority::Overdraft`] and a flush take from compaction's share, and compaction returns
+//!   what it takes. Dead records and padding can therefore always be turned into writable space.
+
+use super::{ActiveSegment, FileMeta, FileState, Priority, Wal};
+use crate::disk::{BLOCK_BYTES, Disk};
+use crate::file::format::{DATA_START, SegmentId, toc_bytes};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+/// The size of an idle slot's head with its table of contents entry, rounded up.
+const HEAD_BYTES: u64 = 384;
+/// Limits the part of the deletions' share that grows with the store, in files.
+const DELETION_FILES_MAX: u64 = 16;
+
+/// Sums over the [capacities](capacity) of the files, which are too many to visit for each append.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FileTotals {
+    pub(super) largest_bytes: u64,
+    pub(super) empty_bytes: u64,
+    segment_bytes: u64,
+    pub(super) segment_count: usize,
+}
+
+/// Returns the bytes of a file that are available for commits and table of contents entries.
+pub(in crate::file) fn capacity(file: &FileMeta) -> u64 {
+    u64::from(file.bytes).saturating_sub((DATA_START + toc_bytes(0)) as u64)
+}
+
+impl<D: Disk> Wal<D> {
+    /// Must be called whenever a file becomes empty or ceases to be.
+    pub(super) fn update_totals(&mut self) {
+        let mut totals = FileTotals::default();
+        for file in self.files.iter().flatten() {
+            match file.state {
+                FileState::Preparing if file.id == SegmentId(0) => continue,
+                FileState::Releasing | FileState::Damaged => continue,
+                _ if file.has_records() => {
+                    totals.segment_bytes += capacity(file);
+                    totals.segment_count += 1;
+                }
+                _ => totals.empty_bytes += capacity(file),
+            }
+            totals.largest_bytes = totals.largest_bytes.max(capacity(file));
+        }
+        self.totals = totals;
+    }
+
+    /// Returns the writable bytes that an append of this priority must leave.
+    pub(super) fn reserved_bytes(&self, priority: Priority) -> u64 {
+        let FileTotals { largest_bytes: file, segment_bytes, segment_count, .. } = self.totals;
+        let compaction = file + file / 32 + 2 * BLOCK;
+        let deletions = file / 8 + (segment_bytes / 64).min(DELETION_FILES_MAX * file);
+        let (all_heads, repairs) =
+            self.missing_head_count.map_or((0, 0), |count| (count * HEAD_BYTES, file - file / 8));
+        // These limits keep a disk of a few megabytes usable.
+        let (heads, heads_for_clients) =
+            (all_heads.min(segment_bytes / 4), all_heads.min(segment_bytes));
+        let unborrowed = compaction.saturating_sub(self.expected_bytes);
+        match priority {
+            Priority::Flush => 0,
+            Priority::Overdraft if segment_count > 1 => file / 8,
+            Priority::Compaction | Priority::Overdraft => BLOCK,
+            Priority::Deletion => unborrowed,
+            Priority::Repair => unborrowed + deletions + heads,
+            Priority::Consumer => unborrowed + deletions + heads + repairs,
+            Priority::Client => compaction + deletions + heads_for_clients + repairs + file / 8,
+        }
+    }
+
+    /// Returns the writable bytes below which another file is created, ahead of need.
+    pub(super) fn target_bytes(&self) -> u64 {
+        self.reserved_bytes(Priority::Client) + self.totals.largest_bytes * 3 / 8
+    }
+
+    pub(super) fn writable_bytes(&self) -> u64 {
+        let open_bytes = self.open_commit.as_ref().map_or(0, |open| open.bytes.len());
+        let rest = self.active.as_ref().and_then(|active| active.rest_after(open_bytes, 0));
+        self.totals.empty_bytes + rest.unwrap_or(0)
+    }
+
+    /// Returns true if the empty files alone hold the reserve.
+    pub(super) fn has_reserve(&self) -> bool {
+        self.totals.segment_count == 0
+            || self.totals.empty_bytes >= self.reserved_bytes(Priority::Client)
+    }
+
+    /// Returns the space into which compaction can copy the records of `file`, in bytes.
+    pub(in crate::file) fn compaction_space(&self, file: &FileMeta) -> u64 {
+        let is_active = file.state == FileState::Active;
+        let bytes = if is_active { self.totals.empty_bytes } else { self.writable_bytes() };
+        bytes.saturating_sub(self.reserved_bytes(Priority::Compaction))
+    }
+}
+
+impl ActiveSegment {
+    /// Returns the bytes that a further commit and `entry_count` entries leave, if they fit.
+    pub(super) fn rest_after(&self, commit_bytes: usize, entry_count: usize) -> Option<u64> {
+        let end = self.end + commit_bytes.next_multiple_of(BLOCK_BYTES);
+        let toc = toc_bytes(self.toc.count() as usize + entry_count);
+        self.bytes.checked_sub(end + toc).map(|rest| rest as u64)
+    }
+}
