@@ -24,6 +24,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} rejects writes: its disk is full"
+      - alert: GridKVDiskHung
+        expr: gridkv_log_pending_seconds > 10
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has not responded for {{ $value | humanizeDuration }}"
       - alert: GridKVMemberDead
         expr: gridkv_cluster_members_dead > 0
         for: 1m

@@ -105,7 +105,7 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 2}
           livenessProbe: {httpGet: {path: /healthz, port: admin}, initialDelaySeconds: 60, failureThreshold: 6}
           lifecycle:
-            preStop: {exec: {command: [/usr/bin/gridkv, drain, --wait, 20s]}}
+            preStop: {exec: {command: [/usr/bin/gridkv, drain, --force, --wait, 20s]}}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/gridkv.toml, subPathExpr: $(POD_NAME).toml}

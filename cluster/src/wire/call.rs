@@ -56,6 +56,21 @@ pub struct Report {
     pub free_bytes: Option<u64>,
 }
 
+impl Report {
+    /// The problem of a node whose disk completes no requests. Receivers compare the text.
+    pub const DISK_HUNG: &str = "the disk is not responding";
+    /// The problem of a node whose write-ahead log has failed.
+    pub const LOG_FAILED: &str = "a write-ahead log has failed; restart the node";
+    /// Accompanies any condition, even a brief one, in which a node cannot stand in for another.
+    pub const UNRELIABLE: &str = "its replicas cannot acknowledge writes at the moment";
+
+    /// Returns true if the report lists `problem`.
+    #[must_use]
+    pub fn has(&self, problem: &str) -> bool {
+        self.problems.iter().any(|it| it == problem)
+    }
+}
+
 /// The reply to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CallReply {

@@ -19,6 +19,9 @@ use crate::telemetry::metrics::{Totals, prometheus};
 /// Polling interval of `wait_ready`.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// For this long after its start, a node may miss slots only because it is still connecting.
+const CONNECT_TIME: Duration = Duration::from_secs(5);
+
 /// The health of an engine. See [`Handle::health`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -28,11 +31,15 @@ pub struct Health {
     /// The reasons why some requests at `quorum` cannot be served; empty if all can. A full disk or
     /// memory is not among them, because reads and deletions are still served.
     pub unready: Vec<String>,
+    /// True if [`Health::unready`] lists only failures of other members, and this node still serves
+    /// some requests. Clients would gain nothing by avoiding it.
+    pub is_partly_available: bool,
     /// Problems that do not prevent serving requests, such as unreachable members,
     /// under-replication or a full disk. Checked only if [`Health::unready`] is empty.
     pub degraded: Vec<String>,
     /// The reason why this node rejects writes while serving reads and deletions: its disk or
-    /// memory is full. `None` if it accepts writes. In a cluster, writes still succeed if enough
+    /// memory is full, or no slot has enough working disks.
+    /// `None` if it accepts writes. In a cluster, writes still succeed if enough
     /// other replicas have space.
     pub writes_refused: Option<String>,
     /// True if clients should prefer other nodes although this one serves requests: it is draining
@@ -90,11 +97,11 @@ impl Health {
         if self.unready.is_empty() { &self.degraded } else { &self.unready }
     }
 
-    /// Returns true if clients should use this node: it serves all requests at `quorum` and is not
-    /// turning clients away.
+    /// Returns true if clients should use this node: it serves all requests at `quorum` or is
+    /// [partly available](Health::is_partly_available), and is not turning clients away.
     #[must_use]
     pub const fn is_ready(&self) -> bool {
-        self.unready.is_empty() && !self.turns_away
+        (self.unready.is_empty() || self.is_partly_available) && !self.turns_away
     }
 
     /// Returns true if clients that write should use this node: it is ready and accepts writes.
@@ -151,26 +158,38 @@ impl Handle {
         if is_draining {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }
+        let is_sound = health.unready.is_empty();
+        let cluster = match self.node().cluster {
+            Some(cluster) => cluster.problems(self).await?,
+            None => ClusterProblems::default(),
+        };
+        let unreachable_count = cores.iter().map(CoreHealth::unreachable_count).sum();
+        if let Some(outage) = describe_outage(unreachable_count, cluster.unwritable_count) {
+            health.is_partly_available = is_sound
+                && unreachable_count < SLOT_COUNT
+                && self.node().started_at.elapsed() > CONNECT_TIME;
+            let has_no_writes = cluster.unwritable_count == SLOT_COUNT;
+            health.writes_refused = has_no_writes.then(|| outage.clone());
+            health.unready.push(outage);
+            health.unready.extend_from_slice(&cluster.members);
+        }
+        health.writes_refused = health.writes_refused.or_else(|| fullness_reason.clone());
         if !health.unready.is_empty() {
             // A full disk or memory may be why the node cannot catch up.
             health.unready.extend(fullness_reason);
             return Ok(health);
         }
-        if let Some(cluster) = self.node().cluster {
-            health.degraded.extend(cluster.problems(self, true).await?);
-        }
+        health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
         health.degraded.extend(self.node().snapshots.upload_problem());
-        health.degraded.extend(fullness_reason.clone());
-        health.writes_refused = fullness_reason;
+        health.degraded.extend(fullness_reason);
         Ok(health)
     }
 
-    /// Returns the reasons why a running node cannot serve all requests at `quorum`.
+    /// Returns the conditions of this node that keep it from serving all requests at `quorum`.
     async fn unready_reasons(&self, cores: &[CoreHealth]) -> Result<Vec<String>, Error> {
         let unready: Vec<&UnreadyReason> = cores.iter().flat_map(|core| &core.unready).collect();
         let lacks_membership = unready.iter().any(|it| matches!(it, UnreadyReason::NotMember));
-        let lacks_quorum = unready.iter().any(|it| matches!(it, UnreadyReason::NoQuorum(_)));
         let mut reasons = describe_unready(&unready);
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
@@ -187,8 +206,9 @@ impl Handle {
                  the node's log, then restart it"
             ));
         }
-        if lacks_quorum && let Some(cluster) = self.node().cluster {
-            reasons.extend(cluster.problems(self, false).await?);
+        if let Some(waited) = cores.iter().filter_map(|core| core.disk_hang).max() {
+            let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
+            reasons.push(format!("the disk has not responded for {waited}"));
         }
         Ok(reasons)
     }
@@ -225,7 +245,7 @@ impl Handle {
             if let Some(core) = health.stopped_cores.first() {
                 return Err(Error::CoreStopped { core: *core });
             }
-            if health.is_ready() {
+            if health.is_ready() && health.unready.is_empty() {
                 return Ok(());
             }
             // Use a core's timer, so that this works with any executor.
@@ -301,7 +321,19 @@ impl Handle {
     }
 }
 
+/// The problems of the other members of a cluster, and their consequences.
+#[derive(Default)]
+pub(crate) struct ClusterProblems {
+    pub(crate) members: Vec<String>,
+    /// Describes under-replication.
+    pub(crate) redundancy: Vec<String>,
+    /// The slots that have no quorum of reachable replicas with working disks.
+    pub(crate) unwritable_count: u16,
+}
+
 struct CoreHealth {
+    /// How long the disk has not responded, if it counts as hung.
+    disk_hang: Option<Duration>,
     /// Shards whose WAL has failed.
     failed_shards: Vec<u16>,
     unready: Vec<UnreadyReason>,
@@ -310,6 +342,19 @@ struct CoreHealth {
     is_starting: bool,
     /// Describes requests that have waited unusually long for the disk.
     disk_stall: Option<String>,
+}
+
+impl CoreHealth {
+    fn unreachable_count(&self) -> u16 {
+        let count = |it: &_| if let UnreadyReason::NoQuorum(count) = *it { count } else { 0 };
+        self.unready.iter().map(count).sum()
+    }
+}
+
+fn describe_outage(unreachable_count: u16, unwritable_count: u16) -> Option<String> {
+    let count = unreachable_count.max(unwritable_count);
+    let action = if count > unreachable_count { "store writes" } else { "be reached" };
+    (count > 0).then(|| format!("too few replicas of {count} of {SLOT_COUNT} slots can {action}"))
 }
 
 fn core_health(state: &mut CoreState) -> CoreHealth {
@@ -326,6 +371,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
     });
     CoreHealth {
+        disk_hang: shards.iter().filter(|it| it.is_disk_hung()).map(Shard::disk_wait).max(),
         failed_shards: failed_shards.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready_reasons(now, shards)),
         fullness_reason: shards.capacity_warning(),
@@ -337,12 +383,11 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
 /// Returns one line for each reason why requests at `quorum` cannot be served.
 fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
     let mut lines = BTreeSet::new();
-    let mut unreachable_slots = 0_u32;
     let (mut incomplete_count, mut range_count) = (0, 0);
     for reason in reasons {
         let line = match reason {
-            // The control core reports this reason in more detail.
-            UnreadyReason::NotMember => continue,
+            // The caller reports these in more detail.
+            UnreadyReason::NotMember | UnreadyReason::NoQuorum(_) => continue,
             UnreadyReason::Frozen => "a topology change is in progress; writes are paused",
             UnreadyReason::Verifying => {
                 "verifying with the other replicas that no acknowledged writes were lost"
@@ -358,10 +403,6 @@ fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
                 lines.insert(reason.to_string());
                 continue;
             }
-            UnreadyReason::NoQuorum(count) => {
-                unreachable_slots += u32::from(*count);
-                continue;
-            }
         };
         lines.insert(line.to_owned());
     }
@@ -370,11 +411,6 @@ fn describe_unready(reasons: &[&UnreadyReason]) -> Vec<String> {
         lines.push(format!(
             "this node may have lost acknowledged writes: {incomplete_count} of {range_count} key \
              ranges have yet to be recovered from the other replicas"
-        ));
-    }
-    if unreachable_slots > 0 {
-        lines.push(format!(
-            "too few replicas of {unreachable_slots} of {SLOT_COUNT} slots can be reached"
         ));
     }
     lines

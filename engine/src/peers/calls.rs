@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
-use gridkv_cluster::quorum::ReplicaState;
+use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
@@ -37,6 +37,7 @@ use crate::runtime::executor::Priority;
 use crate::runtime::node::{CONTROL_CORE, Node};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, needed: 1 } };
 /// Maximum number of calls in flight, per direction.
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
@@ -47,7 +48,7 @@ const STEP_BUDGET_MAX: usize = 2_048;
 /// An outgoing call that is waiting for its reply.
 struct PendingCall {
     deadline: Instant,
-    /// Dropped to fail the call with [`Error::Interrupted`].
+    /// Dropped to fail the call with [`NO_REPLY`].
     reply_to: oneshot::Sender<CallReply>,
     /// The link on which the reply must arrive.
     link: LinkId,
@@ -62,14 +63,14 @@ pub(crate) struct Calls {
     incoming_count: usize,
 }
 
-/// Runs a call on a node, which may be this one. Fails with [`Error::Interrupted`] if the node is
+/// Runs a call on a node, which may be this one. Fails with [`NO_REPLY`] if the node is
 /// not a member, the call times out, or too many calls are in flight.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
     let cluster_state = handle.cluster_state().await?;
     if cluster_state.local == Some(node) {
         return Ok(serve(handle, call).await);
     }
-    let address = cluster_state.topology.by_node(node).ok_or(Error::Interrupted)?.address;
+    let address = cluster_state.topology.by_node(node).ok_or(NO_REPLY)?.address;
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         host.with_control(|control, context| {
@@ -87,7 +88,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
         });
     };
     handle.on_core(CONTROL_CORE, start).await?;
-    receiver.await.map_err(|_| Error::Interrupted)
+    receiver.await.map_err(|_| NO_REPLY)
 }
 
 /// Commits a topology change that removes all keys, then waits until every reachable member has

@@ -317,6 +317,13 @@ impl Control {
         for text in describe_changes(self.logged_topology.as_deref(), &topology) {
             context.node.events().info(text);
         }
+        let old_count = self.logged_topology.as_ref().map(|it| it.replica_count);
+        if topology.replica_count == 2 && old_count != Some(2) {
+            tracing::warn!(
+                "a replication factor of 2 tolerates no failure: a majority is both replicas, so a \
+                 lost member makes twice as many keys unavailable as with 1; use 3"
+            );
+        }
         tracing::debug!(epoch = topology.epoch, "topology");
         let migrating_count = topology.migrating_count();
         let now = context.now.at;

@@ -1,19 +1,23 @@
 //! Implements the cluster-wide operations of the embedded API.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::Token;
 use gridkv_cluster::member::Input;
+use gridkv_cluster::wire::call::Report;
+use gridkv_cluster::{NodeId, Token};
 use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
+use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
+use super::reports::is_broken;
 use super::start::ClusterNode;
 use super::status::{MemberState, MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
-use crate::api::health::ClusterMember;
+use crate::api::health::{ClusterMember, ClusterProblems};
 use crate::config::Config;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::node::{CONTROL_CORE, Node};
@@ -53,19 +57,8 @@ impl Cluster for ClusterOps {
         Box::pin(handle.on_core(CONTROL_CORE, non_member_reason))
     }
 
-    fn problems<'a>(
-        &self,
-        handle: &'a Handle,
-        is_serving: bool,
-    ) -> BoxFuture<'a, Result<Vec<String>, Error>> {
-        Box::pin(async move {
-            let status = Status::collect(handle).await?;
-            Ok(if is_serving {
-                degradations(handle.node(), &status)
-            } else {
-                unreachable_members(&status)
-            })
-        })
+    fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>> {
+        Box::pin(cluster_problems(handle))
     }
 
     fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>> {
@@ -140,22 +133,54 @@ fn start_draining(node: &Node, deadline: Instant) {
     }
 }
 
-/// Returns the cluster problems that degrade the node without making it unready.
-fn degradations(node: &Node, status: &Status) -> Vec<String> {
-    let mut problems = unreachable_members(status);
-    let quorums = node.config.cluster.quorums();
-    let replicas = status.leaders.as_ref().map(|leaders| leaders.replica_counts(quorums));
-    if let Some(counts) = replicas.filter(|it| it.min < it.target) {
-        let keys = if counts.is_uniform { "every key has" } else { "some keys have" };
-        problems.push(format!("{keys} {} of {} replicas", counts.min, counts.target));
-        if counts.is_critical {
-            problems.push("one more loss stops writes".to_owned());
+async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
+    let status = Status::collect(handle).await?;
+    let mut problems =
+        ClusterProblems { members: unreachable_members(&status), ..Default::default() };
+    let Some(mut leaders) = status.leaders.clone() else { return Ok(problems) };
+    let reports: BTreeMap<_, _> = handle.node().reports().unexpired().into_iter().collect();
+    let mut absent = Vec::new();
+    for member in status.members.iter().filter(|it| it.is_in_topology()) {
+        let report = reports.get(&member.id);
+        let lasting =
+            report.iter().flat_map(|it| &it.problems).filter(|it| *it != Report::UNRELIABLE);
+        problems.members.extend(lasting.map(|problem| format!("{}: {problem}", member.id)));
+        if report.is_some_and(is_broken)
+            || matches!(member.state, MemberState::Dead | MemberState::Left)
+        {
+            leaders.exclude(NodeId(member.node));
+            absent.push(member.id.as_str());
         }
     }
-    for (name, report) in node.reports().unexpired() {
-        problems.extend(report.problems.iter().map(|problem| format!("{name}: {problem}")));
+    let quorums = handle.node().config.cluster.quorums();
+    problems.unwritable_count = leaders.slot_counts(quorums, &BTreeSet::new()).failed;
+    let counts = leaders.replica_counts(quorums);
+    if counts.min < counts.target {
+        let keys = if counts.is_uniform { "every key has" } else { "some keys have" };
+        problems.redundancy.push(format!("{keys} {} of {} replicas", counts.min, counts.target));
+        if counts.is_critical {
+            problems.redundancy.push("one more loss stops writes".to_owned());
+        }
     }
-    problems
+    if !absent.is_empty() {
+        problems.members.extend(tombstone_backlog(handle, &absent.join(", ")).await?);
+    }
+    Ok(problems)
+}
+
+/// Describes the tombstones that cannot be collected without the `absent` members, if they are many.
+async fn tombstone_backlog(handle: &Handle, absent: &str) -> Result<Option<String>, Error> {
+    let has_many = |it: &mut CoreState| it.core.shards.iter().any(Shard::has_many_tombstones);
+    if !handle.on_all_cores(has_many).await?.contains(&true) {
+        return Ok(None);
+    }
+    let stats = handle.stats().await?;
+    Ok(Some(format!(
+        "{} tombstones ({} KiB of memory) cannot be collected without {absent} and will fill this \
+         node: start or replace the member, or run `gridkv remove`",
+        stats.tombstone_count,
+        stats.tombstone_bytes >> 10,
+    )))
 }
 
 /// Returns one line for each dead or suspected member.

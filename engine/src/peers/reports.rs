@@ -6,19 +6,22 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use gridkv_cluster::NodeId;
 use gridkv_cluster::wire::call::{Call, CallReply, Report};
+use gridkv_core::dispatch::Replication;
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
-use super::calls::call;
+use super::fanout::gather;
 use super::host::PeerHost;
+use super::status::Status;
 use crate::api::handle::Handle;
 use crate::telemetry::metrics::Totals;
 
 /// Age at which a report expires.
 const REPORT_TTL: Duration = Duration::from_secs(30);
-/// Time limit for one round of polling all members.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node with a disk operation of this age cannot stand in for another.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The cached reports of the other members, and the inputs to this node's report.
 #[derive(Debug, Default)]
@@ -45,42 +48,103 @@ impl Reports {
 }
 
 /// Requests a report from every reachable member. One that does not reply keeps its cached report.
-pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
+/// Returns the new reports.
+pub(crate) async fn poll_reports(handle: &Handle) -> Result<BTreeMap<NodeId, Report>, Error> {
     let state = handle.cluster_state().await?;
-    let started_at = Instant::now();
-    let peers = state.topology.members.iter().filter(|it| Some(it.node()) != state.local);
+    let peers = state.alive.iter().copied().filter(|node| Some(*node) != state.local).collect();
     let mut reports = BTreeMap::new();
-    for member in peers.filter(|it| state.alive.contains(&it.node())) {
-        if started_at.elapsed() > ROUND_TIMEOUT {
-            break;
+    let on_reply = |node, reply| {
+        if let CallReply::Report(report) = reply {
+            reports.insert(node, report);
         }
-        if let Ok(CallReply::Report(report)) = call(handle, member.node(), Call::Report).await {
-            reports.insert(member.name.clone(), (Instant::now(), report));
-        }
-    }
+        false
+    };
+    gather(handle, peers, &Call::Report, on_reply).await?;
     let is_member = |name: &String| state.topology.members.iter().any(|it| it.name == *name);
     let mut cached =
         handle.node().reports().by_member.lock().unwrap_or_else(PoisonError::into_inner);
     cached.retain(|name, _| is_member(name));
-    cached.extend(reports);
-    Ok(())
+    for member in &state.topology.members {
+        let report = reports.get(&member.node()).cloned();
+        cached.extend(report.map(|it| (member.name.clone(), (Instant::now(), it))));
+    }
+    Ok(reports)
+}
+
+/// The effect of stopping this node on the rest of its cluster.
+pub(crate) enum StopImpact {
+    None,
+    /// This many slots have too few replicas to tolerate any stop.
+    Unavoidable(u16),
+    /// Slots would lose their quorum because other members are impaired, as described.
+    Outage(String),
+}
+
+/// Asks the other members whether they can stand in for this node.
+pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
+    let status = Status::collect(handle).await?;
+    let members = || status.members.iter().filter(|it| it.is_in_topology());
+    let local = members().find(|it| it.is_self).map(|it| NodeId(it.node));
+    let Some((leaders, local)) = status.leaders.as_ref().zip(local) else {
+        return Ok(StopImpact::None);
+    };
+    let mut reports = poll_reports(handle).await?;
+    reports.insert(local, local_report(handle).await?);
+    let quorums = handle.node().config.cluster.quorums();
+    let lost_count = |is_up: &dyn Fn(NodeId) -> bool| {
+        leaders.unavailable_count(quorums, |node| node != local && is_up(node))
+            - leaders.unavailable_count(quorums, is_up)
+    };
+    let is_reliable = |node| reports.get(&node).is_some_and(|it| !it.has(Report::UNRELIABLE));
+    // Full members still serve reads and deletions.
+    let is_working = |node| reports.get(&node).is_some_and(|it| !is_broken(it));
+    let count = lost_count(&is_reliable).max(lost_count(&is_working));
+    let impaired = members().filter(|it| !it.is_self && !is_reliable(NodeId(it.node)));
+    let reasons = impaired.map(|it| match reports.get(&NodeId(it.node)) {
+        Some(report) => format!("{}: {}", it.id, report.problems[0]),
+        None => format!("{} is unreachable", it.id),
+    });
+    let reasons = reasons.collect::<Vec<_>>().join("; ");
+    Ok(match count {
+        0 => StopImpact::None,
+        _ if reasons.is_empty() => StopImpact::Unavoidable(count),
+        _ => StopImpact::Outage(format!(
+            "stopping this node would leave {count} slots without a quorum ({reasons})"
+        )),
+    })
+}
+
+/// Returns true if the reporting member acknowledges no write or deletion although it is reachable.
+pub(super) fn is_broken(report: &Report) -> bool {
+    report.has(Report::DISK_HUNG) || report.has(Report::LOG_FAILED)
+}
+
+/// Returns the problems of one core, the most severe first.
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 4] {
+    let shards = &host.state().core.shards;
+    let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
+    let is_unreliable = has_failed
+        || warning.is_some()
+        || shards.iter().any(|shard| shard.disk_wait() >= DISK_WAIT_MAX)
+        || host.replication().is_some_and(Replication::is_recovering);
+    [
+        has_failed.then_some(Report::LOG_FAILED),
+        shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
+        warning,
+        is_unreliable.then_some(Report::UNRELIABLE),
+    ]
 }
 
 pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
-    let read_shards = |host: &mut PeerHost| {
-        let shards = &host.state().core.shards;
-        (shards.iter().any(Shard::has_failed), shards.capacity_warning())
-    };
-    let cores = handle.on_all_cores(read_shards).await?;
+    let cores = handle.on_all_cores(core_problems).await?;
     let mut problems = Vec::new();
     let stopped = handle.stopped_cores();
     if !stopped.is_empty() {
         problems.push(format!("stopped cores: {stopped:?}"));
     }
-    if cores.iter().any(|(has_failed, _)| *has_failed) {
-        problems.push("a write-ahead log has failed; restart the node".to_owned());
+    for kind in 0..cores[0].len() {
+        problems.extend(cores.iter().find_map(|core| core[kind]).map(str::to_owned));
     }
-    problems.extend(cores.iter().find_map(|(_, warning)| *warning).map(str::to_owned));
     problems.extend(handle.node().snapshots.upload_problem());
     let totals = Totals::collect(handle).await?;
     let free_bytes = handle.node().snapshots.free_bytes();

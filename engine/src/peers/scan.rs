@@ -59,7 +59,7 @@ async fn run_step(
             match super::calls::call(handle, node, call).await {
                 Ok(reply) => step.on_reply(node, reply),
                 // The node did not reply. `finish` fails unless enough other replicas did.
-                Err(Error::Interrupted) => {}
+                Err(Error::Unknown { .. }) => {}
                 Err(error) => return Err(error),
             }
         }

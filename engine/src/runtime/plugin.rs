@@ -23,7 +23,7 @@ use super::data::DataDir;
 use super::node::Node;
 use super::state::{CoreMetrics, CoreState};
 use crate::api::handle::Handle;
-use crate::api::health::ClusterMember;
+use crate::api::health::{ClusterMember, ClusterProblems};
 use crate::config::Config;
 use crate::error::OpenError;
 
@@ -102,13 +102,8 @@ pub(crate) trait Cluster: Send + Sync {
     /// Returns the reason why this node is not a member yet, if it is not.
     fn join_problem<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Option<String>, Error>>;
 
-    /// Describes the unreachable members. If `is_serving`, also describes under-replication and the
-    /// problems that other members report.
-    fn problems<'a>(
-        &self,
-        handle: &'a Handle,
-        is_serving: bool,
-    ) -> BoxFuture<'a, Result<Vec<String>, Error>>;
+    /// Returns the problems of the other members, and their consequences.
+    fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>>;
 
     /// Deletes all keys on all members.
     fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>>;

@@ -188,6 +188,8 @@ fn write_wal(out: &mut String, log: &LogStats) {
     let mut gauge = |name, help, value: f64| metric(out, name, "gauge", help, value);
     gauge("log_space_amplification", "Disk bytes per live byte.", space_amplification(log));
     gauge("log_sync_seconds_last", "Latency of the last WAL sync.", seconds(log.sync_nanos_last));
+    let help = "Age of the oldest unfinished disk operation.";
+    gauge("log_pending_seconds", help, seconds(log.pending_nanos));
     gauge("log_sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max));
     let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
     counter("log_records_total", "Records written for clients.", log.record_count);

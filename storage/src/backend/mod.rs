@@ -371,6 +371,12 @@ pub trait Log {
         false
     }
 
+    /// Returns the start of the oldest unfinished disk operation that requests may be waiting for, on
+    /// the clock of [`Log::tick`]. The core calls this after every tick to detect a hung disk.
+    fn waiting_since(&self) -> Option<Instant> {
+        None
+    }
+
     /// Returns true if the WAL has failed, so that no further entry can become durable.
     fn has_failed(&self) -> bool {
         false

@@ -15,6 +15,8 @@ pub struct Stats {
     pub hidden_count: u64,
     /// Tombstones retained by the store.
     pub tombstone_count: u64,
+    /// Approximate memory of those tombstones, in bytes.
+    pub tombstone_bytes: u64,
     /// Bytes of the live keys and values.
     pub payload_bytes: u64,
     /// Memory of records and index, allocator rounding included.
@@ -52,6 +54,7 @@ impl Stats {
         self.expiry_sum_ms += other.expiry_sum_ms;
         self.hidden_count += other.hidden_count;
         self.tombstone_count += other.tombstone_count;
+        self.tombstone_bytes += other.tombstone_bytes;
         self.payload_bytes += other.payload_bytes;
         self.memory_bytes += other.memory_bytes;
         self.fragmentation_bytes += other.fragmentation_bytes;
@@ -97,6 +100,9 @@ pub struct LogStats {
     pub sync_nanos_last: u64,
     /// Maximum latency of a durable write, in nanoseconds.
     pub sync_nanos_max: u64,
+    /// Age of the oldest unfinished disk operation, in nanoseconds. The engine sets it from
+    /// [`Log::waiting_since`](super::Log::waiting_since).
+    pub pending_nanos: u64,
     /// Memory used by the index, in bytes.
     pub index_bytes: u64,
     /// Memory used by cached records, in bytes.
@@ -127,6 +133,7 @@ impl LogStats {
         self.read_error_count += other.read_error_count;
         self.sync_nanos_last = self.sync_nanos_last.max(other.sync_nanos_last);
         self.sync_nanos_max = self.sync_nanos_max.max(other.sync_nanos_max);
+        self.pending_nanos = self.pending_nanos.max(other.pending_nanos);
         self.index_bytes += other.index_bytes;
         self.cache_bytes += other.cache_bytes;
         self.buffer_bytes += other.buffer_bytes;

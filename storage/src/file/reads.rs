@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
+use gridkv_cluster::Instant;
+
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
 };
@@ -51,6 +53,7 @@ impl LoadedRecord {
 struct InFlightRead {
     request: ReadRequest,
     ticket: Ticket,
+    started_at: Instant,
 }
 
 /// The state of a ticket, from the start of its reads until it is released.
@@ -144,6 +147,10 @@ impl Reads {
         self.loaded.get(&key_id).filter(|loaded| loaded.location == location)
     }
 
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        self.in_flight.values().next().map(|read| read.started_at)
+    }
+
     pub(super) fn owns_op(&self, id: OpId) -> bool {
         self.in_flight.contains_key(&id)
     }
@@ -190,7 +197,9 @@ impl<D: Disk> FileStorage<D> {
         let id = self.log.disk.submit(Op::Read { file, offset, buffer });
         self.reads.read_count += 1;
         self.reads.state_mut(ticket).reads_in_flight += 1;
-        self.reads.in_flight.insert(id, InFlightRead { request, ticket });
+        self.reads
+            .in_flight
+            .insert(id, InFlightRead { request, ticket, started_at: self.log.now() });
     }
 
     pub(super) fn complete_read(
@@ -200,7 +209,7 @@ impl<D: Disk> FileStorage<D> {
         buffer: Option<Buffer>,
     ) {
         let read = self.reads.in_flight.remove(&id).expect("the read is in flight");
-        let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket } = read;
+        let InFlightRead { request: ReadRequest { key_id, meta, needs_value }, ticket, .. } = read;
         self.log.file_mut(meta.location.file).reader_count -= 1;
         let current = self.index.find(key_id);
         let mut failure = None;

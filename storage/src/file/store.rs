@@ -297,6 +297,10 @@ impl<D: Disk> Log for FileStorage<D> {
         self.log.is_blocked()
     }
 
+    fn waiting_since(&self) -> Option<Instant> {
+        self.log.waiting_since().into_iter().chain(self.reads.waiting_since()).min()
+    }
+
     fn has_failed(&self) -> bool {
         self.log.has_failed()
     }
@@ -484,6 +488,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             // With `Tombstones::Drop`, tombstones exist only until they are durable.
             tombstone_count: match self.tombstones {
                 Tombstones::Keep => totals.tombstone_count,
+                Tombstones::Drop => 0,
+            },
+            tombstone_bytes: match self.tombstones {
+                Tombstones::Keep => self.index.tombstone_bytes(),
                 Tombstones::Drop => 0,
             },
             payload_bytes: totals.payload_bytes,

@@ -55,7 +55,7 @@ use std::{fs, io};
 
 use fastrand::Rng;
 use gridkv_cluster::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;
 use self::range_scan::Listings;
@@ -122,6 +122,8 @@ pub(crate) struct LsmStorage {
     durable: LogPosition,
     /// True while the writer thread is processing a job.
     is_writing: bool,
+    /// The time of the first tick that saw that job.
+    writing_since: Option<Instant>,
     /// True if the next job must make all writes durable, regardless of `durability`.
     must_sync: bool,
     /// Free disk space at the last check, in bytes.
@@ -242,6 +244,7 @@ impl LsmStorage {
             written: LogPosition::default(),
             durable: LogPosition::default(),
             is_writing: false,
+            writing_since: None,
             must_sync: false,
             has_failed: false,
             expiry_cursor: Vec::new(),

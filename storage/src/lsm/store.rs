@@ -201,7 +201,9 @@ impl Log for LsmStorage {
         self.cache.tick(now);
         self.poll_completions();
         self.continue_clearing(CLEARED_PER_TICK);
+        let since = self.writing_since.filter(|_| self.is_writing).unwrap_or(now);
         self.send_batch();
+        self.writing_since = self.is_writing.then_some(since);
         if let Some(wakeup) = &mut self.wakeup
             && (self.is_writing || self.loads.is_reading())
         {
@@ -238,6 +240,10 @@ impl Log for LsmStorage {
 
     fn request_commit(&mut self) {
         self.must_sync |= self.durable < self.appended;
+    }
+
+    fn waiting_since(&self) -> Option<Instant> {
+        self.writing_since
     }
 
     fn has_failed(&self) -> bool {

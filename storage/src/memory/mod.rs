@@ -619,6 +619,7 @@ impl Keyspace for MemoryStorage {
             hidden_count: totals.hidden_count,
             expiry_sum_ms: totals.expiry_sum_ms,
             tombstone_count: totals.tombstone_count,
+            tombstone_bytes: totals.tombstone_bytes + totals.tombstone_count * Table::slot_bytes(),
             payload_bytes: totals.payload_bytes,
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.fragmentation_bytes(),

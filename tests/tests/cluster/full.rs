@@ -109,3 +109,17 @@ fn full_disks_are_freed_after_rejected_writes() {
     full::check_removals(&mut cluster.members[1].connect(), 1);
     full::check_flush(&mut cluster.members[2].connect());
 }
+
+#[test]
+fn tombstones_of_an_outage_are_reported_early() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 1MiB"));
+    cluster.kill_and_detect(&[2]);
+    assert!(!cluster.members[0].status()["reasons"].to_string().contains("tombstones"));
+    let mut client = cluster.members[0].connect();
+    for job in 0..300 {
+        client.cmd_ok(&format!("SET {job:0500} value"));
+        assert_eq!(client.cmd_text(&format!("DEL {job:0500}")), "1");
+    }
+    let reasons = cluster.members[0].status()["reasons"].to_string();
+    gridkv_tests::assert_contains(&reasons, &["300 tombstones", "without n3", "gridkv remove"]);
+}

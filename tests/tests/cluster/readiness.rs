@@ -2,8 +2,11 @@
 
 use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
-use gridkv_tests::program::run_cli;
-use gridkv_tests::wait_for;
+use gridkv_tests::data::on_disk;
+use gridkv_tests::gated::Gate;
+use gridkv_tests::node::{Node, Shape, with};
+use gridkv_tests::program::{http_get, run_cli};
+use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
 fn ready_node_serves_quorum_immediately() {
@@ -58,4 +61,57 @@ fn nonmember_is_not_ready() {
     let orphan = cluster.add_node(Some(free_address()));
     cluster.members[orphan].start();
     cluster.members[orphan].wait_until_unready("not a member of the cluster yet: ");
+}
+
+#[test]
+fn partial_outage_leaves_nodes_ready() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
+    cluster.kill_and_detect(&[2]);
+    for member in &mut cluster.members[..2] {
+        member.wait_for_status("an outage", |status| status["verdict"] == "down");
+        wait_for("readiness", || member.program().http_get("/readyz/writes").0 == 200);
+        assert_contains(&member.program().http_get("/readyz").1, &["ready", "too few replicas"]);
+        assert_contains(&member.connect().cmd_text("CLUSTER INFO"), &["cluster_state:ok"]);
+        assert_eq!(member.metric("gridkv_cluster_serving"), 0);
+        member.wait_for_log(&["a replication factor of 2 tolerates no failure"]);
+    }
+}
+
+#[test]
+fn hung_disk_is_reported_and_prevents_drain() {
+    /// A node cannot shut down behind a closed gate.
+    struct OpenOnDrop(Gate);
+    impl Drop for OpenOnDrop {
+        fn drop(&mut self) {
+            self.0.open();
+        }
+    }
+    let mut cluster = Cluster::start(2, &Spec::file());
+    let (data, gate) = (tempfile::tempdir().unwrap(), Gate::default());
+    let builder = gate.install(on_disk(Shape { cores: 1, shards: 1 }, data.path()));
+    let builder = with(with(builder, "cluster", &free_address().to_string()), "node_id", "n3");
+    let builder = with(builder, "join", &cluster.members[0].address.to_string());
+    let hung = Node::open(with(builder, "admin", "127.0.0.1:0"));
+    cluster.members[0].wait_for_status("three replicas", |it| it["verdict"] == "ok");
+    gate.close();
+    let gate = OpenOnDrop(gate);
+    let mut client = cluster.members[0].connect();
+    wait_for("the node notices", || {
+        client.cmd("SET key value");
+        let (code, reasons) = http_get(hung.admin(), "/readyz");
+        code == 503 && reasons.contains("the disk has not responded")
+    });
+    let metrics = http_get(hung.admin(), "/metrics").1;
+    let pending = metrics.lines().find_map(|it| it.strip_prefix("gridkv_log_pending_seconds "));
+    assert!(pending.unwrap().parse::<f64>().unwrap() >= 10.0);
+    cluster.members[0].wait_for_log(&["n3: the disk is not responding", "2 of 3 replicas"]);
+    cluster.admin(1, &["drain"]).assert_failure("n3: the disk is not responding");
+    cluster.admin(1, &["drain", "--force", "--wait", "0s"]).assert_success();
+
+    cluster.kill_and_detect(&[1]);
+    assert_eq!(cluster.members[0].program().http_get("/readyz/writes").0, 503);
+    assert_eq!(cluster.members[0].metric("gridkv_cluster_serving"), 0);
+    drop(gate);
+    wait_for("recovery", || cluster.members[0].program().http_get("/readyz/writes").0 == 200);
+    cluster.admin(0, &["drain"]).assert_failure("n2 is unreachable");
 }

@@ -4,7 +4,21 @@ use gridkv_storage::Eviction;
 
 use super::Shard;
 
+/// A node's tombstones are worth reporting from this number on, whatever its memory limit.
+const MANY_TOMBSTONES: u64 = 1_000_000;
+
 impl Shard {
+    /// Returns true if tombstones take a tenth of the memory that values leave, or are very many.
+    pub fn has_many_tombstones(&self) -> bool {
+        let stats = self.replica.store().stats();
+        let value_bytes = self.resident_bytes().saturating_sub(stats.tombstone_bytes);
+        let is_large = |(limit, _): (u64, _)| {
+            stats.tombstone_bytes * 10 > limit.saturating_sub(value_bytes).max(limit / 10)
+        };
+        self.memory_limit.is_some_and(is_large)
+            || stats.tombstone_count * u64::from(self.shard_count) >= MANY_TOMBSTONES
+    }
+
     /// Returns true while the shard rejects writes for lack of memory: it is above its limit, or
     /// the last rejected write would still not fit. A write larger than an eighth of the limit
     /// counts as an eighth.

@@ -20,6 +20,7 @@ pub(crate) mod batch;
 pub(crate) mod collections;
 mod databases;
 mod dependencies;
+mod disk_watch;
 pub(crate) mod dry_run;
 pub(crate) mod eviction;
 mod hashes;
@@ -49,7 +50,7 @@ use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 use gridkv_storage::replica::ReplicaStore;
-use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
+use gridkv_storage::{Durability, Eviction, LogPosition, Record, Stats, Storage, Ticket};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
@@ -283,6 +284,7 @@ pub struct Shard {
     appended: LogPosition,
     durable: LogPosition,
     is_failed: bool,
+    disk_wait: Duration,
     /// True if the disk has no space for the appended records. No reply waits for them in that
     /// case.
     is_log_full: bool,
@@ -386,6 +388,7 @@ impl Shard {
             durable: storage.durable(),
             is_failed: storage.has_failed(),
             is_log_full: false,
+            disk_wait: Duration::ZERO,
             missing: Dependencies::default(),
             hold: None,
             overlay: None,
@@ -639,12 +642,6 @@ impl Shard {
         stats.evicted_count += self.evictions.count;
         self.sharing.iter().for_each(|it| it.add_stats(&mut stats));
         stats
-    }
-
-    /// Returns the statistics of the store's write-ahead log, or `None` if it has none.
-    #[must_use]
-    pub fn log_stats(&self) -> Option<LogStats> {
-        self.replica.store().log_stats()
     }
 
     #[doc(hidden)]

@@ -572,6 +572,7 @@ impl Shard {
         self.steps.tick(now);
         if self.has_log {
             self.delete_aborted();
+            self.watch_disk(now);
             let durable = self.replica.store().durable();
             assert!(durable >= self.durable, "the durable position never decreases");
             self.appended = self.replica.store().appended();

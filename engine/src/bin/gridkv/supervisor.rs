@@ -55,7 +55,8 @@ impl Supervisor {
     }
 
     fn report(&mut self, health: &Health) {
-        if !self.is_ready && health.verdict() != HealthVerdict::Down {
+        if !self.is_ready && (health.verdict() != HealthVerdict::Down || health.is_partly_available)
+        {
             self.is_ready = true;
             notify(&[NotifyState::Ready]);
         }

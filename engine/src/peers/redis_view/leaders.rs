@@ -104,6 +104,23 @@ impl Leaders {
         ReplicaCounts { min, target, is_uniform: min == max, is_critical }
     }
 
+    /// Treats a member as unreachable.
+    pub(crate) fn exclude(&mut self, node: NodeId) {
+        self.reachable.remove(&node);
+    }
+
+    /// Counts the slots that have no quorum among the members that are up.
+    pub(crate) fn unavailable_count(
+        &self,
+        quorums: QuorumConfig,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> u16 {
+        let is_available = |from| {
+            quorums.are_reachable(self.placement.replica_set(from), self.write_replicas_min, &is_up)
+        };
+        self.runs().filter(|(from, _)| !is_available(*from)).map(|(_, count)| count).sum()
+    }
+
     /// Counts the slots by availability. All counts are 0 until this node is a member.
     pub(crate) fn slot_counts(
         &self,

@@ -11,6 +11,7 @@ use super::overview::Overview;
 use crate::api::handle::Handle;
 use crate::api::health::Health;
 use crate::peers::changes::{self, AdminRequest};
+use crate::peers::reports::{StopImpact, stop_impact};
 use crate::peers::{backup, repair};
 use crate::runtime::clock::wall_time;
 
@@ -61,6 +62,10 @@ pub(super) fn get(target: &str, handle: &Handle) -> Result<Response, Error> {
 fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
     if is_ready(health) {
         match &health.writes_refused {
+            _ if health.is_partly_available => Response::line(
+                200,
+                format!("ready for some requests; {}", health.unready.join("; ")),
+            ),
             Some(reason) => Response::line(200, format!("ready for reads and deletions; {reason}")),
             None => Response::line(200, "ready"),
         }
@@ -83,7 +88,11 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept_loss"));
     let request = match (path, param("member").filter(|name| !name.is_empty())) {
         ("/snapshot", _) => return Ok(snapshot(handle, param("name"))),
-        ("/drain", _) => return set_draining(handle, !is_set("undo")),
+        ("/drain", _) if is_set("undo") => {
+            block_on(handle.drain(false))?;
+            return Ok(Response::line(200, "no longer draining: clients are served again"));
+        }
+        ("/drain", _) => return drain(handle, is_forced),
         ("/repair", _) => return start_repair(handle, param("id")),
         ("/leave", _) => AdminRequest::Leave { is_forced },
         ("/recover", _) => AdminRequest::AcceptLoss,
@@ -118,13 +127,19 @@ fn snapshot(handle: &Handle, name: Option<String>) -> Response {
     }
 }
 
-fn set_draining(handle: &Handle, is_draining: bool) -> Result<Response, Error> {
-    block_on(handle.drain(is_draining))?;
-    Ok(if is_draining {
-        Response::line(200, "draining: clients are directed to other nodes")
-    } else {
-        Response::line(200, "no longer draining: clients are served again")
-    })
+fn drain(handle: &Handle, is_forced: bool) -> Result<Response, Error> {
+    let warning = match block_on(stop_impact(handle))? {
+        StopImpact::None => String::new(),
+        StopImpact::Unavoidable(count) => format!(
+            "\nwarning: {count} slots have too few replicas to stay available while this node is stopped"
+        ),
+        StopImpact::Outage(reason) if is_forced => format!("\nwarning: {reason}"),
+        StopImpact::Outage(reason) => {
+            return Ok(Response::line(409, format!("{reason}; fix that first, or use --force")));
+        }
+    };
+    block_on(handle.drain(true))?;
+    Ok(Response::line(200, format!("draining: clients are directed to other nodes{warning}")))
 }
 
 /// Starts a repair, or resumes the one with this `id`. Returns its status as a JSON object.

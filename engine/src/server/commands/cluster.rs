@@ -78,7 +78,9 @@ pub(crate) async fn info(call: TaskCall) -> Result {
     };
     let known_count: usize = map.nodes.values().map(MapNode::group_count).sum();
     let health = call.handle.health().await?;
-    let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
+    // Some clients send no request at all to a cluster that has failed.
+    let has_failed = health.verdict() == HealthVerdict::Down && !health.is_partly_available;
+    let state = if has_failed { "fail" } else { "ok" };
     let lines = [
         "cluster_enabled:1".to_owned(),
         format!("cluster_state:{state}"),

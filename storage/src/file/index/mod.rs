@@ -516,6 +516,14 @@ impl Index {
         &self.totals
     }
 
+    /// Returns the tombstones' share of the memory of all entries, in bytes.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        let Totals { key_count, tombstone_count, .. } = self.totals;
+        let scaled_entry_bytes =
+            (self.partition_bytes << 16) / (key_count + tombstone_count).max(1);
+        (scaled_entry_bytes * tombstone_count) >> 16
+    }
+
     /// Returns the memory used by the index in bytes, including cleared memory not yet freed.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.live_bytes() + self.retired.iter().map(RetiredIndex::bytes).sum::<u64>()

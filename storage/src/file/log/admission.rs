@@ -113,7 +113,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true while a file is being marked as free.
     pub(in crate::file) fn is_freeing(&self) -> bool {
-        self.operations.values().any(|purpose| matches!(purpose, Purpose::Free(_)))
+        self.operations.values().any(|(purpose, _)| matches!(purpose, Purpose::Free(_)))
     }
 
     /// Returns true if waiting clients may retry.

@@ -37,7 +37,7 @@ impl<D: Disk> Wal<D> {
         let can_release = has_emptied
             || self.has_unreleased_space
             || self.surplus_file().is_some()
-            || self.operations.values().any(is_release);
+            || self.operations.values().any(|(purpose, _)| is_release(purpose));
         self.space.set_can_release(can_release);
     }
 

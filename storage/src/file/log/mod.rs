@@ -168,7 +168,8 @@ pub(super) struct Wal<D> {
     durability: Durability,
     /// Indexed by file number.
     pub(super) files: Vec<Option<FileMeta>>,
-    operations: BTreeMap<OpId, Purpose>,
+    /// The operations in flight, with their start times.
+    operations: BTreeMap<OpId, (Purpose, Instant)>,
     active: Option<ActiveSegment>,
     /// The file that is prepared for the next segment.
     spare: Option<FileId>,
@@ -567,7 +568,7 @@ impl<D: Disk> Wal<D> {
 
     fn submit(&mut self, purpose: Purpose, op: Op) {
         let id = self.disk.submit(op);
-        self.operations.insert(id, purpose);
+        self.operations.insert(id, (purpose, self.now));
     }
 
     /// Handles a disk completion. Returns false if the operation does not belong to the WAL.
@@ -577,7 +578,7 @@ impl<D: Disk> Wal<D> {
         result: &io::Result<()>,
         buffer: Option<Buffer>,
     ) -> bool {
-        let Some(purpose) = self.operations.remove(&id) else { return false };
+        let Some((purpose, _)) = self.operations.remove(&id) else { return false };
         match purpose {
             Purpose::Commit => self.complete_commit(result, buffer),
             Purpose::Toc => self.complete_toc(result, buffer),
@@ -607,6 +608,16 @@ impl<D: Disk> Wal<D> {
             %error,
             "a write to the write-ahead log failed; the shard is now read-only"
         );
+    }
+
+    /// See [`Log::waiting_since`](crate::Log::waiting_since). Creating or removing a file may take long.
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        let is_awaited = |(purpose, _): &&(Purpose, Instant)| match purpose {
+            Purpose::Create(_) => self.waiting_record_bytes.is_some(),
+            Purpose::Delete(_) => false,
+            _ => true,
+        };
+        self.operations.values().filter(is_awaited).map(|(_, started_at)| *started_at).min()
     }
 
     /// Returns true while a WAL operation is in flight.

@@ -43,6 +43,7 @@ pub(super) fn commands() -> [Command; 8] {
         Command::new("drain")
             .about(drain)
             .arg(switch("undo", "stops draining and serves clients again"))
+            .arg(switch("force", "proceeds even if other members cannot keep all keys available"))
             .arg(wait.value_parser(humantime::parse_duration).conflicts_with("undo")),
         Command::new("leave")
             .about("migrates a running node's data to other members and waits until the node exits")
@@ -80,7 +81,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
     let is_set = |flag| matches!(matches.try_get_one::<bool>(flag), Ok(Some(true)));
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept-loss"));
     let target = match name {
-        "drain" => format!("/drain?undo={}", is_set("undo")),
+        "drain" => format!("/drain?undo={}&force={is_forced}", is_set("undo")),
         "leave" => format!("/leave?force={is_forced}"),
         "remove" => {
             let member = encoded_member(matches);
@@ -103,7 +104,11 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
     match name {
         "drain" if !is_set("undo") => {
             let timeout = matches.get_one::<Duration>("wait").copied();
-            wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT));
+            if let Some(summary) = wait_until_drained(address, timeout.unwrap_or(DRAIN_TIMEOUT)) {
+                // Another member may have failed in the meantime.
+                admin::post(address, &target)?;
+                print_line(&summary);
+            }
         }
         "leave" if !is_set("no-wait") => wait_until_exited(address, STATUS_TIMEOUT)?,
         _ => {}
@@ -116,18 +121,19 @@ fn encoded_member(matches: &ArgMatches) -> String {
     utf8_percent_encode(required(matches, "member"), NON_ALPHANUMERIC).to_string()
 }
 
-/// Prints the number of connected clients until it reaches zero or `timeout` elapses.
-fn wait_until_drained(address: &str, timeout: Duration) {
+/// Prints the number of connected clients until it reaches zero or `timeout` elapses. Returns the
+/// result, or `None` if the node no longer responds.
+fn wait_until_drained(address: &str, timeout: Duration) -> Option<String> {
     let started_at = Instant::now();
     let mut last_printed = None;
     while let Ok(text) = admin::get(address, "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let client_count = status["clients"].as_u64().unwrap_or_default();
         if client_count == 0 {
-            return print_line("no clients remain; the node can be stopped");
+            return Some("no clients remain; the node can be stopped".to_owned());
         }
         if started_at.elapsed() >= timeout {
-            return print_line(&format!(
+            return Some(format!(
                 "{client_count} clients remain and will be disconnected when the node stops"
             ));
         }
@@ -136,6 +142,7 @@ fn wait_until_drained(address: &str, timeout: Duration) {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    None
 }
 
 /// Runs a cluster-wide repair and prints its progress. Fails if replicas may still differ.
