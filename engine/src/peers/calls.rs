@@ -1,7 +1,7 @@
 //! RPCs between nodes other than replication, such as scanning keys, counting them, and checking
 //! that a node has cleared its stores. They run between the control cores of the nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -26,6 +26,7 @@ use gridkv_storage::KeyRange;
 
 use super::backup;
 use super::control::{self, Control, ControlContext};
+use super::fanout::{gather, pause};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::redis_view::leaders::Leaders;
@@ -37,6 +38,7 @@ use crate::runtime::executor::Priority;
 use crate::runtime::node::{CONTROL_CORE, Node};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, needed: 1 } };
 /// Maximum number of calls in flight, per direction.
 const CALL_COUNT_MAX: usize = 1_024;
@@ -92,7 +94,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
 }
 
 /// Commits a topology change that removes all keys, then waits until every reachable member has
-/// applied it.
+/// applied it. A minority that is suspected or does not do so in time counts as unreachable.
 pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
@@ -110,20 +112,29 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     })?;
     let deadline = std::time::Instant::now() + CALL_TIMEOUT;
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
+    let mut cleared = BTreeSet::new();
     loop {
-        let cluster_state = handle.cluster_state().await?;
-        let mut all_cleared = true;
-        for node in &cluster_state.alive {
-            let reply = self::call(handle, *node, call.clone()).await;
-            all_cleared &= reply == Ok(CallReply::Bool(true));
-        }
-        if all_cleared {
+        let state = handle.cluster_state().await?;
+        let needed = state.topology.members.len() / 2 + 1;
+        let is_awaited = |node: &NodeId| cleared.len() < needed || !state.suspected.contains(node);
+        let remaining = state.alive.difference(&cleared).copied().filter(is_awaited).collect();
+        let on_reply = |node, reply| {
+            cleared.extend((reply == CallReply::Bool(true)).then_some(node));
+            true
+        };
+        gather(handle, remaining, &call, on_reply).await?;
+        let is_late = std::time::Instant::now() > deadline;
+        let is_excused =
+            |node: &NodeId| cleared.len() >= needed && (is_late || state.suspected.contains(node));
+        if state.alive.difference(&cleared).all(is_excused) {
             return Ok(());
         }
-        if std::time::Instant::now() > deadline {
-            return Err(Error::Interrupted);
+        if is_late {
+            return Err(Error::Unknown {
+                why: OpError::TimedOut { answered: cleared.len(), needed },
+            });
         }
-        futures_lite::future::yield_now().await;
+        pause(handle, FLUSH_POLL_INTERVAL).await?;
     }
 }
 

@@ -11,6 +11,7 @@ use gridkv_core::scan::ScanStep;
 use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
+use super::fanout::gather;
 use crate::api::handle::Handle;
 
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
@@ -27,7 +28,7 @@ pub(crate) async fn step_by_token(
     let quorums = handle.node().config.cluster.quorums();
     let is_in_scope = |token| scope.is_none_or(|slots| slots.contains(token));
     let new_step = |state| ReplicatedStep::by_token(state, quorums, from, budget, is_in_scope);
-    let step = run_step(handle, new_step).await?;
+    let step = run_step(handle, new_step, is_in_scope).await?;
     let (candidates, next) = step.finish(is_in_scope)?;
     Ok((filter_existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
@@ -40,7 +41,7 @@ pub(super) async fn step_by_key(
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let new_step = |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget);
-    let step = run_step(handle, new_step).await?;
+    let step = run_step(handle, new_step, |_| true).await?;
     if step.is_unordered() {
         return Ok(None);
     }
@@ -52,17 +53,16 @@ pub(super) async fn step_by_key(
 async fn run_step(
     handle: &Handle,
     new_step: impl Fn(ClusterState) -> ReplicatedStep,
+    is_selected: impl Fn(Token) -> bool + Copy,
 ) -> Result<ReplicatedStep, Error> {
     for _ in 0..ATTEMPT_COUNT_MAX {
         let mut step = new_step(handle.cluster_state().await?);
-        while let Some((node, call)) = step.poll_call() {
-            match super::calls::call(handle, node, call).await {
-                Ok(reply) => step.on_reply(node, reply),
-                // The node did not reply. `finish` fails unless enough other replicas did.
-                Err(Error::Unknown { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        let (nodes, call) = step.take_calls();
+        let on_reply = |node, reply| {
+            step.on_reply(node, reply);
+            step.has_quorum(is_selected)
+        };
+        gather(handle, nodes, &call, on_reply).await?;
         if !step.is_outdated(&handle.cluster_state().await?) {
             return Ok(step);
         }
@@ -91,15 +91,20 @@ async fn filter_existing(
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rounded count")]
 pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
-    let (mut record_count, mut shares) = (0, 0.0);
-    for node in &cluster_state.alive {
-        match super::calls::call(handle, *node, Call::Count).await {
-            Ok(CallReply::Count(count)) => record_count += count,
-            Ok(reply) if reply == super::calls::ONLY_HIDDEN_RECORDS => {}
-            _ => continue,
+    let (mut record_count, mut shares, mut reply_count) = (0, 0.0, 0);
+    let on_reply = |node, reply| {
+        let count = match reply {
+            CallReply::Count(count) => Some(count),
+            reply => (reply == super::calls::ONLY_HIDDEN_RECORDS).then_some(0),
+        };
+        if let Some(count) = count {
+            record_count += count;
+            shares += cluster_state.placement.share(node);
+            reply_count += 1;
         }
-        shares += cluster_state.placement.share(*node);
-    }
+        reply_count * 2 > cluster_state.alive.len()
+    };
+    gather(handle, cluster_state.alive.iter().copied().collect(), &Call::Count, on_reply).await?;
     if shares == 0.0 {
         return Err(Error::NotApplied { why: OpError::TooFew { reachable: 0, needed: 1 } });
     }
@@ -110,15 +115,19 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
 /// acknowledged write remains.
 pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     let cluster_state = handle.cluster_state().await?;
-    // Members are queried sequentially, so a key that is being migrated could be missed.
+    // Members are queried at different times, so a key that is being migrated could be missed.
     let topology = &cluster_state.topology;
     if cluster_state.alive.len() < topology.members.len() || topology.migrating_count() > 0 {
         return Ok(false);
     }
-    for node in &cluster_state.alive {
-        if super::calls::call(handle, *node, Call::Count).await != Ok(CallReply::Count(0)) {
-            return Ok(false);
-        }
+    let mut empty_count = 0;
+    let on_reply = |_, reply| {
+        empty_count += usize::from(reply == CallReply::Count(0));
+        true
+    };
+    gather(handle, cluster_state.alive.iter().copied().collect(), &Call::Count, on_reply).await?;
+    if empty_count < cluster_state.alive.len() {
+        return Ok(false);
     }
     // Compare the slots and not the epoch, which also advances during tombstone garbage collection.
     Ok(handle.cluster_state().await?.topology.slots == topology.slots)

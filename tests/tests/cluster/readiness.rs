@@ -1,6 +1,6 @@
 //! `/readyz` returns 200 if requests at `quorum` would be served, and the reason otherwise.
 
-use gridkv_tests::client::{bulk, numbered_keys, text};
+use gridkv_tests::client::{bulk, items, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::gated::Gate;
@@ -114,4 +114,37 @@ fn hung_disk_is_reported_and_prevents_drain() {
     drop(gate);
     wait_for("recovery", || cluster.members[0].program().http_get("/readyz/writes").0 == 200);
     cluster.admin(0, &["drain"]).assert_failure("n2 is unreachable");
+}
+
+#[test]
+fn database_scan_needs_only_its_slot() {
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
+    cluster.kill_and_detect(&[2]);
+    let (mut client, mut available_count) = (cluster.members[0].connect(), 0);
+    for database in 1..16 {
+        client.cmd_ok(&format!("SELECT {database}"));
+        if client.cmd_text("SET key value").contains("NOQUORUM") {
+            client.assert_error("DBSIZE", "NOQUORUM");
+            continue;
+        }
+        available_count += 1;
+        assert_eq!(client.cmd_text("DBSIZE"), "1");
+        assert_eq!(client.scan("COUNT 10"), ["key"]);
+        assert_eq!(items(&client.cmd("KEYS *")), [bulk("key")]);
+        assert_eq!(client.cmd("RANDOMKEY"), bulk("key"));
+        client.cmd_ok("FLUSHDB");
+    }
+    assert!(available_count > 0);
+}
+
+#[test]
+fn flush_succeeds_with_a_frozen_member() {
+    // The frozen member is not declared dead during the test.
+    let mut cluster = Cluster::start(3, &Spec::memory().with("--probe-interval 3s"));
+    let mut client = cluster.members[0].connect();
+    client.cmd_ok("SET key value");
+    cluster.members[2].pause();
+    client.cmd_ok("FLUSHALL");
+    assert_eq!(client.cmd_text("DBSIZE"), "0");
+    assert!(client.scan("COUNT 1000").is_empty());
 }

@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use gridkv_cluster::quorum::{OpError, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_cluster::{Mutation, NodeId, Token};
+use gridkv_cluster::{Mutation, NodeId, Slot, Token};
 use gridkv_storage::KeyRange;
 
 use crate::error::Error;
@@ -77,7 +78,7 @@ pub struct ReplicatedStep {
 
 impl ReplicatedStep {
     /// Creates a step over about `budget` index slots in token order. In a large cluster, the step
-    /// ends at the first token for which `is_selected` returns false.
+    /// ends at the first token for which `is_selected` returns false. Only selected slots need a quorum.
     pub fn by_token(
         state: ClusterState,
         quorums: QuorumConfig,
@@ -88,8 +89,10 @@ impl ReplicatedStep {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Scan { from: from.0, to: to.0, budget };
         let is_small = state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX;
-        if is_small || state.topology.migrating_count() > 0 {
-            return Self::new(state, quorums, call(Token::MAX));
+        let mut slots = (from.slot().number()..SLOT_COUNT).filter_map(Slot::new);
+        let last = slots.rfind(|it| is_selected(it.first())).unwrap_or_else(|| from.slot()).last();
+        if (is_small && last.slot() != from.slot()) || state.topology.migrating_count() > 0 {
+            return Self::new(state, quorums, call(last));
         }
         let sorted_replicas = |token| {
             let mut nodes = state.placement.replicas(token).to_vec();
@@ -102,12 +105,12 @@ impl ReplicatedStep {
         {
             to = state.placement.run_end(next);
         }
-        let mut step = Self::new(state, quorums, call(to));
+        let mut step = Self::new(state, quorums, call(to.min(last)));
         step.replies_needed = quorums.read_size(replicas.len());
         step.unqueried.retain(|node| replicas.contains(node));
         // Query this node first.
         step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.local);
-        step.resume_at = to.next().map(|token| (token, Vec::new()));
+        step.resume_at = to.next().filter(|it| *it <= last).map(|token| (token, Vec::new()));
         step
     }
 
@@ -144,6 +147,16 @@ impl ReplicatedStep {
             return None;
         }
         Some((self.unqueried.pop_front()?, self.call.clone()))
+    }
+
+    /// Returns the nodes to query and their call, for a driver that queries them concurrently.
+    pub fn take_calls(&mut self) -> (Vec<NodeId>, Call) {
+        (self.unqueried.drain(..).collect(), self.call.clone())
+    }
+
+    /// Returns true if the step can finish without further replies.
+    pub fn has_quorum(&self, is_selected: impl Fn(Token) -> bool) -> bool {
+        self.state.topology.migrating_count() == 0 && self.check_quorum(is_selected).is_ok()
     }
 
     /// Handles the reply of a node.
@@ -194,7 +207,7 @@ impl ReplicatedStep {
     }
 
     /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
-    /// Fails with [`Error::NotApplied`] unless a read quorum has replied for every token.
+    /// Fails with [`Error::NotApplied`] unless a read quorum has replied for each of those.
     pub fn finish(
         self,
         is_selected: impl Fn(Token) -> bool,
@@ -202,7 +215,7 @@ impl ReplicatedStep {
         let placement = &self.state.placement;
         let have_all_replied = self.responders.len() == self.state.topology.members.len();
         if matches!(self.call, Call::Scan { .. }) || !have_all_replied {
-            self.check_quorum()?;
+            self.check_quorum(&is_selected)?;
         }
         let is_before_stop =
             |position: &Position| self.resume_at.as_ref().is_none_or(|it| position < it);
@@ -220,12 +233,12 @@ impl ReplicatedStep {
 
     /// Returns the first token that the step covers and its exclusive end, if it has one.
     fn token_range(&self) -> (Token, Option<Token>) {
-        let Call::Scan { from, .. } = self.call else { return (Token::MIN, None) };
-        (Token(from), self.resume_at.as_ref().map(|(token, _)| *token))
+        let Call::Scan { from, to, .. } = self.call else { return (Token::MIN, None) };
+        (Token(from), self.resume_at.as_ref().map(|(token, _)| *token).or_else(|| Token(to).next()))
     }
 
-    /// Checks that a read quorum has replied for every token of the step.
-    fn check_quorum(&self) -> Result<(), Error> {
+    /// Checks that a read quorum has replied for every selected token of the step.
+    fn check_quorum(&self, is_selected: impl Fn(Token) -> bool) -> Result<(), Error> {
         let placement = &self.state.placement;
         let (from, end) = self.token_range();
         let mut next = Some(from);
@@ -233,10 +246,11 @@ impl ReplicatedStep {
             let replicas = placement.replicas(token);
             let reachable = replicas.iter().filter(|it| self.responders.contains(it)).count();
             let needed = self.quorums.read_size(replicas.len());
-            if reachable < needed {
+            if reachable < needed && is_selected(token) {
                 return Err(Error::NotApplied { why: OpError::TooFew { reachable, needed } });
             }
-            next = placement.run_end(token).next();
+            next = if reachable < needed { token.slot().last() } else { placement.run_end(token) }
+                .next();
         }
         Ok(())
     }
