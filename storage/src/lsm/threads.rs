@@ -43,17 +43,13 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum free space required for such an attempt.
 const FLUSH_BYTES_MIN: u64 = 64 << 20;
-/// Nice value of the flush and compaction threads.
-const BACKGROUND_NICE: i32 = 10;
 
-/// Opens the trees on a temporary low-priority thread, because fjall's threads inherit the affinity
-/// and priority of the thread that opens the database.
+/// Opens the trees on a temporary thread, because fjall's threads inherit its affinity. They keep
+/// the normal priority: startup and writes wait for them, so a busy machine must not starve them.
 pub(super) fn open_trees(directory: &Path, cache_bytes: u64) -> fjall::Result<Trees> {
     let directory = directory.to_owned();
     let opener = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
         reset_affinity();
-        // If the priority cannot be changed, the threads run at normal priority.
-        let _ = rustix::process::nice(BACKGROUND_NICE);
         Trees::open(&directory, cache_bytes)
     })?;
     opener.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))

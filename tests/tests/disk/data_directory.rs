@@ -8,7 +8,6 @@ use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
 use gridkv_tests::full::{self, SmallDisk};
 use gridkv_tests::node::{Node, Shape};
-use gridkv_tests::process::{eprint_line, run_tool};
 use gridkv_tests::program::Program;
 use gridkv_tests::{assert_contains, wait_for};
 
@@ -214,4 +213,22 @@ fn server_stores_on_disk_by_default() {
     let mut durable = Program::on_disk(&data, "");
     durable.terminate();
     assert_eq!(durable.count_in_log(&["keys are lost"]), 0, "{:#?}", durable.lines);
+}
+
+#[test]
+fn lsm_threads_have_the_normal_priority() {
+    let (_root, data) = temp_path("data");
+    let program = Program::start(&["--storage", "lsm", "--data", utf8(&data), "--cores", "1"]);
+    let nice = |task: &Path| {
+        let stat = std::fs::read_to_string(task.join("stat")).ok()?;
+        Some(stat.rsplit_once(") ")?.1.split(' ').nth(16)?.to_owned())
+    };
+    let process = Path::new("/proc").join(program.id().to_string());
+    let tasks = std::fs::read_dir(process.join("task")).unwrap().map(|it| it.unwrap().path());
+    let is_worker =
+        |it: &Path| std::fs::read(it.join("comm")).is_ok_and(|it| it.starts_with(b"fjall"));
+    let mut values: Vec<_> =
+        tasks.filter(|it| is_worker(it)).filter_map(|task| nice(&task)).collect();
+    values.dedup();
+    assert_eq!(values, [nice(&process).unwrap()]);
 }
