@@ -90,6 +90,8 @@ pub struct LogStats {
     pub read_count: u64,
     /// Corrupt regions found during recovery or since.
     pub damaged_count: u64,
+    /// Known corrupt records that have not been repaired, replaced or deleted yet.
+    pub unrepaired_count: u64,
     /// Corrupt regions found during recovery in which an unknown number of records was lost.
     pub lost_count: u64,
     /// Bytes that the scrub has read and found intact.
@@ -128,6 +130,7 @@ impl LogStats {
         self.compacted_bytes += other.compacted_bytes;
         self.read_count += other.read_count;
         self.damaged_count += other.damaged_count;
+        self.unrepaired_count += other.unrepaired_count;
         self.lost_count += other.lost_count;
         self.scrubbed_bytes += other.scrubbed_bytes;
         self.read_error_count += other.read_error_count;

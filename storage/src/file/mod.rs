@@ -172,7 +172,7 @@ pub struct FileStorage<D> {
     damaged_count: u64,
     /// Number of corrupt regions in which recovery lost an unknown number of records.
     lost_count: u64,
-    /// Locations of the records that reads have found corrupt, so that each is counted once.
+    /// Locations of the live records that reads have found corrupt.
     damaged_locations: BTreeSet<Location>,
     compacted_bytes: u64,
     /// Number of snapshots in progress. No file may be removed while it is nonzero.
@@ -384,6 +384,7 @@ impl<D: Disk> FileStorage<D> {
         let file = self.log.file_mut(meta.location.file);
         assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
+        self.damaged_locations.remove(&meta.location);
     }
 
     /// Reclaims an expired record.

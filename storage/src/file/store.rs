@@ -344,6 +344,7 @@ impl<D: Disk> Log for FileStorage<D> {
             compacted_bytes: self.compacted_bytes,
             read_count: self.reads.read_count,
             damaged_count: self.damaged_count,
+            unrepaired_count: self.damaged_locations.len() as u64,
             lost_count: self.lost_count,
             scrubbed_bytes: self.scrub.verified_bytes,
             read_error_count: self.reads.error_count,
@@ -472,6 +473,9 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             }
         }
         remaining.iter().for_each(|(_, meta)| self.add_live_bytes(meta));
+        let locations = remaining.iter().map(|(_, meta)| meta.location);
+        self.damaged_locations =
+            locations.filter(|it| self.damaged_locations.contains(it)).collect();
         self.add_live_head_bytes();
         // Other shards may need the space.
         self.trigger_compaction();

@@ -268,6 +268,8 @@ impl Log for LsmStorage {
             live_bytes: self.state.totals.payload_bytes,
             segment_count: (trees.records.table_count() + trees.values.table_count()) as u64,
             damaged_count: self.damaged_count.get(),
+            // A block that cannot be read is never rewritten.
+            unrepaired_count: self.damaged_count.get(),
             lost_count: u64::from(self.recovered_heads.is_none()),
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),

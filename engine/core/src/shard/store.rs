@@ -604,9 +604,9 @@ impl Shard {
         self.replica.store().log_stats().is_some_and(|log| log.lost_count > 0)
     }
 
-    /// Returns true if corruption was found in the store's files.
+    /// Returns true while the store has records that are known to be corrupt.
     pub(crate) fn is_corrupt(&self) -> bool {
-        self.replica.store().log_stats().is_some_and(|log| log.damaged_count > 0)
+        self.replica.store().log_stats().is_some_and(|log| log.unrepaired_count > 0)
     }
 
     /// Returns true if the store rejects writes after an error.

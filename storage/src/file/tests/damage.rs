@@ -466,3 +466,20 @@ fn sealed_segment_reports_a_lost_last_commit() {
     disk.put(file, bytes);
     assert!(fx.reopen(disk).store.lost_count > 0);
 }
+
+#[test]
+fn replaced_record_no_longer_counts_as_unrepaired() {
+    let (mut fx, disk, _) = five_segment_log(2);
+    for number in 3..6 {
+        let (file, offset) = fx.location_of(&key(number));
+        disk.flip_bit(file, offset + 500, 3);
+        fx.read(&key(number)).unwrap_err();
+    }
+    assert_eq!(fx.stats().unrepaired_count, 3);
+    fx.set(&key(3), b"new");
+    fx.delete(&key(4));
+    assert_eq!(fx.stats().unrepaired_count, 1);
+    fx.store.clear(contract::version(1_000_000)).unwrap();
+    assert_eq!(fx.stats().unrepaired_count, 0);
+    assert!(fx.stats().damaged_count >= 3);
+}
