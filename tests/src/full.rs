@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::client::{Client, flatten, items, ok, text};
+use crate::client::{Client, flatten, integer, items, ok, text};
 use crate::process::{eprint_line, run_tool};
 use crate::{assert_contains, wait_for};
 
@@ -104,4 +104,16 @@ pub fn check_consumers_at_memory_limit(client: &mut Client) {
     assert_contains(&flatten(&mixed), &["OOM "]);
     let allowed = format!("#!lua flags=allow-oom\n{ADD}");
     assert_eq!(flatten(&client.call(&["EVAL", &allowed, "2", "{q}waiting", "{q}new"])), "job60");
+}
+
+/// Writes more keys than an index of 1 MiB holds, and checks that those in use are not evicted.
+pub fn check_index_eviction(client: &mut Client) {
+    for first in (0..20_000).step_by(200) {
+        let writes = (first..first + 200).map(|number| format!("SET key:{number} value EX 9999"));
+        assert_eq!(client.pipeline(writes), vec![ok(); 200]);
+        let reads = client.pipeline((0..10).map(|number| format!("GET key:{number}")));
+        assert!(reads.iter().all(|reply| flatten(reply) == "value"), "{reads:?}");
+    }
+    wait_for("eviction", || integer::<u64>(&client.cmd("DBSIZE")) < 14_000);
+    assert!(integer::<u64>(&client.cmd("DBSIZE")) > 4_000);
 }

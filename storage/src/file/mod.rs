@@ -22,6 +22,7 @@
 //! | `startup` | starting the first segment of a run, even on a full disk |
 //! | `checkpoint` | the on-disk index, for fast startup after a clean shutdown |
 //! | `compact` | copying live records out of mostly dead segments |
+//! | `eviction` | deleting keys at the memory limit |
 //! | `scrub` | periodically reading all data to detect corruption |
 //! | `scan_reads` | read-ahead for scans, in WAL order |
 //!
@@ -47,6 +48,7 @@ mod checkpoint;
 mod compact;
 mod damage;
 mod error;
+mod eviction;
 pub(crate) mod format;
 mod heads;
 pub(crate) mod index;
@@ -83,6 +85,7 @@ use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallT
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
 pub use self::error::RecoveryError;
+use self::eviction::Evictor;
 use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
@@ -148,6 +151,7 @@ pub struct FileStorage<D> {
     reads: Reads,
     scan_reads: ScanReads,
     compaction: Compaction,
+    evictor: Evictor,
     scrub: Scrub,
     range: ShardRange,
     tombstones: Tombstones,
@@ -324,6 +328,7 @@ impl<D: Disk> FileStorage<D> {
                 && self.log.pending_position(meta.location).is_none()
             {
                 self.index.remove(key_id);
+                self.shrink_index(key_id);
                 self.mark_dead(&meta);
                 self.log.file_mut(meta.location.file).tombstone_bytes += meta.record_bytes();
             }
@@ -404,6 +409,7 @@ impl<D: Disk> FileStorage<D> {
                     self.removal_position = self.removal_position.max(position);
                 }
                 self.index.remove(key_id);
+                self.shrink_index(key_id);
                 self.mark_dead(&meta);
                 // The record shadows older ones, so compaction will convert it into a tombstone.
                 let file = self.log.file_mut(meta.location.file);
@@ -421,7 +427,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.index.memory_bytes() + self.cache.memory_bytes()
+        self.index.memory_bytes() + self.evictor.memory_bytes() + self.cache.memory_bytes()
     }
 
     /// Trims the cache to free memory for the index entries of new keys.
@@ -434,7 +440,7 @@ impl<D: Disk> FileStorage<D> {
         {
             return Ok(());
         }
-        Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
+        self.on_memory_full(needed_bytes, max_bytes)
     }
 
     /// Frees cleared memory, and trims the cache if memory use plus `added_bytes` exceeds the
@@ -443,7 +449,11 @@ impl<D: Disk> FileStorage<D> {
     fn reclaim_memory(&mut self, added_bytes: u64, now: WallTime) -> bool {
         self.index.free_retired(PARTITIONS_FREED_PER_STEP);
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
-        let index_bytes = self.index.live_bytes() + added_bytes;
+        let index_bytes = added_bytes
+            + match self.tombstones {
+                Tombstones::Keep => self.key_bytes(),
+                Tombstones::Drop => self.index.live_bytes() + self.evictor.memory_bytes(),
+            };
         let has_more = self.cache.trim(max_bytes.saturating_sub(index_bytes), now);
         self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;

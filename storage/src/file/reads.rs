@@ -75,6 +75,8 @@ pub(super) enum Purpose {
     Scan,
     /// A scrub. Only the record's integrity matters, and the ticket is not reported.
     Scrub,
+    /// An eviction, which needs the key. The ticket is not reported.
+    Eviction,
 }
 
 /// Maximum number of tickets waiting for WAL space that are woken per event loop iteration.
@@ -122,6 +124,11 @@ impl Reads {
     pub(super) fn wake_space_waiters(&mut self) {
         let count = self.space_waiters.len().min(WAKE_COUNT_MAX);
         self.ready.extend(self.space_waiters.drain(..count).map(|ticket| (ticket, Ok(()))));
+    }
+
+    /// Withdraws a ticket that nothing is going to wait for.
+    pub(super) fn cancel_wait(&mut self, ticket: Ticket) {
+        self.space_waiters.retain(|it| *it != ticket);
     }
 
     pub(super) fn has_space_waiters(&self) -> bool {
@@ -316,6 +323,10 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         let result = state.error.take().map_or(Ok(()), Err);
+        if state.purpose == Purpose::Eviction {
+            self.on_victims_loaded(result.is_err());
+            return self.release_loaded(ticket);
+        }
         if state.purpose == Purpose::Scrub {
             self.release_loaded(ticket);
             return self.scrub.on_records_checked(ticket);

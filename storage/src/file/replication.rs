@@ -3,7 +3,7 @@
 
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::token::hidden::OWNER_BYTES_UNIT;
-use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version};
+use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 use super::format;
 use super::index::{KeyId, RecordMeta};
@@ -162,6 +162,18 @@ impl<D: Disk> Replicable for FileStorage<D> {
             }
         }
         next.and_then(|position| self.range.token_at(position))
+    }
+
+    fn charged_bytes(&self) -> Option<u64> {
+        self.eviction_charge().filter(|_| self.tombstones == Tombstones::Keep)
+    }
+
+    fn victim(&mut self, _: WallTime, excluded: &dyn Fn(Token) -> bool) -> Option<Mutation<'_>> {
+        self.propose_victim(excluded)
+    }
+
+    fn record_access(&mut self, token: Token, now: WallTime) {
+        self.evictor.record_access(token, now);
     }
 
     fn rekey(&mut self, token_key: &TokenKey) -> bool {

@@ -71,6 +71,9 @@ impl<D: Disk> FileStorage<D> {
         if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
             self.reserve_memory(&[key_id], now)?;
         }
+        if meta.is_some() && mutation.value.is_some() {
+            self.evictor.record_access(token, now);
+        }
         let priority = self.priority_of(mutation, meta, reserve);
         let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
         if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
@@ -84,6 +87,7 @@ impl<D: Disk> Records for FileStorage<D> {
     #[inline]
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.now = now;
+        self.evictor.record_access(token, now);
         if let Some(location) = self.cache.touch(token, key, now) {
             self.counters.hit_count += 1;
             return Lookup::Found(self.cache.record_at(location));
@@ -245,6 +249,7 @@ impl<D: Disk> Log for FileStorage<D> {
     fn tick(&mut self, now: Instant) {
         self.log.set_now(now);
         self.poll_completions();
+        self.evict();
         self.log.tick(now);
         self.drop_durable_tombstones();
         self.compact();
@@ -267,7 +272,13 @@ impl<D: Disk> Log for FileStorage<D> {
             || self.is_reclaiming_memory
             || self.cache.next_tick_at().is_some();
         let now = has_work_now.then(|| self.log.now());
-        let deadlines = [now, self.log.due_at(), self.compaction_due_at(), self.scrub.due_at()];
+        let deadlines = [
+            now,
+            self.log.due_at(),
+            self.compaction_due_at(),
+            self.scrub.due_at(),
+            self.eviction_due_at(),
+        ];
         deadlines.into_iter().flatten().min()
     }
 
@@ -348,7 +359,7 @@ impl<D: Disk> Log for FileStorage<D> {
             lost_count: self.lost_count,
             scrubbed_bytes: self.scrub.verified_bytes,
             read_error_count: self.reads.error_count,
-            index_bytes: self.index.memory_bytes(),
+            index_bytes: self.index.memory_bytes() + self.evictor.memory_bytes(),
             cache_bytes: self.cache.memory_bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
@@ -510,9 +521,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.counters = Stats::default();
     }
 
-    fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, _: Eviction) {
+    fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction) {
+        self.evictor.configure(memory_bytes_max, eviction);
         self.memory_bytes_max = memory_bytes_max;
-        // The cache gets at most half, which leaves the rest to the index. Keys are never evicted.
+        // The cache gets at most half, which leaves the rest to the index.
         let half = memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
         self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
         self.is_reclaiming_memory = true;

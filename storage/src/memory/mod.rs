@@ -35,6 +35,11 @@ use gridkv_cluster::{
     Instant, Mutation, ShardRange, Slot, Token, TokenKey, ValueType, Version, WallTime,
 };
 
+#[cfg(feature = "file")]
+pub(crate) use self::eviction::{
+    SAMPLE_LEN, is_volatile,
+    replica::{ALLOWANCE_BYTES, hard_limit},
+};
 use crate::backend::shared::{Gate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, Lookup, Observer,

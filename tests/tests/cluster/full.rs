@@ -123,3 +123,9 @@ fn tombstones_of_an_outage_are_reported_early() {
     let reasons = cluster.members[0].status()["reasons"].to_string();
     gridkv_tests::assert_contains(&reasons, &["300 tombstones", "without n3", "gridkv remove"]);
 }
+
+#[test]
+fn file_backend_evicts_on_all_replicas() {
+    let spec = Spec::file().with("--max-memory 1MiB --eviction lfu --request-timeout 15s");
+    full::check_index_eviction(&mut Cluster::start(3, &spec).members[0].connect());
+}

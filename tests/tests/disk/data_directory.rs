@@ -232,3 +232,11 @@ fn lsm_threads_have_the_normal_priority() {
     values.dedup();
     assert_eq!(values, [nice(&process).unwrap()]);
 }
+
+#[test]
+fn file_backend_evicts_at_the_memory_limit() {
+    let (_root, data) = temp_path("data");
+    let program = Program::on_disk(&data, "--cores 2 --max-memory 1MiB --eviction lru");
+    full::check_index_eviction(&mut program.connect());
+    assert!(program.metric("gridkv_evicted_total") > 6_000);
+}

@@ -5,6 +5,7 @@ mod commits;
 mod compaction;
 mod damage;
 mod disk_full;
+mod eviction;
 mod faults;
 mod file_release;
 mod format;

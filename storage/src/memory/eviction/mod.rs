@@ -20,7 +20,7 @@
 //! Only the root of a collection is evicted, and the caller then deletes its pages. Eviction pauses
 //! while that makes progress, or one write could evict every collection for the size of its root.
 
-mod replica;
+pub(super) mod replica;
 
 use std::collections::VecDeque;
 
@@ -38,7 +38,7 @@ const EVICTIONS_PER_CALL: usize = 1_024;
 /// The length of a pause. A core ticks up to twice per iteration, and starts a sweep within two.
 pub(super) const PAUSE_TICKS: u8 = 6;
 /// Number of keys sampled to choose a victim.
-const SAMPLE_LEN: usize = 8;
+pub(crate) const SAMPLE_LEN: usize = 8;
 /// Maximum number of buckets examined per sample. Buckets may be empty or hold only records that
 /// the policy exempts.
 const SAMPLE_BUCKETS_MAX: usize = 16;
@@ -52,7 +52,7 @@ const WINDOW_DIVISOR: u64 = 10;
 const WINDOW_STEP_COUNT: usize = 8;
 
 /// Returns true if the policy evicts only records with an expiry.
-const fn is_volatile(eviction: Eviction) -> bool {
+pub(crate) const fn is_volatile(eviction: Eviction) -> bool {
     !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
 }
 

@@ -16,7 +16,12 @@ const HEADROOM_BYTES_MIN: u64 = 16 << 20;
 /// Tombstones displace values from the limit divided by this, before they use the allowance.
 const TOMBSTONE_DIVISOR: u64 = 8;
 /// About a million tombstones.
-const ALLOWANCE_BYTES: u64 = 64 << 20;
+pub(crate) const ALLOWANCE_BYTES: u64 = 64 << 20;
+
+/// Returns the memory limit including the headroom, in bytes.
+pub(crate) fn hard_limit(max_bytes: u64) -> u64 {
+    Reserve::limit(max_bytes).max(max_bytes.saturating_add(HEADROOM_BYTES_MIN))
+}
 
 impl MemoryStorage {
     /// Returns the memory limit if this store is a replica with an eviction policy.
@@ -44,10 +49,8 @@ impl MemoryStorage {
         can_evict: impl FnOnce() -> bool,
     ) -> Result<(), Error> {
         let used_bytes = self.replica_charge(max_bytes);
-        let hard_limit =
-            Reserve::limit(max_bytes).max(max_bytes.saturating_add(HEADROOM_BYTES_MIN));
         let bytes = used_bytes + needed_bytes;
-        if bytes <= max_bytes || (bytes <= hard_limit && can_evict()) {
+        if bytes <= max_bytes || (bytes <= hard_limit(max_bytes) && can_evict()) {
             return Ok(());
         }
         Err(Error::OutOfMemory { used_bytes, max_bytes, needed_bytes })

@@ -1,0 +1,302 @@
+//! Eviction: deletes keys when their index outgrows its share of the memory limit.
+//!
+//! ```text
+//!   sample the index -> read the victims' keys -> append tombstones     (standalone)
+//!                                              -> propose to the caller (replica)
+//! ```
+//!
+//! The reads take time, so eviction starts at three quarters of the limit. The rest belongs to the
+//! cache, which yields it to a burst of new keys. Beyond the limit, a standalone store makes writes
+//! wait. A replica has a headroom instead, for the reasons given for the `memory` backend.
+//!
+//! # Invariants
+//!
+//! - A victim that has been written or read since it was chosen is spared.
+//! - The tombstone of a standalone store has the version of the value. It wins in recovery because it
+//!   is later in the WAL, and it cannot supersede a write of the caller.
+
+mod history;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gridkv_cluster::token::hidden::has_pages;
+use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
+
+use self::history::History;
+use super::FileStorage;
+use super::index::{KeyId, RecordMeta};
+use super::log::Priority;
+use super::reads::{LoadedRecord, Purpose, ReadRequest};
+use crate::backend::{Error, Eviction, RemovalCause, StoreEvent, Ticket, Tombstones};
+use crate::disk::Disk;
+use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit, is_volatile};
+
+/// Maximum number of victims whose keys are read together.
+const ROUND_LEN_MAX: u64 = 256;
+/// Maximum number of index slots that one round samples.
+const ROUND_ATTEMPTS_MAX: usize = 16_384;
+/// The pause after a round without victims, or in which the caller deletes a victim's pages.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The state of a store's eviction.
+#[derive(Default)]
+pub(super) struct Evictor {
+    /// The policy and the memory limit in bytes, if the store evicts.
+    setting: Option<(Eviction, u64)>,
+    history: History,
+    /// The victims whose keys are being read.
+    chosen: BTreeMap<KeyId, Victim>,
+    ready: Vec<(KeyId, Victim)>,
+    /// The key that was last proposed.
+    proposed: Vec<u8>,
+    resume_at: Instant,
+    /// The writes that wait for memory, and the most bytes that one of them needs.
+    waiters: Vec<Ticket>,
+    needed_bytes: u64,
+    /// True if the last victims could not be read or deleted, so that no write should wait.
+    has_failed: bool,
+}
+
+struct Victim {
+    token: Token,
+    version: Version,
+    rank: u64,
+    key: Vec<u8>,
+}
+
+impl Evictor {
+    pub(super) fn configure(&mut self, limit_bytes: Option<u64>, policy: Eviction) {
+        let setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
+        if std::mem::replace(&mut self.setting, setting) != setting {
+            self.history = setting.map_or(History::None, |(_, bytes)| History::new(policy, bytes));
+        }
+    }
+
+    #[inline]
+    pub(super) fn record_access(&mut self, token: Token, now: WallTime) {
+        self.history.record(token, now);
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.history.bytes()
+    }
+
+    /// Returns the value of a record to the policy, or `None` if it must not be evicted.
+    fn rank(&self, token: Token, meta: &RecordMeta) -> Option<u64> {
+        let (policy, _) = self.setting.filter(|_| !meta.is_tombstone && !meta.is_hidden)?;
+        match (policy, meta.expires_at) {
+            (Eviction::VolatileTtl, Some(at)) => Some(at.as_millis()),
+            (_, None) if is_volatile(policy) => None,
+            _ => Some(self.history.rank(token, meta.version.timestamp.wall())),
+        }
+    }
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Returns the memory that only deletions can free, without the tombstones of evicted keys.
+    pub(super) fn key_bytes(&self) -> u64 {
+        let allowed = self.evictor.setting.map_or(0, |_| self.index.tombstone_bytes());
+        self.index.live_bytes() - allowed.min(ALLOWANCE_BYTES) + self.evictor.memory_bytes()
+    }
+
+    /// Returns the memory of the keys plus the cache's share, or `None` if the store does not evict.
+    pub(super) fn eviction_charge(&self) -> Option<u64> {
+        let (_, limit) = self.evictor.setting?;
+        Some(self.key_bytes() + (limit / 4).max(self.evictor.needed_bytes))
+    }
+
+    fn candidate_count(&self) -> u64 {
+        let totals = self.index.totals();
+        let count = match self.evictor.setting {
+            None => 0,
+            Some((it, _)) if is_volatile(it) => {
+                totals.expiring_key_count - totals.expiring_hidden_count
+            }
+            Some(_) => totals.key_count - totals.hidden_count,
+        };
+        count.saturating_sub(self.damaged_locations.len() as u64)
+    }
+
+    /// Returns the number of keys of average size, including their pages, that must be evicted.
+    fn excess_count(&self) -> u64 {
+        let Some((charge, (_, limit))) = self.eviction_charge().zip(self.evictor.setting) else {
+            return 0;
+        };
+        let totals = self.index.totals();
+        let average_bytes =
+            self.key_bytes().div_ceil((totals.key_count - totals.hidden_count).max(1));
+        charge.saturating_sub(limit).div_ceil(average_bytes).min(self.candidate_count())
+    }
+
+    /// Handles a write for whose new keys the cache cannot yield enough memory.
+    pub(super) fn on_memory_full(
+        &mut self,
+        needed_bytes: u64,
+        max_bytes: u64,
+    ) -> Result<(), Error> {
+        let can_evict =
+            self.candidate_count() > 0 && needed_bytes <= max_bytes / 2 && !self.evictor.has_failed;
+        let bytes = self.key_bytes() + needed_bytes;
+        match self.tombstones {
+            _ if self.evictor.setting.is_some() && bytes <= max_bytes => Ok(()),
+            Tombstones::Keep if can_evict && bytes <= hard_limit(max_bytes) => Ok(()),
+            Tombstones::Drop if can_evict => {
+                let ticket = self.reads.new_ticket();
+                self.evictor.waiters.push(ticket);
+                self.evictor.needed_bytes = self.evictor.needed_bytes.max(needed_bytes);
+                Err(Error::Busy(ticket))
+            }
+            _ => {
+                Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
+            }
+        }
+    }
+
+    pub(super) fn eviction_due_at(&self) -> Option<Instant> {
+        let Evictor { chosen, ready, resume_at, waiters, .. } = &self.evictor;
+        let is_callers_turn = self.tombstones == Tombstones::Keep && !ready.is_empty();
+        let has_work = !waiters.is_empty() || self.excess_count() > 0;
+        (has_work && chosen.is_empty() && !is_callers_turn).then_some(*resume_at)
+    }
+
+    /// Performs a bounded amount of eviction work.
+    pub(super) fn evict(&mut self) {
+        if self.eviction_due_at().is_none() {
+            return;
+        }
+        if self.tombstones == Tombstones::Drop {
+            self.delete_victims();
+        }
+        let excess_count = self.excess_count();
+        let bytes = self.key_bytes() + self.evictor.needed_bytes;
+        let fits = self.memory_bytes_max.is_none_or(|max_bytes| bytes <= max_bytes);
+        if fits || excess_count == 0 || self.evictor.has_failed {
+            self.evictor.needed_bytes = 0;
+            self.evictor.waiters.drain(..).for_each(|ticket| self.reads.set_ready(ticket, Ok(())));
+        }
+        if excess_count > 0 && self.evictor.resume_at <= self.log.now() {
+            self.choose_victims(excess_count.min(ROUND_LEN_MAX));
+        }
+    }
+
+    fn choose_victims(&mut self, count: u64) {
+        let (mut sample, mut requests) = (Vec::with_capacity(SAMPLE_LEN), Vec::new());
+        for attempts_left in (0..ROUND_ATTEMPTS_MAX).rev() {
+            if let Some((key_id, meta)) = self.index.sample(self.rng.u64(..), self.rng.u64(..))
+                && let Some(token) = self.range.token_at(key_id.position)
+                && let Some(rank) = self.evictor.rank(token, &meta)
+                && !self.damaged_locations.contains(&meta.location)
+            {
+                sample.push((
+                    key_id,
+                    meta,
+                    Victim { token, version: meta.version, rank, key: Vec::new() },
+                ));
+            }
+            if sample.len() < SAMPLE_LEN && (attempts_left > 0 || !requests.is_empty()) {
+                continue;
+            }
+            if matches!(self.evictor.history, History::Frequency(_)) {
+                // The newest key has had no time to be read.
+                sample.sort_unstable_by_key(|(_, meta, _)| meta.version);
+                sample.truncate(SAMPLE_LEN - 1);
+            }
+            if let Some((key_id, meta, victim)) = sample.drain(..).min_by_key(|it| it.2.rank) {
+                requests.push(ReadRequest { key_id, meta, needs_value: false });
+                self.evictor.chosen.insert(key_id, victim);
+            }
+            if requests.len() as u64 == count {
+                break;
+            }
+        }
+        if requests.is_empty() {
+            self.evictor.resume_at = self.log.now() + PAUSE;
+        } else {
+            self.start_loading(requests, Purpose::Eviction);
+        }
+    }
+
+    /// Copies the keys of the chosen victims, whose reads have completed.
+    pub(super) fn on_victims_loaded(&mut self, has_error: bool) {
+        let has_collections = self.index.totals().hidden_count > 0;
+        let mut should_pause = has_error;
+        for (key_id, victim) in std::mem::take(&mut self.evictor.chosen) {
+            let loaded =
+                self.index.find(key_id).and_then(|it| self.reads.loaded(key_id, it.location));
+            let Some(key) = loaded.and_then(LoadedRecord::key) else { continue };
+            let root = loaded.and_then(LoadedRecord::record).map(|record| record.mutation);
+            should_pause |= has_collections
+                && root.is_none_or(|it| has_pages(it.value_type, it.value.unwrap_or_default()));
+            self.evictor.ready.push((key_id, Victim { key: key.to_vec(), ..victim }));
+        }
+        self.evictor.has_failed = has_error && self.evictor.ready.is_empty();
+        if should_pause {
+            self.evictor.resume_at = self.log.now() + PAUSE;
+        }
+    }
+
+    fn next_victim(&mut self) -> Option<(KeyId, Victim)> {
+        loop {
+            let (key_id, victim) = self.evictor.ready.pop()?;
+            let meta = self.index.find(key_id).filter(|meta| meta.version == victim.version);
+            let rank = meta.and_then(|meta| self.evictor.rank(victim.token, &meta));
+            if rank.is_some_and(|rank| rank <= victim.rank) {
+                return Some((key_id, victim));
+            }
+        }
+    }
+
+    fn delete_victims(&mut self) {
+        while let Some((key_id, Victim { token, version, key, .. })) = self.next_victim() {
+            let tombstone = Mutation::new(&key, None, version);
+            if let Err(error) =
+                self.apply_newer(key_id, &tombstone, token, self.now, Priority::Deletion)
+            {
+                match error {
+                    Error::Busy(ticket) => self.reads.cancel_wait(ticket),
+                    _ => self.evictor.has_failed = true,
+                }
+                self.evictor.resume_at = self.log.now() + PAUSE;
+                return self.evictor.ready.clear();
+            }
+            self.counters.evicted_count += 1;
+            if let Some(observer) = &self.observer {
+                observer(StoreEvent::Removed {
+                    token,
+                    key: Some(&key),
+                    cause: RemovalCause::Evicted,
+                });
+            }
+        }
+        // A tombstone keeps its index entry until it is durable.
+        if self.transient_tombstones.len() as u64 >= ROUND_LEN_MAX {
+            self.log.request_commit();
+        }
+    }
+
+    /// See [`Replicable::victim`](crate::Replicable::victim). The value takes no memory, and is omitted.
+    pub(super) fn propose_victim(
+        &mut self,
+        excluded: &dyn Fn(Token) -> bool,
+    ) -> Option<Mutation<'_>> {
+        while let Some((_, victim)) = self.next_victim() {
+            if !excluded(victim.token) {
+                self.evictor.proposed = victim.key;
+                return Some(Mutation::new(&self.evictor.proposed, Some(&[]), victim.version));
+            }
+            if self.evictor.ready.is_empty() {
+                // All remaining keys may be excluded.
+                self.evictor.resume_at = self.log.now() + PAUSE;
+            }
+        }
+        None
+    }
+
+    /// Returns the memory of a removed index entry, which eviction relies on.
+    pub(super) fn shrink_index(&mut self, key_id: KeyId) {
+        if self.memory_bytes_max.is_some() {
+            self.index.shrink(key_id.position);
+        }
+    }
+}

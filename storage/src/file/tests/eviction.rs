@@ -1,0 +1,54 @@
+//! Eviction from a standalone store.
+
+use super::*;
+
+const LIMIT_BYTES: u64 = 256 << 10;
+const KEPT_COUNT: u32 = 100;
+
+/// The first keys are read regularly and have no expiry, so only `random` may evict them.
+#[test]
+fn every_policy_evicts_durably_within_the_limit() {
+    for &(name, policy) in &Eviction::NAMED[1..] {
+        let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));
+        fx.store.set_memory_limit(Some(LIMIT_BYTES), policy);
+        let has_expiry = |number| number >= KEPT_COUNT && name.starts_with("volatile");
+        let kept_count = |fx: &mut Fixture| {
+            let is_kept =
+                |it: &Vec<u8>| fx.store.get(contract::token_of(it), it, fx.now) != Lookup::Absent;
+            (0..KEPT_COUNT).map(key).filter(is_kept).count()
+        };
+        for number in 0..15_000 {
+            let expires_at = has_expiry(number).then(|| fx.now + Duration::from_secs(999));
+            fx.apply(&key(number), Some(b"value"), expires_at);
+            if number % 500 == 0 {
+                fx.now = fx.now + Duration::from_secs(1);
+                kept_count(&mut fx);
+            }
+        }
+        fx.run_until_idle(&disk);
+        let stats = fx.store.stats();
+        assert!(stats.memory_bytes <= LIMIT_BYTES && stats.key_count > 1_000, "{name}: {stats:?}");
+        assert_eq!(stats.key_count + stats.evicted_count, 15_000, "{name}");
+        assert_eq!(
+            kept_count(&mut fx) == KEPT_COUNT as usize,
+            policy != Eviction::Random,
+            "{name}"
+        );
+        assert_eq!(fx.crash(&disk).store.stats().key_count, stats.key_count, "{name}");
+    }
+}
+
+#[test]
+fn volatile_policy_without_candidates_rejects_writes() {
+    let (mut fx, _) = Fixture::with_options(1, file_options(1 << 20, 0));
+    fx.store.set_memory_limit(Some(LIMIT_BYTES), Eviction::VolatileLru);
+    fx.apply(b"volatile", Some(b"value"), Some(START + Duration::from_secs(1)));
+    for number in 0..15_000 {
+        match fx.write(&key(number), Some(b"value"), None) {
+            Ok(_) => {}
+            Err(Error::OutOfMemory { .. }) => return assert_eq!(fx.store.stats().evicted_count, 1),
+            Err(error) => fx.wait_if_busy(error),
+        }
+    }
+    panic!("the limit was never reached");
+}
