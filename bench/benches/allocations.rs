@@ -39,7 +39,10 @@ fn main() -> Result<(), Failure> {
             .storage(backend)
             .data(&data)
             .set("max_memory", "1GiB")?
-            .set("durability", "interval:100ms")?
+            .set(
+                "durability",
+                if matches!(backend, "file" | "lsm") { "interval:100ms" } else { "none" },
+            )?
             .open()?;
         let store = engine.handle().blocking();
         let set = |shard: &mut Shard, key: &[u8]| shard.set(key, &[7; 100]);

@@ -148,6 +148,12 @@ impl Engine {
 
 /// Returns the reason why a running node cannot switch to these settings, if there is one.
 fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
+    // Like Redis without its log, a node in memory accepts any `CONFIG SET appendfsync`.
+    if let Err(error) =
+        (Config { durability: initial.durability, ..requested.clone() }).check_backend()
+    {
+        return Some(error.to_string());
+    }
     // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (initial.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,

@@ -5,6 +5,7 @@
 //! the same errors. An unknown option is an error.
 
 mod address;
+mod backends;
 mod cluster;
 mod core_ports;
 mod options;

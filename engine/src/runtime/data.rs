@@ -46,6 +46,14 @@ impl DataDir {
             );
             return Err(OpenError::Option { option: "database_0", problem });
         }
+        let found = directory.segment_bytes();
+        if config.storage == "file" && ![found, Config::default().segment].contains(&config.segment)
+        {
+            tracing::warn!(
+                bytes = found,
+                "the option segment has no effect: a directory keeps its segment size"
+            );
+        }
         let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
         if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {

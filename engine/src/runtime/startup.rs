@@ -377,6 +377,8 @@ pub(crate) fn broadcast_stopped(id: usize, node: &Node) {
 
 /// Looks up the configured backend and applies its retention to `config`.
 fn apply_backend_retention(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
+    config.check_backend()?;
+    config.warn_of_unused_options();
     let retention = registry.get(&config.storage).map(Backend::retention);
     config.set_retention(retention.map_err(|error| OpenError::Storage(error_chain(&error)))?)
 }

@@ -240,3 +240,27 @@ fn file_backend_evicts_at_the_memory_limit() {
     full::check_index_eviction(&mut program.connect());
     assert!(program.metric("gridkv_evicted_total") > 6_000);
 }
+
+#[test]
+fn options_that_a_backend_ignores_are_reported() {
+    let (_root, data) = temp_path("data");
+    for (storage, option, value) in [
+        ("lsm", "--eviction", "lru"),
+        ("lsm", "--snapshot-every", "1h"),
+        ("lsm", "--scrub-interval", "1h"),
+        ("memory", "--snapshot-to", "command:true"),
+        ("memory", "--durability", "interval:1s"),
+    ] {
+        let check =
+            ["config", "--check", "--storage", storage, option, value, "--data", utf8(&data)];
+        for arguments in [&check[..], &check[2..]] {
+            gridkv_tests::program::run_cli(arguments)
+                .assert_failure("does not support this option");
+        }
+    }
+    let mut program =
+        Program::start(&["--storage", "lsm", "--data", utf8(&data), "--sync", "dsync"]);
+    assert_eq!(program.count_in_log(&["the option sync has no effect"]), 1);
+    let refusal = program.connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lru");
+    assert_contains(&refusal, &["does not support this option"]);
+}

@@ -20,7 +20,7 @@ pub(crate) fn command(command: Command) -> Command {
 /// Runs the subcommand. The configuration has already been read and validated.
 pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
     if matches.get_flag("check") {
-        if let Err(error) = config.check_files() {
+        if let Err(error) = config.check_backend().and_then(|()| config.check_files()) {
             return crate::fail(&super::error_chain(&error));
         }
         let file = config.file.as_ref().map(|file| file.to_string_lossy());
