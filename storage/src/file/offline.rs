@@ -21,6 +21,7 @@ use super::format::{
 use super::index::Location;
 use super::inventory::read;
 use super::log::FileMeta;
+use super::log::FileState;
 use super::recover::{RecoveryOptions, RecoveryReport};
 use super::scan::{Scan, scan, scan_records};
 use super::{FileOptions, FileStorage};
@@ -243,8 +244,9 @@ pub fn has_damaged_records(bytes: &[u8]) -> bool {
 impl<D: Disk> FileStorage<D> {
     /// Returns the files that hold records, in WAL order.
     pub(super) fn segment_files(&self) -> Vec<FileId> {
-        let mut files: Vec<_> =
-            self.log.numbered_files().filter(|(_, file)| file.has_records()).collect();
+        let mut files: Vec<_> = self.log.numbered_files().collect();
+        // A file whose creation was interrupted is about to be removed.
+        files.retain(|(_, file)| file.has_records() && file.state != FileState::Releasing);
         files.sort_by_key(|(_, file)| file.id);
         files.into_iter().map(|(number, _)| number).collect()
     }
