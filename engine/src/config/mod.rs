@@ -74,6 +74,9 @@ pub enum RuntimeKind {
     Portable,
 }
 
+const PLACEMENTS: [(&str, DatabaseZero); 2] =
+    [("sharded", DatabaseZero::Sharded), ("single", DatabaseZero::Single)];
+
 const RUNTIMES: [(&str, Option<RuntimeKind>); 3] = [
     ("auto", None),
     ("io_uring", Some(RuntimeKind::IoUring)),
@@ -397,12 +400,7 @@ impl Config {
             }
             "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
             "shards" => self.shards = keyword_or(text, "cores", |text| number(text, 1, 4_096))?,
-            "database_0" => {
-                self.database_zero = one_of(
-                    text,
-                    &[DatabaseZero::Sharded, DatabaseZero::Single].map(|it| (it.name(), it)),
-                )?
-            }
+            "database_0" => self.database_zero = one_of(text, &PLACEMENTS)?,
             "storage" => self.storage = text.to_owned(),
             "data" if text.is_empty() => return invalid("expected a directory"),
             "data" => self.data = PathBuf::from(text),

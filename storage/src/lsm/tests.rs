@@ -170,7 +170,7 @@ fn flush_survives_a_crash_at_any_point() {
     wait_until_durable(&mut *store);
     store.clear(version(200)).unwrap();
     set(&mut *store, b"new", b"v", 201);
-    store.tick(gridkv_cluster::Instant::ZERO);
+    store.tick(Instant::ZERO);
     for _ in 0..5 {
         let image = crash(&directory);
         let mut reopened = open(&image, Tombstones::Drop);
@@ -269,7 +269,7 @@ fn new_record_inherits_no_expiry() {
     store.release(ticket);
     while store.next_tick_at().is_some() || store.durable() < store.appended() {
         store.request_commit();
-        store.tick(gridkv_cluster::Instant::ZERO);
+        store.tick(Instant::ZERO);
     }
     drop(store);
     let mut store = open(&directory, Tombstones::Drop);
@@ -286,7 +286,7 @@ fn collected_record_leaves_nothing_below_the_floor() {
     assert!(store.collect_expired(usize::MAX, EXPIRES_AT) > 0);
     let late = Mutation::new(&last, Some(b"late"), version(CLEARED_COUNT));
     let applied = store.apply(token_of(&last), &late, EXPIRES_AT);
-    assert_eq!(applied, Ok(crate::backend::Applied::Superseded));
+    assert_eq!(applied, Ok(Applied::Superseded));
 }
 
 /// An idle store must have no I/O in flight, because a core waits for it to complete before
@@ -301,7 +301,7 @@ fn idle_store_has_no_io_in_flight() {
     set(&mut store, b"k", b"v", 1);
     let deadline = std::time::Instant::now() + Duration::from_secs(10);
     loop {
-        store.tick(gridkv_cluster::Instant::ZERO);
+        store.tick(Instant::ZERO);
         let is_written = store.written == store.appended;
         if is_written && !io.has_submissions() && io.in_flight() == 0 {
             return;

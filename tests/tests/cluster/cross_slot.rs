@@ -11,7 +11,7 @@ fn multi(lines: impl IntoIterator<Item = String>) -> impl Iterator<Item = String
 }
 
 fn exec(client: &mut Client, lines: &str) -> Value {
-    client.pipeline(multi(lines.split("; ").map(str::to_owned))).pop().unwrap()
+    client.pipeline(multi(lines.split("; ").map(str::to_owned))).pop().expect("EXEC has a reply")
 }
 
 #[test]

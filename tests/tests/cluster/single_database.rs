@@ -13,7 +13,7 @@ const SINGLE: &str = "--database-0 single";
 fn untagged_keys_can_be_used_together() {
     let mut cluster =
         Cluster::start_ready(3, &Spec::file().with(SINGLE).with("--multi strict --shards 2"));
-    let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
+    let [mut client, mut other] = [1, 0].map(|node| cluster.members[node].connect());
     fill(&mut client, "ZADD paged", 0..600, 50);
     check_replies(
         &mut client,
@@ -21,7 +21,7 @@ fn untagged_keys_can_be_used_together() {
          INCR a => QUEUED; RPUSH c x => QUEUED; EXEC => 2 1; BLMOVE c d LEFT LEFT 0 => x;
          EVAL return(redis.call('INCRBY','b',1+#KEYS)) 0 => 3; GRIDKV ONCE id RENAME b e",
     );
-    cluster.kill_and_detect(&[0]);
+    cluster.kill_and_detect(&[1]);
     assert_members(&mut other, "ZRANGE {tag}moved 0 -1", 0..600, 50);
     check_replies(
         &mut other,
@@ -54,13 +54,14 @@ fn node_with_another_placement_cannot_join() {
 #[test]
 fn planned_restore_keeps_the_placement() {
     let mut old =
-        Cluster::start_ready(1, &Spec::file().with(SINGLE).with("--replicas 1 --shards 3"));
+        Cluster::start_ready(2, &Spec::file().with(SINGLE).with("--replicas 1 --shards 3"));
     let keys = ["a", "b", "c", "d"];
     let mut client = old.members[0].connect();
     keys.iter().for_each(|key| fill(&mut client, &format!("ZADD {key}"), 0..300, 50));
-    let from = ["--from", &snapshot_paths(&snapshot(&mut old, "all"))[0]];
+    let paths = snapshot_paths(&snapshot(&mut old, "all"));
+    let from = ["--from", &paths[0], "--from", &paths[1]];
     let (mut new, members) = new_members(2);
-    let planned = plan(&members, "plan", &[from, ["--replicas", "1"]].concat());
+    let planned = plan(&members, "plan", &[&from[..], &["--replicas", "1"]].concat());
     new.members.iter().for_each(|it| _ = restore(it, &planned, &from).assert_success());
     new.set_all("--database-0", "single");
     new.set_all("--request-timeout", "15s");

@@ -152,7 +152,8 @@ impl Consensus {
         }
         if let Some(address) = candidates.get(self.join_count % candidates.len().max(1)) {
             let current = self.durable.current.as_ref();
-            let cluster = current.map_or(new_node_id(&self.local.token_secret), |it| it.cluster);
+            let cluster =
+                current.map_or_else(|| new_node_id(&self.local.token_secret), |it| it.cluster);
             // A former member sends its old number, since it may have been removed.
             let node = current.and_then(|it| it.member(local.id())).map_or(0, |known| known.node);
             let member = Member { node, ..local.clone() };

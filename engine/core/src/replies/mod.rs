@@ -618,7 +618,7 @@ impl<B> PendingReply<B> {
         match self.gather {
             Gather::One | Gather::Value => {}
             Gather::Count | Gather::Deleted => {
-                Reply::new(&mut reply, self.protocol).integer(self.count)
+                Reply::new(&mut reply, self.protocol).integer(self.count);
             }
             Gather::Ok => Reply::new(&mut reply, self.protocol).ok(),
         }

@@ -19,7 +19,7 @@ impl Shard {
         self.disk_wait = since.map_or(Duration::ZERO, |since| now.saturating_since(since));
         match (was_hung, self.is_disk_hung()) {
             (false, true) => {
-                tracing::error!(shard, waited = ?self.disk_wait, "the disk is not responding")
+                tracing::error!(shard, waited = ?self.disk_wait, "the disk is not responding");
             }
             (true, false) => tracing::info!(shard, "the disk is responding again"),
             _ => {}

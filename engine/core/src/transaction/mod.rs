@@ -352,6 +352,6 @@ impl Transaction {
         }
         // Merged requests fail individually.
         let reason = scope.abort_reason.take().filter(|_| self.is_multi);
-        scope.check_writes().and(result).and(reason.map_or(Ok(()), Err))
+        scope.check_writes().and(result).and_then(|()| reason.map_or(Ok(()), Err))
     }
 }

@@ -159,7 +159,7 @@ impl Session {
         match state.shared.handlers[index_of(command)] {
             Some(Handler::Session(run)) => self.run_session(state, args, run),
             Some(Handler::Shared(run, _)) if !state.is_replicated() => {
-                self.run_session(state, args, run)
+                self.run_session(state, args, run);
             }
             _ => {
                 let reply_slot = self.defer_barrier(state, args);

@@ -357,7 +357,7 @@ impl Session {
         let reply_start = self.replies.buffer().len();
         match (state.shared.handlers[index_of(command)], command.run) {
             (Some(Handler::Session(run) | Handler::Shared(run, _)), _) => {
-                self.run_session(state, args, run)
+                self.run_session(state, args, run);
             }
             (_, Run::Publish(kind)) => self.publish(state, kind, args),
             _ => unreachable!("the command has a task, or cannot be queued"),
