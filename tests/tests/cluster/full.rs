@@ -127,5 +127,9 @@ fn tombstones_of_an_outage_are_reported_early() {
 #[test]
 fn file_backend_evicts_on_all_replicas() {
     let spec = Spec::file().with("--max-memory 1MiB --eviction lfu --request-timeout 15s");
-    full::check_index_eviction(&mut Cluster::start(3, &spec).members[0].connect());
+    let mut cluster = Cluster::start(3, &spec);
+    let mut client = cluster.members[0].connect();
+    // One slot needs only one election.
+    client.cmd_ok("SELECT 1");
+    full::check_index_eviction(&mut client);
 }

@@ -238,7 +238,7 @@ fn file_backend_evicts_at_the_memory_limit() {
     let (_root, data) = temp_path("data");
     let program = Program::on_disk(&data, "--cores 2 --max-memory 1MiB --eviction lru");
     full::check_index_eviction(&mut program.connect());
-    assert!(program.metric("gridkv_evicted_total") > 6_000);
+    assert!(program.metric("gridkv_evicted_total") > 3_000);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::codec::Packed as _;
 use gridkv_cluster::{Instant, Now, Token};
-use rustc_hash::FxHashSet;
+use rustc_hash::FxHashMap;
 
 use super::{QueuedRequest, Replication};
 use crate::equivalent::OwnedArgs;
@@ -38,6 +38,10 @@ const OP_COUNT_DIVISOR: usize = 4;
 /// A victim that is still stored after its request has ended counts as in flight for this long. The
 /// request has failed, or this replica lags.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// On disk, an eviction may need an election and several syncs, and thousands at once would make
+/// leaders time out. Their number grows from this minimum while they meet the latency target.
+const WINDOW_MIN: usize = 16;
+const LATENCY_TARGET: Duration = Duration::from_millis(100);
 /// Reads are reported after this time, or once a shard has this many.
 const REPORT_DELAY: Duration = Duration::from_millis(20);
 const REPORT_COUNT: usize = 256;
@@ -55,7 +59,10 @@ impl Results {
 /// The evictions that one core has in flight.
 #[derive(Default)]
 pub(super) struct Evictor {
-    tokens: FxHashSet<Token>,
+    /// Their start times.
+    tokens: FxHashMap<Token, Instant>,
+    /// How many more than [`WINDOW_MIN`] a store on disk may have.
+    window: usize,
     /// Their bytes, by shard.
     bytes: BTreeMap<u16, u64>,
     results: Results,
@@ -75,6 +82,11 @@ impl Evictor {
     fn collect_results(&mut self, now: Instant, shards: &mut Shards) {
         for (victim, has_removed) in self.results.lock().drain(..) {
             let shard = shards.by_token(victim.token);
+            self.window = if now <= self.tokens[&victim.token] + LATENCY_TARGET {
+                (self.window + 1).min(START_COUNT_MAX)
+            } else {
+                self.window.saturating_sub(1)
+            };
             if has_removed {
                 shard.on_evicted(&victim.key);
             }
@@ -107,25 +119,27 @@ impl Replication {
             } else if !reads.is_empty() {
                 self.evictor.report_at.get_or_insert(now.at + REPORT_DELAY);
             }
-            self.start_evictions(shard);
+            self.start_evictions(now.at, shard);
         }
     }
 
-    fn start_evictions(&mut self, shard: &mut Shard) {
+    fn start_evictions(&mut self, now: Instant, shard: &mut Shard) {
         let Some(view) = self.coordinator.view().filter(|_| !self.is_draining) else { return };
         let replica_count = view.placement.replicas(shard.range().first()).len().max(1);
         let share = shard.excess_bytes().div_ceil(replica_count as u64);
-        let Evictor { tokens, bytes, results, .. } = &mut self.evictor;
+        let Evictor { tokens, bytes, results, window, .. } = &mut self.evictor;
         let bytes = bytes.entry(shard.index()).or_default();
-        let count_max =
-            (tokens.len() + START_COUNT_MAX).min(self.config.op_count_max / OP_COUNT_DIVISOR);
+        // Each shard can start one, even if the others have filled the window.
+        let window = (WINDOW_MIN + *window).max(tokens.len() + usize::from(*bytes == 0));
+        let count_max = if shard.has_log() { window } else { tokens.len() + START_COUNT_MAX };
+        let count_max = count_max.min(self.config.op_count_max / OP_COUNT_DIVISOR);
         while *bytes < share
             && tokens.len() < count_max
             && let Some(victim) =
-                shard.choose_victim(&|it| tokens.contains(&it) || !view.is_replica(it))
+                shard.choose_victim(&|it| tokens.contains_key(&it) || !view.is_replica(it))
         {
             *bytes += victim.bytes;
-            tokens.insert(victim.token);
+            tokens.insert(victim.token, now);
             let job = EvictionJob { victim, has_removed: false, results: results.clone() };
             self.queued.push_back(QueuedRequest::job(Box::new(job)));
         }

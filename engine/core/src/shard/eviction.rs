@@ -59,12 +59,21 @@ impl Shard {
     pub(crate) fn choose_victim(&mut self, excluded: &dyn Fn(Token) -> bool) -> Option<Victim> {
         let kept = self.token_key.token(KEYSPACES_KEY.as_bytes());
         let excluded = &|token| token == kept || excluded(token);
+        // On disk, a key frees only its share of the index.
+        let limit = self.memory_limit.filter(|_| self.has_log);
+        let share =
+            limit.map(|(bytes, _)| bytes.div_ceil(self.replica.store().stats().key_count.max(1)));
         let mutation @ Mutation { key, version, .. } =
             self.replica.store_mut().victim(self.now, excluded)?;
         let record = Record::from_mutation(&mutation)?;
         let page_bytes = Paging::of(record).map_or(0, |it| it.bytes.min(u32::MAX.into()));
         let bytes = (key.len() + record.value.len()) as u64 + RECORD_OVERHEAD_BYTES + page_bytes;
-        Some(Victim { key: key.to_vec(), token: self.token_key.token(key), version, bytes })
+        Some(Victim {
+            key: key.to_vec(),
+            token: self.token_key.token(key),
+            version,
+            bytes: share.unwrap_or(bytes),
+        })
     }
 
     /// Deletes a key as the leader, unless it was written after `version` and may thus no longer be
