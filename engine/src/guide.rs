@@ -22,6 +22,7 @@ macro_rules! links {
 [clients]: crate::guide::clients#transactions-scripts-notifications
 [address]: crate::guide::cluster#one-address-for-a-cluster
 [backends]: crate::guide::backends
+[consumers]: crate::guide::backends#consumers-of-a-full-store
 [starting]: crate::guide::cluster#starting-a-cluster
 [databases]: crate::guide::clients#numbered-databases
 [expiry]: crate::guide::consistency#expiry

@@ -85,7 +85,7 @@ use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallT
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
 pub use self::error::RecoveryError;
-use self::eviction::Evictor;
+use self::eviction::state::Evictor;
 use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};

@@ -27,7 +27,7 @@ use super::checkpoint::{self, Checkpoint};
 use super::compact::Compaction;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
-use super::eviction::Evictor;
+use super::eviction::state::Evictor;
 use super::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, read_key, read_toc,
     record_bytes, record_bytes_max, size_u32, toc_bytes,

@@ -16,19 +16,20 @@
 //!   is later in the WAL, and it cannot supersede a write of the caller.
 
 mod history;
+pub(super) mod state;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gridkv_cluster::token::hidden::has_pages;
-use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Token};
 
 use self::history::History;
+use self::state::{Evictor, Victim};
 use super::FileStorage;
-use super::index::{KeyId, RecordMeta};
+use super::index::KeyId;
 use super::log::Priority;
 use super::reads::{LoadedRecord, Purpose, ReadRequest};
-use crate::backend::{Error, Eviction, RemovalCause, StoreEvent, Ticket, Tombstones};
+use crate::backend::{Error, RemovalCause, StoreEvent, Tombstones};
 use crate::disk::Disk;
 use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit, is_volatile};
 
@@ -38,60 +39,6 @@ const ROUND_LEN_MAX: u64 = 256;
 const ROUND_ATTEMPTS_MAX: usize = 16_384;
 /// The pause after a round without victims, or in which the caller deletes a victim's pages.
 const PAUSE: Duration = Duration::from_millis(20);
-
-/// The state of a store's eviction.
-#[derive(Default)]
-pub(super) struct Evictor {
-    /// The policy and the memory limit in bytes, if the store evicts.
-    setting: Option<(Eviction, u64)>,
-    history: History,
-    /// The victims whose keys are being read.
-    chosen: BTreeMap<KeyId, Victim>,
-    ready: Vec<(KeyId, Victim)>,
-    /// The key that was last proposed.
-    proposed: Vec<u8>,
-    resume_at: Instant,
-    /// The writes that wait for memory, and the most bytes that one of them needs.
-    waiters: Vec<Ticket>,
-    needed_bytes: u64,
-    /// True if the last victims could not be read or deleted, so that no write should wait.
-    has_failed: bool,
-}
-
-struct Victim {
-    token: Token,
-    version: Version,
-    rank: u64,
-    key: Vec<u8>,
-}
-
-impl Evictor {
-    pub(super) fn configure(&mut self, limit_bytes: Option<u64>, policy: Eviction) {
-        let setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
-        if std::mem::replace(&mut self.setting, setting) != setting {
-            self.history = setting.map_or(History::None, |(_, bytes)| History::new(policy, bytes));
-        }
-    }
-
-    #[inline]
-    pub(super) fn record_access(&mut self, token: Token, now: WallTime) {
-        self.history.record(token, now);
-    }
-
-    pub(super) fn memory_bytes(&self) -> u64 {
-        self.history.bytes()
-    }
-
-    /// Returns the value of a record to the policy, or `None` if it must not be evicted.
-    fn rank(&self, token: Token, meta: &RecordMeta) -> Option<u64> {
-        let (policy, _) = self.setting.filter(|_| !meta.is_tombstone && !meta.is_hidden)?;
-        match (policy, meta.expires_at) {
-            (Eviction::VolatileTtl, Some(at)) => Some(at.as_millis()),
-            (_, None) if is_volatile(policy) => None,
-            _ => Some(self.history.rank(token, meta.version.timestamp.wall())),
-        }
-    }
-}
 
 impl<D: Disk> FileStorage<D> {
     /// Returns the memory that only deletions can free, without the tombstones of evicted keys.

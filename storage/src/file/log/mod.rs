@@ -161,6 +161,14 @@ pub(super) struct RecoveredWal {
     pub(super) floor: Version,
 }
 
+impl RecoveredWal {
+    fn free_files(&self) -> Vec<FileId> {
+        let numbered = (0..).map(FileId).zip(&self.files);
+        let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
+        numbered.filter(|(_, file)| is_free(file)).map(|(number, _)| number).collect()
+    }
+}
+
 /// The write-ahead log of one shard.
 pub(super) struct Wal<D> {
     pub(super) disk: D,
@@ -270,10 +278,8 @@ impl<D: Disk> Wal<D> {
         recovered: RecoveredWal,
         token_key_id: u64,
     ) -> Self {
+        let free = recovered.free_files();
         let RecoveredWal { files, segment_max, version_max, floor } = recovered;
-        let numbered = (0..).map(FileId).zip(&files);
-        let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
-        let free = numbered.filter(|(_, file)| is_free(file)).map(|(number, _)| number).collect();
         let largest = files.iter().flatten().map(|file| file.bytes as usize).max();
         Self {
             disk,

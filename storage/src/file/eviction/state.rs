@@ -1,0 +1,64 @@
+//! The eviction policy of a store, and its victims in flight.
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::{Instant, Token, Version, WallTime};
+
+use super::history::History;
+use crate::backend::{Eviction, Ticket};
+use crate::file::index::{KeyId, RecordMeta};
+use crate::memory::is_volatile;
+
+/// The state of a store's eviction.
+#[derive(Default)]
+pub(in crate::file) struct Evictor {
+    /// The policy and the memory limit in bytes, if the store evicts.
+    pub(super) setting: Option<(Eviction, u64)>,
+    pub(super) history: History,
+    /// The victims whose keys are being read.
+    pub(super) chosen: BTreeMap<KeyId, Victim>,
+    pub(super) ready: Vec<(KeyId, Victim)>,
+    /// The key that was last proposed.
+    pub(super) proposed: Vec<u8>,
+    pub(super) resume_at: Instant,
+    /// The writes that wait for memory, and the most bytes that one of them needs.
+    pub(super) waiters: Vec<Ticket>,
+    pub(super) needed_bytes: u64,
+    /// True if the last victims could not be read or deleted, so that no write should wait.
+    pub(super) has_failed: bool,
+}
+
+pub(super) struct Victim {
+    pub(super) token: Token,
+    pub(super) version: Version,
+    pub(super) rank: u64,
+    pub(super) key: Vec<u8>,
+}
+
+impl Evictor {
+    pub(in crate::file) fn configure(&mut self, limit_bytes: Option<u64>, policy: Eviction) {
+        let setting = limit_bytes.filter(|_| policy != Eviction::Refuse).map(|it| (policy, it));
+        if std::mem::replace(&mut self.setting, setting) != setting {
+            self.history = setting.map_or(History::None, |(_, bytes)| History::new(policy, bytes));
+        }
+    }
+
+    #[inline]
+    pub(in crate::file) fn record_access(&mut self, token: Token, now: WallTime) {
+        self.history.record(token, now);
+    }
+
+    pub(in crate::file) fn memory_bytes(&self) -> u64 {
+        self.history.bytes()
+    }
+
+    /// Returns the value of a record to the policy, or `None` if it must not be evicted.
+    pub(super) fn rank(&self, token: Token, meta: &RecordMeta) -> Option<u64> {
+        let (policy, _) = self.setting.filter(|_| !meta.is_tombstone && !meta.is_hidden)?;
+        match (policy, meta.expires_at) {
+            (Eviction::VolatileTtl, Some(at)) => Some(at.as_millis()),
+            (_, None) if is_volatile(policy) => None,
+            _ => Some(self.history.rank(token, meta.version.timestamp.wall())),
+        }
+    }
+}
