@@ -77,6 +77,8 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 /// Time after which a commit of any size is written even if no client is waiting.
 const LAZY_INTERVAL: Duration = Duration::from_secs(1);
+/// Creating a file takes hundreds of durable writes, so a slow disk may need this long.
+const CREATE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum size of a directory's first file.
 const FIRST_FILE_BYTES: usize = 4 << 20;
 
@@ -616,14 +618,14 @@ impl<D: Disk> Wal<D> {
         );
     }
 
-    /// See [`Log::waiting_since`](crate::Log::waiting_since). Creating or removing a file may take long.
+    /// See [`Log::waiting_since`](crate::Log::waiting_since).
     pub(super) fn waiting_since(&self) -> Option<Instant> {
-        let is_awaited = |(purpose, _): &&(Purpose, Instant)| match purpose {
-            Purpose::Create(_) => self.waiting_record_bytes.is_some(),
-            Purpose::Delete(_) => false,
-            _ => true,
+        let since = |&(purpose, started_at): &(Purpose, Instant)| match purpose {
+            Purpose::Create(_) => self.waiting_record_bytes.map(|_| started_at + CREATE_TIME_MAX),
+            Purpose::Delete(_) => None,
+            _ => Some(started_at),
         };
-        self.operations.values().filter(is_awaited).map(|(_, started_at)| *started_at).min()
+        self.operations.values().filter_map(since).min()
     }
 
     /// Returns true while a WAL operation is in flight.
