@@ -308,7 +308,11 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
         }
         return Ok(CallReply::Count(0));
     }
-    let count = census::recent(handle).await?.iter().map(|it| it.databases[0].key_count).sum();
+    // A cached result may be old, or count the keys of all databases.
+    let is_cheap = stats.key_count <= census::CHEAP_COUNT_MAX;
+    let shards =
+        if is_cheap { census::current(handle).await? } else { census::recent(handle).await? };
+    let count = shards.iter().map(|it| it.databases[0].key_count).sum();
     Ok(if count == 0 { ONLY_HIDDEN_RECORDS } else { CallReply::Count(count) })
 }
 
