@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_lite::future::{block_on, poll_once};
 use gridkv::transport::{Encryption, Registry, Transport};
 use gridkv::{
-    BatchResult, Blocking, Builder, Change, Condition, Consistency, Engine, Error, Expiry, Handle,
-    SetOptions, SetOutcome,
+    BatchResult, Blocking, Builder, Change, Condition, Consistency, End, Engine, Error, Expiry,
+    Handle, SetOptions, SetOutcome,
 };
 use gridkv_tests::checks::check_collection_calls;
 use gridkv_tests::cluster::free_address;
@@ -129,7 +130,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     }
     let keys: Result<BTreeSet<Vec<u8>>, Error> = first.keys().unwrap().collect();
     assert_eq!(keys, Ok(BTreeSet::from([b"followed".to_vec(), b"key".to_vec()])));
-    assert_eq!(futures_lite::future::block_on(one.handle().members()).map(|it| it.len()), Ok(2));
+    assert_eq!(block_on(one.handle().members()).map(|it| it.len()), Ok(2));
 
     assert_eq!(second.get("key"), Ok(Some(b"0".to_vec())));
     let seen = first.get_versioned("key").unwrap().unwrap();
@@ -315,4 +316,35 @@ fn collection_calls_work_through_either_node() {
     let [store, _] = serving_stores([&first, &second]);
     store.wait(check_collection_calls(&first.handle(), &second.handle())).unwrap();
     store.wait(check_collection_calls(&second.handle(), &first.handle())).unwrap();
+}
+
+/// The second node leads some of the keys, and forwards the pops of the others.
+#[test]
+fn stopping_node_returns_undelivered_elements() {
+    let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
+    let engines = [0, 1, 2].map(|index| {
+        let (address, join) = if index == 0 { (seed, None) } else { (free_address(), Some(seed)) };
+        let builder =
+            with(node(&root.path().join(index.to_string()), address, join), "replicas", "3");
+        with(builder, "request_timeout", "10s").open().unwrap()
+    });
+    let keys = || (0..12).map(|it| format!("jobs:{it}"));
+    let [first, second, third] = engines;
+    serving_stores([&first, &third]);
+    let [store, other] = serving_stores([&first, &second]);
+    let is_replicated =
+        |key| block_on(first.handle().replicas_of(key)).is_ok_and(|it| it.len() == 3);
+    wait_for("three replicas", || keys().all(is_replicated));
+    keys().for_each(|key| {
+        assert_eq!(store.wait(first.handle().sorted_set(key).insert("a", 1.0)), Ok(true))
+    });
+    drop(other.enqueue_increment("key", 1));
+    assert_eq!((other.sync(), store.get("key")), (Ok(()), Ok(Some("1".into()))));
+
+    let cancel =
+        |key| block_on(poll_once(second.handle().sorted_set(key).receiver(End::Front).recv()));
+    let expected: Vec<_> = keys().map(|key| Ok(cancel(key).is_none().into())).collect();
+    second.shutdown().unwrap();
+    let counts = keys().map(|key| store.wait(first.handle().sorted_set(key).count()));
+    assert_eq!(counts.collect::<Vec<_>>(), expected);
 }
