@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import socket
@@ -187,6 +188,17 @@ def admin(node, path):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{node.host}:{node.port + 2}{path}", timeout=30) as response:
         return response.read().decode()
+
+
+def leader(nodes, key):
+    """Returns the node that is the preferred leader of a key's slot."""
+    ask = lambda line: call(nodes[0].host, nodes[0].port, line)
+    slot = int(ask(f"CLUSTER KEYSLOT {key}").split()[0][1:])
+    until(lambda: "fail?" not in ask("CLUSTER NODES"), "the slot map")
+    for host, port, ranges in re.findall(r" (\S+):\d+@(\d+).* connected (.*)", ask("CLUSTER NODES")):
+        if any(int(first) <= slot <= int(last or first) for first, last in re.findall(r"(\d+)-?(\d*)", ranges)):
+            return next(node for node in nodes if (node.host, node.port + 1) == (host, int(port)))
+    raise LookupError(f"slot {slot} has no leader")
 
 
 def settled(node):
