@@ -4,15 +4,17 @@
 //!
 //! # Why there is a heartbeat
 //!
-//! If the preemption timer fires before the executor has started running its queues, because the
-//! thread was descheduled for that long, glommio treats the queues as empty and sleeps although
-//! tasks are ready. With a timer always pending, this causes a delay instead of a hang. For the
-//! same reason no queue requests low latency, which would shorten the preemption timer.
+//! glommio has been seen to sleep although tasks are ready. With a timer always pending, this
+//! causes a delay instead of a hang. For the same reason no queue requests low latency.
+//!
+//! The task that renews a timer cannot run while the executor sleeps, so there is a series of
+//! timers that covers several hours.
 
 use std::cell::{Cell, OnceCell};
+use std::future::poll_fn;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use glommio::io::PollableFd;
 use glommio::timer::sleep;
@@ -25,6 +27,8 @@ use super::{AsyncFd, LocalFuture, Priority, Scheduler};
 /// Maximum sleep time of the executor without tasks, and with tasks.
 const HEARTBEAT_IDLE: Duration = Duration::from_millis(100);
 const HEARTBEAT_BUSY: Duration = Duration::from_millis(5);
+/// The length of the series of timers. The last one outlasts a stall of seven hours.
+const TIMER_COUNT: u32 = 10;
 
 pub(super) struct GlommioScheduler {
     executor: LocalExecutor,
@@ -56,14 +60,35 @@ fn spawn_heartbeat(interval: Duration, keep_running: impl Fn() -> bool + 'static
     glommio::spawn_local(heartbeat).detach();
 }
 
+/// Runs `main`, and keeps a recently started series of timers pending whenever it waits.
+async fn with_pending_timers(mut main: LocalFuture<'_>) {
+    let mut timers = Vec::new();
+    let mut renew_at = Instant::now();
+    poll_fn(|context| {
+        let result = main.as_mut().poll(context);
+        let now = Instant::now();
+        if now >= renew_at {
+            renew_at = now + HEARTBEAT_IDLE / 2;
+            timers.clear();
+            for exponent in 0..TIMER_COUNT {
+                let mut timer = Box::pin(sleep(HEARTBEAT_IDLE * 4_u32.pow(exponent)));
+                // The first poll registers the timer.
+                let _ = timer.as_mut().poll(context);
+                timers.push(timer);
+            }
+        }
+        result
+    })
+    .await;
+}
+
 impl Scheduler for GlommioScheduler {
     fn run(&self, main: LocalFuture<'_>) {
-        self.executor.run(main);
+        self.executor.run(with_pending_timers(main));
     }
 
     fn spawn(&self, priority: Priority, task: LocalFuture<'static>) {
         let queues = self.queues.get_or_init(|| {
-            spawn_heartbeat(HEARTBEAT_IDLE, || true);
             // In the order of `Priority`.
             [(1_000, "client"), (100, "background"), (1_000, "service")].map(|(shares, name)| {
                 let shares = Shares::Static(shares);
