@@ -45,7 +45,7 @@ fn lowered_limit_is_reached_without_writes() {
     run_reclaim(&mut store, 10);
     assert!(!store.is_reclaiming_memory);
     let limit = 3 << 20;
-    store.set_memory_limit(Some(limit), Eviction::Lfu);
+    store.set_memory_limit(Some(limit), Eviction::Refuse);
     assert_eq!(store.cache.stats().key_count, 30_000, "nothing was evicted yet");
     assert!(store.next_tick_at().is_some());
     set(&mut store, b"new", &VALUE, 50_000);
@@ -63,7 +63,7 @@ fn lowered_limit_is_reached_without_writes() {
 fn limit_below_index_size_rejects_without_spinning() {
     let mut store = filled(&SimulatedDisk::new(2, Faults::NONE), 5_000);
     let limit = store.index.memory_bytes() - 1;
-    store.set_memory_limit(Some(limit), Eviction::Lfu);
+    store.set_memory_limit(Some(limit), Eviction::Refuse);
     let version = contract::version(9_000);
     let mutation = Mutation::new(b"new", Some(&VALUE), version);
     let rejected = store.apply(contract::token_of(b"new"), &mutation, START);
@@ -76,7 +76,7 @@ fn limit_below_index_size_rejects_without_spinning() {
 fn cleared_store_is_freed_during_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
     run_reclaim(&mut store, 10);
-    store.set_memory_limit(Some(6 << 20), Eviction::Lfu);
+    store.set_memory_limit(Some(6 << 20), Eviction::Refuse);
     run_reclaim(&mut store, 1_000);
     let full = store.memory_bytes();
     assert!(full > 4 << 20);
