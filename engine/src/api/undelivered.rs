@@ -20,9 +20,20 @@ use crate::runtime::node::Node;
 pub(crate) struct Undelivered {
     jobs: Mutex<BTreeMap<u64, Box<dyn Job>>>,
     next_id: AtomicU64,
+    /// Has another reference for each unfinished pop or return.
+    activity: Arc<()>,
 }
 
 impl Undelivered {
+    /// Returns a guard that a pop or return holds until it is finished.
+    pub(crate) fn begin(&self) -> Arc<()> {
+        Arc::clone(&self.activity)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.activity) == 1
+    }
+
     fn jobs(&self) -> MutexGuard<'_, BTreeMap<u64, Box<dyn Job>>> {
         self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -54,7 +54,7 @@ impl CoreThreads {
             return Ok(());
         }
         self.node.closed.store(true, Ordering::Release);
-        undelivered::return_all(&self.node);
+        self.return_undelivered();
         self.drain();
         let result = self.quit_and_join();
         if let Some(change_logs) = &self.node.change_logs {
@@ -70,6 +70,19 @@ impl CoreThreads {
             cluster.close(&self.node, result.is_ok());
         }
         result
+    }
+
+    /// Returns popped elements to their collections. A member waits for that before it leaves,
+    /// because the outcome of a write that is in flight then may stay unknown.
+    fn return_undelivered(&self) {
+        undelivered::return_all(&self.node);
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while self.node.is_replicated()
+            && !self.node.undelivered.is_idle()
+            && Instant::now() < deadline
+        {
+            sleep(POLL_INTERVAL);
+        }
     }
 
     /// Asks the cores to stop, and waits a bounded time for them to send their outstanding replies.

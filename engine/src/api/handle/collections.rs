@@ -67,9 +67,11 @@ impl Target {
     async fn pop<T: Clone + Send + 'static>(&self, pop: Pop<T>) -> Result<Option<T>, Error> {
         let (target, Pop { end, remove, restore }) = (self.clone(), pop);
         let (sender, receiver) = oneshot::async_channel();
+        let unfinished = self.handle.node().undelivered.begin();
         let complete = move |result: Result<Option<T>, Error>| {
             let hold = |element: T| Ok((target.hold(restore(end, element.clone()))?, element));
             drop(sender.send(result.and_then(|it| it.map(hold).transpose())));
+            drop(unfinished);
         };
         let token = self.handle.token_of(&self.key);
         let job = Message::Job(self.job(token, remove(end), complete));
@@ -81,7 +83,9 @@ impl Target {
     /// Registers the call that returns a popped element. During shutdown, starts it and fails.
     fn hold(&self, restore: Call<u64>) -> Result<Delivery, Error> {
         let key = self.key.clone();
+        let unfinished = self.handle.node().undelivered.begin();
         let report = move |result: Result<u64, Error>| {
+            drop(unfinished);
             if let Err(error) = result {
                 tracing::error!(key = %key.escape_ascii(), %error, "cannot return an undelivered element");
             }
