@@ -503,11 +503,12 @@ impl Server {
         if !self.ring.is_sending(id) {
             return self.resume(state, id);
         }
-        // A wait for slow readers must be registered, because the send may never complete.
+        // A wait for slow readers or users must be registered, because the send may never complete.
         if let Some(session) = self.session_mut(id)
             && session.is_paused
             && (session.can_resume(state)
-                || (!session.is_stalled && session.awaits_slow_readers(state)))
+                || (!session.is_stalled
+                    && (state.awaits_users || session.awaits_slow_readers(state))))
         {
             self.resume(state, id);
         }

@@ -68,6 +68,7 @@ fn login_with_outdated_password_ends_after_isolation() {
     cluster.members[2].start();
     let mut old = log_in(&mut cluster.members[2]);
     cluster.members[0].start();
+    wait_for("the members reconnect", || !old.has_no_input());
     assert_eq!(old.reply_text(), REMOVED);
 }
 
