@@ -37,9 +37,9 @@ def full_disks_can_be_freed(cluster, remedy):
     while not first.client("SET", key := f"large{len(large)}", value).startswith("DISKFULL"):
         large.append(key)
         expect(len(large) < 1000, "no write is rejected with DISKFULL")
-    writes = itertools.cycle([("HSET", "field", 1), ("SADD", 1), ("RPUSH", 1), ("INCR",)])
-    while sum(map(refused, replies.values())) < 4000:  # With 1 MiB segments, a record for each would exceed the reserve.
-        expect(len(replies) < 20_000, "small writes are not rejected")
+    writes = itertools.cycle([(*words, "v" * 400) for words in [("HSET", "field"), ("SADD",), ("RPUSH",), ("APPEND",)]])
+    while sum(map(refused, replies.values())) < 12_000:  # Enough to reach half of the slots.
+        expect(len(replies) < 50_000, "small writes are not rejected")
         keys = [f"new{len(replies) + i}" for i in range(200)]
         replies.update(zip(keys, cluster.any().pipeline((name, key, *rest) for key, (name, *rest) in zip(keys, writes))))
     if remedy == "restart and DEL":

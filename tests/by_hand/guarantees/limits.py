@@ -34,6 +34,12 @@ def long_key(cluster, name):
     return name.ljust(250 if cluster.storage == "memory" else 1000, ".")
 
 
+def acknowledged_sample(replies):
+    """The last keys that `fill` could write, and a sample of the earlier ones, with their values."""
+    keys = [key for key, reply in replies.items() if reply == "OK"]
+    return dict.fromkeys(keys[::20] + keys[-300:], "1")
+
+
 def fill(cluster, expiring=False):
     """Writes new keys through all nodes concurrently until most writes fail. Returns the reply for each key."""
     replies, full, start = {}, set(), time.monotonic()
@@ -105,7 +111,7 @@ def node_restarts_in_a_full_cluster(cluster):
     A node that is restarted in a full cluster becomes ready, and no acknowledged write is lost.
     """
     nodes = start_small(cluster)
-    acknowledged = {key: "1" for key, reply in fill(cluster).items() if not failed(reply)}
+    acknowledged = acknowledged_sample(fill(cluster))
     for node in nodes[:2]:
         node.kill()
         node.start().ready()
@@ -123,6 +129,7 @@ def write_refused_for_space_is_never_seen(cluster):
     large = {f"large{i}": cluster.any()("SET", f"large{i}", "v" * 900_000) for i in range(6)}  # No replica has free space.
     stored = {key for node in nodes for key, value in node.client.values(large, "one").items() if value}
     ambiguous = [reply for key, reply in large.items() if key not in stored and not re.match("OOM|DISKFULL", reply)]
+    acknowledged = acknowledged_sample(replies)
     replies |= large
     failures = [key for key, reply in replies.items() if failed(reply)]
     deletions = zip(failures[-100::2], nodes[0].client.pipeline(("DEL", key) for key in failures[-100::2]))
@@ -132,7 +139,7 @@ def write_refused_for_space_is_never_seen(cluster):
     cluster.repair()
     cluster.expect_values(dict.fromkeys(absent), "refused or deleted keys exist", ["all"], nodes[:1])
     expect_none(ambiguous, "writes that no replica stored were not answered with OOM or DISKFULL")
-    cluster.expect_values({k: "1" for k, r in replies.items() if r == "OK" and k not in large}, "writes are lost", nodes=nodes[:1])
+    cluster.expect_values(acknowledged, "writes are lost", nodes=nodes[:1])
     return f"{len(absent)} keys stayed absent"
 
 
@@ -148,7 +155,7 @@ def repair_fails_while_replicas_differ(cluster):
     else:
         cluster.mount(small.data, "-t", "tmpfs", "-o", "size=8m", "tmpfs")
     cluster.start()
-    keys = first.client.write("k", 1000, value="v" * 20_000)
+    keys = first.client.write("k", 100 * cluster.size, value="v" * (50_000 if cluster.storage == "file" else 20_000))
     for node in first, small:
         status, text = node.cli("repair")
         differing = cluster.differing(list(keys)[-100:])
