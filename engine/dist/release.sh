@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Checks the current commit for release and builds the artifacts. It publishes nothing; see engine/docs/releases.md.
 #
-#   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages files
+#   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages guarantees files
 #
 # Requires cargo-deny, cargo-hack, cargo-cyclonedx, jq, dpkg-deb, buildah, and the minimum supported Rust version, either from
 # rustup or in the directory OLDEST_RUST. DENY passes extra options to `cargo deny check`, such as --disable-fetch.
+# The guarantees step requires root, Python 3, e2fsprogs, libfaketime and strace. PREVIOUS names the binary of the previous
+# release, from which it then tests a rolling upgrade.
 set -euo pipefail
 mkdir -p "${1:?where the files go}"
 out=$(realpath "$1")
@@ -48,6 +50,11 @@ packages() {
     cargo publish --locked --workspace --dry-run
 }
 
+guarantees() {
+    cargo build --locked --profile dist
+    python3 tests/by_hand/guarantees "$target/dist/gridkv" --jobs "$(nproc)" ${PREVIOUS:+--previous "$PREVIOUS"}
+}
+
 files() {
     cargo build --locked --profile dist
     engine/dist/package.sh "$target/dist/gridkv" "$out"
@@ -69,11 +76,11 @@ files() {
     sha256sum gridkv[-_]"$version"* >SHA256SUMS
 }
 
-[ $# -gt 0 ] || set -- deny features oldest packages files
+[ $# -gt 0 ] || set -- deny features oldest packages guarantees files
 for step; do
     echo "--- $step"
     case $step in
-    deny | features | oldest | packages | files) ("$step") ;;
+    deny | features | oldest | packages | guarantees | files) ("$step") ;;
     *) refuse "there is no step $step" ;;
     esac
 done
