@@ -11,7 +11,7 @@ use gridkv_core::resp::Value;
 
 use super::monitor::Monitor;
 use super::testbed::Testbed;
-use crate::client::{Client, bulk, encode, items, variadic};
+use crate::client::{Client, bulk, encode, items, text, variadic};
 use crate::cluster::failover::FailoverClient;
 
 const CONNECTION_COUNT_MIN: usize = 8;
@@ -50,6 +50,9 @@ pub(super) fn run(
     for transaction in &transactions {
         let is_applied = monitor.wait_for("a transaction to complete", || {
             let reply = caller.try_call(&variadic("MGET", &transaction.keys))?;
+            if let Some(error) = items(&reply).iter().find(|it| matches!(it, Value::Error(_))) {
+                return Err(text(error));
+            }
             match transaction.check(items(&reply)).transpose() {
                 Some(verdict) => Ok(verdict),
                 None if failed_count(testbed) > failed_before => {
