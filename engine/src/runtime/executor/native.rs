@@ -27,8 +27,10 @@ use super::{AsyncFd, LocalFuture, Priority, Scheduler};
 /// Maximum sleep time of the executor without tasks, and with tasks.
 const HEARTBEAT_IDLE: Duration = Duration::from_millis(100);
 const HEARTBEAT_BUSY: Duration = Duration::from_millis(5);
-/// The length of the series of timers. The last one outlasts a stall of seven hours.
-const TIMER_COUNT: u32 = 10;
+/// The numbers of timers in the series at even intervals, and at doubling intervals.
+const EVEN_TIMER_COUNT: u32 = 100;
+const DOUBLING_TIMER_COUNT: u32 = 12;
+const TIMER_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct GlommioScheduler {
     executor: LocalExecutor,
@@ -68,10 +70,11 @@ async fn with_pending_timers(mut main: LocalFuture<'_>) {
         let result = main.as_mut().poll(context);
         let now = Instant::now();
         if now >= renew_at {
-            renew_at = now + HEARTBEAT_IDLE / 2;
+            renew_at = now + TIMER_RENEWAL_INTERVAL;
             timers.clear();
-            for exponent in 0..TIMER_COUNT {
-                let mut timer = Box::pin(sleep(HEARTBEAT_IDLE * 4_u32.pow(exponent)));
+            let doubling = (1..=DOUBLING_TIMER_COUNT).map(|shift| EVEN_TIMER_COUNT << shift);
+            for heartbeats in (1..=EVEN_TIMER_COUNT).chain(doubling) {
+                let mut timer = Box::pin(sleep(HEARTBEAT_IDLE * heartbeats));
                 // The first poll registers the timer.
                 let _ = timer.as_mut().poll(context);
                 timers.push(timer);
