@@ -68,10 +68,9 @@ class Client:
         self.node, self.socket, self.reader = node, None, None
 
     def close(self):
-        if self.socket:
-            self.reader.close()
-            self.socket.close()
-        self.socket = None
+        connection, self.socket = self.socket, None  # After a failure, the harness and a worker may both close it.
+        for part in filter(None, [self.reader, connection]):
+            part.close()
 
     def reset(self):
         """Closes the connection with a TCP reset."""

@@ -184,6 +184,7 @@ class Cluster:
     def close(self):
         for node in self.created:
             node.kill()
+        for node in self.created:
             for client in list(node.clients.values()):
                 client.close()
         for mount in self.mounts:
@@ -251,6 +252,8 @@ class Cluster:
             return min(epochs) == epochs[0] and all(node.answers() for node in self.nodes)
 
         if self.size > 1:
+            while moving := self.nodes[0].metric("cluster_moving_slots"):
+                until(lambda: self.nodes[0].metric("cluster_moving_slots") != moving, f"{moving:.0f} slots to migrate")
             until(is_settled, "the cluster to settle")
 
     def revive(self):
