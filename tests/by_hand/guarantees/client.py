@@ -178,7 +178,9 @@ class Load:
     def advance(self, steps=20):
         """Waits until every worker has completed this many further steps."""
         goals = [count + steps for count in self.counts]
-        until(lambda: self.errors or all(c >= g for c, g in zip(self.counts, goals)), "every client to make progress")
+        remaining = lambda: max(goal - count for count, goal in zip(self.counts, goals))
+        while (before := remaining()) > 0 and not self.errors:
+            until(lambda: self.errors or remaining() < before, "every client to make progress")
         if self.errors:
             raise self.errors[0]
 
