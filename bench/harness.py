@@ -26,8 +26,8 @@ def expect(connection, reply):
         reply = reply[len(found):]
 
 
-def gridkv(binary, *options):
-    return [binary, "--listen", "127.0.0.1:{port}", "--admin", "off", *options]
+def gridkv(binary, *options, admin="off"):
+    return [binary, "--listen", "127.0.0.1:{port}", "--admin", admin, *options]
 
 
 def peer(binary, *options):
