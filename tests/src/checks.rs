@@ -197,7 +197,8 @@ pub fn check_limits_abort(client: &mut Client) {
     let repeated = [&["HMGET", "{t}hash"][..], &["f"; 100]].concat();
     let caught = "redis.pcall('SETRANGE', KEYS[1], 1e8, 'x') redis.call('DEL', KEYS[1])";
     let caught = ["EVAL", caught, "1", "{t}source"];
-    let excessive: [&[&str]; 7] = [
+    let excessive: [&[&str]; 8] = [
+        &["EVAL", &" ".repeat(300_000), "1", "{t}source"],
         &["SORT", "{t}list", "BY", "{t}w*", "STORE", "{t}sorted"],
         &["SRANDMEMBER", "{t}set", "-2000000"],
         &["SETRANGE", "{t}long", "100000000", "x"],
@@ -211,7 +212,12 @@ pub fn check_limits_abort(client: &mut Client) {
         assert!(error_text(&reply).starts_with("EXECABORT "), "{request:?}: {reply:?}");
     }
     assert_contains(&error_text(&client.call(&caught)), &["max_value"]);
-    check_replies(client, "MGET {t}count {t}source => - kept");
+    // These run in parts.
+    client.call_ok(&["SET", "text", &"t".repeat(5_000)]);
+    client.exec(&[&["LCS", "text", "text"], &["DEL", "{t}source"]]);
+    client.exec(&[excessive[2], &["DBSIZE"], &["DEL", "{t}source"]]);
+    client.try_exec(&[&["SETRANGE", "job", "100000000", "x"], &["RPUSH", "queue", "job"]]);
+    check_replies(client, "LLEN queue => 0; MGET {t}count {t}source => - kept");
     client.exec(&[&["INCR", "{t}source"], &["DEL", "{t}source"]]);
     check_replies(client, "GET {t}source => -");
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, report_field, simple};
+use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, report_field};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::http_get;
 use gridkv_tests::stall::{Stall, retry_on_stall};
@@ -177,6 +177,8 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
     requests.extend([&["PING"][..], &["INCR", "count"]]);
     let replies = node.connect().exec(&requests).expect("nothing is watched");
     assert!(matches!(replies[0], Value::Array(_)));
-    assert!(matches!(&replies[19_999], Value::Error(text) if text.starts_with(b"ERR not run")));
-    assert_eq!(replies[20_000..], [simple("PONG"), Value::Integer(1)]);
+    let is_skipped =
+        |it: &Value| matches!(it, Value::Error(text) if text.starts_with(b"EXECABORT "));
+    assert!(replies[19_999..].iter().all(is_skipped));
+    assert_eq!(node.connect().cmd("GET count"), Value::Null);
 }

@@ -1,5 +1,6 @@
 //! A push or a publication takes effect after the earlier writes of its connection.
 
+use gridkv_core::resp::Value;
 use gridkv_tests::checks::check_replies;
 use gridkv_tests::client::{Client, encode_line};
 use gridkv_tests::node::{Node, SHAPES, builder};
@@ -91,5 +92,22 @@ fn push_waits_for_a_job_on_disk() {
         check_replies(&mut observer, &"LLEN {$}queue => 0; GET {$}done => -".replace('$', job));
         control.complete_all_reads();
         assert_eq!(replies(&mut producer, 3), "2 1 OK");
+    });
+}
+
+#[test]
+fn restored_list_waits_like_a_push() {
+    on_either_shard(|node, control, shard, job, others| {
+        let [mut producer, mut observer] = [(); 2].map(|()| node.connect());
+        observer.cmd("RPUSH list 1");
+        let Value::Bulk(list) = observer.cmd("DUMP list") else { panic!("no payload") };
+        control.hold_shard_commits(shard);
+        producer.send(&["INCR", job]);
+        producer.send(&[b"RESTORE", others[0].as_bytes(), b"0", &list]);
+        producer.send(&["INCR", &others[1]]);
+        wait_for("the last write", || observer.call(&["GET", &others[1]]) != Value::Null);
+        check_replies(&mut observer, &format!("LLEN {} => 0", others[0]));
+        control.resume_commits();
+        assert_eq!(replies(&mut producer, 3), "1 OK 1");
     });
 }

@@ -35,8 +35,13 @@ impl Failure {
     /// Creates the error for a valid request that exceeds a limit, which aborts its transaction.
     /// The message has no code.
     #[cold]
-    pub(crate) fn limit(message: impl Into<Box<str>>) -> Self {
+    pub fn limit(message: impl Into<Box<str>>) -> Self {
         Self::Store(Error::Limit(message.into()))
+    }
+
+    /// Returns true if a valid command has failed for lack of a resource.
+    pub const fn aborts_transaction(&self) -> bool {
+        matches!(self, Self::Store(error) if error.aborts_transaction())
     }
 
     /// Returns the reply to an `EXEC` that has failed as a whole for this reason.

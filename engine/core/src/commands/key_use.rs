@@ -2,6 +2,7 @@
 //!
 //! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
+use super::effects::Effects;
 use super::{Command, Flag, KeySearch, KeySpec};
 use crate::replies::Gather;
 
@@ -95,6 +96,17 @@ impl Command {
         let uses = self.uses.by_args.map_or(self.uses.broadest, |by_args| by_args(args));
         let keys = self.key_args(args).into_iter().enumerate();
         keys.map(move |(index, key)| (key, uses[index.min(uses.len() - 1)]))
+    }
+
+    /// Like [`Command::effects`], but considers the type in the payload of `RESTORE`.
+    #[inline]
+    pub fn effects_of(&self, args: &[&[u8]]) -> Effects {
+        /// The RDB types of lists, sorted sets and streams.
+        const ANNOUNCING_TYPES: [u8; 13] = [1, 10, 14, 18, 3, 5, 12, 17, 15, 19, 21, 26, 27];
+        let announces = self.effects == Effects::UNTYPED
+            && self.name == "restore"
+            && matches!(args.get(3), Some([kind, ..]) if ANNOUNCING_TYPES.contains(kind));
+        if announces { Effects::ANNOUNCEMENT } else { self.effects }
     }
 
     /// Returns how to collect the reply when it comes from a single core.

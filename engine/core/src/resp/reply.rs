@@ -219,7 +219,7 @@ impl<'a> Reply<'a> {
 }
 
 /// Returns an error reply, which is the same in both protocols.
-pub fn encode_error(text: impl fmt::Display) -> Vec<u8> {
+pub(crate) fn encode_error(text: impl fmt::Display) -> Vec<u8> {
     let mut out = Vec::new();
     Reply::new(&mut out, Protocol::Resp2).error(text);
     out

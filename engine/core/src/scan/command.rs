@@ -176,13 +176,13 @@ impl ScanCommand {
     /// pattern took too long, or if the reply to KEYS is too large.
     pub fn on_step(&mut self, (keys, next): ScanStep<Token>, cost: usize) -> Result<(), Failure> {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
-            return Err(Failure::text("ERR matching the keys against this pattern takes too long"));
+            return Err(Failure::limit("matching the keys against this pattern takes too long"));
         }
         self.next = next;
         self.budget = self.budget.saturating_sub(cost);
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
         if matches!(self.kind, ScanKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
-            return Err(Failure::text("ERR more keys than output_limit allows: use SCAN"));
+            return Err(Failure::limit("more keys than output_limit allows: use SCAN"));
         }
         let chunk = self.chunks.last_mut().expect("there is at least one chunk");
         for key in keys {

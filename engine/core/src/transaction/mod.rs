@@ -42,6 +42,7 @@ use crate::commands::{Command, Flag, Run};
 use crate::error::{Error, Result};
 use crate::job::Access;
 use crate::pubsub::published;
+use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, Reply, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
@@ -215,7 +216,14 @@ impl Transaction {
 
     /// Returns the kinds of writes that the requests may make.
     pub fn effects(&self) -> Effects {
-        self.requests.iter().fold(Effects::NONE, |all, it| all | it.command.effects)
+        (0..self.request_count()).fold(Effects::NONE, |all, it| all | self.effects_at(it))
+    }
+
+    fn effects_at(&self, index: usize) -> Effects {
+        match self.command(index) {
+            command if command.effects == Effects::UNTYPED => command.effects_of(&self.args(index)),
+            command => command.effects,
+        }
     }
 
     /// Returns the size of the requests in bytes.
@@ -252,6 +260,12 @@ impl Transaction {
     /// was rejected.
     pub fn set_reply(&mut self, index: usize, reply: Vec<u8>) {
         self.requests[index].reply = Some(reply);
+    }
+
+    /// Gives every request that has no reply yet this error, so that it does not run.
+    pub fn reject_remaining(&mut self, message: &str) {
+        let error = encode_error(message);
+        self.requests.iter_mut().for_each(|it| _ = it.reply.get_or_insert_with(|| error.clone()));
     }
 
     /// Returns the reply of a request, if it was set.

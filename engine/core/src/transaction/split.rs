@@ -48,8 +48,8 @@ const TASK_ROUND: usize = PUBLICATION_ROUND + 1;
 const OPTION_BYTES_MAX: usize = 20;
 
 /// The codes of the errors that are not the fault of a command.
-const OUTAGE_CODES: [&[u8]; 6] =
-    [b"NOQUORUM ", b"UNKNOWN ", b"OOM ", b"DISKFULL ", b"MISCONF ", b"LOADING "];
+const OUTAGE_CODES: [&[u8]; 7] =
+    [b"NOQUORUM ", b"UNKNOWN ", b"OOM ", b"DISKFULL ", b"MISCONF ", b"LOADING ", b"EXECABORT "];
 const SKIPPED: &str = "EXECABORT not run because an earlier part of the transaction failed";
 
 /// Returns true if a cluster must refuse a request, because it has to be atomic and uses several
@@ -185,8 +185,9 @@ impl Split {
     /// Groups consecutive pieces into parts, and assigns their rounds.
     fn plan_stage(&mut self, stage: Range<usize>, cluster: Option<&TokenKey>) {
         let (all, base) = (&self.pieces, stage.start * (TASK_ROUND + 1));
-        // The error of a plain request does not say whether it should abort later stages.
+        // The error of a plain request does not say whether it should abort later rounds.
         let may_be_plain = cluster.is_some() && stage.end == all.request_count();
+        let has_rounds = may_be_plain && all.effects().announces();
         let mut slots = BTreeMap::<_, SmallVec<[usize; 2]>>::new();
         for piece in stage.filter(|it| all.reply(*it).is_none()) {
             let (command, args) = (all.command(piece), all.args(piece));
@@ -205,7 +206,12 @@ impl Split {
         let writes: Vec<_> = slots.values().map(|pieces| Writes::of(all, pieces)).collect();
         for (pieces, round) in slots.into_values().zip(rounds(&writes)) {
             let is_plain = match (all.command(pieces[0]), pieces.len()) {
-                (Command { run: Run::Key(_), .. }, 1) => true,
+                (Command { run: Run::Key(_), effects, name, .. }, 1) => {
+                    // These need no leader, and the parser has checked their sizes.
+                    !has_rounds
+                        || !effects.writes_data()
+                        || matches!(*name, "set" | "setex" | "psetex")
+                }
                 (Command { run: Run::PerKey(_), keys, .. }, 1) => {
                     all.args(pieces[0]).len() == 1 + keys.step
                 }
@@ -271,12 +277,15 @@ impl Split {
         match (kind, error_message(reply)) {
             (PartKind::Atomic, None) => return self.set_replies(number, elements(reply)),
             (PartKind::Atomic, Some(_)) => self.failed_round = Some(round),
-            (PartKind::Key, Some(error)) if OUTAGE_CODES.iter().any(|it| error.starts_with(it)) => {
+            (_, Some(error)) if OUTAGE_CODES.iter().any(|it| error.starts_with(it)) => {
                 self.failed_round = Some(round);
             }
             _ => {}
         }
-        self.set_replies(number, std::iter::repeat(reply));
+        // Other parts may have been applied.
+        let cause = reply.strip_prefix(b"-EXECABORT Transaction");
+        let reworded = cause.map(|it| [b"-EXECABORT Part of the transaction", it].concat());
+        self.set_replies(number, std::iter::repeat(reworded.as_deref().unwrap_or(reply)));
     }
 
     fn set_replies<'r>(&mut self, number: usize, replies: impl Iterator<Item = &'r [u8]>) {
@@ -359,7 +368,7 @@ struct Writes {
 
 impl Writes {
     fn of(all: &Transaction, pieces: &[usize]) -> Self {
-        let effects = |piece: &usize| all.command(*piece).effects;
+        let effects = |piece: &usize| all.effects_at(*piece);
         let announcement = pieces.iter().copied().rfind(|it| effects(it).announces());
         let context = announcement.map_or(Effects::NONE, |_| Effects::ANNOUNCEMENT);
         let data = pieces.iter().copied().find(|it| (effects(it) | context).writes_data());

@@ -38,6 +38,7 @@ use super::session::Client;
 use crate::api::handle::Handle;
 use crate::runtime::executor::Priority;
 use crate::runtime::tasks::ReplyChunks;
+use crate::server::blocked_state::FIRST_PART;
 use crate::server::state::ServerState;
 
 type Result<T = (), E = Failure> = std::result::Result<T, E>;
@@ -91,13 +92,18 @@ impl TaskCall {
     /// Runs the command and returns its reply, which may be an error.
     pub(crate) async fn execute(self, run: TaskHandler) -> ReplyChunks {
         let (out, chunks) = (Rc::clone(&self.out), Rc::clone(&self.chunks));
-        let protocol = self.protocol;
+        let (protocol, is_in_transaction) = (self.protocol, self.reply_slot.sequence >= FIRST_PART);
         let result = run(self).await;
         let (mut reply, mut chunks) = (out.take(), chunks.take());
         if let Err(failure) = result {
             reply.clear();
             chunks.clear();
-            Reply::new(&mut reply, protocol).error(failure);
+            let aborts = is_in_transaction && failure.aborts_transaction();
+            Reply::new(&mut reply, protocol).error(if aborts {
+                failure.for_exec()
+            } else {
+                failure
+            });
         }
         chunks.push(reply);
         chunks

@@ -36,8 +36,8 @@ pub(super) async fn lcs(call: TaskCall) -> Result {
     let options = parse_lcs_options(&call.arguments[3..])?;
     let [a, b] = read_both(&call).await?;
     if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
-        return Err(Failure::text(format!(
-            "ERR Insufficient memory, transient memory for LCS exceeds {} MiB",
+        return Err(Failure::limit(format!(
+            "Insufficient memory, transient memory for LCS exceeds {} MiB",
             (CELL_COUNT_MAX * size_of::<u32>()) >> 20
         )));
     }
@@ -75,7 +75,7 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let reply =
         handle.transact(call.core, |core, on_end| core.begin_with_callback(mget, on_end)).await?;
     let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
-        return Err(Failure::text("ERR the values are too long to compare"));
+        return Err(Failure::limit("the values are too long to compare"));
     };
     Ok(std::array::from_fn(|index| match &mut values[index] {
         Value::Bulk(value) => std::mem::take(value),

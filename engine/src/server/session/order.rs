@@ -98,8 +98,10 @@ impl Session {
                 }
                 (None, Run::Once) if command.accepts_arity(args.len()) => {
                     let Ok((_, inner, args)) = self.parse_once(state, args) else { return false };
-                    let keys =
-                        inner.key_args(args).into_iter().filter(|_| inner.effects.announces());
+                    let keys = inner
+                        .key_args(args)
+                        .into_iter()
+                        .filter(|_| inner.effects_of(args).announces());
                     keys.map(token).collect()
                 }
                 (None, Run::MultiKey(_) | Run::EvalSha) if command.effects.announces() => {

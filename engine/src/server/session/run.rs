@@ -239,7 +239,7 @@ impl Session {
     /// Runs a single-key request, or a part of a request that has its own reply.
     #[inline]
     fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, args: &[&[u8]]) {
-        let effects = header.command.effects;
+        let effects = header.command.effects_of(args);
         if self.must_hold(state, effects, header.token) {
             let sequence = self.reserve_for(state, header, args);
             return self.hold(state, (header, effects), args, sequence);

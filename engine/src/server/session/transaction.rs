@@ -15,7 +15,6 @@ use gridkv_core::machine::AtomicRequest;
 use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::request::RequestHeader;
-use gridkv_core::resp::reply::encode_error;
 use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::split::is_cross_slot;
 use gridkv_core::transaction::{Args, Transaction};
@@ -323,10 +322,10 @@ impl Session {
         self.complete_with_messages(state, reply_start, hold);
     }
 
-    /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
-    /// beyond the CPU time budget get an error.
+    /// Runs the keyless requests of a transaction within one event loop iteration. If they exceed
+    /// their CPU time budget, all other requests get an error instead of running.
     fn run_keyless(&mut self, state: &mut ServerState, transaction: &mut Transaction) {
-        let (mut deadline, mut is_over_budget) = (None, false);
+        let mut deadline = None;
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
             let is_keyless = command.keys.first == 0 && !command.runs_in_transaction();
@@ -334,15 +333,15 @@ impl Session {
                 continue;
             }
             // Reading this clock is a system call, which costs more than a fast request.
-            if !command.has(Flag::Fast) && !is_over_budget {
+            if !command.has(Flag::Fast) {
                 let cpu_used = state.core.budget().clock().cpu_time();
-                is_over_budget = cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX);
+                if cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX) {
+                    return transaction.reject_remaining(
+                        "EXECABORT not run: the keyless commands of this transaction take too long",
+                    );
+                }
             }
-            let reply = if is_over_budget && !command.has(Flag::Fast) {
-                encode_error("ERR not run: the keyless commands of this transaction take too long")
-            } else {
-                self.run_queued_keyless(state, command, &transaction.args(index))
-            };
+            let reply = self.run_queued_keyless(state, command, &transaction.args(index));
             transaction.set_reply(index, reply);
         }
     }

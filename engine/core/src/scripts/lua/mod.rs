@@ -191,6 +191,7 @@ pub(super) fn run(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (flags, source) = split_shebang(script)?;
+    source::check_len(source).map_err(Failure::limit)?;
     let budget = scope.budget().clone();
     let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =

@@ -22,6 +22,14 @@ pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
 const STACK_BYTES_MIN: usize = 4 << 20;
 const STACK_BYTES_PER_BYTE: usize = 1 << 10;
 
+/// Returns the message for a source that is too long.
+pub(super) fn check_len(source: &[u8]) -> Result<(), String> {
+    if source.len() > SCRIPT_BYTES_MAX {
+        return Err(format!("the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
 /// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the
 /// interpreter does not verify it, so it could read and write the memory of the process.
 pub(super) fn compile(
@@ -30,10 +38,7 @@ pub(super) fn compile(
     name: &str,
     globals: &Table,
 ) -> mlua::Result<Function> {
-    if source.len() > SCRIPT_BYTES_MAX {
-        let message = format!("the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes");
-        return Err(Error::runtime(message));
-    }
+    check_len(source).map_err(Error::runtime)?;
     let source = strip_luau_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
     // Optimized code is faster only in an environment whose built-in functions are those of Luau.
