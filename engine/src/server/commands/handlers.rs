@@ -5,8 +5,8 @@ use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
 use super::{
-    acl, client_pause, cluster, docs, info, key_reports, latency, multi_key, node, persistence,
-    pubsub, scan, scripts, sentinel, session, sync, transactions,
+    acl, client_pause, cluster, docs, info, key_reports, latency, lcs, node, persistence, pubsub,
+    scan, scripts, sentinel, session, sync, transactions,
 };
 use crate::runtime::executor::Priority;
 
@@ -106,7 +106,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("latency|history", task!(latency::history)),
     ("latency|latest", task!(latency::latest)),
     ("latency|reset", task!(latency::reset)),
-    ("lcs", task!(multi_key::lcs, Background)),
+    ("lcs", task!(lcs::lcs, Background)),
     ("module|list", Session(session::empty_list)),
     ("multi", Session(transactions::multi)),
     ("ping", Session(session::ping)),

@@ -9,7 +9,7 @@ pub(crate) mod handlers;
 mod info;
 pub(crate) mod key_reports;
 pub(crate) mod latency;
-mod multi_key;
+mod lcs;
 mod node;
 mod persistence;
 mod pubsub;
