@@ -183,5 +183,5 @@ fn damaged_key_fails_one_scan() {
         }
     }
     assert_eq!((found, failed), (199, 1));
-    assert_eq!(fx.stats().damaged_count, 1);
+    assert_eq!(fx.stats().unrepaired_count, 1);
 }
