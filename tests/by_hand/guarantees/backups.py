@@ -31,9 +31,14 @@ def sources(nodes, name):
 
 
 def snapshot_cluster(cluster):
-    """Takes a snapshot of all members as soon as the cluster accepts it, and returns its name."""
+    """Takes a snapshot as soon as all running members take part in it, and returns its name."""
     names = (f"attempt{i}" for i in itertools.count())  # A failed attempt may leave its name in use.
-    return until(lambda: cluster.nodes[0].cli("snapshot", n := next(names), "--cluster")[0] == 0 and n, "a snapshot")
+
+    def attempt():
+        status, _ = cluster.nodes[0].cli("snapshot", name := next(names), "--cluster")
+        return status == 0 and all((n.data / "snapshots" / name / "SNAPSHOT").exists() for n in cluster.live()) and name
+
+    return until(attempt, "a snapshot")
 
 
 def restore(cluster, arguments):
@@ -69,14 +74,18 @@ def snapshot_is_one_moment(cluster):
 
 @check(storage=["file"])
 def backup_has_acknowledged_writes(cluster):
-    """A cluster backup contains every write that was acknowledged before it."""
+    """A cluster backup contains every write that was acknowledged before it.
+
+    One member has missed writes, and another is down during the backup.
+    """
     cluster.start(skew=True)
     with Load(cluster.writer(acknowledged := {})) as load:
         cluster.nodes[1].kill()
         load.advance(50)
         cluster.revive()
+        cluster.kill(cluster.nodes[2:3])
         before = acknowledged.copy()
-        snapshots = sources(cluster.nodes, snapshot_cluster(cluster))
+        snapshots = sources(cluster.live(), snapshot_cluster(cluster))
     cluster.expect_values(before, "acknowledged writes are missing", nodes=[restore(cluster, snapshots)])
 
 

@@ -153,7 +153,7 @@ def pipeline_keeps_its_order(cluster):
 @check(skew=[True, False])
 def concurrent_writers_get_no_errors(cluster, skew):
     """Concurrent plain writers of one key neither starve nor get errors, also while a replica is stopped or dead."""
-    cluster.start(skew=skew, **PATIENT)
+    cluster.start(skew=skew, max_clock_drift="5s", **PATIENT)  # Delays add to the offsets that nodes measure.
     tag, (victim, *_) = cluster.tag()
     key = tag[1:-1]  # The key without braces is in the same slot, and takes plain writes.
     for phase, fault in ("healthy", lambda: None), ("SIGSTOP", victim.pause), ("kill -9", victim.kill):
