@@ -319,7 +319,7 @@ fn slot_transaction_is_limited_by_cpu_time() {
     };
     let slow = || ManualClock { step: Duration::from_millis(100), ..ManualClock::default() };
     assert_eq!(reply(Rc::new(StarvedClock(slow()))), "*2\r\n:1\r\n:2\r\n");
-    assert!(reply(Rc::new(slow())).starts_with("ERR the transaction exceeded its limit"));
+    assert!(reply(Rc::new(slow())).contains("because of: ERR the transaction exceeded its limit"));
 }
 
 #[test]

@@ -42,13 +42,22 @@ fn parts_are_counted() {
 }
 
 #[test]
-fn first_failed_part_is_the_reply() {
-    let mut replies = TestQueue::default();
-    let sequence = wait(&mut replies, Gather::Ok, 3, false);
-    replies.deliver(sequence, PartOutcome::Reply, b"");
-    replies.deliver(sequence, PartOutcome::Failed, b"OOM no");
-    replies.deliver(sequence, PartOutcome::Failed, b"ERR other");
-    assert_eq!(output(&mut replies), "-OOM no\r\n");
+fn failed_part_is_unknown_after_a_write() {
+    let partial = "-UNKNOWN the operation was only partially applied: OOM no\r\n";
+    for (gather, other, text, expected) in [
+        (Gather::Ok, PartOutcome::Reply, "", partial),
+        (Gather::Ok, PartOutcome::Failed, "ERR other", "-OOM no\r\n"),
+        (Gather::Ok, PartOutcome::Failed, "UNKNOWN other", partial),
+        (Gather::Deleted, PartOutcome::Count(true), "", partial),
+        (Gather::Deleted, PartOutcome::Count(false), "", "-OOM no\r\n"),
+        (Gather::Count, PartOutcome::Count(true), "", "-OOM no\r\n"),
+    ] {
+        let mut replies = TestQueue::default();
+        let sequence = wait(&mut replies, gather, 2, false);
+        replies.deliver(sequence, PartOutcome::Failed, b"OOM no");
+        replies.deliver(sequence, other, text.as_bytes());
+        assert_eq!(output(&mut replies), expected);
+    }
 }
 
 #[test]
