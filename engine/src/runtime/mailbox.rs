@@ -80,6 +80,8 @@ pub(crate) struct Port {
     /// The number of the core's clients that wait behind a request with a return path. The core
     /// raises it before it checks its mailbox and sleeps, and a sender reads it after posting.
     pub(crate) blocked_client_count: AtomicUsize,
+    /// Set when the core continues a write that takes many steps. A shutdown waits while it recurs.
+    pub(crate) has_progressed: AtomicBool,
     /// True while the core checks its mailbox at short intervals. The core resets it before its last
     /// check, and a sender reads it after posting.
     pub(super) is_collecting: AtomicBool,
@@ -101,6 +103,7 @@ impl Port {
             doorbell,
             capacity_freed: Event::new(),
             blocked_client_count: AtomicUsize::new(0),
+            has_progressed: AtomicBool::new(false),
             is_collecting: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),

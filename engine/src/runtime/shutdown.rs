@@ -85,9 +85,10 @@ impl CoreThreads {
         }
     }
 
-    /// Asks the cores to stop, and waits a bounded time for them to send their outstanding replies.
+    /// Asks the cores to stop, and waits for them to send their outstanding replies. The timeout does
+    /// not run while an accepted write makes progress.
     fn drain(&self) {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut deadline = Instant::now() + DRAIN_TIMEOUT;
         // Messages are handled in order, and a core must leave the cluster before it stops.
         if let Some(cluster) = self.node.cluster {
             cluster.leave(&self.node, deadline);
@@ -99,6 +100,9 @@ impl CoreThreads {
             unnotified_ports.retain(|port| is_full(&port.try_post(Message::Stop)));
             if self.node.ports.iter().all(is_finished) {
                 return;
+            }
+            if self.node.ports.iter().any(|it| it.has_progressed.swap(false, Ordering::Relaxed)) {
+                deadline = Instant::now() + DRAIN_TIMEOUT;
             }
             if Instant::now() >= deadline {
                 return tracing::warn!("shutdown timed out; outstanding replies are dropped");

@@ -537,6 +537,7 @@ impl Server {
         self.is_stopping = true;
         self.ring.stop_listening();
         self.close_if(|_| true);
+        self.detached.values_mut().for_each(|session| session.begin_close());
     }
 
     /// Closes the selected clients once their replies are sent, and returns their number.

@@ -110,6 +110,11 @@ impl ServerState {
         replication.is_some_and(|it| it.state().is_none_or(|state| state.local.is_none()))
     }
 
+    /// Keeps a shutdown from abandoning a write that is continuing.
+    pub(crate) fn report_progress(&self) {
+        self.port().has_progressed.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the key that places keys in slots.
     #[inline]
     pub(crate) fn token_key(&self) -> &TokenKey {

@@ -1,5 +1,7 @@
 //! Work that a node has accepted completes, whatever happens to its connection.
 
+use std::time::{Duration, Instant};
+
 use gridkv_tests::client::{encode, encode_line, numbered_keys, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
@@ -49,4 +51,26 @@ fn received_pipeline_outlives_its_client() {
     node.connect().send_raw(&b"INCR n\r\nDBSIZE\r\n".repeat(100));
     let mut observer = node.connect();
     wait_for("all requests", || observer.cmd_text("GET n") == "100");
+}
+
+/// The transaction takes longer than the timeout of a shutdown, because its disk is slow.
+#[test]
+fn shutdown_waits_for_a_progressing_transaction() {
+    let control = Control::default();
+    let node = Node::open(control.install(builder(SHAPES[0])));
+    let (mut client, keys) = (node.connect(), numbered_keys(300));
+    client.set_each(&keys, "0");
+    keys.iter().for_each(|key| control.put_on_disk(key));
+    let lines = keys.iter().map(|key| format!("INCR {key}\r\nDBSIZE\r\n"));
+    client.send_raw(format!("MULTI\r\n{}EXEC\r\n", String::from_iter(lines)).as_bytes());
+    wait_for("the first read", || !control.reads().is_empty());
+    let (stopping, started_at) = (std::thread::spawn(|| node.stop()), Instant::now());
+    wait_for("the timeout passes", || {
+        control.reads().last().into_iter().for_each(|key| control.complete_read(key));
+        started_at.elapsed() > Duration::from_secs(6)
+    });
+    control.complete_all_reads();
+    let (replies, _) = client.read_to_end();
+    stopping.join().unwrap();
+    assert_eq!(String::from_utf8_lossy(&replies).matches(":1\r\n").count(), keys.len());
 }

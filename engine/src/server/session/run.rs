@@ -446,6 +446,9 @@ impl Session {
         let keys: Vec<_> = names.map(|name| database.key(name)).collect();
         args.iter_mut().step_by(step).zip(&keys).for_each(|(arg, key)| *arg = key);
         let processed = self.process_keys(state, command, &args, sequence);
+        if command.has(Flag::Write) {
+            state.report_progress();
+        }
         if processed == remaining {
             return Some(len);
         }

@@ -38,6 +38,9 @@ impl Session {
                 .core
                 .budget()
                 .add(WorkBudget::REQUEST * part.request_count() + part.memory_bytes());
+            if matches!(kind, PartKind::Atomic | PartKind::Key) {
+                state.report_progress();
+            }
             if let Some(reply) = self.start_part(state, number, kind, part) {
                 split.on_reply(number, PartOutcome::Reply, &reply);
             }
