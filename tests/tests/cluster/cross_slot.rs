@@ -122,3 +122,15 @@ fn partly_applied_write_is_unknown() {
     exec(&mut client, &named("HSET down f 1; LPUSH {up}queue down"));
     check_replies(&mut client, &named("LLEN {up}queue => 0"));
 }
+
+#[test]
+fn split_transaction_publishes_in_order() {
+    let mut cluster = Cluster::start_ready(1, &Spec::memory().with("--replicas 1"));
+    let [mut client, mut subscriber] = [(); 2].map(|()| cluster.members[0].connect());
+    subscriber.cmd("SUBSCRIBE c");
+    client.pipeline(multi((0..30).map(|it| match it % 7 {
+        0 => format!("PUBLISH c {it}"),
+        _ => format!("EVAL redis.call('PUBLISH','c',{it}) 1 key:{it}"),
+    })));
+    (0..30).for_each(|it| assert_eq!(subscriber.reply_text(), format!("message c {it}")));
+}

@@ -19,6 +19,7 @@
 //! - Each command has the reply of its own part. A write whose pieces were not all applied or all
 //!   rejected has the reply `UNKNOWN`.
 //! - Once a part has failed as a whole, later rounds do not run, because they may depend on it.
+//! - Messages are published in the order of their commands. Those of a part's scripts stay together.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,6 +33,7 @@ use crate::commands::failure::{Failure, is_unknown, partly_applied};
 use crate::commands::multi_key::move_target;
 use crate::commands::slot_transaction::routing_key;
 use crate::commands::{Command, Flag, KeyOp, Run, is_keyword, parse_number, text};
+use crate::pubsub::published;
 use crate::replies::Gather;
 use crate::reply_to::PartOutcome;
 use crate::resp::reply::encode_error;
@@ -125,6 +127,9 @@ pub struct Split {
     failed_round: Option<usize>,
     reply_bytes: usize,
     keeps_replies: bool,
+    /// The entries that were attached to replies, by their part's first script and its number.
+    messages: BTreeMap<(Option<usize>, usize), Vec<u8>>,
+    message_bytes: usize,
 }
 
 impl Split {
@@ -141,6 +146,8 @@ impl Split {
             failed_round: None,
             reply_bytes: 0,
             keeps_replies: true,
+            messages: BTreeMap::new(),
+            message_bytes: 0,
         };
         (0..transaction.request_count()).for_each(|it| split.cut(transaction, it, cluster));
         let (count, mut start) = (split.pieces.request_count(), 0);
@@ -193,7 +200,7 @@ impl Split {
             let (command, args) = (all.command(piece), all.args(piece));
             let (round, kind) = match command.run {
                 Run::Task => (TASK_ROUND, PartKind::Task),
-                Run::Publish(_) => (PUBLICATION_ROUND, PartKind::Session),
+                Run::Publish(_) if cluster.is_some() => (PUBLICATION_ROUND, PartKind::Session),
                 _ if !command.runs_in_transaction() => (0, PartKind::Session),
                 _ => {
                     let key = command.key_positions(&args).next().zip(cluster);
@@ -245,6 +252,23 @@ impl Split {
         }
     }
 
+    /// Returns entries to publish now. Drain them before each [`Split::poll`], and at the end.
+    pub fn poll_messages(&mut self) -> Option<Vec<u8>> {
+        let end = match self.parts.get(self.next) {
+            _ if self.is_complete() || self.message_bytes > published::BYTES_MAX => usize::MAX,
+            Some(part)
+                if self.in_flight.part_count == 0
+                    && part.round % (TASK_ROUND + 1) >= PUBLICATION_ROUND =>
+            {
+                part.pieces[0]
+            }
+            _ => 0,
+        };
+        let entries = self.messages.first_entry().filter(|it| it.key().0 < Some(end))?.remove();
+        self.message_bytes -= entries.len();
+        Some(entries)
+    }
+
     /// Adds a part to those in flight, or subtracts it.
     fn count(&mut self, number: usize, apply: impl Fn(&mut usize, usize)) {
         let InFlight { part_count, value_count, collection_count } = &mut self.in_flight;
@@ -261,10 +285,20 @@ impl Split {
         }
     }
 
-    /// Completes the part `number`. `bytes` is its reply, or the message if it has failed.
+    /// Completes the part `number`. `bytes` is its reply with any attached entries, or its error.
     pub fn on_reply(&mut self, number: usize, outcome: PartOutcome, bytes: &[u8]) {
         self.count(number, |total, count| *total -= count);
         let Part { round, kind, ref pieces } = self.parts[number];
+        let (bytes, entries) = if outcome == PartOutcome::Failed {
+            (bytes, &[][..])
+        } else {
+            published::detach(bytes)
+        };
+        if !entries.is_empty() {
+            let script = pieces.iter().copied().find(|it| self.pieces.command(*it).is_script());
+            self.messages.insert((script, number), entries.to_vec());
+            self.message_bytes += entries.len();
+        }
         // A plain request on one of several keys has only a fragment of a reply.
         let converted = match (outcome, kind, self.pieces.command(pieces[0]).run) {
             (PartOutcome::Failed, ..) => Some(encode_error(text(bytes))),

@@ -159,7 +159,8 @@ impl Session {
     }
 
     /// Publishes the messages attached to a transaction's reply, and returns the reply itself. On a
-    /// standalone node, they may have to wait for a log of this core.
+    /// standalone node, they may have to wait for a log of this core. A split transaction detaches
+    /// its own.
     #[inline]
     pub(in crate::server) fn publish_attached<'b>(
         &mut self,
@@ -167,9 +168,10 @@ impl Session {
         bytes: &'b [u8],
     ) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
-        if !entries.is_empty() {
-            self.publish_entries(state, entries);
+        if entries.is_empty() || self.split.is_some() {
+            return bytes;
         }
+        self.publish_entries(state, entries);
         reply
     }
 

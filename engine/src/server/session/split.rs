@@ -30,6 +30,7 @@ impl Session {
     pub(super) fn advance_split(&mut self, state: &mut ServerState) {
         let Some(mut running) = self.split.take() else { return };
         let split = &mut running.0;
+        self.publish_collected(state, split);
         while !state.core.budget().is_spent()
             && self.has_room_for_part(state, split.in_flight())
             && let Some((number, kind, part)) = split.poll()
@@ -43,6 +44,7 @@ impl Session {
             }
             if let Some(reply) = self.start_part(state, number, kind, part) {
                 split.on_reply(number, PartOutcome::Reply, &reply);
+                self.publish_collected(state, split);
             }
             if split.reply_bytes() > state.settings.output_limit {
                 split.discard_replies();
@@ -51,6 +53,7 @@ impl Session {
             }
         }
         if split.is_complete() {
+            self.publish_collected(state, split);
             let sequence = self.barrier.expect("later requests wait for the transaction");
             self.barrier = None;
             let (start, bytes) =
@@ -58,6 +61,12 @@ impl Session {
             state.record_completion(start, bytes, &self.client);
         } else {
             self.split = Some(running);
+        }
+    }
+
+    fn publish_collected(&mut self, state: &mut ServerState, split: &mut Split) {
+        while let Some(entries) = split.poll_messages() {
+            self.publish_entries(state, &entries);
         }
     }
 
