@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_lite::{FutureExt, future};
 use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
@@ -26,7 +28,6 @@ use gridkv_storage::KeyRange;
 
 use super::backup;
 use super::control::{self, Control, ControlContext};
-use super::fanout::{gather, pause};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use super::redis_view::leaders::Leaders;
@@ -34,10 +35,12 @@ use crate::api::census;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
 use crate::backup::settle::is_settled;
-use crate::runtime::executor::Priority;
+use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::node::{CONTROL_CORE, Node};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the remaining nodes are awaited once enough have replied.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, needed: 1 } };
 /// Maximum number of calls in flight, per direction.
@@ -372,4 +375,48 @@ pub(super) fn survey_cores(node: &Node, reply_to: ReplyTo) {
             }
         }));
     }
+}
+
+/// Calls `nodes` concurrently. `on_reply` gets each reply, and returns true once it has enough.
+/// Suspected nodes are called only if the others do not suffice. Nodes that time out are skipped.
+pub(super) async fn gather(
+    handle: &Handle,
+    nodes: Vec<NodeId>,
+    call: &Call,
+    mut on_reply: impl FnMut(NodeId, CallReply) -> bool,
+) -> Result<(), Error> {
+    let suspected = handle.cluster_state().await?.suspected;
+    let groups: (Vec<_>, Vec<_>) = nodes.into_iter().partition(|it| !suspected.contains(it));
+    let mut has_enough = false;
+    for group in <[_; 2]>::from(groups) {
+        let start = |node| (node, Box::pin(self::call(handle, node, call.clone())));
+        let mut pending: BTreeMap<_, _> = group.into_iter().map(start).collect();
+        let mut timeout = Box::pin(pause(handle, STRAGGLER_TIMEOUT));
+        while !pending.is_empty() {
+            let next = future::poll_fn(|context| {
+                for (node, reply) in &mut pending {
+                    if let Poll::Ready(reply) = reply.poll(context) {
+                        return Poll::Ready(Some((*node, reply)));
+                    }
+                }
+                if has_enough { timeout.poll(context).map(|_| None) } else { Poll::Pending }
+            });
+            let Some((node, reply)) = next.await else { break };
+            pending.remove(&node);
+            match reply {
+                Ok(reply) => has_enough = on_reply(node, reply),
+                Err(Error::Unknown { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if has_enough {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Waits on a core's timer, which works with any executor.
+async fn pause(handle: &Handle, duration: Duration) -> Result<(), Error> {
+    handle.spawn_on([], move |_| sleep(duration)).await?.await
 }

@@ -37,7 +37,6 @@ pub(crate) mod catalog;
 pub(crate) mod changes;
 pub(crate) mod control;
 pub(crate) mod events;
-mod fanout;
 mod frame_queue;
 pub(crate) mod host;
 // Public only for the `gridkv` binary.

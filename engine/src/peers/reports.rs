@@ -12,7 +12,7 @@ use gridkv_core::dispatch::Replication;
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
-use super::fanout::gather;
+use super::calls::gather;
 use super::host::PeerHost;
 use super::status::Status;
 use crate::api::handle::Handle;

@@ -11,7 +11,7 @@ use gridkv_core::scan::ScanStep;
 use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
-use super::fanout::gather;
+use super::calls::gather;
 use crate::api::handle::Handle;
 
 /// A rebalance moves slots repeatedly, so a step may need several attempts. The limit only keeps
