@@ -37,7 +37,8 @@ fn resumed_member_serves_no_deleted_user() {
     }
     cluster.members[2].resume();
     assert_eq!(clients.each_mut().map(Client::reply_text), [REMOVED; 5]);
-    check_replies(&mut admin, "ACL USERS => default; GET k => -; LLEN jobs => 1");
+    // The length of the list is undefined: an attempt to pop may have been sent before the pause.
+    check_replies(&mut admin, "ACL USERS => default; GET k => -");
 }
 
 #[test]

@@ -180,7 +180,7 @@ fn upload_command_is_hidden_from_clients() {
     assert!(node.terminate().success());
 
     let refused = run_cli(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]);
-    assert!(refused.stderr.contains("snapshots require on-disk storage"), "{refused:?}");
+    assert!(refused.stderr.contains("backend does not support this option"), "{refused:?}");
 }
 
 /// The schedule takes cluster-wide snapshots, and a new cluster restores one from the remote store.
