@@ -27,6 +27,7 @@ macro_rules! links {
 [databases]: crate::guide::clients#numbered-databases
 [expiry]: crate::guide::consistency#expiry
 [import]: crate::guide::clients#migrating-from-redis-or-valkey
+[order]: crate::guide::clients#order-of-requests
 [buffers]: crate::guide::clients#limits
 [retries]: crate::guide::clients#restarts-and-retries
 [hashes]: crate::guide::hashes

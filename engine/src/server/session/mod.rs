@@ -546,9 +546,8 @@ impl Session {
             if self.awaits_all || self.barrier.is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
-            if valid
-                .is_some_and(|it| it.may_overtake() && self.must_await_log(state, it, &arguments))
-            {
+            let overtaking = valid.filter(|it| it.may_overtake());
+            if overtaking.is_some_and(|it| self.must_await_log(state, it, &arguments)) {
                 return Some(EarlyStop::Pause(parsed.start, Pause::AwaitsReplies));
             }
             state.counters.commands += 1;
@@ -561,10 +560,9 @@ impl Session {
             };
             self.client.record_command(command, &arguments);
             let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
+            let routed = (command, parsed.token);
             match qualified {
-                Ok(()) => {
-                    self.check_and_admit(state, (command, parsed.token), &arguments, request.len());
-                }
+                Ok(()) => self.check_and_admit(state, routed, &arguments, request.len()),
                 Err(failure) => self.reject(state, &failure),
             }
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
