@@ -5,7 +5,7 @@
 #
 # Requires cargo-deny, cargo-hack, cargo-cyclonedx, jq, dpkg-deb, buildah, and the minimum supported Rust version, either from
 # rustup or in the directory OLDEST_RUST. DENY passes extra options to `cargo deny check`, such as --disable-fetch.
-# The guarantees step requires root, Python 3, e2fsprogs, libfaketime and strace. PREVIOUS names the binary of the previous
+# The guarantees step requires root, Python 3, e2fsprogs and libfaketime. PREVIOUS names the binary of the previous
 # release, from which it then tests a rolling upgrade.
 set -euo pipefail
 mkdir -p "${1:?where the files go}"

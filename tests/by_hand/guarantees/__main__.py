@@ -1,7 +1,7 @@
 """Black-box checks of engine/docs/GUARANTEES.md, with real server processes.
 
 A check knows only its promise, which its docstring quotes, and the user documentation. The checks use the loopback
-ports 23000 to 24999. Some need libfaketime, e2fsprogs, strace or the right to mount file systems. The exit status is 1
+ports 23000 to 24999. Some need libfaketime, e2fsprogs or the right to mount file systems. The exit status is 1
 if a check failed, and otherwise 77 if one could not run.
 """
 
