@@ -336,7 +336,7 @@ fn stopping_node_returns_undelivered_elements() {
         |key| block_on(first.handle().replicas_of(key)).is_ok_and(|it| it.len() == 3);
     wait_for("three replicas", || keys().all(is_replicated));
     keys().for_each(|key| {
-        assert_eq!(store.wait(first.handle().sorted_set(key).insert("a", 1.0)), Ok(true))
+        assert_eq!(store.wait(first.handle().sorted_set(key).insert("a", 1.0)), Ok(true));
     });
     drop(other.enqueue_increment("key", 1));
     assert_eq!((other.sync(), store.get("key")), (Ok(()), Ok(Some("1".into()))));
