@@ -216,7 +216,7 @@ fn cluster_key_controls_admission() {
     let untrusted = cluster.add_joiner();
     certify(&cluster.members[untrusted].data, &other);
     cluster.members[untrusted].set("--cluster-key", &other_key);
-    assert_join_refused(&mut cluster, untrusted, &["certificate"]);
+    assert_join_refused(&mut cluster, untrusted, &["this node's certificate was not issued"]);
 
     // Errors that a node can detect on its own are reported at startup.
     let uncertified = cluster.add_joiner();
