@@ -262,6 +262,8 @@ impl Client {
             }
             Err(error) if error.kind() == ErrorKind::ConnectionReset => Err(ReadEnd::Reset),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ReadEnd::TimedOut),
+            // The kernel never restarts a read on a socket that has a timeout.
+            Err(error) if error.kind() == ErrorKind::Interrupted => self.receive(),
             Err(error) => panic!("the socket has failed: {error}"),
         }
     }
