@@ -42,7 +42,7 @@ pub enum Contact {
 /// Whether a member may act on the users that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It holds a lease.
+    /// Its lease is valid, so its clients are served without waiting.
     Current,
     /// Its clients wait for a lease.
     Waiting,

@@ -90,7 +90,7 @@ pub enum PartKind {
     Key,
     /// On the client's core, at once: a command of the connection, or a publication.
     Session,
-    /// As a task.
+    /// As an asynchronous task, which is not atomic with the other parts.
     Task,
 }
 
