@@ -71,4 +71,4 @@ pub use self::message::{
     Argument, Ballot, Batch, Command, CommandOutcome, CommandPacker, CommandResult, Decline, Group,
     HeadState, Message, Receipt, Records, Term, Witnesses,
 };
-pub use self::route::{Next, Route, TENURE};
+pub use self::route::{Hint, Next, Route, TENURE};

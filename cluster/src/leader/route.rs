@@ -11,10 +11,41 @@ use smallvec::SmallVec;
 
 use crate::model::NodeId;
 use crate::quorum::{OpError, View};
+use crate::time::Instant;
 use crate::wire::message::Reason;
 
 /// The time for which a new leader is left in place although another replica is preferred.
 pub const TENURE: Duration = Duration::from_secs(2);
+
+/// The node that a core believes to lead a slot, and asks first for one [`TENURE`].
+///
+/// A hint ends only when a request is routed without it. If a reply could renew it, a core that always
+/// has a request in flight would never ask the preferred replica again.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Hint {
+    node: Option<NodeId>,
+    expires_at: Instant,
+}
+
+impl Hint {
+    /// Starts a tenure of `node`.
+    pub fn new(now: Instant, node: NodeId) -> Self {
+        Self { node: Some(node), expires_at: now + TENURE }
+    }
+
+    /// Returns the node to ask first, and forgets it if its tenure is over.
+    pub fn get(&mut self, now: Instant) -> Option<NodeId> {
+        self.node = self.node.filter(|_| now < self.expires_at);
+        self.node
+    }
+
+    /// Records that `node` has served as the leader.
+    pub fn confirm(&mut self, now: Instant, node: NodeId) {
+        if self.node != Some(node) {
+            *self = Self::new(now, node);
+        }
+    }
+}
 
 /// The next step in finding a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

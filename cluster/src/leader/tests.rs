@@ -230,6 +230,18 @@ fn route_asks_hint_first_and_suspects_last() {
 }
 
 #[test]
+fn hint_is_not_renewed_by_a_late_reply() {
+    let (end, successor) = (at(0) + TENURE, NodeId(2));
+    let mut hint = Hint::new(at(0), successor);
+    assert_eq!(hint.get(at(1)), Some(successor));
+    hint.confirm(end, successor);
+    assert_eq!(hint.get(end), None);
+    // The successor has led although the replicas were asked in their order.
+    hint.confirm(end, successor);
+    assert_eq!((hint.get(end), hint.get(end + TENURE)), (Some(successor), None));
+}
+
+#[test]
 fn route_backs_off_unless_most_are_full() {
     let full = OpError::Refused(Reason::DiskFull);
     for (second, expected) in [(OpError::ClockBehind, Next::BackOff), (full, Next::Fail(full))] {

@@ -148,6 +148,23 @@ fn leadership_returns_to_the_preferred_replica() {
     world.finish_load(other).unwrap();
 }
 
+/// A busy core sends its next group as soon as the last one is done, so it is never idle when the
+/// successor's tenure ends.
+#[test]
+fn leadership_returns_under_continuous_load() {
+    for origin in [1, 2] {
+        let mut world = cluster(3, Backend::File, Duration::from_millis(5), false);
+        let replicas = world.replicas_of(COUNTER);
+        let (preferred, origin) = (replicas[0], replicas[origin]);
+        world.kill_process(preferred);
+        world.load(&[origin], Duration::from_millis(4), 500);
+        world.start(preferred);
+        world.load(&[origin], Duration::from_millis(4), 3_000);
+        assert!(world.latency(preferred, OpKind::Increment, Level::Quorum) < 20);
+        world.finish_load(origin).unwrap();
+    }
+}
+
 #[test]
 fn contention_causes_no_errors() {
     for (node_count, backend) in [(3, Backend::Memory), (3, Backend::File), (5, Backend::Memory)] {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gridkv_cluster::leader::{
-    CommandPacker, CommandResult, Decline, Group, Message, Next, Route, TENURE,
+    CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route,
 };
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::codec::{List, pack_all};
@@ -62,7 +62,7 @@ impl SlotDriver<'_> {
             {
                 return;
             }
-            let hint = (self.now.at < self.state.hint.1).then_some(self.state.hint.0);
+            let hint = self.state.hint.get(self.now.at);
             match origin.route.next(self.view, self.replicas.current(), hint) {
                 _ if self.view.local.is_none() => self.fail_first(OpError::NoCluster),
                 Next::Ask(node) => self.send_group(node),
@@ -235,10 +235,7 @@ impl SlotDriver<'_> {
     }
 
     fn remember_leader(&mut self, node: NodeId) {
-        let (known, until) = self.state.hint;
-        if known != node || until <= self.now.at {
-            self.state.hint = (node, self.now.at + TENURE);
-        }
+        self.state.hint.confirm(self.now.at, node);
         self.node.slots.has_avoided_changed |= self.node.slots.avoided.remove(&node).is_some();
     }
 
@@ -274,14 +271,14 @@ impl SlotDriver<'_> {
                 self.fail_first(error.unwrap_or(OpError::NoLeader));
             }
             Decline::Redirect(node) => {
-                self.state.hint = (node, self.now.at + TENURE);
+                self.state.hint = Hint::new(self.now.at, node);
                 if node != from {
                     origin.route.on_declined(from, OpError::NoLeader);
                 }
             }
             // Only the leader itself can abandon a batch for which its replicas have no space.
             Decline::Failed(error) if has_become_doubtful && error.is_lack_of_space() => {
-                (self.state.hint, origin.error) = ((from, self.now.at + TENURE), Some(error));
+                (self.state.hint, origin.error) = (Hint::new(self.now.at, from), Some(error));
             }
             Decline::Failed(error) => {
                 origin.error = Some(error).filter(|it| !it.is_lack_of_space()).or(origin.error);

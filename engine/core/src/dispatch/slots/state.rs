@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use fastrand::Rng;
 use gridkv_cluster::anti_entropy::Digest;
-use gridkv_cluster::leader::{Ballot, Head, Lease, LeaseGrant, Message, Route, Term};
+use gridkv_cluster::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
 use gridkv_cluster::quorum::{Level, OpError, OpId, Round, SlotStatus, View};
 use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::codec::Packed;
@@ -132,8 +132,7 @@ pub(super) struct SlotState {
     pub(super) leader: Option<Box<Leader>>,
     /// The last ballot that this process proposed and never declared committed.
     pub(super) abandoned: Ballot,
-    /// The node that last led for this core, and the time until which it is asked first.
-    pub(super) hint: (NodeId, Instant),
+    pub(super) hint: Hint,
     /// True after a store has rejected a batch. Commands then run alone, to isolate the cause.
     pub(super) is_short_of_space: bool,
     pub(super) work: Option<Box<Work>>,
