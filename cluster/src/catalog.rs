@@ -10,7 +10,8 @@
 //! - Of two entries with the same kind and name, the greater one is kept, in any order of arrival.
 //! - A change is greater than every entry for its name that its node has seen, whatever the
 //!   clocks show.
-//! - A deletion starts a new generation, so it also wins over changes that did not see it.
+//! - Deleting or disabling a user starts a new generation. It therefore wins over changes that did
+//!   not see it, and a node that receives only a later entry can tell that it has happened.
 //! - Users and their tombstones are never dropped. Scripts are dropped oldest first.
 
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
@@ -26,6 +27,8 @@ use crate::wire::aligned;
 
 /// A delta takes no further entries once it has this many bytes.
 const DELTA_BYTES: usize = 256 << 10;
+/// What a deletion adds to the generation.
+const DELETION: u64 = 1 << 32;
 
 /// The namespace of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -56,7 +59,8 @@ impl Kind {
 pub struct Entry {
     pub kind: Kind,
     pub name: String,
-    /// The number of times that the name has been deleted.
+    /// The number of times that the name has been deleted, in the upper half, and disabled, in the
+    /// lower half. A deletion thus wins over a concurrent disabling.
     pub generation: u64,
     /// A hybrid logical clock, in microseconds.
     pub version: u64,
@@ -65,6 +69,17 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Marks the entry as one that disables its user.
+    #[must_use]
+    pub fn disabling(self) -> Self {
+        Self { generation: self.generation.saturating_add(1), ..self }
+    }
+
+    /// Returns the number of times that the user has been disabled.
+    pub const fn disabling_count(&self) -> u64 {
+        self.generation % DELETION
+    }
+
     fn bytes(&self) -> usize {
         self.name.len() + self.value.as_ref().map_or(0, Vec::len)
     }
@@ -132,7 +147,7 @@ impl Catalog {
             self.latest_version.saturating_add(1).max(now.as_millis().saturating_mul(1_000));
         self.latest_version = version;
         let generation = self.get(kind, name).map_or(0, |it| it.generation);
-        let generation = generation.saturating_add(value.is_none().into());
+        let generation = generation.saturating_add(if value.is_none() { DELETION } else { 0 });
         Entry { kind, name: name.to_owned(), generation, version, value }
     }
 
@@ -266,6 +281,18 @@ mod tests {
         put(b, 0, Kind::User, "u", Some(b"off"));
         reconcile([a, b]);
         assert!(a.get(Kind::User, "u").unwrap().value.is_some());
+    }
+
+    #[test]
+    fn disabling_wins_over_changes_but_not_over_deletion() {
+        for (concurrent, expected) in [(Some(&b"on"[..]), Some(b"off".to_vec())), (None, None)] {
+            let [a, b] = &mut <[Catalog; 2]>::default();
+            let entry = a.draft(WallTime::from_millis(5), Kind::User, "u", Some(b"off".into()));
+            a.merge(vec![entry.disabling()]);
+            put(b, if concurrent.is_some() { 9 } else { 1 }, Kind::User, "u", concurrent);
+            reconcile([a, b]);
+            assert_eq!(b.get(Kind::User, "u").unwrap().value, expected);
+        }
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub const RENEWAL_AGE: Duration = Duration::from_millis(600);
 /// How long clients wait for a new lease, while a majority does not or does seem reachable.
 const MINORITY_WAIT: Duration = Duration::from_secs(1);
 const MAJORITY_WAIT: Duration = Duration::from_secs(5);
+/// A member that has just started seems to be in a minority until it has found the others.
+const STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// Returns the end of a lease, given the start of the latest exchange with each member, including
 /// this one. O(n log n).
@@ -82,7 +84,11 @@ impl UserLease {
             self.waiting_since = None;
             return Standing::Current;
         }
-        let wait = if contact == Contact::Majority { MAJORITY_WAIT } else { MINORITY_WAIT };
+        let wait = match contact {
+            Contact::Majority => MAJORITY_WAIT,
+            Contact::Minority if expires_at.is_none() => STARTUP_WAIT,
+            Contact::Minority => MINORITY_WAIT,
+        };
         if now < *self.waiting_since.get_or_insert(now) + wait {
             Standing::Waiting
         } else {
@@ -106,6 +112,13 @@ mod tests {
         let times = [Some(at(9)), None, Some(at(5)), Some(at(1))];
         let expiries = [1, 2, 3, 4].map(|count| expiry(times.into_iter().take(count)));
         assert_eq!(expiries, [Some(at(11)), None, Some(at(7)), Some(at(3))]);
+    }
+
+    #[test]
+    fn starting_member_waits_to_find_the_others() {
+        let mut lease = UserLease::default();
+        let standings = [0, 1, 2, 3].map(|now| lease.update(at(now), None, Minority));
+        assert_eq!(standings, [Waiting, Waiting, Waiting, Isolated]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Reconciles the [catalog](gridkv_cluster::catalog) with the other members, and persists its users.
 //!
 //! A node calls each reachable member that has not confirmed its current digest. A restarted node
-//! has no confirmations, so it calls all of them. While nothing changes, only a node with
-//! credentials makes calls, which renew its [lease](user_lease).
+//! has no confirmations, so it calls all of them. While nothing changes, the calls only renew its
+//! [lease](user_lease).
 //!
 //! # Invariants
 //!
@@ -60,8 +60,6 @@ struct Peer {
 struct State {
     catalog: Catalog,
     peers: BTreeMap<NodeId, Peer>,
-    /// True if a core depends on the lease.
-    needs_lease: bool,
     member_since: Option<Instant>,
     resuming_since: Option<Instant>,
     /// The number of changes of users, and how many of them are durable.
@@ -261,8 +259,7 @@ pub(crate) async fn outlast_leases(handle: &Handle) {
 }
 
 impl PeerHost {
-    /// Returns the end of this node's lease and its contact, or `None` if it is not a member. The
-    /// first call starts the renewals.
+    /// Returns the end of this node's lease and its contact, or `None` if it is not a member.
     pub(crate) fn user_lease(&self) -> Option<(Option<gridkv_cluster::Instant>, Contact)> {
         let (core, replication) = (self.state(), self.replication()?);
         let cluster = replication.state()?;
@@ -271,8 +268,7 @@ impl PeerHost {
         reachable.insert(local);
         let contact =
             if reachable.len() * 2 > members.len() { Contact::Majority } else { Contact::Minority };
-        let mut state = core.node.catalog().lock();
-        state.needs_lease = true;
+        let state = core.node.catalog().lock();
         let fetched_at = |node| {
             if node == local { Some(core.instant()) } else { state.peers.get(&node)?.fetched_at }
         };
@@ -286,8 +282,7 @@ impl PeerHost {
         let Some(cluster) = replication.state().filter(|it| it.local.is_some()) else {
             return false;
         };
-        let State { catalog, peers, member_since, needs_lease, .. } =
-            &mut *core.node.catalog().lock();
+        let State { catalog, peers, member_since, .. } = &mut *core.node.catalog().lock();
         if core.id == CONTROL_CORE {
             peers.retain(|node, _| cluster.topology.by_node(*node).is_some());
             for node in
@@ -295,8 +290,8 @@ impl PeerHost {
             {
                 let peer = peers.entry(node).or_default();
                 let renew_at = peer.fetched_at.map(|at| at + user_lease::RENEWAL_AGE);
-                let is_due = peer.confirmed != Some(catalog.digest())
-                    || (*needs_lease && renew_at <= Some(core.instant()));
+                let is_due =
+                    peer.confirmed != Some(catalog.digest()) || renew_at <= Some(core.instant());
                 if is_due && peer.retry_at <= Some(core.now) {
                     peer.retry_at = Some(core.now + RETRY_INTERVAL);
                     let handle = Handle::for_command(&core.node);

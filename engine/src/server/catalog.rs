@@ -45,10 +45,7 @@ impl ServerCore {
     #[inline]
     pub(super) fn check_user_lease(&mut self) {
         let state = &self.state;
-        if state.is_replicated()
-            && state.shared.users.has_credentials()
-            && !state.user_lease.is_valid(state.instant())
-        {
+        if state.is_replicated() && !state.user_lease.is_valid(state.instant()) {
             self.update_user_lease();
         }
     }
@@ -85,12 +82,7 @@ impl ServerCore {
             return;
         }
         let was_waiting = state.awaits_catalog;
-        if PeerHost::advance_catalog(self)
-            && std::mem::take(&mut self.state.awaits_catalog)
-            && !self.state.shared.users.has_credentials()
-        {
-            self.state.shared.users.set_current();
-        }
+        self.state.awaits_catalog &= !PeerHost::advance_catalog(self);
         if was_waiting {
             self.server.wake_stalled(&mut self.state);
         }

@@ -42,6 +42,29 @@ fn resumed_member_serves_no_deleted_user() {
 }
 
 #[test]
+fn resumed_member_notices_that_a_user_was_disabled() {
+    let mut cluster = start();
+    let (mut admin, mut old) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
+    cluster.members[2].pause();
+    check_replies(&mut admin, "ACL SETUSER old off => OK; ACL SETUSER old resetpass >b on => OK");
+    old.send_raw(&encode_line("SET k v"));
+    cluster.members[2].resume();
+    assert_eq!(old.reply_text(), REMOVED);
+}
+
+#[test]
+fn first_restriction_applies_to_an_absent_member() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let (mut admin, mut client) = (cluster.members[0].connect(), cluster.members[2].connect());
+    client.cmd_ok("SET k v");
+    cluster.members[2].pause();
+    admin.cmd_ok("ACL SETUSER default -set");
+    client.send_raw(&encode_line("SET k v"));
+    cluster.members[2].resume();
+    assert!(client.reply_text().starts_with("NOPERM"));
+}
+
+#[test]
 fn outdated_file_of_joiner_grants_nothing() {
     let (_directory, file) = temp_path("users.acl");
     std::fs::write(&file, "user old on >a ~* +@all\n").unwrap();
@@ -53,6 +76,9 @@ fn outdated_file_of_joiner_grants_nothing() {
     cluster.add_joiner();
     cluster.members[1].start();
     let mut old = log_in(&mut cluster.members[1]);
+    for setting in ["requirepass evil", "protected-mode no", "cluster-secret evil"] {
+        old.assert_error(&format!("CONFIG SET {setting}"), "NOQUORUM");
+    }
     cluster.members[0].resume();
     wait_for("the node joins", || {
         (0..500).any(|_| !old.cmd_error("ACL SETUSER new on nopass").starts_with("NOQUORUM"))

@@ -224,6 +224,19 @@ fn authorize(call: &TaskCall, users: &Users) -> Result {
     user.check(lookup(&args).ok_or(Failure::Syntax)?, &args).map_err(|it| it.failure(&user))
 }
 
+/// Reads the users from a majority, and authorizes the caller again. A member with outdated users
+/// could otherwise let a deleted user make a change that outlasts them.
+pub(super) async fn confirm_caller(call: &TaskCall) -> Result {
+    if !reconcile(&call.handle, Goal::Read).await {
+        return Err(Failure::text(
+            "NOQUORUM changing access rights needs a majority of the members",
+        ));
+    }
+    let users = &call.handle.node().server().users;
+    users.set_current();
+    authorize(call, users)
+}
+
 /// Changes the users of all members. Reading from a majority first ensures that `plan` sees every
 /// acknowledged change, so it cannot restore a password that was removed through another node.
 async fn change_in_cluster(
@@ -232,19 +245,18 @@ async fn change_in_cluster(
 ) -> Result {
     // A change that the read does not see gets a later time, even if this node stalls.
     let (node, started_at) = (call.handle.node(), wall_time());
-    if !reconcile(&call.handle, Goal::Read).await {
-        return Err(Failure::text("NOQUORUM changing users needs a majority of the members"));
-    }
+    confirm_caller(call).await?;
     let (users, mut may_revoke) = (&node.server().users, false);
-    users.set_current();
     let draft_all = |catalog: &mut Catalog| {
         authorize(call, users)?;
         let changes = plan(users).map_err(|problem| Failure::text(format!("ERR {problem}")))?;
-        may_revoke =
-            changes.iter().any(|(name, rules)| rules.is_none() || users.get(name).is_some());
-        let draft = |(name, rules): Change| match rules.map(String::into_bytes) {
-            Some(rules) if name == call.client.user.name => catalog.draft_own(&name, rules),
-            rules => catalog.draft(started_at, Kind::User, &name, rules),
+        may_revoke = changes.iter().any(|(name, user)| user.is_none() || users.get(name).is_some());
+        let draft = |(name, user): Change| {
+            let entry = match user.as_ref().map(|it| it.describe().into_bytes()) {
+                Some(rules) if name == call.client.user.name => catalog.draft_own(&name, rules),
+                rules => catalog.draft(started_at, Kind::User, &name, rules),
+            };
+            if user.is_some_and(|it| !it.is_enabled) { entry.disabling() } else { entry }
         };
         let entries: Vec<_> = changes.into_iter().map(draft).collect();
         let full = "ERR a cluster holds at most 16384 user names and 4 MiB of rules";

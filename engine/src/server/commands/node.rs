@@ -168,6 +168,12 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         names.push(name);
         changes.push(change);
     }
+    let grants_access = |name: &String| {
+        matches!(&name[..], "requirepass" | "protected-mode" | "cluster-secret" | "trusted-keys")
+    };
+    if call.handle.is_replicated() && names.iter().any(grants_access) {
+        super::acl::confirm_caller(&call).await?;
+    }
     call.handle.reconfigure(changes.clone()).await.map_err(|error| match error {
         ReconfigureError::Failed(error) => Failure::from(error),
         ReconfigureError::Rejected(index, reason) => rejected(&names[index], &reason),

@@ -12,13 +12,14 @@ use gridkv_core::commands::text;
 
 use super::{Table, Users, edit, read_acl_file, with_default};
 
-/// The name of a user with all of its rules, or `None` to delete it.
-pub(crate) type Change = (String, Option<String>);
+/// The name of a user with its new definition, or `None` to delete it.
+pub(crate) type Change = (String, Option<Arc<User>>);
 
 #[derive(Debug, Default)]
 struct SharedUser {
     user: Option<Arc<User>>,
-    generation: u64,
+    /// Changes whenever the logins of the user end.
+    revocation: u64,
 }
 
 #[derive(Debug, Default)]
@@ -66,10 +67,11 @@ impl Users {
     pub(crate) fn install(&self, entries: &[&Entry]) {
         let layers = &mut *self.layers();
         let mut revoked = BTreeSet::new();
-        for Entry { name, generation, value, .. } in entries {
+        for entry @ Entry { name, generation, value, .. } in entries {
             let user = value.as_ref().map(|rules| parse(name, rules));
             let shared = layers.shared.entry(name.clone()).or_default();
-            let has_missed_deletion = shared.generation != *generation && name != DEFAULT_USER;
+            let revocation =
+                if name == DEFAULT_USER { entry.disabling_count() } else { *generation };
             let has_other_passwords =
                 self.get(name).zip(user.as_ref()).is_some_and(|(old, new)| {
                     let kept = new.password_digests();
@@ -77,10 +79,10 @@ impl Users {
                         && (old.is_nopass
                             || old.password_digests().iter().any(|it| !kept.contains(it)))
                 });
-            if has_missed_deletion || (!layers.is_current && has_other_passwords) {
+            if shared.revocation != revocation || (!layers.is_current && has_other_passwords) {
                 revoked.insert(name);
             }
-            (shared.user, shared.generation) = (user, *generation);
+            *shared = SharedUser { user, revocation };
         }
         self.rebuild(layers, &revoked);
     }
@@ -98,7 +100,7 @@ impl Users {
             Arc::make_mut(user).incarnation = self.next_incarnation(previous);
         }
         *current = users;
-        self.publish(&current);
+        self.publish();
     }
 
     fn warn_of_overrides(&self, layers: &Layers) {
@@ -137,7 +139,7 @@ impl Users {
 
     /// Returns the effect of `ACL SETUSER`.
     pub(crate) fn plan_set(&self, name: &str, rules: &[&str]) -> Result<Vec<Change>, String> {
-        Ok(vec![(name.to_owned(), Some(edit(self.get(name).as_ref(), name, rules)?.describe()))])
+        Ok(vec![(name.to_owned(), Some(edit(self.get(name).as_ref(), name, rules)?.into()))])
     }
 
     /// Reads the ACL file, and returns the changes that leave only its users.
@@ -145,7 +147,7 @@ impl Users {
         let loaded = read_acl_file(self.file()?)?;
         let mut changes: BTreeMap<_, _> =
             self.all().iter().map(|it| (it.name.clone(), None)).collect();
-        changes.extend(loaded.iter().map(|(name, user)| (name.clone(), Some(user.describe()))));
+        changes.extend(loaded.iter().map(|(name, user)| (name.clone(), Some(Arc::clone(user)))));
         // The file may no longer define the default user.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         let default = with_default(loaded, *password).remove_entry(DEFAULT_USER);

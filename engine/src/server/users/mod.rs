@@ -14,7 +14,7 @@ use std::fs::{OpenOptions, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
@@ -33,8 +33,6 @@ pub(crate) struct Users {
     users: RwLock<Table>,
     /// Incremented on every change.
     version: AtomicU64,
-    /// True once there has been any user but a default user without a password.
-    has_credentials: AtomicBool,
     /// The configured password. It applies to the default user unless the ACL file defines that
     /// user.
     password: Mutex<Option<PasswordDigest>>,
@@ -48,10 +46,6 @@ pub(crate) struct Users {
 /// Returns the digest of the configured password, or `None` if no password is required.
 fn configured_digest(password: &str) -> Option<PasswordDigest> {
     (!password.is_empty()).then(|| password_digest(password.as_bytes()))
-}
-
-fn has_credentials(users: &Table) -> bool {
-    users.len() > 1 || users.values().any(|user| !user.is_nopass)
 }
 
 /// Logs a single warning for all rules that name commands or categories that exist only in Redis or
@@ -73,7 +67,6 @@ impl Users {
             None => with_default(Table::new(), password),
         };
         Ok(Self {
-            has_credentials: AtomicBool::new(has_credentials(&users)),
             layers: Mutex::new(Layers::new(users.clone())),
             users: RwLock::new(users),
             version: AtomicU64::new(1),
@@ -92,11 +85,6 @@ impl Users {
         self.users.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
-    #[inline]
-    pub(crate) fn has_credentials(&self) -> bool {
-        self.has_credentials.load(Ordering::Relaxed)
-    }
-
     /// Returns the current definition of a logged-in user, unless that login has been revoked.
     pub(crate) fn refresh(&self, user: &User) -> Option<Arc<User>> {
         self.get(&user.name).filter(|it| it.is_enabled && it.incarnation == user.incarnation)
@@ -108,8 +96,7 @@ impl Users {
     }
 
     /// Announces a change of the table, which is still locked.
-    fn publish(&self, users: &Table) {
-        self.has_credentials.fetch_or(has_credentials(users), Ordering::Relaxed);
+    fn publish(&self) {
         self.version.fetch_add(1, Ordering::Release);
     }
 
@@ -137,7 +124,7 @@ impl Users {
         let mut user = edit(users.get(name), name, rules)?;
         user.incarnation = self.next_incarnation(users.get(name));
         users.insert(name.to_owned(), Arc::new(user));
-        self.publish(&users);
+        self.publish();
         Ok(())
     }
 
@@ -155,13 +142,13 @@ impl Users {
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(user) = users.get_mut(DEFAULT_USER) {
             Arc::make_mut(user).set_password(password);
-            self.publish(&users);
+            self.publish();
         }
     }
 
     pub(crate) fn remove(&self, name: &str) -> bool {
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
-        self.publish(&users);
+        self.publish();
         users.remove(name).is_some()
     }
 
