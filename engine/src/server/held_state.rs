@@ -1,10 +1,11 @@
-//! The announcements that a session holds back, which `session::order` drives.
+//! The work that a session has accepted but not started, which `session::order` and `session::split` drive.
 
 use std::collections::VecDeque;
 
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::request::RequestHeader;
+use gridkv_core::transaction::split::Split;
 use gridkv_core::write_order::HeldQueue;
 
 /// The held work of one session. Messages have their own queue because they also wait for earlier
@@ -35,5 +36,14 @@ pub(super) struct HeldMessage {
     pub(super) sequence: Option<u64>,
     /// It follows the data writes below this number.
     pub(super) writes_end: usize,
+    pub(super) _charge: ChargeGuard,
+}
+
+/// A transaction that runs in parts.
+pub(super) struct RunningSplit {
+    pub(super) split: Split,
+    /// The version of the users under which `EXEC` was authorized.
+    pub(super) users_version: u64,
+    /// Accounts for the memory of the requests.
     pub(super) _charge: ChargeGuard,
 }

@@ -1,7 +1,7 @@
 //! Changes of users apply at once to the connections of all cores.
 
 use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
-use gridkv_tests::client::{Client, encode_line, ok};
+use gridkv_tests::client::{Client, encode_line, flatten, ok};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::program::Program;
 
@@ -93,4 +93,35 @@ fn indirect_access_is_denied_and_logged() {
     let directory = tempfile::tempdir().unwrap();
     let node = Program::on_disk(directory.path(), "--cores 2 --pinned false");
     check_indirect_access(&mut node.connect(), &mut node.connect());
+}
+
+#[test]
+fn revocation_ends_an_unread_mget() {
+    let node = start(&[]);
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    admin.cmd_ok(CREATE);
+    admin.call_ok(&["SET", "padding", &"p".repeat(100_000)]);
+    client.cmd_ok("AUTH app a");
+    // The reply is larger than the output limit, so the node pauses before the last key.
+    client.send_raw(&encode_line(&format!("MGET {}secret", "padding ".repeat(4_000))));
+    gridkv_tests::wait_for("the reply begins", || !client.has_no_input());
+    check_replies(&mut admin, "ACL SETUSER app resetkeys ~padding => OK; SET secret later => OK");
+    let (reply, _) = client.read_to_end();
+    assert!(reply.ends_with(b"NOPERM No permissions to access a key\r\n"), "{}", reply.len());
+}
+
+#[test]
+fn revocation_ends_a_transaction_that_runs_in_parts() {
+    let node = start(&[]);
+    let mut admin = node.connect();
+    for revocation in ["ACL DELUSER app", "ACL SETUSER app resetkeys", "ACL SETUSER app -set"] {
+        admin.cmd_ok(CREATE);
+        let mut client = node.connect();
+        client.cmd_ok("AUTH app a");
+        // This stands for another client's revocation during the first part.
+        let revocation: Vec<_> = revocation.split(' ').collect();
+        let reply = client.try_exec(&[&["DBSIZE"], &revocation, &["DBSIZE"], &["SET", "k", "v"]]);
+        assert!(flatten(&reply).contains("NOPERM"), "{reply:?}");
+        check_replies(&mut admin, "GET k => -");
+    }
 }

@@ -21,6 +21,7 @@ pub enum Failure {
     InvalidExpire(String),
     WrongPassword,
     CrossSlot,
+    CrossDatabase,
     Store(Error),
     /// A message that includes its error code.
     Text(String),
@@ -75,6 +76,10 @@ impl fmt::Display for Failure {
             Self::CrossSlot => f.write_str(
                 "CROSSSLOT Keys in request don't hash to the same slot: use one hash tag, one of \
                  the databases 1 to 15, or a cluster with --database-0 single",
+            ),
+            Self::CrossDatabase => f.write_str(
+                "CROSSSLOT Keys of two databases don't hash to the same slot: use RENAME or COPY with \
+                 one hash tag, within one of the databases 1 to 15, or with --database-0 single",
             ),
             Self::Store(error) => write_store_error(error, f),
             Self::Text(text) => f.write_str(text),

@@ -114,7 +114,7 @@ pub(super) fn move_to_database(
     let outcome = scope.atomically(|scope| match scope.claim(&target) {
         Ok(true) => move_key(scope, args[1], &target, RENAME_IF_ABSENT),
         Ok(false) => Err(Error::Busy.into()),
-        Err(Failure::Text(_)) => Err(Failure::CrossSlot),
+        Err(Failure::Text(_)) => Err(Failure::CrossDatabase),
         Err(failure) => Err(failure),
     })?;
     reply.integer(i64::from(outcome == MoveOutcome::Done));

@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use gridkv_cluster::TokenKey;
+use gridkv_cluster::token::database::Database;
 use smallvec::SmallVec;
 
 use super::{Args, Transaction};
@@ -54,13 +55,22 @@ const OUTAGE_CODES: [&[u8]; 7] =
     [b"NOQUORUM ", b"UNKNOWN ", b"OOM ", b"DISKFULL ", b"MISCONF ", b"LOADING ", b"EXECABORT "];
 const SKIPPED: &str = "EXECABORT not run because an earlier part of the transaction failed";
 
-/// Returns true if a cluster must refuse a request, because it has to be atomic and uses several
-/// slots. Its arity must be valid.
-pub fn is_cross_slot(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
-    let moves = || command.name == "move" && move_target(args[1], args[2]).is_ok();
-    matches!(command.run, Run::MultiKey(_))
-        && (moves()
-            || (spans_slots(token_key, command, args) && independent_keys(command, args).is_none()))
+/// Checks that a cluster can run a request, whose arity must be valid.
+///
+/// # Errors
+///
+/// Fails with `CROSSSLOT` if the request has to be atomic and uses several slots.
+pub fn check_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
+    let spans = || spans_slots(token_key, command, args);
+    match command.name {
+        _ if !matches!(command.run, Run::MultiKey(_)) => Ok(()),
+        "move" if move_target(args[1], args[2]).is_ok() => Err(Failure::CrossDatabase),
+        "copy" if spans() && Database::of(args[1]) != Database::of(args[2]) => {
+            Err(Failure::CrossDatabase)
+        }
+        _ if spans() && independent_keys(command, args).is_none() => Err(Failure::CrossSlot),
+        _ => Ok(()),
+    }
 }
 
 fn spans_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
@@ -94,11 +104,14 @@ pub enum PartKind {
     Task,
 }
 
+/// Positions of pieces, in ascending order.
+type Pieces = SmallVec<[usize; 2]>;
+
 #[derive(Debug)]
 struct Part {
     round: usize,
     kind: PartKind,
-    pieces: SmallVec<[usize; 2]>,
+    pieces: Pieces,
 }
 
 /// The parts in flight, by what their replies may contain.
@@ -134,7 +147,7 @@ pub struct Split {
 
 impl Split {
     /// Plans the parts of a transaction, in `O(n log n)` time for `n` keys. It must watch no key, and
-    /// in a `cluster`, it must have no request that [`is_cross_slot`].
+    /// in a `cluster`, all its requests must pass [`check_slots`].
     pub fn new(transaction: &Transaction, cluster: Option<&TokenKey>) -> Self {
         assert!(transaction.watches.is_empty(), "watches need an atomic transaction");
         let mut split = Self {
@@ -164,7 +177,7 @@ impl Split {
     /// Adds the pieces of a request.
     fn cut(&mut self, transaction: &Transaction, index: usize, cluster: Option<&TokenKey>) {
         let (command, args) = (transaction.command(index), transaction.args(index));
-        let first = self.pieces.request_count();
+        let (original, first) = (transaction.original_command(index), self.pieces.request_count());
         let mut reply = transaction.reply(index).map(<[u8]>::to_vec);
         let must_cut = command.runs_in_transaction()
             && reply.is_none()
@@ -175,11 +188,11 @@ impl Split {
                 for key in args[keys.clone()].chunks(command.keys.step) {
                     let piece: Args<'_> =
                         head.iter().chain(key).chain(&args[keys.end..]).copied().collect();
-                    self.pieces.push(command, command, &piece);
+                    self.pieces.push(command, original, &piece);
                 }
             }
             cut => {
-                self.pieces.push(command, command, &args);
+                self.pieces.push(command, original, &args);
                 if cut.is_some() {
                     reply = Some(encode_error(Failure::Arity(command.name.to_owned())));
                 }
@@ -195,7 +208,7 @@ impl Split {
         // The error of a plain request does not say whether it should abort later rounds.
         let may_be_plain = cluster.is_some() && stage.end == all.request_count();
         let has_rounds = may_be_plain && all.effects().announces();
-        let mut slots = BTreeMap::<_, SmallVec<[usize; 2]>>::new();
+        let mut slots = BTreeMap::<_, Pieces>::new();
         for piece in stage.filter(|it| all.reply(*it).is_none()) {
             let (command, args) = (all.command(piece), all.args(piece));
             let (round, kind) = match command.run {
@@ -210,8 +223,12 @@ impl Split {
             };
             self.parts.push(Part { round: base + round, kind, pieces: [piece][..].into() });
         }
-        let writes: Vec<_> = slots.values().map(|pieces| Writes::of(all, pieces)).collect();
-        for (pieces, round) in slots.into_values().zip(rounds(&writes)) {
+        let mut groups: Vec<_> = slots.into_values().collect();
+        if let Some(token_key) = cluster {
+            separate_collisions(all, token_key, &mut groups);
+        }
+        let writes: Vec<_> = groups.iter().map(|pieces| Writes::of(all, pieces)).collect();
+        for (pieces, round) in groups.into_iter().zip(rounds(&writes)) {
             let is_plain = match (all.command(pieces[0]), pieces.len()) {
                 (Command { run: Run::Key(_), effects, name, .. }, 1) => {
                     // These need no leader, and the parser has checked their sizes.
@@ -244,8 +261,8 @@ impl Split {
             let kind = part.kind;
             let mut transaction = self.pieces.empty_like(kind == PartKind::Atomic);
             for &piece in &part.pieces {
-                let command = self.pieces.command(piece);
-                transaction.push(command, command, &self.pieces.args(piece));
+                let all = &self.pieces;
+                transaction.push(all.command(piece), all.original_command(piece), &all.args(piece));
             }
             self.count(number, |total, count| *total += count);
             return Some((number, kind, transaction));
@@ -408,6 +425,35 @@ impl Writes {
         let data = pieces.iter().copied().find(|it| (effects(it) | context).writes_data());
         Self { data, announcement }
     }
+
+    const fn is_mixed(&self) -> bool {
+        self.data.is_some() && self.announcement.is_some()
+    }
+}
+
+/// Divides the slots that both write data and announce by hash tag, if there are several. Two such
+/// slots may each have to follow the other, which is impossible if both are atomic. Among a thousand
+/// untagged keys, dozens share a slot by chance, and their client relies on their order instead.
+fn separate_collisions(all: &Transaction, token_key: &TokenKey, groups: &mut Vec<Pieces>) {
+    let by_tag = |pieces: &Pieces| {
+        let mut tags = BTreeMap::<_, Pieces>::new();
+        for &piece in pieces {
+            let command = all.command(piece);
+            let keys = command.key_args(&all.args(piece));
+            let tag = token_key.hash_tag(keys.first()?);
+            // A script may use any key of its slot.
+            if command.is_script() || keys.iter().any(|key| token_key.hash_tag(key) != tag) {
+                return None;
+            }
+            tags.entry(tag).or_default().push(piece);
+        }
+        Some(tags.into_values().collect())
+    };
+    let mixed: Vec<_> = groups.extract_if(.., |it| Writes::of(all, it).is_mixed()).collect();
+    let are_several = mixed.len() > 1;
+    for pieces in mixed {
+        groups.extend(by_tag(&pieces).filter(|_| are_several).unwrap_or_else(|| vec![pieces]));
+    }
 }
 
 /// Returns the round of each part of a stage.
@@ -441,6 +487,8 @@ fn elements(array: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use gridkv_cluster::Slot;
+
     use super::*;
     use crate::commands::table::lookup;
 
@@ -495,6 +543,22 @@ mod tests {
         );
         let mixed = Vec::from_iter((0..100).map(|it| format!("INCR {{{it}}}; LPUSH {it} 1")));
         assert_eq!(plan(&mixed.join("; ")).len(), MIXED_ROUND_COUNT);
+    }
+
+    #[test]
+    fn colliding_keys_stay_in_order() {
+        let twin = |key: &[u8]| {
+            let is_twin = |it: &String| Slot::for_key(it.as_bytes()) == Slot::for_key(key);
+            (0..).map(|it| format!("q{it}")).find(is_twin).unwrap()
+        };
+        let (a, b) = (twin(b"a"), twin(b"b"));
+        let rounds = plan(&format!("SADD a 1; LPUSH {b} a; SADD b 1; LPUSH {a} b"));
+        assert_eq!((rounds.len(), &rounds[0][..]), (2, "SADD a 1 | SADD b 1"), "{rounds:?}");
+        // One such slot can be both atomic and in order.
+        assert_eq!(
+            plan(&format!("SADD a 1; SADD b 1; LPUSH {a} b")),
+            ["SADD b 1".to_owned(), format!("SADD a 1; LPUSH {a} b")]
+        );
     }
 
     #[test]

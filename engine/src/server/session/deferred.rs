@@ -67,7 +67,7 @@ impl Session {
             return self.on_attempt_reply(state, part, bytes);
         }
         self.adjust_window(bytes.len());
-        let (split, _) = &mut **self.split.as_mut().expect("a transaction outlives its parts");
+        let split = &mut self.split.as_mut().expect("a transaction outlives its parts").split;
         split.on_reply((sequence - FIRST_PART) as usize, part, bytes);
     }
 

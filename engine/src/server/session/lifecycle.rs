@@ -44,7 +44,7 @@ impl Session {
     fn discard_collected(&mut self) {
         self.deferred_pushes = DeferredPushes::default();
         self.replies.discard_shared();
-        self.split.iter_mut().for_each(|it| it.0.discard_replies());
+        self.split.iter_mut().for_each(|it| it.split.discard_replies());
     }
 
     /// Returns true if a command such as `MSET` has started on only some of its keys. The others are

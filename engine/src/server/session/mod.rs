@@ -32,7 +32,7 @@ mod transaction;
 use std::time::Instant;
 
 use gridkv_cluster::{Slot, Token};
-use gridkv_core::account::{ChargeGuard, WorkBudget};
+use gridkv_core::account::WorkBudget;
 use gridkv_core::affinity::Affinity;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
@@ -43,7 +43,6 @@ use gridkv_core::replies::shared::DeferredPushes;
 
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
-use gridkv_core::transaction::split::Split;
 use gridkv_core::wait::DurablePoint;
 use gridkv_core::write_order::DataWrites;
 use gridkv_net::ring::ConnectionId;
@@ -53,7 +52,7 @@ use self::merged::Merged;
 use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
-use crate::server::held_state::Held;
+use crate::server::held_state::{Held, RunningSplit};
 use crate::server::input::Input;
 use crate::server::return_path::SocketPath;
 use crate::server::state::{RequestSizes, ServerState};
@@ -212,8 +211,7 @@ pub(crate) struct Session {
     is_replaying: bool,
     merged: Merged,
     blocked: Option<Box<super::blocked_state::Blocked>>,
-    /// A transaction that runs in parts, and the charge for its requests.
-    split: Option<Box<(Split, ChargeGuard)>>,
+    split: Option<Box<RunningSplit>>,
     /// The data writes that announcements must follow, and the log position of the latest local one.
     writes: DataWrites,
     last_local_write: Option<DurablePoint>,

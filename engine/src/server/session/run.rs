@@ -445,6 +445,15 @@ impl Session {
         let names = args.iter().step_by(step).take_while(|_| database != Database::ZERO);
         let keys: Vec<_> = names.map(|name| database.key(name)).collect();
         args.iter_mut().step_by(step).zip(&keys).for_each(|(arg, key)| *arg = key);
+        // A client can delay the rest of an `MGET` for any time by not reading its reply.
+        if sequence.is_none()
+            && !self.client.user.is_unrestricted()
+            && let Err(denial) =
+                self.client.user.check(command, &[&[command.name.as_bytes()], &args[..]].concat())
+        {
+            self.fail_connection(&denial.failure(&self.client.user));
+            return Some(len);
+        }
         let processed = self.process_keys(state, command, &args, sequence);
         if command.has(Flag::Write) {
             state.report_progress();

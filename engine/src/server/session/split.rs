@@ -1,13 +1,15 @@
 //! Drives the [`Split`] transaction of a session. Later requests wait for its reply.
 
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::{Flag, Run};
+use gridkv_core::commands::Run;
+use gridkv_core::commands::failure::Failure;
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::transaction::Transaction;
 use gridkv_core::transaction::split::{InFlight, PartKind, Split};
 
-use super::{COLLECTION_READ_COUNT_MAX, Phase, Session};
+use super::{COLLECTION_READ_COUNT_MAX, Session};
 use crate::server::blocked_state::FIRST_PART;
+use crate::server::held_state::RunningSplit;
 use crate::server::state::ServerState;
 
 impl Session {
@@ -20,8 +22,12 @@ impl Session {
             split.discard_replies();
         }
         self.defer_barrier(state, &[]);
-        let charge = state.client_memory.total.charge(transaction.memory_bytes());
-        self.split = Some(Box::new((split, charge)));
+        let _charge = state.client_memory.total.charge(transaction.memory_bytes());
+        self.split = Some(Box::new(RunningSplit {
+            split,
+            users_version: self.client.users_version,
+            _charge,
+        }));
         self.advance_split(state);
     }
 
@@ -29,11 +35,11 @@ impl Session {
     /// the client after the last.
     pub(super) fn advance_split(&mut self, state: &mut ServerState) {
         let Some(mut running) = self.split.take() else { return };
-        let split = &mut running.0;
+        let RunningSplit { split, users_version, .. } = &mut *running;
         self.publish_collected(state, split);
         while !state.core.budget().is_spent()
             && self.has_room_for_part(state, split.in_flight())
-            && let Some((number, kind, part)) = split.poll()
+            && let Some((number, kind, mut part)) = split.poll()
         {
             state
                 .core
@@ -42,7 +48,11 @@ impl Session {
             if matches!(kind, PartKind::Atomic | PartKind::Key) {
                 state.report_progress();
             }
-            if let Some(reply) = self.start_part(state, number, kind, part) {
+            if state.shared.users.version() != *users_version
+                && let Err(failure) = self.authorize_part(state, &mut part)
+            {
+                split.on_reply(number, PartOutcome::Failed, failure.to_string().as_bytes());
+            } else if let Some(reply) = self.start_part(state, number, kind, part) {
                 split.on_reply(number, PartOutcome::Reply, &reply);
                 self.publish_collected(state, split);
             }
@@ -57,7 +67,7 @@ impl Session {
             let sequence = self.barrier.expect("later requests wait for the transaction");
             self.barrier = None;
             let (start, bytes) =
-                self.replies.deliver_chunks(sequence, vec![running.0.into_reply()]);
+                self.replies.deliver_chunks(sequence, vec![running.split.into_reply()]);
             state.record_completion(start, bytes, &self.client);
         } else {
             self.split = Some(running);
@@ -80,6 +90,23 @@ impl Session {
                 && !state.is_full())
     }
 
+    /// Checks a part against the current users. The earlier parts can take any time, so a client could
+    /// otherwise postpone requests until after the loss of its permissions.
+    #[cold]
+    fn authorize_part(
+        &mut self,
+        state: &ServerState,
+        part: &mut Transaction,
+    ) -> Result<(), Failure> {
+        let removed = || Failure::text("NOPERM the user of this connection was removed");
+        self.client.user = state.shared.users.refresh(&self.client.user).ok_or_else(removed)?;
+        part.permissions = self.permissions();
+        (0..part.request_count()).try_for_each(|index| {
+            let result = self.client.user.check(part.original_command(index), &part.args(index));
+            result.map_err(|denial| denial.failure_at_exec())
+        })
+    }
+
     /// Returns the reply, unless it will arrive through [`Session::deliver_unqueued`].
     fn start_part(
         &mut self,
@@ -98,15 +125,7 @@ impl Session {
             return None;
         }
         let (command, args) = (part.command(0), part.args(0));
-        // A user that has been deleted since EXEC must not create itself again.
-        let is_permitted = !command.has(Flag::Admin)
-            || (self.phase == Phase::Serving
-                && self.refresh_user(state)
-                && self.client.user.check(command, &args).is_ok());
         match kind {
-            _ if !is_permitted => {
-                return Some(b"-NOPERM the connection may no longer run this command\r\n".to_vec());
-            }
             PartKind::Session => {
                 let started_at = std::time::Instant::now();
                 let reply = self.run_queued_keyless(state, command, &args);
@@ -126,6 +145,6 @@ impl Session {
 
     /// Returns the size of the replies that the split transaction has collected, in bytes.
     pub(in crate::server) fn split_bytes(&self) -> usize {
-        self.split.as_ref().map_or(0, |it| it.0.reply_bytes())
+        self.split.as_ref().map_or(0, |it| it.split.reply_bytes())
     }
 }

@@ -16,7 +16,7 @@ use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
-use gridkv_core::transaction::split::is_cross_slot;
+use gridkv_core::transaction::split::check_slots;
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::{Completed, DurablePoint};
 
@@ -133,8 +133,10 @@ impl Session {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
         }
-        if state.is_replicated() && is_cross_slot(state.token_key(), command, args) {
-            return self.reject(state, &Failure::CrossSlot);
+        if state.is_replicated()
+            && let Err(failure) = check_slots(state.token_key(), command, args)
+        {
+            return self.reject(state, &failure);
         }
         if command.name == "script|load" {
             // Load the script now, because the digest in a later queued request is resolved at
@@ -213,8 +215,10 @@ impl Session {
         command: &'static Command,
         args: &[&[u8]],
     ) {
-        if state.is_replicated() && is_cross_slot(state.token_key(), command, args) {
-            return self.reject(state, &Failure::CrossSlot);
+        if state.is_replicated()
+            && let Err(failure) = check_slots(state.token_key(), command, args)
+        {
+            return self.reject(state, &failure);
         }
         if state.is_replicated() {
             return self.run_transaction(state, Transaction::single(command, args));
