@@ -197,13 +197,15 @@ pub fn check_limits_abort(client: &mut Client) {
     let repeated = [&["HMGET", "{t}hash"][..], &["f"; 100]].concat();
     let caught = "redis.pcall('SETRANGE', KEYS[1], 1e8, 'x') redis.call('DEL', KEYS[1])";
     let caught = ["EVAL", caught, "1", "{t}source"];
-    let excessive: [&[&str]; 8] = [
+    let excessive: [&[&str]; 10] = [
         &["EVAL", &" ".repeat(300_000), "1", "{t}source"],
         &["SORT", "{t}list", "BY", "{t}w*", "STORE", "{t}sorted"],
         &["SRANDMEMBER", "{t}set", "-2000000"],
         &["SETRANGE", "{t}long", "100000000", "x"],
         &["EVAL", "while true do end", "1", "{t}source"],
         &["EVAL", "return ('x'):rep(1e8)", "1", "{t}source"],
+        &["EVAL", "local t = {} for i = 1, 99 do t = {t} end return t", "1", "{t}source"],
+        &["EVAL", "return redis.call('KEYS', '*')", "1", "{t}source"],
         &repeated,
         &caught,
     ];

@@ -131,7 +131,14 @@ impl<'a, 's> CommandRunner<'a, 's> {
     /// Runs the commands that need neither a connection nor other cores.
     fn run_keyless(&mut self, command: &Command, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
         if !matches!(command.name, "ping" | "echo" | "select" | "time") {
-            return Err(Failure::text("ERR This command is not allowed from script"));
+            // Valkey runs these, so the script's author does not expect them to fail.
+            let uses_data = command.has(Flag::ReadOnly) || command.has(Flag::Write);
+            let message = format!("This command is not allowed from script: {}", command.name);
+            return Err(if uses_data {
+                Failure::limit(message)
+            } else {
+                Failure::text(format!("ERR {message}"))
+            });
         }
         if let Some(failure) = self.scope.script_denial(command, args) {
             return Err(failure);

@@ -11,7 +11,7 @@
 
 use std::ffi::CStr;
 
-use mlua::{Error, Result};
+use mlua::Result;
 
 use super::context::Context;
 use super::native::truncate;
@@ -125,7 +125,7 @@ impl ReplyWriter<'_, '_> {
             }
             Item::Boolean(true) => reply.integer(1),
             Item::Table if depth >= DEPTH_MAX => {
-                return Err(Error::runtime("reached lua stack limit"));
+                return Err(context.abort("reached lua stack limit"));
             }
             Item::Table => self.write_table(at, depth + 1)?,
             _ => reply.null(),
