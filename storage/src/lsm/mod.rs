@@ -65,7 +65,7 @@ use self::scan::ScannedRecord;
 use self::threads::{
     Completion, DELETION_FREE_BYTES_MIN, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
 };
-use self::trees::Trees;
+use self::trees::{DiskUsage, Trees};
 use crate::backend::{
     Applied, DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer,
     Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
@@ -126,8 +126,8 @@ pub(crate) struct LsmStorage {
     writing_since: Option<Instant>,
     /// True if the next job must make all writes durable, regardless of `durability`.
     must_sync: bool,
-    /// Free disk space at the last check, in bytes.
-    free_bytes: u64,
+    /// The disk space at the last check.
+    usage: DiskUsage,
     has_failed: bool,
     /// The key in `expiries` at which the expiry sweep resumes.
     expiry_cursor: Vec<u8>,
@@ -218,7 +218,7 @@ impl LsmStorage {
         let mut store = Self {
             writer: Writer::start(trees.clone(), replies.clone())?,
             pending: PendingBatch::new(&trees),
-            free_bytes: trees.free_bytes(),
+            usage: trees.usage(),
             trees,
             readers,
             replies,
@@ -417,7 +417,7 @@ impl LsmStorage {
         if self.has_failed {
             return Err(Error::LogFailed);
         }
-        if self.free_bytes < free_bytes_min {
+        if self.usage.free_bytes < free_bytes_min {
             // A sync makes the writer recheck the free space.
             self.must_sync = true;
             return Err(Error::DiskFull);
@@ -481,8 +481,8 @@ impl LsmStorage {
     fn on_completion(&mut self, completion: Completion) {
         self.loads.count_reply(&completion);
         match completion {
-            Completion::Written { through, kind, free_bytes, nanos } => {
-                self.free_bytes = free_bytes;
+            Completion::Written { through, kind, usage, nanos } => {
+                self.usage = usage;
                 if kind != WriteKind::TimedSync {
                     self.is_writing = false;
                 }

@@ -59,7 +59,7 @@ impl Records for LsmStorage {
         if let Some(meta) = meta.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
-            && self.free_bytes >= DELETION_FREE_BYTES_MIN
+            && self.usage.free_bytes >= DELETION_FREE_BYTES_MIN
         {
             self.expire(token, key, meta);
         }
@@ -264,9 +264,9 @@ impl Log for LsmStorage {
     fn log_stats(&self) -> Option<LogStats> {
         let trees = &self.trees;
         Some(LogStats {
-            disk_bytes: trees.database.disk_space().unwrap_or(0),
+            disk_bytes: self.usage.used_bytes,
             live_bytes: self.state.totals.payload_bytes,
-            segment_count: (trees.records.table_count() + trees.values.table_count()) as u64,
+            segment_count: self.usage.table_count,
             damaged_count: self.damaged_count.get(),
             // A block that cannot be read is never rewritten.
             unrepaired_count: self.damaged_count.get(),
@@ -274,7 +274,7 @@ impl Log for LsmStorage {
             cache_bytes: self.cache.memory_bytes() + trees.database.cache_size(),
             buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
-            full_count: u64::from(self.free_bytes < FREE_BYTES_MIN),
+            full_count: u64::from(self.usage.free_bytes < FREE_BYTES_MIN),
             ..self.log_counters
         })
     }
@@ -437,7 +437,7 @@ impl Keyspace for LsmStorage {
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
         self.cache.collect_expired(budget / 2, now);
-        if !self.may_expire(now) || self.free_bytes < DELETION_FREE_BYTES_MIN {
+        if !self.may_expire(now) || self.usage.free_bytes < DELETION_FREE_BYTES_MIN {
             return 0;
         }
         let (records, next) = match self.scan_expired(budget, now) {

@@ -75,7 +75,7 @@ fn space_of_deleted_values_is_reclaimed() {
     drop(store);
     let path = directory.path().join(LSM_DIRECTORY);
     let trees = Trees::open(&path, 1 << 20).unwrap();
-    trees.reclaim(1 << 30).unwrap();
+    trees.reclaim(|| 1 << 30).unwrap();
     assert!(trees.values.blob_file_count() > 0);
     drop(trees);
     let mut store = open(&directory, Tombstones::Drop);
@@ -83,8 +83,34 @@ fn space_of_deleted_values_is_reclaimed() {
     store.close();
     drop(store);
     let trees = Trees::open(&path, 1 << 20).unwrap();
-    trees.reclaim(1 << 30).unwrap();
+    trees.reclaim(|| 1 << 30).unwrap();
     assert_eq!(trees.values.blob_file_count(), 0);
+}
+
+#[test]
+fn reclaiming_needs_no_space_for_intact_files() {
+    let (directory, store) = create();
+    drop(store);
+    let with_trees = |work: &dyn Fn(&Trees)| {
+        work(&Trees::open(&directory.path().join(LSM_DIRECTORY), 1 << 20).unwrap());
+    };
+    let key = |number: u64| number.to_be_bytes();
+    for numbers in [1..=100, 101..=200] {
+        let mut store = open(&directory, Tombstones::Drop);
+        numbers.for_each(|number| set(&mut *store, &key(number), &[7; 5_000], number));
+        store.close();
+        drop(store);
+        with_trees(&|trees| trees.flush().unwrap());
+    }
+    with_trees(&|trees| assert_eq!(trees.values.blob_file_count(), 2));
+    let mut store = open(&directory, Tombstones::Drop);
+    (1..=100).for_each(|number| delete(&mut *store, &key(number), 200 + number));
+    store.close();
+    drop(store);
+    with_trees(&|trees| {
+        trees.reclaim(|| 200_000).unwrap();
+        assert_eq!(trees.values.blob_file_count(), 1);
+    });
 }
 
 /// Copies the store's files as a process crash would leave them. fjall's threads keep running, so a

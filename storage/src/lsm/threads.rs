@@ -13,7 +13,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::{Mutex, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use gridkv_cluster::Token;
 
 use super::range_scan::{Listing, Query};
 use super::record::StoredRecord;
-use super::trees::Trees;
+use super::trees::{DiskUsage, Trees};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::WakeupSender;
 
@@ -119,7 +119,7 @@ pub(super) enum WriteKind {
 /// A completion reported by a background thread.
 pub(super) enum Completion {
     /// A job or a timed sync has completed.
-    Written { through: LogPosition, kind: WriteKind, free_bytes: u64, nanos: u64 },
+    Written { through: LogPosition, kind: WriteKind, usage: DiskUsage, nanos: u64 },
     /// The reply to [`ReadRequest::Record`].
     Read { token: Token, key: Box<[u8]>, result: fjall::Result<Option<StoredRecord>> },
     /// The reply to [`ReadRequest::Blocks`].
@@ -193,8 +193,8 @@ struct WriterState {
     written: LogPosition,
     /// Deadline by which `written` must be durable; `None` if it already is.
     sync_deadline: Option<Instant>,
-    /// The time of the last free space check, and its result in bytes.
-    space_check: Option<(Instant, u64)>,
+    /// The time of the last free space check, and its result.
+    space_check: Option<(Instant, DiskUsage)>,
     /// The write position and the time at which space was last reclaimed.
     reclaimed_through: LogPosition,
     reclaimed_at: Option<Instant>,
@@ -269,34 +269,35 @@ impl WriterState {
     fn report_written(&mut self, kind: WriteKind, started_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
-        let free_bytes = match self.space_check {
-            Some((at, free_bytes)) if now - at < SPACE_CHECK_INTERVAL => free_bytes,
+        let usage = match self.space_check {
+            Some((at, usage)) if now - at < SPACE_CHECK_INTERVAL => usage,
             _ => {
-                let free_bytes = self.reclaim_if_low();
-                self.space_check = Some((Instant::now(), free_bytes));
-                free_bytes
+                self.reclaim_if_low();
+                self.space_check.insert((Instant::now(), self.trees.usage())).1
             }
         };
         let through = self.written;
-        self.replies.send(Completion::Written { through, kind, free_bytes, nanos });
+        self.replies.send(Completion::Written { through, kind, usage, nanos });
     }
 
-    /// Returns the free disk space. If it is low, first reclaims the space of recent deletions.
-    fn reclaim_if_low(&mut self) -> u64 {
+    /// Reclaims the space of recent deletions if the disk is full.
+    fn reclaim_if_low(&mut self) {
+        /// The stores of a process would otherwise each count on the same free space.
+        static RECLAIMING: Mutex<()> = Mutex::new(());
         let free_bytes = self.trees.free_bytes();
         // Reclaiming first flushes the memtables, and fjall does not survive a failed write.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
         let is_due = self.reclaimed_through != self.written
             && self.reclaimed_at.is_none_or(|at| at.elapsed() >= RECLAIM_INTERVAL);
         if !is_due || !(needed_bytes..FREE_BYTES_MIN).contains(&free_bytes) {
-            return free_bytes;
+            return;
         }
-        if let Err(error) = catch_panic(|| self.trees.reclaim(free_bytes)) {
+        let _guard = RECLAIMING.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = catch_panic(|| self.trees.reclaim(|| self.trees.free_bytes())) {
             tracing::warn!(%error, "cannot reclaim the space of deleted records");
         }
         self.reclaimed_through = self.written;
         self.reclaimed_at = Some(Instant::now());
-        self.trees.free_bytes()
     }
 }
 

@@ -5,13 +5,17 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use fjall::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Readable};
+use fjall::{
+    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Readable,
+};
 use gridkv_cluster::Slot;
 
 use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
 
 /// Maximum time to wait for the memtables to be flushed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
+/// Each compaction empties a quarter of the value files that are worth it.
+const RECLAIM_PASS_COUNT_MAX: usize = 8;
 /// Bits per key in the Bloom filters.
 const FILTER_BITS: f32 = 10.0;
 
@@ -26,6 +30,14 @@ pub(super) struct Trees {
     pub(super) heads: Keyspace,
     /// The store's state, under a single key.
     pub(super) state: Keyspace,
+}
+
+/// The disk space of a store, as a thread that may block has measured it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskUsage {
+    pub(super) free_bytes: u64,
+    pub(super) used_bytes: u64,
+    pub(super) table_count: u64,
 }
 
 impl Trees {
@@ -78,6 +90,15 @@ impl Trees {
         space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
     }
 
+    /// Returns the size of the files. This waits for fjall's locks, which it holds during writes.
+    pub(super) fn usage(&self) -> DiskUsage {
+        DiskUsage {
+            free_bytes: self.free_bytes(),
+            used_bytes: self.database.disk_space().unwrap_or(0),
+            table_count: (self.records.table_count() + self.values.table_count()) as u64,
+        }
+    }
+
     /// Removes all records.
     pub(super) fn clear(&self) -> fjall::Result<()> {
         self.records.clear()?;
@@ -86,18 +107,23 @@ impl Trees {
         self.names.clear()
     }
 
-    /// Reclaims the space of deleted records, on a disk with `free_bytes` free. Without new writes,
-    /// fjall would keep its journals and the files that hold the deleted values.
-    pub(super) fn reclaim(&self, free_bytes: u64) -> fjall::Result<()> {
-        // One compaction detects a file whose values are all dead, and the next removes it.
-        for _ in 0..2 {
+    /// Reclaims the space of deleted records, in each tree whose compaction fits into the free
+    /// space. Without new writes, fjall would keep its journals and the files of deleted values.
+    pub(super) fn reclaim(&self, free_bytes: impl Fn() -> u64) -> fjall::Result<()> {
+        for pass in 0..RECLAIM_PASS_COUNT_MAX {
             self.flush()?;
             let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
-            if live_bytes >= free_bytes / 4 {
-                return Ok(());
+            let garbage_bytes = self.values.fragmented_blob_bytes();
+            for tree in self.all() {
+                let spare_bytes = free_bytes();
+                if live_bytes < spare_bytes / 4 || compaction_bytes(tree) < spare_bytes / 4 * 3 {
+                    tree.major_compact()?;
+                }
             }
-            // Rewrites the live data and removes all other files.
-            self.all().iter().try_for_each(|tree| tree.major_compact())?;
+            // The first compaction only detects which values are dead.
+            if pass > 0 && self.values.fragmented_blob_bytes() >= garbage_bytes {
+                break;
+            }
         }
         // Removes the journals whose records are now in the trees.
         self.state.rotate_memtable().map(drop)
@@ -147,4 +173,18 @@ impl Trees {
         }
         Ok(Some(stored))
     }
+}
+
+/// Returns an upper bound on the bytes that a major compaction writes: the tables, and the live
+/// values of a quarter of the files that have dead ones. Other value files stay as they are.
+fn compaction_bytes(tree: &Keyspace) -> u64 {
+    let version = tree.tree.current_version();
+    let table_bytes = tree.disk_space().saturating_sub(version.blob_files.on_disk_size());
+    let files = version.blob_files.iter().filter(|it| version.gc_stats().contains_key(&it.id()));
+    let mut sizes: Vec<_> = files.map(|it| it.path().metadata().map_or(0, |it| it.len())).collect();
+    sizes.sort_unstable();
+    let live_bytes = sizes.iter().sum::<u64>().saturating_sub(tree.fragmented_blob_bytes());
+    // fjall rewrites a file only if a quarter of it is dead.
+    let quarter_bytes = sizes.iter().rev().take(sizes.len() / 4).sum::<u64>() / 4 * 3;
+    table_bytes + live_bytes.min(quarter_bytes)
 }
