@@ -74,6 +74,8 @@ pub struct MemoryStorage {
     eviction: Eviction,
     /// True if another store has all records, so that hidden ones may be evicted too.
     is_cache: bool,
+    /// True if the owner of this cache takes the reads of other threads.
+    forwards_reads: bool,
     /// Present exactly if `eviction` is an LFU policy.
     lfu: Option<Lfu>,
     waiters: Waiters,
@@ -106,6 +108,7 @@ impl MemoryStorage {
             memory_bytes_max: None,
             eviction: Eviction::Refuse,
             is_cache: false,
+            forwards_reads: false,
             lfu: None,
             waiters: Waiters::default(),
             rng: Rng::with_seed(options.seed),

@@ -12,6 +12,8 @@ use crate::table::{Reader, stamp_at};
 
 /// Maximum number of reads by other threads that one write adds to the frequency sketch.
 const READS_PER_WRITE: usize = 32;
+/// The same for one event loop iteration, if a cache forwards them.
+const READS_PER_TICK: usize = 1_024;
 
 pub(super) struct TableReader {
     pub(super) gate: Arc<State>,
@@ -70,6 +72,19 @@ impl MemoryStorage {
         }
     }
 
+    /// Has other threads report their reads to the owner of this cache, which holds up to `key_count`
+    /// keys. Visits some of them, after adding them to the frequency sketch.
+    pub(crate) fn forward_shared_reads(&mut self, key_count: u64, mut visit: impl FnMut(Token)) {
+        self.forwards_reads = true;
+        let Some(gate) = &self.gate else { return };
+        for token in
+            gate.state.reads.get_or_init(|| ReadBuffer::new(key_count)).take(READS_PER_TICK)
+        {
+            self.lfu.iter_mut().for_each(|lfu| lfu.sketch.record(token));
+            visit(token);
+        }
+    }
+
     /// Adds reads of other threads to the frequency sketch, once half of the memory is in use. The
     /// shard of a replica takes them instead, because it also reports them to the other replicas.
     #[inline]
@@ -81,7 +96,8 @@ impl MemoryStorage {
             }
             return;
         };
-        if let Some(lfu) = self.lfu.as_mut().filter(|_| self.tombstones == Tombstones::Drop) {
+        let is_own = self.tombstones == Tombstones::Drop && !self.forwards_reads;
+        if let Some(lfu) = self.lfu.as_mut().filter(|_| is_own) {
             reads.take(READS_PER_WRITE).for_each(|token| lfu.sketch.record(token));
         }
     }

@@ -101,3 +101,33 @@ fn eviction_keeps_keys_that_threads_read() {
     });
     assert!(kept.iter().all(|it| *it >= 90), "{kept:?}");
 }
+
+#[test]
+fn file_backend_keeps_keys_that_threads_read() {
+    let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    for policy in [Eviction::Lru, Eviction::Lfu] {
+        let directory = tempfile::tempdir().unwrap();
+        let builder = gridkv_tests::data::on_disk(SHAPES[0], directory.path());
+        let node = Node::open(builder.max_memory(2 << 20, policy));
+        let store = node.blocking();
+        let write = |keys: std::ops::Range<usize>| {
+            keys.for_each(|key| drop(store.enqueue_set(key.to_string(), "v").unwrap()));
+            store.sync().unwrap();
+        };
+        let read = || (0..100).filter(|it| store.exists(it.to_string()).unwrap()).count();
+        write(0..100);
+        for round in 1..=6 {
+            // Access times have a resolution of one second.
+            let previous = second();
+            gridkv_tests::wait_for("the next second", || {
+                policy == Eviction::Lfu || second() > previous
+            });
+            for part in round * 4..(round + 1) * 4 {
+                read();
+                write(part * 5_000..(part + 1) * 5_000);
+            }
+        }
+        assert!(store.stats().unwrap().key_count < 100_000, "nothing was evicted");
+        assert!(read() >= 90, "{policy:?} kept {}", read());
+    }
+}

@@ -39,6 +39,8 @@ const ROUND_LEN_MAX: u64 = 256;
 const ROUND_ATTEMPTS_MAX: usize = 16_384;
 /// The pause after a round without victims, or in which the caller deletes a victim's pages.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The buffer for the reads of other threads has one entry for this many bytes of the limit.
+const READ_BUFFER_DIVISOR: u64 = 512;
 
 impl<D: Disk> FileStorage<D> {
     /// Returns the memory that only deletions can free, without the tombstones of evicted keys.
@@ -109,6 +111,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Performs a bounded amount of eviction work.
     pub(super) fn evict(&mut self) {
+        self.record_shared_reads();
         if self.eviction_due_at().is_none() {
             return;
         }
@@ -124,6 +127,20 @@ impl<D: Disk> FileStorage<D> {
         }
         if excess_count > 0 && self.evictor.resume_at <= self.log.now() {
             self.choose_victims(excess_count.min(ROUND_LEN_MAX));
+        }
+    }
+
+    /// Adds the reads of other threads to the history. The shard of a replica does that instead,
+    /// because it also reports them to the other replicas.
+    fn record_shared_reads(&mut self) {
+        let Self { evictor: Evictor { setting, history, .. }, cache, now, .. } = self;
+        if let Some((_, limit)) = setting
+            && !matches!(history, History::None)
+            && self.tombstones == Tombstones::Drop
+        {
+            cache.forward_shared_reads(*limit / READ_BUFFER_DIVISOR, |token| {
+                history.record(token, *now)
+            });
         }
     }
 
