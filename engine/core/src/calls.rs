@@ -182,6 +182,11 @@ pub fn list_push(end: End, element: Vec<u8>) -> Call<u64> {
     })
 }
 
+/// Returns a popped element. This may use the reserve of a full store, like the pop.
+pub fn list_restore(end: End, element: Vec<u8>) -> Call<u64> {
+    list_push(end, element).consuming()
+}
+
 /// `LPOP` or `RPOP`
 pub fn list_pop(end: End) -> Call<Option<Vec<u8>>> {
     call!(List, end.choose("LPOP", "RPOP"), Vec::new(), to_value, |list, _| {
@@ -248,6 +253,7 @@ pub fn sorted_restore((member, score): Scored) -> Call<u64> {
         let [old, _] = set.change(&args[2], |old| check_score(old.unwrap_or(score)).map(Some))?;
         Ok(old.is_none().into())
     })
+    .consuming()
 }
 
 /// `ZINCRBY`

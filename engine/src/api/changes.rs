@@ -251,7 +251,8 @@ pub struct Changes {
     lagged: Vec<u16>,
     /// The next shard to read, round-robin.
     next_shard: usize,
-    prefix: Vec<u8>,
+    /// A key must start with all of these.
+    prefixes: Vec<Vec<u8>>,
     buffer: AlignedVec,
     listener: Option<EventListener>,
 }
@@ -272,7 +273,7 @@ impl Changes {
             next: shards.map(|shard| change_logs.reader(shard).next()).collect(),
             lagged: Vec::new(),
             next_shard: 0,
-            prefix: Vec::new(),
+            prefixes: Vec::new(),
             buffer: AlignedVec::new(),
             listener: None,
         })
@@ -283,10 +284,10 @@ impl Changes {
     }
 
     /// Reports only changes to keys that start with `prefix`, and events that concern a whole
-    /// shard.
+    /// shard. Earlier prefixes still apply.
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
-        self.prefix = prefix.into();
+        self.prefixes.push(prefix.into());
         self
     }
 
@@ -327,7 +328,9 @@ impl Changes {
                 match entry {
                     ChangeRead::Overrun { .. } => return Some(Change::Lagged { shard: index }),
                     ChangeRead::Cleared(_) => return Some(Change::Cleared { shard: index }),
-                    ChangeRead::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
+                    ChangeRead::Changed(mutation)
+                        if self.prefixes.iter().all(|it| mutation.key.starts_with(it)) =>
+                    {
                         return Some(Change::from_mutation(mutation.decoded()));
                     }
                     _ => {}

@@ -28,7 +28,12 @@ pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Resu
     let was_running = IS_RUNNING.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_RUNNING.set(was_running);
-    result.map_err(|panic| panic_error(&*panic, outcome))
+    result.map_err(|panic| {
+        let error = panic_error(&*panic, outcome);
+        // The payload is the application's too, and so would be that of a second panic.
+        catch_unwind(AssertUnwindSafe(|| drop(panic))).unwrap_or_else(std::mem::forget);
+        error
+    })
 }
 
 /// An application's closure or result, which a core may have to drop. Its destructor then runs

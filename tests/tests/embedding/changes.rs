@@ -72,7 +72,7 @@ fn follower_resumes_and_learns_of_gaps() {
     assert_eq!(key_of(changes.next()), "b");
     let mut resumed = store.changes_since(&cursor).unwrap();
     assert_eq!([key_of(resumed.next()), key_of(resumed.next())], ["b", "other:c"]);
-    let mut filtered = store.changes_since(&cursor).unwrap().prefix("other:");
+    let mut filtered = store.changes_since(&cursor).unwrap().prefix("other:").prefix("");
     assert_eq!((key_of(filtered.next()), filtered.try_next()), ("other:c".to_owned(), None));
 
     store.clear().unwrap();

@@ -149,6 +149,8 @@ fn panic_in_destructor_spares_the_core() {
         poll_once(store.spawn_on("key", async |_| PanicOnDrop)).await;
     });
     drop(release);
+    let panicked = store.blocking().run_on("key", |_| -> u8 { std::panic::panic_any(PanicOnDrop) });
+    assert!(matches!(panicked, Err(Error::Panicked { .. })), "{panicked:?}");
     assert_eq!(store.blocking().set("key", "value"), Ok(()));
 }
 

@@ -94,6 +94,25 @@ fn receiver_wakes_for_a_push_and_shutdown() {
 }
 
 #[test]
+fn undelivered_element_is_returned_to_a_full_store() {
+    let builder = Engine::builder().cores(1).storage("memory");
+    let engine = builder.max_memory(1 << 20, gridkv::Eviction::Refuse).open().unwrap();
+    let (store, element) = (engine.handle(), [7; 4_000]);
+    let (list, sorted) = (store.list("list"), store.sorted_set("sorted"));
+    block_on(list.push(End::Back, element)).unwrap();
+    block_on(sorted.insert(element, 1.0)).unwrap();
+    let release = crate::block_core(&store, "");
+    let mut receivers = (list.receiver(End::Front), sorted.receiver(End::Front));
+    assert_eq!(block_on(poll_once(receivers.0.recv())), None);
+    assert_eq!(block_on(poll_once(receivers.1.recv())), None);
+    drop(release);
+    // A producer takes the memory that the pops have freed.
+    assert!((0..100_000).any(|key| block_on(store.set(key.to_string(), [0; 500])).is_err()));
+    drop(receivers);
+    assert_eq!((block_on(list.count()), block_on(sorted.count())), (Ok(1), Ok(1)));
+}
+
+#[test]
 fn undelivered_elements_are_returned() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Engine::builder().cores(1).storage("file").data(directory.path()).open().unwrap();

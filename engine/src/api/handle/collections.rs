@@ -32,7 +32,7 @@ struct Pop<T> {
 }
 
 fn list_pop(end: End) -> Pop<Vec<u8>> {
-    Pop { end, remove: calls::list_pop, restore: calls::list_push }
+    Pop { end, remove: calls::list_pop, restore: calls::list_restore }
 }
 
 fn sorted_pop(end: End) -> Pop<Scored> {
@@ -316,7 +316,8 @@ type Attempt<T> = Pin<Box<dyn Future<Output = Result<Option<T>, Error>> + Send>>
 ///
 /// An element that was popped but not received returns to its end of the collection when the
 /// receiver is dropped or the engine shuts down. That is a write in the background. The element is
-/// lost if the process crashes first, or if the write fails, which is logged.
+/// lost if the process crashes first, or if the write fails, which is logged. It may use the reserve
+/// of a full store, unless another member of a cluster leads the key's slot.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
