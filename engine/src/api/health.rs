@@ -152,6 +152,7 @@ impl Handle {
         }
         let cores = self.on_all_cores(core_health).await?;
         let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
+        let is_disk_full = cores.iter().any(|it| it.is_disk_full);
         health.unready = self.unready_reasons(&cores).await?;
         let is_draining = self.node().draining.load(Ordering::Acquire);
         health.turns_away = is_draining || cores.iter().any(|core| core.is_starting);
@@ -183,6 +184,9 @@ impl Handle {
         health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
         health.degraded.extend(self.node().snapshots.upload_problem());
         health.degraded.extend(fullness_reason);
+        if is_disk_full {
+            health.degraded.extend(self.node().snapshots.space_problem());
+        }
         Ok(health)
     }
 
@@ -338,6 +342,7 @@ struct CoreHealth {
     failed_shards: Vec<u16>,
     unready: Vec<UnreadyReason>,
     fullness_reason: Option<&'static str>,
+    is_disk_full: bool,
     /// True if the other members are still learning that this node is up.
     is_starting: bool,
     /// Describes requests that have waited unusually long for the disk.
@@ -375,6 +380,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
         failed_shards: failed_shards.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready_reasons(now, shards)),
         fullness_reason: shards.capacity_warning(),
+        is_disk_full: shards.iter().any(Shard::is_disk_full),
         is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
         disk_stall,
     }

@@ -297,6 +297,19 @@ impl Snapshots {
         self.upload_metrics()?.describe_problem()
     }
 
+    /// Tells the operator of a full disk that snapshots keep deletions from freeing it, if there are
+    /// any. They may be the only backups, so the node does not remove them itself.
+    pub(crate) fn space_problem(&self) -> Option<String> {
+        let data = self.data.upgrade()?;
+        (!data.directory().list_snapshots("").is_empty()).then(|| {
+            let path = data.directory().snapshots_path();
+            format!(
+                "snapshots keep the space of deleted keys: move or remove those in {}",
+                path.display()
+            )
+        })
+    }
+
     /// Cancels the upload in progress. It is retried when the node next starts.
     pub(crate) fn stop_uploads(&self) {
         self.uploader.iter().for_each(Uploader::stop);
@@ -372,7 +385,8 @@ pub(crate) fn start(
     cut: Option<ClusterCut>,
 ) -> Result<ResultReceiver, SnapshotError> {
     let snapshots = &handle.node().snapshots;
-    let data = snapshots.data.upgrade().ok_or_else(|| not_on_disk(handle))?;
+    let data = snapshots.data.upgrade().filter(|_| !handle.node().config.lacks_snapshots());
+    let data = data.ok_or_else(|| not_on_disk(handle))?;
     let created_at = wall_time();
     let name = match name {
         Some(name) => SnapshotName::new(name)?,

@@ -6,19 +6,25 @@ use super::Config;
 use crate::error::OpenError;
 
 const BUILT_IN: [&str; 4] = ["file", "lsm", "memory", "cache"];
+const SNAPSHOT_BACKENDS: &[&str] = &["file"];
 
 /// The options that promise a behaviour, with the backends that provide it.
 const FEATURES: [(&str, &[&str]); 5] = [
     ("eviction", &["file", "memory", "cache"]),
     ("durability", &["file", "lsm"]),
     ("scrub_interval", &["file"]),
-    ("snapshot_every", &["file"]),
-    ("snapshot_to", &["file"]),
+    ("snapshot_every", SNAPSHOT_BACKENDS),
+    ("snapshot_to", SNAPSHOT_BACKENDS),
 ];
 
 /// The options that tune a component, with the backends that have it.
-const TUNING: [(&str, &[&str]); 3] =
-    [("cache", &["file", "lsm"]), ("segment", &["file"]), ("sync", &["file"])];
+const TUNING: [(&str, &[&str]); 5] = [
+    ("cache", &["file", "lsm"]),
+    ("segment", &["file"]),
+    ("sync", &["file"]),
+    ("snapshot_keep", SNAPSHOT_BACKENDS),
+    ("snapshot_to_keep", SNAPSHOT_BACKENDS),
+];
 
 impl Config {
     /// Checks that the backend provides everything that the options ask for. A backend from another
@@ -46,14 +52,22 @@ impl Config {
         }
     }
 
+    /// Returns true for a built-in backend that cannot take snapshots.
+    pub(crate) fn lacks_snapshots(&self) -> bool {
+        self.is_built_in_except(SNAPSHOT_BACKENDS)
+    }
+
+    fn is_built_in_except(&self, backends: &[&str]) -> bool {
+        BUILT_IN.contains(&&*self.storage) && !backends.contains(&&*self.storage)
+    }
+
     fn is_ignored(&self, option: &str, backends: &[&str]) -> bool {
         let is_off = match option {
             "durability" => self.durability == Durability::None,
             "scrub_interval" => self.scrub_interval.is_none(),
             _ => false,
         };
-        BUILT_IN.contains(&&*self.storage)
-            && !backends.contains(&&*self.storage)
+        self.is_built_in_except(backends)
             && !is_off
             && self.text(option) != Self::default().text(option)
     }

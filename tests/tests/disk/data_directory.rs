@@ -180,6 +180,17 @@ fn full_disk_is_freed_after_rejected_writes() {
     full::check_flush(&mut program.connect());
 }
 
+#[test]
+fn full_disk_names_the_snapshots_that_hold_it() {
+    let (_root, path) = temp_path("disk");
+    let Some(_disk) = SmallDisk::mount(&path) else { return };
+    let program = Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
+    let mut client = program.connect();
+    client.cmd_ok("SAVE");
+    full::fill_disk(&mut client, 0);
+    assert_contains(&program.http_get("/status").1, &["snapshots keep the space", "/snapshots"]);
+}
+
 /// Every kind of graceful shutdown preserves all data.
 #[test]
 fn orderly_exit_keeps_all_data() {
@@ -263,4 +274,5 @@ fn options_that_a_backend_ignores_are_reported() {
     assert_eq!(program.count_in_log(&["the option sync has no effect"]), 1);
     let refusal = program.connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lru");
     assert_contains(&refusal, &["does not support this option"]);
+    assert_contains(&program.connect().cmd_error("BGSAVE"), &["snapshots require"]);
 }
