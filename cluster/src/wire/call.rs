@@ -63,6 +63,16 @@ impl Report {
     pub const LOG_FAILED: &str = "a write-ahead log has failed; restart the node";
     /// Accompanies any condition, even a brief one, in which a node cannot stand in for another.
     pub const UNRELIABLE: &str = "its replicas cannot acknowledge writes at the moment";
+    /// The condition of a node that is about to be stopped.
+    pub const DRAINING: &str = "it is draining";
+    /// The condition of a node whose disk has not completed a test write yet.
+    pub const DISK_SLOW: &str = "its disk has not completed a write";
+
+    /// Returns the problems that an operator should see on every member.
+    pub fn lasting_problems(&self) -> impl Iterator<Item = &String> {
+        let transient = [Self::UNRELIABLE, Self::DRAINING, Self::DISK_SLOW];
+        self.problems.iter().filter(move |it| !transient.contains(&it.as_str()))
+    }
 
     /// Returns true if the report lists `problem`.
     #[must_use]

@@ -417,6 +417,6 @@ pub(super) async fn gather(
 }
 
 /// Waits on a core's timer, which works with any executor.
-async fn pause(handle: &Handle, duration: Duration) -> Result<(), Error> {
+pub(super) async fn pause(handle: &Handle, duration: Duration) -> Result<(), Error> {
     handle.spawn_on([], move |_| sleep(duration)).await?.await
 }

@@ -36,6 +36,7 @@ mod calls;
 pub(crate) mod catalog;
 pub(crate) mod changes;
 pub(crate) mod control;
+mod disk_probe;
 pub(crate) mod events;
 mod frame_queue;
 pub(crate) mod host;

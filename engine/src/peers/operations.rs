@@ -142,8 +142,7 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
     let mut absent = Vec::new();
     for member in status.members.iter().filter(|it| it.is_in_topology()) {
         let report = reports.get(&member.id);
-        let lasting =
-            report.iter().flat_map(|it| &it.problems).filter(|it| *it != Report::UNRELIABLE);
+        let lasting = report.into_iter().flat_map(Report::lasting_problems);
         problems.members.extend(lasting.map(|problem| format!("{}: {problem}", member.id)));
         if report.is_some_and(is_broken)
             || matches!(member.state, MemberState::Dead | MemberState::Left)

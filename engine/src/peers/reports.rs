@@ -10,9 +10,10 @@ use gridkv_cluster::NodeId;
 use gridkv_cluster::wire::call::{Call, CallReply, Report};
 use gridkv_core::dispatch::Replication;
 use gridkv_core::error::Error;
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::{HANG_THRESHOLD, Shard};
 
-use super::calls::gather;
+use super::calls::{gather, pause};
+use super::disk_probe::DiskProbe;
 use super::host::PeerHost;
 use super::status::Status;
 use crate::api::handle::Handle;
@@ -22,6 +23,9 @@ use crate::telemetry::metrics::Totals;
 const REPORT_TTL: Duration = Duration::from_secs(30);
 /// A node with a disk operation of this age cannot stand in for another.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often the members are asked while a disk is slow, before a stop is refused.
+const POLL_COUNT_MAX: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The cached reports of the other members, and the inputs to this node's report.
 #[derive(Debug, Default)]
@@ -30,6 +34,7 @@ pub(crate) struct Reports {
     by_member: Mutex<BTreeMap<String, (Instant, Report)>>,
     /// The read and write latencies for this node's own report.
     latencies: [AtomicU32; 2],
+    disk_probe: DiskProbe,
 }
 
 impl Reports {
@@ -88,14 +93,25 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
     let Some((leaders, local)) = status.leaders.as_ref().zip(local) else {
         return Ok(StopImpact::None);
     };
-    let mut reports = poll_reports(handle).await?;
+    let mut reports = BTreeMap::new();
+    for _ in 0..POLL_COUNT_MAX {
+        reports = poll_reports(handle).await?;
+        if !reports.values().any(|it| it.has(Report::DISK_SLOW) && !is_broken(it)) {
+            break;
+        }
+        pause(handle, POLL_INTERVAL).await?;
+    }
     reports.insert(local, local_report(handle).await?);
     let quorums = handle.node().config.cluster.quorums();
     let lost_count = |is_up: &dyn Fn(NodeId) -> bool| {
         leaders.unavailable_count(quorums, |node| node != local && is_up(node))
             - leaders.unavailable_count(quorums, is_up)
     };
-    let is_reliable = |node| reports.get(&node).is_some_and(|it| !it.has(Report::UNRELIABLE));
+    let is_reliable = |node| {
+        let is_stopping = |it: &Report| node != local && it.has(Report::DRAINING);
+        let is_impaired = |it: &Report| it.has(Report::UNRELIABLE) || it.has(Report::DISK_SLOW);
+        reports.get(&node).is_some_and(|it| !is_impaired(it) && !is_stopping(it))
+    };
     // Full members still serve reads and deletions.
     let is_working = |node| reports.get(&node).is_some_and(|it| !is_broken(it));
     let count = lost_count(&is_reliable).max(lost_count(&is_working));
@@ -136,15 +152,25 @@ fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 4] {
 }
 
 pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
+    let (node, mut problems) = (handle.node(), Vec::new());
+    if let Some(cluster) = node.cluster_node().filter(|_| node.config.is_on_disk())
+        && let Some(age) =
+            node.reports().disk_probe.run(cluster.directory(), |it| pause(handle, it)).await?
+    {
+        problems.push(
+            if age < HANG_THRESHOLD { Report::DISK_SLOW } else { Report::DISK_HUNG }.to_owned(),
+        );
+    }
     let cores = handle.on_all_cores(core_problems).await?;
-    let mut problems = Vec::new();
     let stopped = handle.stopped_cores();
     if !stopped.is_empty() {
         problems.push(format!("stopped cores: {stopped:?}"));
     }
     for kind in 0..cores[0].len() {
-        problems.extend(cores.iter().find_map(|core| core[kind]).map(str::to_owned));
+        let problem = cores.iter().find_map(|core| core[kind]).map(str::to_owned);
+        problems.extend(problem.filter(|it| !problems.contains(it)));
     }
+    problems.extend(node.draining.load(Ordering::Acquire).then(|| Report::DRAINING.to_owned()));
     problems.extend(handle.node().snapshots.upload_problem());
     let totals = Totals::collect(handle).await?;
     let free_bytes = handle.node().snapshots.free_bytes();

@@ -58,6 +58,21 @@ def full_disks_can_be_freed(cluster, remedy):
         expect(failed(reply) or exists == (remedy != "FLUSHALL"), f"EXISTS {key} answered {exists}")
 
 
+@check(nodes=[3], storage=["file", "lsm"])
+def hung_disk_of_an_idle_member_is_reported(cluster):
+    """The same as `hung_disk_is_reported`, without clients. The member itself must keep responding."""
+    hung, other, _ = cluster.create()
+    disk = cluster.mount_image(hung, "128M" if cluster.storage == "file" else "1G")
+    cluster.start()
+    with frozen(disk):
+        until(lambda: "disk" in str(json.loads(other.http("/status")[1])["reasons"]), f"{other} to report the disk")
+        status, text = other.cli("drain", "--wait", "1s")
+        expect(status != 0 and "disk" in text, f"{other} was drained: {text}")
+        other.client.must("SET", "key", 1)
+        until(lambda: hung.metric("log_pending_seconds"), "the write to wait for the disk")
+    until(lambda: other.cli("drain", "--wait", "1s")[0] == 0, "`gridkv drain` to succeed")
+
+
 @check(nodes=[1, 3], storage=["file"])
 def hung_disk_is_reported(cluster):
     """A disk that completes no writes is reported by `gridkv status` on every node, and `gridkv drain` refuses to drain

@@ -203,10 +203,10 @@ class Cluster:
             raise Skip(f"cannot mount a file system: {result.stderr.strip()}")
         self.mounts.append(path)
 
-    def mount_image(self, node):
+    def mount_image(self, node, size="128M"):
         """Puts the data of a node on an ext4 file system in the file `image`, and returns the mount point."""
         disk, node.data = node.data, node.data / "data"
-        subprocess.run(["mkfs.ext4", "-q", self.directory / "image", "128M"], check=True, capture_output=True)
+        subprocess.run(["mkfs.ext4", "-q", self.directory / "image", size], check=True, capture_output=True)
         self.mount(disk, "-o", "loop", self.directory / "image")
         return disk
 

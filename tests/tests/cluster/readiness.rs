@@ -117,6 +117,16 @@ fn hung_disk_is_reported_and_prevents_drain() {
 }
 
 #[test]
+fn second_member_cannot_drain() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let drain = ["drain", "--wait", "0s"];
+    cluster.admin(0, &drain).assert_success();
+    cluster.admin(1, &drain).assert_failure("n1: it is draining");
+    cluster.admin(0, &drain).assert_success();
+    assert_eq!(cluster.members[1].program().http_get("/readyz").0, 200);
+}
+
+#[test]
 fn database_scan_needs_only_its_slot() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);

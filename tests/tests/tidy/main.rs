@@ -44,12 +44,13 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 14] = [
+const FILE_PLACES: [&str; 15] = [
     "engine/src/bin/gridkv/cli/",
     "engine/src/peers/identity_files.rs",
     "engine/src/peers/state_writer.rs",
     "engine/src/peers/ban.rs",
     "engine/src/peers/catalog.rs",
+    "engine/src/peers/disk_probe.rs",
     "engine/src/peers/start.rs",
     "engine/src/server/rewrite.rs",
     "engine/src/runtime/cpus.rs",

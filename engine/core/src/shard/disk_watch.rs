@@ -8,7 +8,7 @@ use gridkv_storage::LogStats;
 use super::Shard;
 
 /// A disk counts as hung once an operation has been unfinished for this long.
-const HANG_THRESHOLD: Duration = Duration::from_secs(10);
+pub const HANG_THRESHOLD: Duration = Duration::from_secs(10);
 
 impl Shard {
     /// Must follow each tick of the store.

@@ -56,6 +56,7 @@ use smallvec::SmallVec;
 
 pub(crate) use self::admission::Role;
 use self::dependencies::Dependencies;
+pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 pub use self::hashes::{FieldMap, ShardHash};
 pub use self::key::Key;

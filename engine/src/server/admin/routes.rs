@@ -1,6 +1,7 @@
 //! The endpoints of the admin port. Each blocks its thread until the cores have replied.
 
 use std::fmt::Display;
+use std::sync::atomic::Ordering;
 
 use futures_lite::future::block_on;
 use gridkv_core::error::Error;
@@ -128,17 +129,26 @@ fn snapshot(handle: &Handle, name: Option<String>) -> Response {
 }
 
 fn drain(handle: &Handle, is_forced: bool) -> Result<Response, Error> {
-    let warning = match block_on(stop_impact(handle))? {
+    let mut impact = block_on(stop_impact(handle))?;
+    let was_draining = handle.node().draining.load(Ordering::Acquire);
+    if is_forced || !matches!(impact, StopImpact::Outage(_)) {
+        block_on(handle.drain(true))?;
+        // Another member may have started to drain at the same time.
+        impact = block_on(stop_impact(handle))?;
+    }
+    let warning = match impact {
         StopImpact::None => String::new(),
         StopImpact::Unavoidable(count) => format!(
             "\nwarning: {count} slots have too few replicas to stay available while this node is stopped"
         ),
         StopImpact::Outage(reason) if is_forced => format!("\nwarning: {reason}"),
         StopImpact::Outage(reason) => {
+            if !was_draining && handle.node().draining.load(Ordering::Acquire) {
+                block_on(handle.drain(false))?;
+            }
             return Ok(Response::line(409, format!("{reason}; fix that first, or use --force")));
         }
     };
-    block_on(handle.drain(true))?;
     Ok(Response::line(200, format!("draining: clients are directed to other nodes{warning}")))
 }
 
