@@ -109,8 +109,7 @@ pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
     };
     let is_reliable = |node| {
         let is_stopping = |it: &Report| node != local && it.has(Report::DRAINING);
-        let is_impaired = |it: &Report| it.has(Report::UNRELIABLE) || it.has(Report::DISK_SLOW);
-        reports.get(&node).is_some_and(|it| !is_impaired(it) && !is_stopping(it))
+        reports.get(&node).is_some_and(|it| !it.has(Report::UNRELIABLE) && !is_stopping(it))
     };
     // Full members still serve reads and deletions.
     let is_working = |node| reports.get(&node).is_some_and(|it| !is_broken(it));
@@ -157,9 +156,8 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
         && let Some(age) =
             node.reports().disk_probe.run(cluster.directory(), |it| pause(handle, it)).await?
     {
-        problems.push(
-            if age < HANG_THRESHOLD { Report::DISK_SLOW } else { Report::DISK_HUNG }.to_owned(),
-        );
+        let problem = if age < HANG_THRESHOLD { Report::DISK_SLOW } else { Report::DISK_HUNG };
+        problems.extend([problem, Report::UNRELIABLE].map(str::to_owned));
     }
     let cores = handle.on_all_cores(core_problems).await?;
     let stopped = handle.stopped_cores();

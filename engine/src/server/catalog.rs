@@ -55,9 +55,12 @@ impl ServerCore {
         let lease = PeerHost::user_lease(self);
         let Self { server, state, .. } = self;
         let now = state.instant();
-        let standing = lease.map_or(Standing::Isolated, |(expires_at, contact)| {
-            state.user_lease.update(now, expires_at, contact)
-        });
+        let standing = match lease {
+            Some((expires_at, contact)) => state.user_lease.update(now, expires_at, contact),
+            // Another core may already know that the node is a member, and would serve the request.
+            None if state.node.catalog().is_resuming(state.now) => Standing::Waiting,
+            None => Standing::Isolated,
+        };
         match standing {
             Standing::Current => state.shared.users.set_current(),
             Standing::Isolated => state.shared.users.set_outdated(),

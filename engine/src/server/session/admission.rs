@@ -29,7 +29,7 @@ impl ServerState {
             "hello" => !self.shared.users.allows_anonymous(),
             _ => false,
         };
-        is_affected && (!self.is_joining() || self.node.catalog().is_resuming(self.now))
+        is_affected && !self.is_joining()
     }
 
     /// Returns the reason why a command on a key cannot start yet. Commands without keys are not
