@@ -104,7 +104,8 @@ def job_commands(name, i):
 @check(nodes=[1, 3], storage=["file"])
 def job_exists_when_it_is_announced(cluster):
     """A write to a list, sorted set or stream, or a publication, takes effect after the earlier writes of strings,
-    hashes and sets on its connection.
+    hashes and sets on its connection. In a `MULTI` over several slots, scripts and hash tags that have both kinds of
+    write may run concurrently with each other.
     """
     nodes, seen, missing = cluster.start(cores=CORES, **PATIENT), set(), []
     subscriber = nodes[-1].connect()

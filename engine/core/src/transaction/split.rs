@@ -438,11 +438,9 @@ fn separate_collisions(all: &Transaction, token_key: &TokenKey, groups: &mut Vec
     let by_tag = |pieces: &Pieces| {
         let mut tags = BTreeMap::<_, Pieces>::new();
         for &piece in pieces {
-            let command = all.command(piece);
-            let keys = command.key_args(&all.args(piece));
+            let keys = all.command(piece).key_args(&all.args(piece));
             let tag = token_key.hash_tag(keys.first()?);
-            // A script may use any key of its slot.
-            if command.is_script() || keys.iter().any(|key| token_key.hash_tag(key) != tag) {
+            if keys.iter().any(|key| token_key.hash_tag(key) != tag) {
                 return None;
             }
             tags.entry(tag).or_default().push(piece);
@@ -554,6 +552,8 @@ mod tests {
         let (a, b) = (twin(b"a"), twin(b"b"));
         let rounds = plan(&format!("SADD a 1; LPUSH {b} a; SADD b 1; LPUSH {a} b"));
         assert_eq!((rounds.len(), &rounds[0][..]), (2, "SADD a 1 | SADD b 1"), "{rounds:?}");
+        let rounds = plan(&format!("SADD a 1; EVAL push 1 b; EVAL push 1 {a}"));
+        assert_eq!(rounds, ["SADD a 1", "EVAL push 1 b", &format!("EVAL push 1 {a}")]);
         // One such slot can be both atomic and in order.
         assert_eq!(
             plan(&format!("SADD a 1; SADD b 1; LPUSH {a} b")),
