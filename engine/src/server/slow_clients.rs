@@ -78,7 +78,7 @@ impl Server {
     pub(crate) fn wake_stalled(&mut self, state: &mut ServerState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };
-            session.is_stalled = !session.can_resume(state);
+            session.is_stalled = !session.can_resume(state) && !session.can_resume_split(state);
             if session.is_stalled {
                 self.awaits_slow_readers |= session.awaits_slow_readers(state);
                 self.awaits_capacity = true;

@@ -1,7 +1,7 @@
 //! A member that has missed a change of users does not act on the old permissions.
 
 use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
-use gridkv_tests::client::{Client, encode_line, ok};
+use gridkv_tests::client::{Client, encode_line, items, ok};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::wait_for;
@@ -50,6 +50,21 @@ fn resumed_member_notices_that_a_user_was_disabled() {
     old.send_raw(&encode_line("SET k v"));
     cluster.members[2].resume();
     assert_eq!(old.reply_text(), REMOVED);
+}
+
+#[test]
+fn transaction_resumes_with_the_lease() {
+    let mut cluster = start();
+    let (mut admin, mut client) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
+    let stages = (0..300).flat_map(|_| ["INCR count", "DBSIZE"]);
+    client.pipeline(["MULTI"].into_iter().chain(stages).map(str::to_owned));
+    client.send_raw(&encode_line("EXEC"));
+    wait_for("the transaction starts", || admin.cmd_text("EXISTS count") == "1");
+    cluster.members[2].pause();
+    // This outlasts the lease of the paused member.
+    admin.cmd_ok(CREATE);
+    cluster.members[2].resume();
+    assert_eq!(items(&client.reply()).len(), 600);
 }
 
 #[test]

@@ -124,4 +124,9 @@ fn revocation_ends_a_transaction_that_runs_in_parts() {
         assert!(flatten(&reply).contains("NOPERM"), "{reply:?}");
         check_replies(&mut admin, "GET k => -");
     }
+    // As in Valkey, the commands that are still permitted run.
+    let requests: [&[&str]; 4] =
+        [&["ACL", "SETUSER", "default", "-get"], &["DBSIZE"], &["GET", "k"], &["INCR", "k"]];
+    let reply = flatten(&admin.try_exec(&requests));
+    assert!(reply.starts_with("OK 0 NOPERM") && reply.ends_with(" 1"), "{reply}");
 }

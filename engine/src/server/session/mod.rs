@@ -290,8 +290,10 @@ impl Session {
             self.advance_split(state);
         }
         let (consumed, pause) = self.advance_input(state, input);
-        let must_continue = self.has_background_work() && state.core.budget().is_spent();
-        (consumed, if must_continue { Pause::Yield } else { pause })
+        if self.has_background_work() && state.core.budget().is_spent() {
+            return (consumed, Pause::Yield);
+        }
+        (consumed, if state.awaits_users && self.split.is_some() { Pause::Blocked } else { pause })
     }
 
     #[inline]

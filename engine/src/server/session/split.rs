@@ -1,8 +1,8 @@
 //! Drives the [`Split`] transaction of a session. Later requests wait for its reply.
 
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::Run;
 use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::{Run, text};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
 use gridkv_core::transaction::Transaction;
 use gridkv_core::transaction::split::{InFlight, PartKind, Split};
@@ -38,6 +38,7 @@ impl Session {
         let RunningSplit { split, users_version, .. } = &mut *running;
         self.publish_collected(state, split);
         while !state.core.budget().is_spent()
+            && !state.awaits_users
             && self.has_room_for_part(state, split.in_flight())
             && let Some((number, kind, mut part)) = split.poll()
         {
@@ -101,10 +102,12 @@ impl Session {
         let removed = || Failure::text("NOPERM the user of this connection was removed");
         self.client.user = state.shared.users.refresh(&self.client.user).ok_or_else(removed)?;
         part.permissions = self.permissions();
-        (0..part.request_count()).try_for_each(|index| {
-            let result = self.client.user.check(part.original_command(index), &part.args(index));
-            result.map_err(|denial| denial.failure_at_exec())
-        })
+        self.recheck_permissions(state, part);
+        // Only a transaction has a place for the error of a denied request.
+        match part.reply(0).filter(|_| !part.is_multi()) {
+            Some(error) => Err(Failure::text(text(error[1..].trim_ascii_end()))),
+            None => Ok(()),
+        }
     }
 
     /// Returns the reply, unless it will arrive through [`Session::deliver_unqueued`].
@@ -141,6 +144,11 @@ impl Session {
             }
         }
         None
+    }
+
+    /// Returns true if there is a split transaction, and it need not wait for the current users.
+    pub(in crate::server) const fn can_resume_split(&self, state: &ServerState) -> bool {
+        self.split.is_some() && !state.awaits_users
     }
 
     /// Returns the size of the replies that the split transaction has collected, in bytes.

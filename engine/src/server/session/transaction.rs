@@ -196,7 +196,7 @@ impl Session {
     }
 
     /// Rejects the queued requests for which the client's user has since lost permission.
-    fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
+    pub(super) fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
             let command = transaction.original_command(index);
             let result = self.client.user.check(command, &transaction.args(index));
