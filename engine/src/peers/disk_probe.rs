@@ -70,7 +70,7 @@ impl DiskProbe {
 
 /// The file has no name, so a crash leaves nothing behind.
 fn write_test_file(directory: &Path) -> io::Result<()> {
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?);
     file.write_all(&[0])?;
     file.sync_data()
