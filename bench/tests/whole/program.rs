@@ -1,10 +1,11 @@
 //! Helpers for running the `gridkv-bench` binary.
 
 use std::io::{BufRead, BufReader};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::responder::running_pids;
@@ -98,7 +99,12 @@ pub(crate) fn bench_with(
     let mut command = binary();
     command.args(arguments).args(line.split_ascii_whitespace());
     let child = command.arg("--dir").arg(directory.path()).stderr(Stdio::piped()).spawn().unwrap();
-    meanwhile(Pid::from_child(&child));
+    let pid = Pid::from_child(&child);
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| meanwhile(pid))) {
+        // Its servers would otherwise make every later run of the test fail.
+        let _ = kill_process(pid, Signal::TERM);
+        resume_unwind(panic);
+    }
     Run { output: child.wait_with_output().unwrap(), directory, tag: tag.to_owned() }
 }
 
@@ -113,7 +119,9 @@ pub(crate) fn await_load(tag: &str) {
         fields.skip(11).take(2).filter_map(|it| it.parse::<u64>().ok()).sum()
     };
     let ticks_min = rustix::param::clock_ticks_per_second() / 10;
-    await_condition(|| running_pids(tag).iter().map(ticks).sum::<u64>() >= ticks_min);
+    // On a busy machine the responders get little time, so the deadline applies to each tick.
+    let total = || running_pids(tag).iter().map(ticks).sum::<u64>();
+    (1..=ticks_min).for_each(|count| await_condition(|| total() >= count));
 }
 
 pub(crate) fn await_condition(holds: impl Fn() -> bool) {
