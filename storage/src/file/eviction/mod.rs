@@ -139,7 +139,7 @@ impl<D: Disk> FileStorage<D> {
             && self.tombstones == Tombstones::Drop
         {
             cache.forward_shared_reads(*limit / READ_BUFFER_DIVISOR, |token| {
-                history.record(token, *now)
+                history.record(token, *now);
             });
         }
     }
