@@ -41,7 +41,7 @@
 //! | run as a cluster node | [`Builder::cluster`], [`Builder::join`], [`Handle::with_consistency`] |
 //! | take an online snapshot | [`Handle::snapshot`] |
 //! | add a custom backend | [`Builder::register_backend`] |
-//! | learn how it works | [`guide`] |
+//! | learn how it works | the manual, in the folder `docs` of this package |
 //!
 //! # Requirements and performance
 //!
@@ -88,9 +88,9 @@ mod api;
 mod backup;
 mod builder;
 mod config;
+#[cfg(doctest)]
+mod doctests;
 mod error;
-#[cfg(any(doc, doctest))]
-pub mod guide;
 #[cfg(feature = "node")]
 mod peers;
 mod runtime;

@@ -25,7 +25,7 @@ impl Handle {
     ///
     /// The first call with this `id` that modifies a key stores its result atomically. A retry
     /// within two minutes, through any node and after any crash, returns that result and has no
-    /// effect. See the [guide](crate::guide::consistency#exactly-once) for the limits.
+    /// effect. The manual's chapter on consistency has the limits.
     ///
     /// Without an executor, pass its calls to [`Blocking::wait`](crate::Blocking::wait).
     ///
