@@ -12,11 +12,11 @@ use crate::api::local_core::LocalCore;
 use crate::config::{Config, ConfigError, Cores, Idle};
 use crate::error::OpenError;
 use crate::runtime::host::HostedCore;
-#[cfg(not(feature = "node"))]
-use crate::runtime::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
 use crate::runtime::startup::{CoreThreads, Extensions, LastCore};
 #[cfg(feature = "node")]
 use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
+#[cfg(not(feature = "node"))]
+use crate::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
 #[cfg(doc)]
 use crate::{Handle, SetOptions};
 

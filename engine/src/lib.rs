@@ -87,6 +87,7 @@
 mod api;
 mod backup;
 mod builder;
+mod clock;
 mod config;
 #[cfg(doctest)]
 mod doctests;
@@ -96,8 +97,12 @@ mod peers;
 mod runtime;
 #[cfg(feature = "node")]
 mod server;
+#[cfg(not(feature = "node"))]
+mod standalone;
 mod telemetry;
 
+#[cfg(feature = "node")]
+pub use crate::runtime::identity_files;
 pub use gridkv_cluster::quorum::Level as Consistency;
 pub use gridkv_cluster::quorum::OpError as NotAppliedReason;
 pub use gridkv_cluster::token::database::DatabaseZero;
@@ -107,12 +112,12 @@ pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
+#[cfg(feature = "node")]
+pub use gridkv_net::transport;
 pub use gridkv_storage as storage;
 pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
 pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause, Stats};
-#[cfg(feature = "node")]
-pub use {crate::peers::identity_files, gridkv_net::transport};
 
 pub use crate::api::batch::{Batch, BatchResult};
 pub use crate::api::blocking::Blocking;

@@ -12,9 +12,9 @@ use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;
+use crate::api::metrics::{Totals, prometheus};
 use crate::runtime::executor::sleep;
 use crate::runtime::state::CoreState;
-use crate::telemetry::metrics::{Totals, prometheus};
 
 /// Polling interval of `wait_ready`.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

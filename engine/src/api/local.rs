@@ -19,8 +19,8 @@ use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update,
 use gridkv_core::shards::Shards;
 use gridkv_core::wait::{Completed, DurablePoint};
 
-use crate::api::closure::{self, Guarded};
 use crate::api::handle::Handle;
+use crate::runtime::closure::{self, Guarded};
 use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
 

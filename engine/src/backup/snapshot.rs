@@ -53,9 +53,9 @@ use gridkv_storage::directory::{
 use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
 use crate::api::handle::Handle;
 use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader};
+use crate::clock::wall_time;
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};
-use crate::runtime::clock::wall_time;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::Cluster;

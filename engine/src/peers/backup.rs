@@ -24,7 +24,7 @@ use super::calls::call;
 use crate::api::handle::Handle;
 use crate::backup::settle::{ClusterCut, wait_until_settled};
 use crate::backup::snapshot::{SnapshotError, start};
-use crate::runtime::clock::wall_time;
+use crate::clock::wall_time;
 
 /// Time within which the request must reach all members.
 const REQUEST_WINDOW: Duration = Duration::from_millis(300);

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-use crate::runtime::clock::wall_time;
+use crate::clock::wall_time;
 
 /// Number of events retained.
 const EVENT_COUNT_MAX: usize = 100;

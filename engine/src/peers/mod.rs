@@ -41,8 +41,6 @@ pub(crate) mod events;
 mod frame_queue;
 pub(crate) mod host;
 // Public only for the `gridkv` binary.
-#[doc(hidden)]
-pub mod identity_files;
 pub(crate) mod link;
 mod link_log;
 mod link_metrics;

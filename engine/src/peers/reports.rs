@@ -17,7 +17,7 @@ use super::disk_probe::DiskProbe;
 use super::host::PeerHost;
 use super::status::Status;
 use crate::api::handle::Handle;
-use crate::telemetry::metrics::Totals;
+use crate::api::metrics::Totals;
 
 /// Age at which a report expires.
 const REPORT_TTL: Duration = Duration::from_secs(30);

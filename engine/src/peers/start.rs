@@ -27,9 +27,10 @@ use super::control::{Control, ControlSetup};
 use super::links::{Links, random_bytes};
 use super::seeds::{Seeds, resolve};
 use super::transport::PeerTransport;
-use super::{PeerState, ban, coordinator_config, identity_files, state_writer, trust};
+use super::{PeerState, ban, coordinator_config, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, invalid_option};
+use crate::runtime::identity_files;
 use crate::runtime::node::CONTROL_CORE;
 
 /// This file exists while the node may have acknowledged writes that are not on disk. Finding it at
@@ -311,7 +312,7 @@ impl ClusterNode {
             let problem = "is damaged or from another version; restore it, or join as a new node";
             invalid_option("data", &format!("{} {problem}", topology_file.display()))
         })?;
-        let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
+        let now = Now::new(Instant::ZERO, crate::clock::wall_time());
         let config = member::Config { evict_after: options.evict_after };
         let setup = ControlSetup {
             member: member::Member::new(now, swim, consensus, config),

@@ -20,12 +20,12 @@ use gridkv_cluster::model::MemberId;
 
 use super::control::{Control, ControlContext};
 use super::host::PeerHost;
-use super::identity_files;
 use super::start::ClusterNode;
 use crate::api::handle::Handle;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::executor::Priority;
+use crate::runtime::identity_files;
 use crate::runtime::node::Node;
 
 /// Prefix of a secret that is read from a file.

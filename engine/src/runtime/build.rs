@@ -16,10 +16,10 @@ use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
-use crate::api::closure;
+use crate::clock::SystemClock;
 use crate::config::RuntimeKind;
 use crate::error::{OpenError, invalid_option};
-use crate::runtime::clock::SystemClock;
+use crate::runtime::closure;
 use crate::runtime::cpus;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::{Node, RING_CONFIG};

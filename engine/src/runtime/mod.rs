@@ -24,7 +24,7 @@
 //!   shards fail with an error that says so, and the other cores keep running.
 
 pub(crate) mod build;
-pub(crate) mod clock;
+pub(crate) mod closure;
 pub(crate) mod cpus;
 pub(crate) mod data;
 #[expect(unsafe_code, reason = "passes buffers that the stores own to the kernel")]
@@ -34,6 +34,9 @@ pub(crate) mod executor;
 #[expect(unsafe_code, reason = "registers a callback with the C library")]
 pub(crate) mod fork;
 pub(crate) mod host;
+#[doc(hidden)]
+#[cfg(feature = "node")]
+pub mod identity_files;
 pub(crate) mod mailbox;
 pub(crate) mod node;
 pub(crate) mod plugin;
@@ -43,10 +46,9 @@ pub(crate) mod shutdown;
 #[cfg(feature = "node")]
 pub(crate) mod sockets;
 pub(crate) mod spin;
-#[cfg(not(feature = "node"))]
-pub(crate) mod standalone;
 pub(crate) mod startup;
 pub(crate) mod state;
 mod stores;
 pub(crate) mod tasks;
 pub(crate) mod token_keys;
+pub(crate) mod undelivered;

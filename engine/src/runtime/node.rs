@@ -12,18 +12,18 @@ use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::shared::SharedReader;
 
 use crate::api::changes::ChangeLogs;
-use crate::api::closure::OnRemoval;
 use crate::api::keyspaces::Keyspaces;
 use crate::api::single_flight::SingleFlight;
-use crate::api::undelivered::Undelivered;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
+use crate::runtime::closure::OnRemoval;
 use crate::runtime::cpus::CpuClaims;
 use crate::runtime::fork::ForkGeneration;
 use crate::runtime::mailbox::Port;
 use crate::runtime::plugin::{Cluster, Plugin};
 use crate::runtime::routing::PubSub;
 use crate::runtime::token_keys::TokenKeys;
+use crate::runtime::undelivered::Undelivered;
 
 /// Each core has 128 receive buffers of 16 KiB. A pipeline of small requests fits in one, and an
 /// idle client holds none.

@@ -7,10 +7,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::api::handle::Handle;
-use crate::api::undelivered;
 use crate::error::ShutdownError;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::startup::{CoreThreads, POLL_INTERVAL};
+use crate::runtime::undelivered;
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.

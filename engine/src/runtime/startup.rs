@@ -21,15 +21,15 @@ use gridkv_storage::{Backend, Registry};
 
 use super::build::{build_core, error_chain};
 use crate::api::changes::ChangeLogs;
-use crate::api::closure::OnRemoval;
 use crate::api::handle::Handle;
 use crate::api::local::{Local, Service};
+use crate::api::metrics::resident_bytes;
 use crate::api::single_flight::SingleFlight;
-use crate::api::undelivered::Undelivered;
 use crate::backup::snapshot::Snapshots;
+use crate::clock::wall_time;
 use crate::config::Config;
 use crate::error::OpenError;
-use crate::runtime::clock::wall_time;
+use crate::runtime::closure::OnRemoval;
 use crate::runtime::cpus;
 use crate::runtime::data::{DataDir, random_secret};
 use crate::runtime::event_loop::{self, WakeFds};
@@ -44,7 +44,7 @@ use crate::runtime::routing::PubSub;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::token_keys::TokenKeys;
-use crate::telemetry::metrics::resident_bytes;
+use crate::runtime::undelivered::Undelivered;
 
 /// Polling interval during shutdown.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);

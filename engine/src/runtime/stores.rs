@@ -2,8 +2,8 @@
 
 use gridkv_cluster::{Instant, Now};
 
-use super::clock::{since_epoch, wall_time};
 use super::state::CoreState;
+use crate::clock::{since_epoch, wall_time};
 
 impl CoreState {
     /// Returns the monotonic time of the current iteration, on the stores' clock.

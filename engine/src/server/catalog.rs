@@ -9,8 +9,8 @@ use gridkv_core::scripts::cache::digest;
 
 use super::driver::ServerCore;
 use super::shared::ServerNode;
+use crate::clock::wall_time;
 use crate::peers::host::PeerHost;
-use crate::runtime::clock::wall_time;
 use crate::runtime::node::CONTROL_CORE;
 
 /// Longer scripts do not compile.

@@ -10,8 +10,8 @@ use gridkv_core::error::Error;
 use super::commands::latency::request_stats;
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
+use crate::api::metrics::{metric, seconds, write_header};
 use crate::peers::status::{MetricRow, PeerStatus, Status};
-use crate::telemetry::metrics::{metric, seconds, write_header};
 use crate::telemetry::requests::{RequestStats, Sizes};
 
 /// Returns the metrics in the Prometheus text format.

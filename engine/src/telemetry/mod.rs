@@ -2,7 +2,6 @@
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
-pub(crate) mod metrics;
 #[cfg(feature = "otlp")]
 pub(crate) mod otlp;
 pub(crate) mod recorder;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::WallTime;
 
 use super::windows::Windows;
-use crate::runtime::clock::wall_time;
+use crate::clock::wall_time;
 
 const WINDOW: Duration = Duration::from_secs(10);
 

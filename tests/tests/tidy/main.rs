@@ -46,7 +46,7 @@ const SOCKET_PLACES: [&str; 5] = [
 /// files, or read machine statistics.
 const FILE_PLACES: [&str; 15] = [
     "engine/src/bin/gridkv/cli/",
-    "engine/src/peers/identity_files.rs",
+    "engine/src/runtime/identity_files.rs",
     "engine/src/peers/state_writer.rs",
     "engine/src/peers/ban.rs",
     "engine/src/peers/catalog.rs",
@@ -57,7 +57,7 @@ const FILE_PLACES: [&str; 15] = [
     "engine/src/runtime/sockets/listen.rs",
     "engine/src/bin/gridkv/main.rs",
     "engine/src/server/metrics.rs",
-    "engine/src/telemetry/metrics.rs",
+    "engine/src/api/metrics.rs",
     "engine/src/runtime/startup.rs",
     "engine/src/server/users/",
 ];

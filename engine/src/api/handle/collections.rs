@@ -13,8 +13,8 @@ use gridkv_core::pubsub::{Topic, TopicKind};
 use super::{Handle, KeyRequest};
 use crate::api::keyspaces::Keyspace;
 use crate::api::pubsub::Subscription;
-use crate::api::undelivered::Delivery;
 use crate::runtime::mailbox::Message;
+use crate::runtime::undelivered::Delivery;
 
 /// A key of a store.
 #[derive(Clone, Debug)]

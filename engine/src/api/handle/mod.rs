@@ -31,8 +31,8 @@ use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
 use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
-use crate::api::closure;
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
+use crate::runtime::closure;
 use crate::runtime::mailbox::{CallTarget, Message};
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::spin;

@@ -5,7 +5,7 @@ use gridkv_core::job::ReplicationHooks;
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
 use super::{Handle, KeyRequest};
-use crate::api::closure::{self, Guarded};
+use crate::runtime::closure::{self, Guarded};
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
 ///

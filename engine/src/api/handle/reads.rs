@@ -15,7 +15,7 @@ use gridkv_storage::Record;
 
 use super::Handle;
 use crate::api::value::ValueGuard;
-use crate::runtime::clock::wall_time;
+use crate::clock::wall_time;
 
 impl Handle {
     /// Returns the value of `key`.

@@ -7,8 +7,8 @@ use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
 use super::Handle;
-use crate::api::closure::{self, Guarded};
 use crate::api::local::{JoinHandle, Local, run_and_report};
+use crate::runtime::closure::{self, Guarded};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
 

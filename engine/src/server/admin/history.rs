@@ -13,10 +13,10 @@ use serde::Serialize;
 
 use super::health_log::HealthLog;
 use crate::api::handle::Handle;
+use crate::api::metrics::Totals;
+use crate::clock::wall_time;
 use crate::peers::status::{MemberState, Status};
-use crate::runtime::clock::wall_time;
 use crate::server::commands::latency::request_stats;
-use crate::telemetry::metrics::Totals;
 use crate::telemetry::requests::RequestStats;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

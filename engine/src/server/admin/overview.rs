@@ -5,11 +5,11 @@ use gridkv_core::error::Error;
 use serde::Serialize;
 
 use crate::api::handle::Handle;
+use crate::api::metrics::Totals;
 use crate::peers::events::Event;
 use crate::peers::reports::local_report;
 use crate::peers::status::Status;
 use crate::server::driver::ServerCore;
-use crate::telemetry::metrics::Totals;
 
 /// The JSON object served at `/status`. The serialized names are a public interface.
 #[derive(Clone, Debug, Serialize)]

@@ -11,10 +11,10 @@ use super::live;
 use super::overview::Overview;
 use crate::api::handle::Handle;
 use crate::api::health::Health;
+use crate::clock::wall_time;
 use crate::peers::changes::{self, AdminRequest};
 use crate::peers::reports::{StopImpact, stop_impact};
 use crate::peers::{backup, repair};
-use crate::runtime::clock::wall_time;
 
 pub(super) struct Response {
     pub(super) status: u16,

@@ -13,8 +13,8 @@ use gridkv_core::resp::Reply;
 
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};
+use crate::clock::wall_time;
 use crate::peers::catalog::{Goal, outlast_leases, persist, reconcile};
-use crate::runtime::clock::wall_time;
 use crate::server::users::{Change, Users};
 
 /// Replies OK to a successful change of the user table.

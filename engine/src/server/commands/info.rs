@@ -14,10 +14,10 @@ use super::latency::{request_stats, write_command_stats, write_latency_stats};
 use super::node::redis_settings;
 use super::{Result, TaskCall};
 use crate::api::census::{self, ShardCounts};
-use crate::runtime::clock::wall_time;
+use crate::api::metrics::{Totals, resident_bytes, space_amplification};
+use crate::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_time, peak_resident_bytes, total_memory_bytes};
-use crate::telemetry::metrics::{Totals, resident_bytes, space_amplification};
 use crate::telemetry::requests::RequestStats;
 
 /// `INFO [section ...]`

@@ -4,8 +4,8 @@ use gridkv_cluster::catalog::Kind;
 use gridkv_core::scripts::cache::digest;
 
 use super::{Result, SessionCall, TaskCall};
+use crate::clock::wall_time;
 use crate::peers::catalog::{Goal, reconcile};
-use crate::runtime::clock::wall_time;
 use crate::runtime::node::Node;
 use crate::server::catalog::draft_script;
 use crate::server::driver::ServerCore;

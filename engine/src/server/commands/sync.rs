@@ -25,7 +25,7 @@ use gridkv_core::shards::{Shards, try_map_all};
 use super::reads::join_all;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
-use crate::runtime::clock::wall_time;
+use crate::clock::wall_time;
 use crate::runtime::executor::sleep;
 use crate::server::driver::ServerCore;
 

@@ -127,7 +127,7 @@ impl State {
 
     /// Adds a denial to `ACL LOG`, merging it with an identical entry.
     fn add_entry(&mut self, denial: Denial, context: &'static str, user: &str, client: String) {
-        let now = crate::runtime::clock::wall_time().as_millis();
+        let now = crate::clock::wall_time().as_millis();
         let is_same =
             |it: &AclLogEntry| it.denial == denial && it.context == context && it.user == user;
         if let Some(index) = self.entries.iter().position(is_same) {

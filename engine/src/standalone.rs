@@ -6,9 +6,9 @@ use gridkv_cluster::{Now, WallTime};
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::{DataRing, Event};
 
-use super::data::DataDir;
-use super::plugin::{Driver, Guard, Plugin, Resources};
-use super::state::CoreState;
+use super::runtime::data::DataDir;
+use super::runtime::plugin::{Driver, Guard, Plugin, Resources};
+use super::runtime::state::CoreState;
 use crate::api::handle::Handle;
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};
