@@ -6,9 +6,13 @@ use std::sync::Arc;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Backend, Durability, Eviction, RemovalCause};
 
+#[cfg(doc)]
+use crate::SetOptions;
 use crate::api::engine::Engine;
+use crate::api::handle::Handle;
 use crate::api::local::Local;
 use crate::api::local_core::LocalCore;
+use crate::api::plugin::open_resources;
 use crate::config::{Config, ConfigError, Cores, Idle};
 use crate::error::OpenError;
 use crate::runtime::host::HostedCore;
@@ -17,8 +21,6 @@ use crate::runtime::startup::{CoreThreads, Extensions, LastCore};
 use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
 #[cfg(not(feature = "node"))]
 use crate::standalone::{Standalone as NodePlugin, StandaloneCore as CoreDriver};
-#[cfg(doc)]
-use crate::{Handle, SetOptions};
 
 /// Options for opening an engine.
 pub struct Builder {
@@ -225,7 +227,9 @@ impl Builder {
         mut self,
         task: impl Fn(Local) -> F + Send + Sync + 'static,
     ) -> Self {
-        self.extensions.services.push(Arc::new(move |local| Box::pin(task(local))));
+        self.extensions.services.push(Arc::new(move |caller, shard_access| {
+            Box::pin(task(Local::new(Handle::new(caller), shard_access)))
+        }));
         self
     }
 
@@ -260,8 +264,11 @@ impl Builder {
 
     fn start_cores(self, last_core: LastCore) -> Result<(Engine, Option<HostedCore>), OpenError> {
         let Self { config, plugin, extensions } = self;
+        let open = |config: &_, layout, data: Option<&_>, now| {
+            open_resources(Box::new(plugin), config, layout, data, now)
+        };
         let (threads, hosted) =
-            CoreThreads::start::<CoreDriver>(config, Box::new(plugin), extensions, last_core)?;
+            CoreThreads::start::<CoreDriver>(config, open, extensions, last_core)?;
         Ok((Engine { admin: None, threads }, hosted))
     }
 }

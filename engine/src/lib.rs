@@ -142,9 +142,9 @@ pub use crate::api::value::ValueGuard;
 /// Public only for the `gridkv` binary.
 #[doc(hidden)]
 pub use crate::backup::remote;
-pub use crate::backup::remote::SnapshotTarget;
 pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::builder::Builder;
+pub use crate::config::snapshot_target::SnapshotTarget;
 pub use crate::config::{
     CertificateUser, ClientAddress, ClientCertificates, ClusterConfig, ClusterSecurity, Config,
     ConfigError, CorePortsConfig, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind,

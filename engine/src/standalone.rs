@@ -6,12 +6,13 @@ use gridkv_cluster::{Now, WallTime};
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::{DataRing, Event};
 
-use super::runtime::data::DataDir;
-use super::runtime::plugin::{Driver, Guard, Plugin, Resources};
-use super::runtime::state::CoreState;
 use crate::api::handle::Handle;
+use crate::api::plugin::Plugin;
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};
+use crate::runtime::data::DataDir;
+use crate::runtime::plugin::{Driver, Guard, Resources};
+use crate::runtime::state::CoreState;
 
 const NEEDS_NODE: &str = "requires the feature `node` of the crate gridkv";
 

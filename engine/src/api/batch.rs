@@ -211,13 +211,13 @@ impl Batch {
             let level = self.handle.level();
             let work = move |state: &mut CoreState| run_items(state, items, level, sender);
             let call = Message::Batch(Box::new(work));
-            match self.handle.post(core, call).await {
+            match self.handle.caller().post(core, call).await {
                 Ok(()) => receivers.push((indexes, receiver)),
                 Err(error) => fail_all(&mut results, &indexes, &error),
             }
         }
         for (indexes, receiver) in receivers {
-            match self.handle.wait_for(receiver).await {
+            match self.handle.caller().wait_for(receiver).await {
                 Ok(core_results) => {
                     for (index, result) in indexes.into_iter().zip(core_results) {
                         results[index] = result;

@@ -17,6 +17,7 @@ use gridkv_core::shards::Shards;
 use gridkv_storage::Stats;
 
 use crate::api::handle::Handle;
+use crate::runtime::caller::Caller;
 use crate::runtime::executor::sleep;
 
 /// A scan of this many keys counts as cheap.
@@ -84,7 +85,8 @@ async fn scan(
             })?;
             Ok((total, next))
         };
-        (total, next) = handle.run_retryable(handle.node().layout.core_of(from), step).await?;
+        (total, next) =
+            handle.caller().run_retryable(handle.node().layout.core_of(from), step).await?;
     }
     Ok(total)
 }
@@ -106,8 +108,10 @@ pub(crate) async fn current(handle: &Handle) -> Result<Vec<ShardCounts>, Error> 
                     shards.by_token(slot.first()).on_database_empty(database);
                     shards.by_token(slot.first()).databases()
                 };
-                *used =
-                    handle.on_shards(handle.node().layout.core_of(slot.first()), report).await?;
+                *used = handle
+                    .caller()
+                    .on_shards(handle.node().layout.core_of(slot.first()), report)
+                    .await?;
             }
         }
         // The remainder includes the keys of other databases that have just expired or changed.
@@ -130,7 +134,7 @@ pub(crate) async fn recent(handle: &Handle) -> Result<Vec<ShardCounts>, Error> {
     if !is_refreshing && expires_at.is_none_or(|at| at <= Instant::now()) {
         // The calls of this handle fail at shutdown, which stops the scan.
         let (background, (waiter, released)) =
-            (Handle::new(handle.node()), oneshot::async_channel());
+            (Handle::new(Caller::new(handle.node())), oneshot::async_channel());
         handle.spawn_on("", move |_| refresh(background, waiter)).await?;
         let _ = released.await;
     }

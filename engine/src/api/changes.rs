@@ -8,64 +8,23 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use event_listener::{Event, EventListener};
+use event_listener::EventListener;
 use futures_lite::Stream;
 use futures_lite::future::block_on;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::shard::FieldMap;
-use gridkv_storage::changes::{ChangeLog, ChangeRead, ChangeReader, change_log};
+use gridkv_storage::changes::ChangeRead;
 use gridkv_storage::sync_log::Sequence;
 use rkyv::util::AlignedVec;
 
 use crate::api::handle::Handle;
+use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::node::Node;
-
-/// State shared between the cores and the consumers of the change stream.
-pub(crate) struct ChangeLogs {
-    readers: Vec<OnceLock<ChangeReader>>,
-    /// Notified when there are new changes.
-    event: Event,
-    /// Set when the stream has ended.
-    is_closed: AtomicBool,
-}
-
-impl ChangeLogs {
-    pub(crate) fn new(shard_count: u16) -> Self {
-        Self {
-            readers: (0..shard_count).map(|_| OnceLock::new()).collect(),
-            event: Event::new(),
-            is_closed: AtomicBool::new(false),
-        }
-    }
-
-    /// Opens the change log of a shard, which gets an equal share of the node's `bytes`.
-    pub(crate) fn open(&self, shard: u16, bytes: usize) -> ChangeLog {
-        let (log, reader) = change_log(bytes / self.readers.len());
-        assert!(self.readers[usize::from(shard)].set(reader).is_ok(), "a shard is opened once");
-        log
-    }
-
-    /// Notifies consumers of new changes.
-    pub(crate) fn notify(&self) {
-        self.event.notify(usize::MAX);
-    }
-
-    /// Ends the stream. Called once no core writes any more.
-    pub(crate) fn close(&self) {
-        self.is_closed.store(true, Ordering::Release);
-        self.notify();
-    }
-
-    fn reader(&self, shard: usize) -> &ChangeReader {
-        self.readers[shard].get().expect("all shards are open once the engine is")
-    }
-}
 
 /// A change that this node has applied. See [`Handle::changes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -267,7 +226,7 @@ impl Changes {
     /// Creates a consumer that starts at the current end of the stream.
     fn new(node: &Arc<Node>) -> Result<Self, Error> {
         let change_logs = node.change_logs.as_ref().ok_or(Error::ChangeLogOff)?;
-        let shards = 0..change_logs.readers.len();
+        let shards = 0..change_logs.shard_count();
         Ok(Self {
             node: Arc::clone(node),
             next: shards.map(|shard| change_logs.reader(shard).next()).collect(),
@@ -343,7 +302,7 @@ impl Changes {
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
             // Load the flag before reading, so that the last changes are not missed.
-            let is_closed = self.change_logs().is_closed.load(Ordering::Acquire);
+            let is_closed = self.change_logs().is_closed();
             if let Some(change) = self.try_next() {
                 return Poll::Ready(Some(change));
             }
@@ -352,7 +311,7 @@ impl Changes {
             }
             match &mut self.listener {
                 // Check again after registering, because a change may have arrived in between.
-                None => self.listener = Some(self.change_logs().event.listen()),
+                None => self.listener = Some(self.change_logs().listen()),
                 Some(listener) => {
                     ready!(Pin::new(listener).poll(context));
                     self.listener = None;

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use super::handle::Handle;
+use crate::api::plugin::ApiState;
 use crate::config::RuntimeKind;
 use crate::error::{OpenError, ShutdownError};
+use crate::runtime::caller::Caller;
 use crate::runtime::plugin::Guard;
 use crate::runtime::startup::CoreThreads;
 
@@ -52,7 +54,8 @@ impl Engine {
 
     /// Starts the admin port, if an address is configured.
     pub(crate) fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
-        let start = |address| self.threads.node.plugin.start_admin(address, self.handle());
+        let start =
+            |address| ApiState::of(&self.threads.node).plugin.start_admin(address, self.handle());
         self.admin = address.map(start).transpose()?;
         Ok(())
     }
@@ -60,7 +63,7 @@ impl Engine {
     /// Returns a handle to the store, usable from any thread and any executor.
     #[must_use]
     pub fn handle(&self) -> Handle {
-        Handle::new(&self.threads.node)
+        Handle::new(Caller::new(&self.threads.node))
     }
 
     /// Returns the number of cores.

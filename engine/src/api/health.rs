@@ -13,6 +13,8 @@ use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;
 use crate::api::metrics::{Totals, prometheus};
+use crate::api::plugin::ApiState;
+use crate::backup::snapshot::Snapshots;
 use crate::runtime::executor::sleep;
 use crate::runtime::state::CoreState;
 
@@ -150,7 +152,7 @@ impl Handle {
             health.unready.push("stopping".to_owned());
             return Ok(health);
         }
-        let cores = self.on_all_cores(core_health).await?;
+        let cores = self.caller().on_all_cores(core_health).await?;
         let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
         let is_disk_full = cores.iter().any(|it| it.is_disk_full);
         health.unready = self.unready_reasons(&cores).await?;
@@ -160,7 +162,7 @@ impl Handle {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }
         let is_sound = health.unready.is_empty();
-        let cluster = match self.node().cluster {
+        let cluster = match self.cluster() {
             Some(cluster) => cluster.problems(self).await?,
             None => ClusterProblems::default(),
         };
@@ -182,10 +184,10 @@ impl Handle {
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
-        health.degraded.extend(self.node().snapshots.upload_problem());
+        health.degraded.extend(Snapshots::of(self.node()).upload_problem());
         health.degraded.extend(fullness_reason);
         if is_disk_full {
-            health.degraded.extend(self.node().snapshots.space_problem());
+            health.degraded.extend(Snapshots::of(self.node()).space_problem());
         }
         Ok(health)
     }
@@ -195,7 +197,7 @@ impl Handle {
         let unready: Vec<&UnreadyReason> = cores.iter().flat_map(|core| &core.unready).collect();
         let lacks_membership = unready.iter().any(|it| matches!(it, UnreadyReason::NotMember));
         let mut reasons = describe_unready(&unready);
-        if let Some(cluster) = self.node().cluster {
+        if let Some(cluster) = self.cluster() {
             match cluster.join_problem(self).await {
                 Ok(Some(reason)) => reasons.push(reason),
                 // The node is a member, but its cores do not have the cluster state yet.
@@ -231,7 +233,7 @@ impl Handle {
                 replication.set_draining(is_draining);
             }
         };
-        self.on_all_cores(apply_draining).await?;
+        self.caller().on_all_cores(apply_draining).await?;
         tracing::info!(is_draining, "drain state changed");
         Ok(())
     }
@@ -275,7 +277,7 @@ impl Handle {
     ///
     /// As [`Handle::health`].
     pub async fn members(&self) -> Result<Vec<ClusterMember>, Error> {
-        match self.node().cluster {
+        match self.cluster() {
             Some(cluster) => cluster.members(self).await,
             None => Ok(Vec::new()),
         }
@@ -292,7 +294,7 @@ impl Handle {
         if !self.is_replicated() {
             return Ok(Vec::new());
         }
-        let state = self.cluster_state().await?;
+        let state = self.caller().cluster_state().await?;
         let nodes = state.placement.replica_set(state.placement.token(key.as_ref())).current();
         Ok(nodes
             .iter()
@@ -313,15 +315,14 @@ impl Handle {
     pub(crate) async fn render_metrics(&self, per_core: bool) -> Result<String, Error> {
         let totals = Totals::collect(self).await?;
         let mut text = prometheus(self, &totals, per_core);
-        text.push_str(&self.node().plugin.metrics(self).await?);
+        text.push_str(&ApiState::of(self.node()).plugin.metrics(self).await?);
         Ok(text)
     }
 
     /// Returns [`Health::stopped_cores`] without contacting any core.
     #[must_use]
     pub fn stopped_cores(&self) -> Vec<usize> {
-        let ports = self.node().ports.iter().enumerate();
-        ports.filter_map(|(core, port)| port.is_stopped().then_some(core)).collect()
+        self.node().stopped_cores()
     }
 }
 

@@ -28,7 +28,9 @@ use gridkv_core::error::Error;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
 
 use crate::api::handle::Handle;
+use crate::api::plugin::ApiState;
 use crate::api::scan::Entries;
+use crate::runtime::caller::Caller;
 use crate::runtime::data::random_secret;
 
 const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
@@ -200,7 +202,7 @@ impl Handle {
     /// unfinished.
     async fn stored_catalog(&self) -> Result<Option<Catalog>, Error> {
         let stored = self.get_ref(CATALOG_KEY).await?.as_deref().map(Catalog::parse).transpose()?;
-        let has_resumed = &self.node().keyspaces.has_resumed;
+        let has_resumed = &ApiState::of(self.node()).keyspaces.has_resumed;
         // Load first, so that later calls do not write to the shared cache line.
         let is_first =
             !has_resumed.load(Ordering::Relaxed) && !has_resumed.swap(true, Ordering::Relaxed);
@@ -213,7 +215,7 @@ impl Handle {
     /// Reads the catalog, falling back to the last one written if its key does not exist.
     async fn catalog(&self) -> Result<Catalog, Error> {
         let stored = self.stored_catalog().await?;
-        stored.map_or_else(|| fallback_catalog(&self.node().keyspaces.fallback), Ok)
+        stored.map_or_else(|| fallback_catalog(&ApiState::of(self.node()).keyspaces.fallback), Ok)
     }
 
     /// Updates the catalog atomically and durably, because writes on other shards depend on it.
@@ -221,7 +223,7 @@ impl Handle {
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let fallback = Arc::clone(&self.node().keyspaces.fallback);
+        let fallback = Arc::clone(&ApiState::of(self.node()).keyspaces.fallback);
         let is_standalone = !self.is_replicated();
         let mut attempt = move |stored: Option<&[u8]>| {
             let mut catalog = stored.map_or_else(|| fallback_catalog(&fallback), Catalog::parse)?;
@@ -242,9 +244,9 @@ impl Handle {
     /// Starts a sweep, or makes the running sweep run again.
     async fn start_sweep(&self) {
         // Unlike a task's handle, this handle's calls fail at shutdown, which stops the sweep.
-        let handle = Self::new(self.node()).with_level(Level::Linearizable);
+        let handle = Self::new(Caller::new(self.node())).with_level(Level::Linearizable);
         let run_sweeps = move |_| async move {
-            let count = &handle.node().keyspaces.pending_sweeps;
+            let count = &ApiState::of(handle.node()).keyspaces.pending_sweeps;
             // If a sweep is running, its task picks up this request and this task exits.
             if count.fetch_add(1, Ordering::AcqRel) > 0 {
                 return;

@@ -7,7 +7,6 @@
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,9 +22,6 @@ use crate::api::handle::Handle;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
-
-/// The task that the embedding application runs on each core.
-pub(crate) type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
 /// [`Builder::service`](crate::Builder::service)). It is not `Send`.
@@ -189,7 +185,7 @@ impl Local {
     pub async fn sync(&self) -> Result<(), Error> {
         let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::sync_and_hold);
         self.handle.await_enqueued().await?;
-        self.handle.on_shards(self.core(), hold_all).await?;
+        self.handle.caller().on_shards(self.core(), hold_all).await?;
         self.handle.take_enqueued_error()
     }
 
@@ -336,7 +332,8 @@ impl Local {
 
     /// Waits until the WAL is durable up to the given point.
     async fn wait_durable(&self, point: DurablePoint) -> Result<(), Error> {
-        let synced = self.handle.on_shards(self.core(), move |shards| shards.hold(point)).await;
+        let synced =
+            self.handle.caller().on_shards(self.core(), move |shards| shards.hold(point)).await;
         // The work has been applied, so a failure to wait for the WAL means an unknown outcome.
         synced.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
     }

@@ -10,6 +10,7 @@ use crate::api::engine::Engine;
 use crate::api::handle::Handle;
 use crate::api::local::Local;
 use crate::error::ShutdownError;
+use crate::runtime::caller::Caller;
 use crate::runtime::host::HostedCore;
 
 /// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). It is not
@@ -55,7 +56,7 @@ impl std::fmt::Debug for LocalCore {
 
 impl LocalCore {
     pub(crate) fn new(engine: Engine, hosted: HostedCore) -> Self {
-        let local = Local::new(Handle::new(hosted.node()), hosted.take_shard_access());
+        let local = Local::new(Handle::new(Caller::new(hosted.node())), hosted.take_shard_access());
         Self { engine: Some(engine), local: Some(local), hosted }
     }
 

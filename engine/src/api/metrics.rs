@@ -12,7 +12,9 @@ use gridkv_storage::LogStats;
 
 use crate::api::handle::Handle;
 use crate::backup::remote::UploadMetrics;
+use crate::backup::snapshot::Snapshots;
 use crate::runtime::state::CoreMetrics;
+use crate::telemetry::process::resident_bytes;
 
 /// Metrics summed over all cores.
 pub(crate) struct Totals {
@@ -24,7 +26,8 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(|stats: &mut CoreMetrics| std::mem::take(stats)).await?;
+        let cores =
+            handle.caller().on_all_cores(|stats: &mut CoreMetrics| std::mem::take(stats)).await?;
         let mut all = CoreMetrics::default();
         for core in &cores {
             all.counters.add(&core.counters);
@@ -57,14 +60,6 @@ impl Totals {
         let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
         self.startup_bytes + stores + clients + rings + logs
     }
-}
-
-/// Returns the resident set size of the process in bytes, or 0 if it is unavailable.
-pub(crate) fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm")
-        .ok()
-        .and_then(|text| text.split_whitespace().nth(1)?.parse::<u64>().ok());
-    pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
 /// Writes the help text and the type of a metric.
@@ -112,7 +107,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     if let Some(log) = &totals.all.log {
         write_wal(&mut out, log);
     }
-    write_uploads(&mut out, &handle.node().snapshots.upload_metrics().unwrap_or_default());
+    write_uploads(&mut out, &Snapshots::of(handle.node()).upload_metrics().unwrap_or_default());
     write_loop_timings(&mut out, &totals.all);
     if per_core {
         write_per_core(&mut out, totals);

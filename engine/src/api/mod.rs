@@ -12,6 +12,7 @@ pub(crate) mod keyspaces;
 pub(crate) mod local;
 pub(crate) mod local_core;
 pub(crate) mod metrics;
+pub(crate) mod plugin;
 pub(crate) mod pubsub;
 pub(crate) mod scan;
 pub(crate) mod settings;

@@ -155,8 +155,8 @@ impl Handle {
                 reply(state);
             }
         };
-        self.post(core, mailbox::Message::Call(Box::new(publish))).await?;
-        self.wait_for(receiver).await
+        self.caller().post(core, mailbox::Message::Call(Box::new(publish))).await?;
+        self.caller().wait_for(receiver).await
     }
 
     /// Subscribes to the messages published on a channel after this call. See [`Handle::publish`].
@@ -199,7 +199,7 @@ impl Handle {
         let wait = move |state: &mut CoreState| {
             state.when_confirmed(Box::new(move |_: &mut CoreState| _ = sender.send(())));
         };
-        self.post(CONTROL_CORE, mailbox::Message::Call(Box::new(wait))).await?;
+        self.caller().post(CONTROL_CORE, mailbox::Message::Call(Box::new(wait))).await?;
         reply.await.map_err(|_| Error::Interrupted)
     }
 }

@@ -8,6 +8,7 @@ use gridkv_storage::Durability;
 
 use crate::api::engine::Engine;
 use crate::api::handle::Handle;
+use crate::api::plugin::ApiState;
 use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
@@ -53,7 +54,7 @@ impl From<Error> for ReconfigureError {
 impl Handle {
     /// Returns the options in effect, of which every core has a copy.
     async fn current_settings(&self) -> Result<Config, Error> {
-        self.on_core(0, |state: &mut CoreState| state.settings.clone()).await
+        self.caller().on_core(0, |state: &mut CoreState| state.settings.clone()).await
     }
 
     /// Like [`Handle::reconfigure`], but blocks, and names the rejected option in the error.
@@ -75,14 +76,15 @@ impl Handle {
             }
         }
         let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
-        let reconfigured = self.node().plugin.reconfigure(self, &names, &candidate).await;
+        let reconfigured =
+            ApiState::of(self.node()).plugin.reconfigure(self, &names, &candidate).await;
         reconfigured.map_err(|(index, reason)| ReconfigureError::Rejected(index, reason))?;
         if names.contains(&"log") {
             let mut log = self.node().log_filter.lock().unwrap_or_else(PoisonError::into_inner);
             log.clone_from(&candidate.log);
         }
         let apply = move |state: &mut CoreState| apply(state, &changes);
-        self.on_all_cores(apply).await?;
+        self.caller().on_all_cores(apply).await?;
         Ok(())
     }
 }
@@ -133,7 +135,7 @@ impl Engine {
             handle.reconfigure_blocking(&vec![("cluster_secret", secret.clone())])?;
         }
         if config.acl_file.is_some() && config.acl_file == current.acl_file {
-            handle.node().plugin.reload_users(handle.node())?;
+            ApiState::of(handle.node()).plugin.reload_users(handle.node())?;
         }
         Ok(report)
     }

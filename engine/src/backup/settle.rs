@@ -9,14 +9,14 @@ use futures_lite::future::block_on;
 use gridkv_cluster::Timestamp;
 use gridkv_core::error::Error;
 
-use crate::api::handle::Handle;
+use crate::runtime::caller::Caller;
 use crate::runtime::state::CoreState;
 
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns true if all batches that were open at the given time are applied or discarded. Blocks.
-pub(crate) type SettleCheck = fn(&Handle, Instant) -> bool;
+pub(crate) type SettleCheck = fn(&Caller, Instant) -> bool;
 
 /// The parameters of a member's part of a cluster-wide snapshot.
 #[derive(Clone, Copy)]
@@ -26,9 +26,9 @@ pub(crate) struct ClusterCut {
 }
 
 /// Blocks until the batches that are open now pass `check`. Returns `None` on timeout.
-pub(crate) fn wait_until_settled(handle: &Handle, check: SettleCheck) -> Option<()> {
+pub(crate) fn wait_until_settled(caller: &Caller, check: SettleCheck) -> Option<()> {
     let since = Instant::now();
-    while !check(handle, since) {
+    while !check(caller, since) {
         if since.elapsed() > WAIT_MAX {
             return None;
         }
@@ -38,17 +38,17 @@ pub(crate) fn wait_until_settled(handle: &Handle, check: SettleCheck) -> Option<
 }
 
 /// The [`SettleCheck`] of this node. If a core has stopped, the snapshot's next step reports it.
-pub(super) fn is_node_settled(handle: &Handle, since: Instant) -> bool {
-    block_on(is_settled(handle, since.elapsed())).unwrap_or(true)
+pub(super) fn is_node_settled(caller: &Caller, since: Instant) -> bool {
+    block_on(is_settled(caller, since.elapsed())).unwrap_or(true)
 }
 
 /// Returns true if no batch on this node has been open for `age` or longer.
-pub(crate) async fn is_settled(handle: &Handle, age: Duration) -> Result<bool, Error> {
+pub(crate) async fn is_settled(caller: &Caller, age: Duration) -> Result<bool, Error> {
     let age = u64::try_from(age.as_nanos()).unwrap_or(u64::MAX);
     let check = move |state: &mut CoreState| {
         let time =
             gridkv_cluster::Instant::from_nanos(state.instant().as_nanos().saturating_sub(age));
         state.core.replication.as_ref().is_none_or(|it| it.is_settled(time))
     };
-    Ok(!handle.on_all_cores(check).await?.contains(&false))
+    Ok(!caller.on_all_cores(check).await?.contains(&false))
 }

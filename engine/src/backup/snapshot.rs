@@ -51,14 +51,14 @@ use gridkv_storage::directory::{
 };
 
 use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
-use crate::api::handle::Handle;
-use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader};
+use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader, open_store};
 use crate::clock::wall_time;
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};
+use crate::runtime::caller::Caller;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
-use crate::runtime::plugin::Cluster;
+use crate::runtime::plugin::{BackgroundWork, Membership};
 use crate::runtime::state::CoreState;
 
 /// Polling interval while waiting for the wall clock to pass the cut.
@@ -233,51 +233,60 @@ impl Snapshots {
         Ok(Self { data: data.map_or_else(Weak::new, Arc::downgrade), state, uploader })
     }
 
+    pub(crate) fn of(node: &Node) -> &Self {
+        node.extension().expect("every node has the state of its snapshots")
+    }
+
     /// Starts a scheduled snapshot if one is due.
-    pub(crate) fn start_if_due(&self, node: &Arc<Node>) {
+    fn start_if_due(&self, node: &Arc<Node>) {
         let Some(interval) = node.config.snapshot_every else { return };
         if std::mem::take(&mut self.state().needs_local_snapshot) {
-            return self.take_local(&Handle::for_command(node), interval);
+            return self.take_local(&Caller::surviving_shutdown(node), interval);
         }
         if self.state().due_at.is_none_or(|due_at| Instant::now() < due_at) {
             return;
         }
         self.state().due_at = Some(Instant::now() + interval);
-        let handle = Handle::for_command(node);
+        let caller = Caller::surviving_shutdown(node);
         if let Some(cluster) = node.cluster
             && node.config.is_on_disk()
         {
-            return self.take_cluster_wide(cluster, handle, interval);
+            return self.take_cluster_wide(cluster, caller, interval);
         }
-        self.take_local(&handle, interval);
+        self.take_local(&caller, interval);
     }
 
     /// Starts a scheduled snapshot of this node only.
-    fn take_local(&self, handle: &Handle, interval: Duration) {
-        if let Err(error) = start(handle, Some(&scheduled_name()), None) {
+    fn take_local(&self, caller: &Caller, interval: Duration) {
+        if let Err(error) = start(caller, Some(&scheduled_name()), None) {
             self.state().postpone(interval, &error);
         }
     }
 
     /// Starts a scheduled cluster-wide snapshot, unless another member starts it. Only one member
     /// may do so, because parts with different cuts cannot be restored together.
-    fn take_cluster_wide(&self, cluster: &'static dyn Cluster, handle: Handle, interval: Duration) {
+    fn take_cluster_wide(
+        &self,
+        cluster: &'static dyn Membership,
+        caller: Caller,
+        interval: Duration,
+    ) {
         let mut state = self.state();
         if state.requester.as_ref().is_some_and(|it| !it.is_finished()) {
             return;
         }
         let cluster_wide_count = state.cluster_wide_count;
         let request_snapshot = move || {
-            let (node, snapshots) = (handle.node(), &handle.node().snapshots);
+            let (node, snapshots) = (caller.node(), Snapshots::of(caller.node()));
             let should_stop = || {
                 node.quit.load(Ordering::Acquire)
                     || snapshots.state().cluster_wide_count != cluster_wide_count
             };
-            let started = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &should_stop);
+            let started = cluster.start_scheduled_snapshot(node, &scheduled_name, &should_stop);
             if let Err(why) = started {
                 tracing::warn!(why, "cannot take the scheduled snapshot on a quorum");
                 if !should_stop() {
-                    snapshots.take_local(&handle, interval);
+                    snapshots.take_local(&caller, interval);
                 }
             }
         };
@@ -310,23 +319,24 @@ impl Snapshots {
         })
     }
 
-    /// Cancels the upload in progress. It is retried when the node next starts.
-    pub(crate) fn stop_uploads(&self) {
-        self.uploader.iter().for_each(Uploader::stop);
-    }
-
-    /// Waits until no snapshot is in progress.
-    pub(crate) fn join(&self) {
-        let thread = self.state().thread.take();
-        if let Some(thread) = thread {
-            // If the thread panicked, it has already reported the panic.
-            let _ = thread.join();
-        }
-    }
-
     /// Locks the state. Poisoning is ignored because the state is consistent after every update.
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl BackgroundWork for Snapshots {
+    fn on_timer(&self, node: &Arc<Node>) {
+        self.start_if_due(node);
+    }
+
+    /// Cancels the upload in progress, which is retried when the node next starts, and waits for
+    /// the snapshot in progress.
+    fn stop(&self, has_hung_core: bool) {
+        self.uploader.iter().for_each(Uploader::stop);
+        let thread = self.state().thread.take_if(|_| !has_hung_core);
+        // If the thread panicked, it has already reported the panic.
+        let _ = thread.map(JoinHandle::join);
     }
 }
 
@@ -364,29 +374,29 @@ fn start_uploader(
         return Err(option_error(&SnapshotError::NotOnDisk { storage }.to_string()));
     };
     let quit = Arc::default();
-    let store =
-        target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| option_error(&it))?;
+    let store = open_store(target, config.uploads.timeout, Arc::clone(&quit))
+        .map_err(|it| option_error(&it))?;
     tracing::info!(%target, "snapshot uploads enabled");
     let started =
         Uploader::start(store, quit, data.directory().snapshots_path(), config.uploads.keep);
     started.map(Some).map_err(|error| option_error(&SnapshotError::Thread(error).to_string()))
 }
 
-fn not_on_disk(handle: &Handle) -> SnapshotError {
-    SnapshotError::NotOnDisk { storage: handle.node().config.storage.clone() }
+fn not_on_disk(caller: &Caller) -> SnapshotError {
+    SnapshotError::NotOnDisk { storage: caller.node().config.storage.clone() }
 }
 
 /// Starts a snapshot. Without a `name`, it is named after the current time.
 ///
 /// `cut` is given for a part of a cluster-wide snapshot, and is then in the future.
 pub(crate) fn start(
-    handle: &Handle,
+    caller: &Caller,
     name: Option<&str>,
     cut: Option<ClusterCut>,
 ) -> Result<ResultReceiver, SnapshotError> {
-    let snapshots = &handle.node().snapshots;
-    let data = snapshots.data.upgrade().filter(|_| !handle.node().config.lacks_snapshots());
-    let data = data.ok_or_else(|| not_on_disk(handle))?;
+    let snapshots = Snapshots::of(caller.node());
+    let data = snapshots.data.upgrade().filter(|_| !caller.node().config.lacks_snapshots());
+    let data = data.ok_or_else(|| not_on_disk(caller))?;
     let created_at = wall_time();
     let name = match name {
         Some(name) => SnapshotName::new(name)?,
@@ -404,11 +414,11 @@ pub(crate) fn start(
         state.latest_part = Some(Part { name: name.as_str().to_owned(), result: None });
         if name.as_str().starts_with(SCHEDULED_PREFIX) {
             state.cluster_wide_count += 1;
-            state.due_at = handle.node().config.snapshot_every.map(|every| started_at + every);
+            state.due_at = caller.node().config.snapshot_every.map(|every| started_at + every);
         }
     }
-    let handle = Handle::for_command(handle.node());
-    let coordinator = Coordinator { handle, data, name, cluster_cut: cut, created_at, started_at };
+    let caller = Caller::surviving_shutdown(caller.node());
+    let coordinator = Coordinator { caller, data, name, cluster_cut: cut, created_at, started_at };
     let run = move || {
         let result = coordinator.run();
         // The directory is released before the result is sent.
@@ -434,7 +444,7 @@ fn timestamp_name(time: WallTime) -> String {
 
 /// Coordinates a snapshot on a dedicated thread.
 struct Coordinator {
-    handle: Handle,
+    caller: Caller,
     data: Arc<DataDir>,
     name: SnapshotName,
     /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
@@ -458,7 +468,7 @@ impl Coordinator {
                 if self.is_scheduled() {
                     self.prune();
                 }
-                if let Some(uploader) = &self.handle.node().snapshots.uploader {
+                if let Some(uploader) = &Snapshots::of(self.caller.node()).uploader {
                     uploader.on_snapshot();
                 }
             }
@@ -474,7 +484,7 @@ impl Coordinator {
 
     /// Records the result of [`Self::take`], which allows the next snapshot to start.
     fn record(&self, result: &Result<(SnapshotInfo, u64), SnapshotError>, took: Duration) {
-        let mut state = self.handle.node().snapshots.state();
+        let mut state = Snapshots::of(self.caller.node()).state();
         if self.cluster_cut.is_some() {
             state.needs_local_snapshot |= result.is_err() && self.is_scheduled();
             if let Some(part) = &mut state.latest_part {
@@ -497,10 +507,10 @@ impl Coordinator {
     /// Removes the oldest scheduled snapshots beyond the retention count.
     fn prune(&self) {
         let mut completed = self.data.directory().list_snapshots(SCHEDULED_PREFIX);
-        let excess = completed.len().saturating_sub(self.handle.node().config.snapshot_keep);
+        let excess = completed.len().saturating_sub(self.caller.node().config.snapshot_keep);
         // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
         // period would never complete.
-        let uploader = self.handle.node().snapshots.uploader.as_ref();
+        let uploader = Snapshots::of(self.caller.node()).uploader.as_ref();
         let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_uploading(name));
         for (name, _) in completed.drain(..excess).filter(|(name, _)| !is_uploading(name)) {
             match self.data.directory().remove_snapshot(&name) {
@@ -513,20 +523,20 @@ impl Coordinator {
     /// Returns the part of the cluster's data that this node currently holds, or `None` for a
     /// standalone node.
     fn ownership(&self) -> Result<Option<Ownership>, SnapshotError> {
-        if !self.handle.is_replicated() {
+        if !self.caller.node().is_replicated() {
             return Ok(None);
         }
-        let state = block_on(self.handle.cluster_state())?;
+        let state = block_on(self.caller.cluster_state())?;
         let local = state.local.and_then(|local| state.topology.by_node(local));
         let local = local.ok_or(Error::NotApplied { why: OpError::NoCluster })?;
-        let is_complete = block_on(self.handle.on_all_cores(is_complete))?.into_iter().all(|it| it);
+        let is_complete = block_on(self.caller.on_all_cores(is_complete))?.into_iter().all(|it| it);
         if !is_complete && self.cluster_cut.is_some() {
             return Err(SnapshotError::Behind);
         }
         let is_replica_of = |slot: &Slot| {
             state.placement.replica_set(slot.first()).current().contains(&local.node())
         };
-        let quorums = self.handle.node().config.cluster.quorums();
+        let quorums = self.caller.node().config.cluster.quorums();
         let quorum_of = |slot: Slot| {
             quorums.backup_size(state.placement.replica_set(slot.first()).current().len())
         };
@@ -573,7 +583,7 @@ impl Coordinator {
     fn wait_for_cut(&self, cut: Timestamp) {
         let (wait_until, timeout) = if self.cluster_cut.is_some() {
             // The clocks of other nodes may lag by up to the allowed drift.
-            (cut.wall() + self.handle.node().config.cluster.clock_drift_max, CUT_WAIT_MAX)
+            (cut.wall() + self.caller.node().config.cluster.clock_drift_max, CUT_WAIT_MAX)
         } else {
             (cut.wall(), WALL_CLOCK_WAIT_MAX)
         };
@@ -586,12 +596,12 @@ impl Coordinator {
     /// Performs the steps in the module documentation. Returns the snapshot and the number of
     /// records that the shards have written.
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
-        let mut pins = PinGuard { handle: &self.handle, cores: Vec::new() };
+        let mut pins = PinGuard { caller: &self.caller, cores: Vec::new() };
         let announce = |cut| {
             let announce = move |state: &mut CoreState| {
                 state.core.with_replication(|it, _| it.announce_cut(cut))
             };
-            block_on(self.handle.on_all_cores(announce))
+            block_on(self.caller.on_all_cores(announce))
         };
         self.cluster_cut.map(|it| announce(it.cut)).transpose()?;
         let latest = pins.pin()?;
@@ -604,22 +614,22 @@ impl Coordinator {
         announce(cut)?;
         self.wait_for_cut(cut);
         let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
-        block_on(self.handle.on_all_cores(advance_clocks))?;
+        block_on(self.caller.on_all_cores(advance_clocks))?;
         let check =
             self.cluster_cut.map_or::<SettleCheck, _>(is_node_settled, |it| it.are_members_settled);
-        wait_until_settled(&self.handle, check).ok_or(SnapshotError::Unsettled)?;
+        wait_until_settled(&self.caller, check).ok_or(SnapshotError::Unsettled)?;
         let (mut files, mut record_count) = (Vec::new(), 0);
-        for core in 0..self.handle.node().layout.core_count {
-            let rolled = block_on(self.handle.run_retryable(core, roll_logs()))?;
-            files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.handle))?);
+        for core in 0..self.caller.node().layout.core_count {
+            let rolled = block_on(self.caller.run_retryable(core, roll_logs()))?;
+            files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.caller))?);
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
         let part = self.part(ownership, cut)?;
-        let token_key = self.handle.node().token_keys.current();
+        let token_key = self.caller.node().token_keys.current();
         let contents =
             SnapshotSpec { name: &self.name, cut, created_ms, files: &files, token_key, part };
-        let is_cancelled = || self.handle.node().quit.load(Ordering::Acquire);
+        let is_cancelled = || self.caller.node().quit.load(Ordering::Acquire);
         let (path, metadata) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
         let info = SnapshotInfo {
             name: self.name.as_str().to_owned(),
@@ -657,7 +667,7 @@ fn is_complete(state: &mut CoreState) -> bool {
 
 /// A guard that unpins the WAL files of these cores when dropped.
 struct PinGuard<'a> {
-    handle: &'a Handle,
+    caller: &'a Caller,
     cores: Vec<usize>,
 }
 
@@ -665,11 +675,11 @@ impl PinGuard<'_> {
     /// Pins all shards. Returns the highest timestamp known to any of them.
     fn pin(&mut self) -> Result<Timestamp, Error> {
         let mut latest = Timestamp::ZERO;
-        for core in 0..self.handle.node().layout.core_count {
+        for core in 0..self.caller.node().layout.core_count {
             let pin = |shards: &mut Shards| {
                 shards.iter_mut().map(Shard::pin_files).max().unwrap_or(Timestamp::ZERO)
             };
-            latest = latest.max(block_on(self.handle.on_shards(core, pin))?);
+            latest = latest.max(block_on(self.caller.on_shards(core, pin))?);
             self.cores.push(core);
         }
         Ok(latest)
@@ -681,7 +691,7 @@ impl Drop for PinGuard<'_> {
         for core in self.cores.drain(..) {
             let unpin = |shards: &mut Shards| shards.iter_mut().for_each(Shard::unpin_files);
             // This fails only if the core has stopped, which also releases its pins.
-            let _ = block_on(self.handle.on_shards(core, unpin));
+            let _ = block_on(self.caller.on_shards(core, unpin));
         }
     }
 }

@@ -9,6 +9,7 @@ mod backends;
 mod cluster;
 mod core_ports;
 mod options;
+pub(crate) mod snapshot_target;
 mod text;
 mod tls;
 mod uploads;

@@ -1,6 +1,6 @@
 //! All options, with their defaults.
 
-use crate::backup::remote::SnapshotTarget;
+use super::snapshot_target::SnapshotTarget;
 
 /// The description of one option, for help texts and listings.
 #[derive(Clone, Copy, Debug)]

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use super::snapshot_target::SnapshotTarget;
 use super::text::{
     OptionError, ParseResult, format_duration, keyword_or, number, or_keyword, positive_duration,
 };
-use crate::backup::remote::SnapshotTarget;
 
 /// The options for uploading snapshots to a remote store. They cannot be changed at run time,
 /// because clients must not be able to choose a program for the node to execute.

@@ -23,8 +23,10 @@ use gridkv_core::error::Error;
 use super::calls::call;
 use crate::api::handle::Handle;
 use crate::backup::settle::{ClusterCut, wait_until_settled};
+use crate::backup::snapshot::Snapshots;
 use crate::backup::snapshot::{SnapshotError, start};
 use crate::clock::wall_time;
+use crate::runtime::caller::Caller;
 
 /// Time within which the request must reach all members.
 const REQUEST_WINDOW: Duration = Duration::from_millis(300);
@@ -97,7 +99,7 @@ struct ClusterSnapshot<'a> {
 impl<'a> ClusterSnapshot<'a> {
     /// Asks the live members to start a snapshot at a common cut. Does not wait for completion.
     fn start(handle: &'a Handle, name: &str) -> Result<Self> {
-        let state = block_on(handle.cluster_state())?;
+        let state = block_on(handle.caller().cluster_state())?;
         let part = |it: &Member| {
             if state.alive.contains(&it.node()) { Part::Pending } else { Part::unreachable() }
         };
@@ -105,7 +107,7 @@ impl<'a> ClusterSnapshot<'a> {
             Self { handle, parts: state.topology.members.iter().map(part).collect(), state };
         snapshot.check_quorum()?;
         // Otherwise a write after the cut could supersede an acknowledged batch before it is logged.
-        wait_until_settled(handle, are_members_settled).ok_or(SnapshotError::Unsettled)?;
+        wait_until_settled(handle.caller(), are_members_settled).ok_or(SnapshotError::Unsettled)?;
         let drift_max = handle.node().config.cluster.clock_drift_max;
         let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
         let request = Call::Snapshot { name: name.to_owned(), cut: cut.0 };
@@ -170,7 +172,7 @@ pub(crate) fn start_staggered_snapshots(
     name: &dyn Fn() -> String,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<()> {
-    let state = block_on(handle.cluster_state())?;
+    let state = block_on(handle.caller().cluster_state())?;
     let members = state.topology.members.iter().filter(|it| state.alive.contains(&it.node()));
     let preceding = members.take_while(|it| Some(it.node()) != state.local);
     let start_at = preceding.fold(Instant::now(), |at, _| at + STAGGER_DELAY);
@@ -210,8 +212,9 @@ fn call_all(
     replies
 }
 
-fn are_members_settled(handle: &Handle, since: Instant) -> bool {
-    let Ok(state) = block_on(handle.cluster_state()) else { return false };
+fn are_members_settled(caller: &Caller, since: Instant) -> bool {
+    let handle = &Handle::new(caller.clone());
+    let Ok(state) = block_on(handle.caller().cluster_state()) else { return false };
     let age_ms = since.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
     let mut replies = call_all(handle, &state.alive, &Call::IsSettled(age_ms));
     replies.retain(|_, reply| *reply == Ok(CallReply::Bool(true)));
@@ -223,7 +226,7 @@ fn are_members_settled(handle: &Handle, since: Instant) -> bool {
 
 /// Starts this node's part of a cluster-wide snapshot.
 pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
-    match start(handle, Some(name), Some(ClusterCut { cut, are_members_settled })) {
+    match start(handle.caller(), Some(name), Some(ClusterCut { cut, are_members_settled })) {
         Ok(_) => CallReply::SNAPSHOT_STARTED,
         Err(error) => CallReply::Failed(error.to_string()),
     }
@@ -231,7 +234,7 @@ pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) 
 
 /// Returns the status of this node's part of a snapshot.
 pub(super) fn local_snapshot_outcome(handle: &Handle, name: &str) -> CallReply {
-    match handle.node().snapshots.part_result(name) {
+    match Snapshots::of(handle.node()).part_result(name) {
         None => CallReply::SNAPSHOT_PENDING,
         Some(Ok(path)) => CallReply::Path(path),
         Some(Err(reason)) => CallReply::Failed(reason),

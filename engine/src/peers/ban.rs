@@ -45,7 +45,7 @@ fn persist_key(directory: &Path, key: PublicKey) -> io::Result<()> {
 
 /// Permanently bans a key on this node. Blocks while the ban is written to disk.
 pub(super) async fn ban(handle: &Handle, key: PublicKey) -> Result<(), Error> {
-    handle.on_all_cores(move |host: &mut PeerHost| host.ban(key)).await?;
+    handle.caller().on_all_cores(move |host: &mut PeerHost| host.ban(key)).await?;
     if let Some(cluster) = handle.node().cluster_node()
         && let Err(error) = persist_key(cluster.directory(), key)
     {

@@ -71,7 +71,7 @@ pub(crate) struct Calls {
 /// Runs a call on a node, which may be this one. Fails with [`NO_REPLY`] if the node is
 /// not a member, the call times out, or too many calls are in flight.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
-    let cluster_state = handle.cluster_state().await?;
+    let cluster_state = handle.caller().cluster_state().await?;
     if cluster_state.local == Some(node) {
         return Ok(serve(handle, call).await);
     }
@@ -92,7 +92,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             context.links.send_frame(link, Kind::Command, request);
         });
     };
-    handle.on_core(CONTROL_CORE, start).await?;
+    handle.caller().on_core(CONTROL_CORE, start).await?;
     receiver.await.map_err(|_| NO_REPLY)
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         host.propose(|tag| Input::ChangeRequest(tag, change), sender);
         Some(version)
     };
-    let version = handle.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
+    let version = handle.caller().on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     result.map_err(|failure| match failure {
         Failure::Refused(refusal) => Error::TopologyRefused { refusal },
@@ -117,7 +117,7 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     let mut cleared = BTreeSet::new();
     loop {
-        let state = handle.cluster_state().await?;
+        let state = handle.caller().cluster_state().await?;
         let needed = state.topology.members.len() / 2 + 1;
         let is_awaited = |node: &NodeId| cleared.len() < needed || !state.suspected.contains(node);
         let remaining = state.alive.difference(&cleared).copied().filter(is_awaited).collect();
@@ -221,7 +221,7 @@ impl Control {
                 });
             };
             // Fails only when the core has stopped.
-            let _ = handle.on_core(CONTROL_CORE, finish).await;
+            let _ = handle.caller().on_core(CONTROL_CORE, finish).await;
         });
         Ok(())
     }
@@ -243,7 +243,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             });
             serving.map(|it| pending_keys(&call, it.pending_records()))
         };
-        match handle.on_all_cores(list_pending).await {
+        match handle.caller().on_all_cores(list_pending).await {
             Ok(cores) if cores.contains(&None) => return CallReply::NotServing,
             Ok(cores) => pending.extend(cores.into_iter().flatten().flatten()),
             Err(error) => return CallReply::Failed(error.to_string()),
@@ -255,7 +255,9 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
         Call::SnapshotStatus(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
         Call::IsSettled(age_ms) => {
-            is_settled(handle, Duration::from_millis(age_ms.into())).await.map(CallReply::Bool)
+            is_settled(handle.caller(), Duration::from_millis(age_ms.into()))
+                .await
+                .map(CallReply::Bool)
         }
         Call::Report => super::reports::local_report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
@@ -271,7 +273,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             let has_cleared = move |host: &mut PeerHost| {
                 host.replication().is_some_and(|it| it.has_flushed(version))
             };
-            let cores = handle.on_all_cores(has_cleared).await;
+            let cores = handle.caller().on_all_cores(has_cleared).await;
             cores.map(|cores| CallReply::Bool(cores.into_iter().all(|it| it)))
         }
         Call::Scan { from, to, budget } => {
@@ -298,7 +300,7 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
     let has_pending = |host: &mut PeerHost| {
         host.replication().is_some_and(|it| it.pending_records().next().is_some())
     };
-    let has_pending = handle.on_all_cores(has_pending).await?.contains(&true);
+    let has_pending = handle.caller().on_all_cores(has_pending).await?.contains(&true);
     let stats = handle.stats().await?;
     if stats.key_count == 0 {
         if stats.hidden_count > 0 || has_pending {
@@ -306,6 +308,7 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
         }
         for core in 0..handle.node().layout.core_count {
             handle
+                .caller()
                 .on_shards(core, |shards| shards.iter_mut().for_each(Shard::sync_and_hold))
                 .await?;
         }
@@ -385,7 +388,7 @@ pub(super) async fn gather(
     call: &Call,
     mut on_reply: impl FnMut(NodeId, CallReply) -> bool,
 ) -> Result<(), Error> {
-    let suspected = handle.cluster_state().await?.suspected;
+    let suspected = handle.caller().cluster_state().await?.suspected;
     let groups: (Vec<_>, Vec<_>) = nodes.into_iter().partition(|it| !suspected.contains(it));
     let mut has_enough = false;
     for group in <[_; 2]>::from(groups) {

@@ -214,7 +214,7 @@ pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
         let state = replication.state().filter(|it| it.local.is_some())?;
         Some((state.clone(), replication.readable_nodes()))
     };
-    let Ok(Some((state, reachable))) = handle.on_core(CONTROL_CORE, survey).await else {
+    let Ok(Some((state, reachable))) = handle.caller().on_core(CONTROL_CORE, survey).await else {
         return false;
     };
     let run = async |node| {
@@ -246,7 +246,7 @@ pub(crate) async fn reconcile(handle: &Handle, goal: Goal) -> bool {
 /// Waits until each member has the entries that a majority has just stored, or has lost its lease.
 pub(crate) async fn outlast_leases(handle: &Handle) {
     let deadline = Instant::now() + user_lease::DURATION;
-    let Ok(state) = handle.cluster_state().await else { return };
+    let Ok(state) = handle.caller().cluster_state().await else { return };
     let mut pending: Vec<_> = state.topology.members.iter().map(Member::node).collect();
     loop {
         pending

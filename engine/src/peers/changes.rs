@@ -72,8 +72,10 @@ pub(crate) async fn execute(
         return Ok(Err("this node is not part of a cluster".to_owned()));
     }
     let request_copy = request.clone();
-    let change =
-        handle.on_core(CONTROL_CORE, move |host| validated_change(host, &request_copy)).await?;
+    let change = handle
+        .caller()
+        .on_core(CONTROL_CORE, move |host| validated_change(host, &request_copy))
+        .await?;
     let change = match change {
         Ok(change) => change,
         Err(reason) => return Ok(Err(reason)),
@@ -84,7 +86,7 @@ pub(crate) async fn execute(
     let (sender, receiver) = oneshot::async_channel();
     let input = if request.accepts_loss() { Input::ForcedChange } else { Input::ChangeRequest };
     let start = move |host: &mut PeerHost| host.propose(|tag| input(tag, change), sender);
-    handle.on_core(CONTROL_CORE, start).await?;
+    handle.caller().on_core(CONTROL_CORE, start).await?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     if let (AdminRequest::Revoke { member, .. }, Err(failure)) = (&request, &result) {
         return Ok(Ok(format!(
@@ -94,7 +96,9 @@ pub(crate) async fn execute(
         )));
     }
     let member_count = match &request {
-        AdminRequest::SetReplicas(..) => Some(handle.cluster_state().await?.topology.members.len()),
+        AdminRequest::SetReplicas(..) => {
+            Some(handle.caller().cluster_state().await?.topology.members.len())
+        }
         _ => None,
     };
     Ok(result.map(|_| success_message(&request, member_count)).map_err(failure_message))

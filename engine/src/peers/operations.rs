@@ -1,6 +1,7 @@
 //! Implements the cluster-wide operations of the embedded API.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -18,10 +19,11 @@ use super::status::{MemberState, MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
 use crate::api::health::{ClusterMember, ClusterProblems};
+use crate::api::plugin::{BoxFuture, Cluster, ScanStep};
 use crate::config::Config;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::node::{CONTROL_CORE, Node};
-use crate::runtime::plugin::{BoxFuture, Cluster, ScanStep};
+use crate::runtime::plugin::Membership;
 use crate::runtime::startup::POLL_INTERVAL;
 use crate::runtime::state::CoreState;
 
@@ -29,14 +31,10 @@ use crate::runtime::state::CoreState;
 /// replies to their earlier requests.
 const LEAVE_GRACE: Duration = Duration::from_millis(250);
 
-/// The implementation of `Cluster` for a node that has peers.
+/// The implementation of [`Cluster`] and [`Membership`] for a node that has peers.
 pub(crate) struct ClusterOps;
 
 impl Cluster for ClusterOps {
-    fn replication_setup(&self, config: &Config) -> ReplicationSetup {
-        ClusterNode::replication_setup(&config.cluster)
-    }
-
     fn members<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Vec<ClusterMember>, Error>> {
         Box::pin(async {
             let members = Status::collect(handle).await?.members.into_iter();
@@ -54,7 +52,7 @@ impl Cluster for ClusterOps {
     }
 
     fn join_problem<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Option<String>, Error>> {
-        Box::pin(handle.on_core(CONTROL_CORE, non_member_reason))
+        Box::pin(handle.caller().on_core(CONTROL_CORE, non_member_reason))
     }
 
     fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>> {
@@ -82,14 +80,20 @@ impl Cluster for ClusterOps {
     ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>> {
         Box::pin(scan::step_by_key(handle, range, budget))
     }
+}
+
+impl Membership for ClusterOps {
+    fn replication_setup(&self, config: &Config) -> ReplicationSetup {
+        ClusterNode::replication_setup(&config.cluster)
+    }
 
     fn start_scheduled_snapshot(
         &self,
-        handle: &Handle,
+        node: &Arc<Node>,
         name: &dyn Fn() -> String,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(), String> {
-        backup::start_staggered_snapshots(handle, name, is_cancelled)
+        backup::start_staggered_snapshots(&Handle::for_command(node), name, is_cancelled)
             .map_err(|error| error.to_string())
     }
 
@@ -170,7 +174,7 @@ async fn cluster_problems(handle: &Handle) -> Result<ClusterProblems, Error> {
 /// Describes the tombstones that cannot be collected without the `absent` members, if they are many.
 async fn tombstone_backlog(handle: &Handle, absent: &str) -> Result<Option<String>, Error> {
     let has_many = |it: &mut CoreState| it.core.shards.iter().any(Shard::has_many_tombstones);
-    if !handle.on_all_cores(has_many).await?.contains(&true) {
+    if !handle.caller().on_all_cores(has_many).await?.contains(&true) {
         return Ok(None);
     }
     let stats = handle.stats().await?;

@@ -35,7 +35,7 @@ enum PollError {
 /// Starts the repair `id` on every member that has not started it, and returns its status. Each
 /// problem begins with the name of the member that has it.
 pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Error> {
-    let state = handle.cluster_state().await?;
+    let state = handle.caller().cluster_state().await?;
     let mut total = RepairStatus::default();
     for member in state.topology.active_members() {
         let name = &member.name;
@@ -69,12 +69,12 @@ async fn poll_member(
 
 /// Starts or polls this node's part of the repair `id`.
 pub(super) async fn repair_local(handle: &Handle, id: u64) -> Result<CallReply, Error> {
-    let topology = handle.cluster_state().await?.topology;
+    let topology = handle.caller().cluster_state().await?.topology;
     let repair = move |host: &mut PeerHost| {
         let now = host.state().instant();
         host.parts().0.core.replication.as_mut().map(|it| it.repair(now, id)).unwrap_or_default()
     };
-    let cores = handle.on_all_cores(repair).await?;
+    let cores = handle.caller().on_all_cores(repair).await?;
     let failures = cores.iter().flat_map(|core| &core.failures);
     let problems: BTreeSet<String> = failures
         .filter_map(|(peer, failure)| Some(describe(*failure, &topology.by_node(*peer)?.name)))

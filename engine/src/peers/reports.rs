@@ -18,6 +18,7 @@ use super::host::PeerHost;
 use super::status::Status;
 use crate::api::handle::Handle;
 use crate::api::metrics::Totals;
+use crate::backup::snapshot::Snapshots;
 
 /// Age at which a report expires.
 const REPORT_TTL: Duration = Duration::from_secs(30);
@@ -55,7 +56,7 @@ impl Reports {
 /// Requests a report from every reachable member. One that does not reply keeps its cached report.
 /// Returns the new reports.
 pub(crate) async fn poll_reports(handle: &Handle) -> Result<BTreeMap<NodeId, Report>, Error> {
-    let state = handle.cluster_state().await?;
+    let state = handle.caller().cluster_state().await?;
     let peers = state.alive.iter().copied().filter(|node| Some(*node) != state.local).collect();
     let mut reports = BTreeMap::new();
     let on_reply = |node, reply| {
@@ -159,7 +160,7 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
         let problem = if age < HANG_THRESHOLD { Report::DISK_SLOW } else { Report::DISK_HUNG };
         problems.extend([problem, Report::UNRELIABLE].map(str::to_owned));
     }
-    let cores = handle.on_all_cores(core_problems).await?;
+    let cores = handle.caller().on_all_cores(core_problems).await?;
     let stopped = handle.stopped_cores();
     if !stopped.is_empty() {
         problems.push(format!("stopped cores: {stopped:?}"));
@@ -169,9 +170,9 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
         problems.extend(problem.filter(|it| !problems.contains(it)));
     }
     problems.extend(node.draining.load(Ordering::Acquire).then(|| Report::DRAINING.to_owned()));
-    problems.extend(handle.node().snapshots.upload_problem());
+    problems.extend(Snapshots::of(handle.node()).upload_problem());
     let totals = Totals::collect(handle).await?;
-    let free_bytes = handle.node().snapshots.free_bytes();
+    let free_bytes = Snapshots::of(handle.node()).free_bytes();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]
     let ops_per_second = totals.all.per_second.commands.max(0.0) as u64;
     let p99_us = handle.node().reports().latencies.each_ref().map(|it| it.load(Ordering::Relaxed));

@@ -56,14 +56,14 @@ async fn run_step(
     is_selected: impl Fn(Token) -> bool + Copy,
 ) -> Result<ReplicatedStep, Error> {
     for _ in 0..ATTEMPT_COUNT_MAX {
-        let mut step = new_step(handle.cluster_state().await?);
+        let mut step = new_step(handle.caller().cluster_state().await?);
         let (nodes, call) = step.take_calls();
         let on_reply = |node, reply| {
             step.on_reply(node, reply);
             step.has_quorum(is_selected)
         };
         gather(handle, nodes, &call, on_reply).await?;
-        if !step.is_outdated(&handle.cluster_state().await?) {
+        if !step.is_outdated(&handle.caller().cluster_state().await?) {
             return Ok(step);
         }
     }
@@ -90,7 +90,7 @@ async fn filter_existing(
 #[expect(clippy::cast_precision_loss, reason = "the result is an estimate")]
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rounded count")]
 pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
-    let cluster_state = handle.cluster_state().await?;
+    let cluster_state = handle.caller().cluster_state().await?;
     let (mut record_count, mut shares, mut reply_count) = (0, 0.0, 0);
     let on_reply = |node, reply| {
         let count = match reply {
@@ -114,7 +114,7 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
 /// Returns whether every member reports that it holds no keys, which proves that no earlier
 /// acknowledged write remains.
 pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
-    let cluster_state = handle.cluster_state().await?;
+    let cluster_state = handle.caller().cluster_state().await?;
     // Members are queried at different times, so a key that is being migrated could be missed.
     let topology = &cluster_state.topology;
     if cluster_state.alive.len() < topology.members.len() || topology.migrating_count() > 0 {
@@ -130,5 +130,5 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
         return Ok(false);
     }
     // Compare the slots and not the epoch, which also advances during tombstone garbage collection.
-    Ok(handle.cluster_state().await?.topology.slots == topology.slots)
+    Ok(handle.caller().cluster_state().await?.topology.slots == topology.slots)
 }

@@ -13,11 +13,6 @@ use crate::runtime::node::Node;
 use crate::runtime::state::CoreState;
 
 impl Node {
-    /// Returns the plugin's state of type `T`.
-    pub(crate) fn extension<T: 'static>(&self) -> Option<&T> {
-        self.plugin_state.iter().find_map(|extension| extension.downcast_ref())
-    }
-
     /// Returns the node's identity and transport; `None` outside a cluster.
     pub(crate) fn cluster_node(&self) -> Option<&ClusterNode> {
         self.extension()

@@ -206,8 +206,8 @@ struct ControlStatus {
 
 impl Status {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(core_status).await?;
-        let control = handle.on_core(CONTROL_CORE, control_status).await?;
+        let cores = handle.caller().on_all_cores(core_status).await?;
+        let control = handle.caller().on_core(CONTROL_CORE, control_status).await?;
         let node = handle.node();
         let name = node.cluster_node().map_or("", |cluster| cluster.name());
         let mut metrics = ClusterMetrics::default();

@@ -217,7 +217,7 @@ impl Control {
                 }
             };
             // This fails only if a core has stopped, which closes its links anyway.
-            let _ = handle.on_all_cores(close_links).await;
+            let _ = handle.caller().on_all_cores(close_links).await;
         });
     }
 }

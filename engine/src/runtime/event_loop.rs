@@ -562,7 +562,7 @@ impl<D: Driver> EventLoop<'_, D> {
             state.routing.is_due = true;
             state.recorder.on_timer(state.now, &state.counters);
             if state.id == CONTROL_CORE {
-                state.node.snapshots.start_if_due(&state.node);
+                state.node.background.iter().for_each(|work| work.on_timer(&state.node));
             }
             self.driver.handle(DriverEvent::Timer);
             self.expiry_slots_left = EXPIRY_SLOTS_PER_TICK;

@@ -24,6 +24,8 @@
 //!   shards fail with an error that says so, and the other cores keep running.
 
 pub(crate) mod build;
+pub(crate) mod caller;
+pub(crate) mod change_logs;
 pub(crate) mod closure;
 pub(crate) mod cpus;
 pub(crate) mod data;

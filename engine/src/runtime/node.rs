@@ -11,16 +11,13 @@ use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::shared::SharedReader;
 
-use crate::api::changes::ChangeLogs;
-use crate::api::keyspaces::Keyspaces;
-use crate::api::single_flight::SingleFlight;
-use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
+use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
 use crate::runtime::cpus::CpuClaims;
 use crate::runtime::fork::ForkGeneration;
 use crate::runtime::mailbox::Port;
-use crate::runtime::plugin::{Cluster, Plugin};
+use crate::runtime::plugin::{BackgroundWork, Membership};
 use crate::runtime::routing::PubSub;
 use crate::runtime::token_keys::TokenKeys;
 use crate::runtime::undelivered::Undelivered;
@@ -37,12 +34,11 @@ pub(crate) const CONTROL_CORE: usize = 0;
 pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) process: ForkGeneration,
-    pub(crate) plugin: Box<dyn Plugin>,
-    /// The plugin's state, at most one value per type.
-    #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
-    pub(crate) plugin_state: Vec<Arc<dyn Any + Send + Sync>>,
-    /// Operations that involve other nodes; `None` outside a cluster.
-    pub(crate) cluster: Option<&'static dyn Cluster>,
+    /// The state of higher layers, at most one value per type.
+    pub(crate) extensions: Vec<Arc<dyn Any + Send + Sync>>,
+    pub(crate) background: Vec<Arc<dyn BackgroundWork>>,
+    /// `None` outside a cluster.
+    pub(crate) cluster: Option<&'static dyn Membership>,
     pub(crate) ports: Vec<Port>,
     pub(crate) layout: Layout,
     /// The hash keys from which tokens are computed.
@@ -60,7 +56,6 @@ pub(crate) struct Node {
     pub(crate) run_id: String,
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
-    pub(crate) snapshots: Snapshots,
     /// The change logs, if the change stream is enabled.
     pub(crate) change_logs: Option<ChangeLogs>,
     /// The readers of the shards. Empty without `shared_reads`.
@@ -68,8 +63,6 @@ pub(crate) struct Node {
     pub(crate) pubsub: PubSub,
     pub(crate) removal_listener: Option<OnRemoval>,
     pub(crate) undelivered: Undelivered,
-    pub(crate) single_flight: SingleFlight,
-    pub(crate) keyspaces: Keyspaces,
     /// Notified when a core stops.
     pub(crate) core_stopped: Event,
     /// Once set, new calls are rejected.
@@ -86,6 +79,17 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Returns the state of type `T` that a higher layer has added.
+    pub(crate) fn extension<T: 'static>(&self) -> Option<&T> {
+        self.extensions.iter().find_map(|extension| extension.downcast_ref())
+    }
+
+    /// Returns the indexes of the cores that have stopped.
+    pub(crate) fn stopped_cores(&self) -> Vec<usize> {
+        let ports = self.ports.iter().enumerate();
+        ports.filter_map(|(core, port)| port.is_stopped().then_some(core)).collect()
+    }
+
     /// Returns true if the node is configured for a cluster.
     #[inline]
     pub(crate) const fn is_replicated(&self) -> bool {

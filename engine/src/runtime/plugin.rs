@@ -1,45 +1,31 @@
-//! The interface through which the RESP server and the cluster plug into the runtime.
+//! The interface through which higher layers plug into the runtime.
 //!
-//! The runtime and the embedded API do not know about sessions or peers. A [`Plugin`] adds them to
-//! the node, and its [`Driver`] adds them to the event loop of each core. The default methods
-//! describe a node that has neither.
+//! The runtime does not know about sessions, peers or snapshots. [`Resources`] add them to the node,
+//! and a [`Driver`] adds them to the event loop of each core. The default methods describe a node
+//! without sessions and peers.
 
 use std::any::Any;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::{Now, Token, TokenKey, WallTime};
+use gridkv_cluster::{Now, TokenKey};
 use gridkv_core::core_forwarding::ReplyBatch;
 use gridkv_core::dispatch::ReplicationSetup;
-use gridkv_core::error::Error;
-use gridkv_core::shards::Layout;
 use gridkv_net::ring::DataRing;
-use gridkv_storage::KeyRange;
 
-use super::data::DataDir;
 use super::node::Node;
 use super::state::{CoreMetrics, CoreState};
-use crate::api::handle::Handle;
-use crate::api::health::{ClusterMember, ClusterProblems};
 use crate::config::Config;
 use crate::error::OpenError;
-
-/// The result of an asynchronous method of a trait object.
-pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A resource that is released when the value is dropped.
 pub(crate) type Guard = Box<dyn Any + Send + Sync>;
 
-/// The keys that one step of a scan found, and the position of the next step.
-pub(crate) type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
-
-/// The resources that [`Plugin::open`] adds to a node.
+/// The resources that higher layers add to a node, before any core starts.
 #[derive(Default)]
 pub(crate) struct Resources {
-    /// Node-wide state of the plugin, at most one value per type.
+    /// Node-wide state, at most one value per type.
     pub(crate) state: Vec<Arc<dyn Any + Send + Sync>>,
     /// Listening sockets. Every core accepts connections on all of them.
     pub(crate) listeners: Vec<OwnedFd>,
@@ -52,83 +38,29 @@ pub(crate) struct Resources {
     /// before.
     pub(crate) token_secret: Option<[u8; TokenKey::BYTES]>,
     /// `None` unless the node is configured for a cluster.
-    pub(crate) cluster: Option<&'static dyn Cluster>,
+    pub(crate) cluster: Option<&'static dyn Membership>,
+    pub(crate) background: Vec<Arc<dyn BackgroundWork>>,
 }
 
-/// The node-wide part of a plugin.
-pub(crate) trait Plugin: Send + Sync {
-    /// Binds sockets and reads files, before any core starts.
-    fn open(
-        &self,
-        config: &Config,
-        layout: Layout,
-        data: Option<&DataDir>,
-        now: WallTime,
-    ) -> Result<Resources, OpenError>;
+/// Node-wide work that runs on its own threads.
+pub(crate) trait BackgroundWork: Send + Sync {
+    /// Starts the work that is due. The control core calls this periodically, so it must not block.
+    fn on_timer(&self, node: &Arc<Node>);
 
-    /// Opens the admin port, after all cores have started. Dropping the guard closes the port.
-    fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError>;
-
-    /// Applies new values of the options `names` before the cores adopt `settings`. An error has
-    /// the index of the rejected option and the reason.
-    fn reconfigure<'a>(
-        &self,
-        _handle: &'a Handle,
-        _names: &'a [&'static str],
-        _settings: &'a Config,
-    ) -> BoxFuture<'a, Result<(), (usize, String)>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    /// Reads `acl_file` again.
-    fn reload_users(&self, _node: &Node) -> Result<(), String> {
-        Ok(())
-    }
-
-    /// Returns further metrics, in the Prometheus text format.
-    fn metrics<'a>(&self, _handle: &'a Handle) -> BoxFuture<'a, Result<String, Error>> {
-        Box::pin(async { Ok(String::new()) })
-    }
+    /// Ends the work after the cores have stopped. If `has_hung_core`, it must not wait for a core.
+    fn stop(&self, has_hung_core: bool);
 }
 
-/// The operations of a cluster member that involve other members.
-pub(crate) trait Cluster: Send + Sync {
+/// The life cycle of a node as a member of a cluster.
+pub(crate) trait Membership: Send + Sync {
     /// Returns the settings for the replication state machine of one core.
     fn replication_setup(&self, config: &Config) -> ReplicationSetup;
-
-    /// Returns all members, including this node.
-    fn members<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Vec<ClusterMember>, Error>>;
-
-    /// Returns the reason why this node is not a member yet, if it is not.
-    fn join_problem<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Option<String>, Error>>;
-
-    /// Returns the problems of the other members, and their consequences.
-    fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>>;
-
-    /// Deletes all keys on all members.
-    fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>>;
-
-    /// Runs one step of a scan in token order, over at most `budget` index slots.
-    fn scan_by_token<'a>(
-        &self,
-        handle: &'a Handle,
-        from: Token,
-        budget: usize,
-    ) -> BoxFuture<'a, Result<ScanStep<Token>, Error>>;
-
-    /// Runs one step of a scan in key order. Returns `None` if a member keeps no ordered index.
-    fn scan_by_key<'a>(
-        &self,
-        handle: &'a Handle,
-        range: &'a KeyRange,
-        budget: usize,
-    ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 
     /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because
     /// another member has already started it. Blocks the calling thread.
     fn start_scheduled_snapshot(
         &self,
-        handle: &Handle,
+        node: &Arc<Node>,
         name: &dyn Fn() -> String,
         should_stop: &dyn Fn() -> bool,
     ) -> Result<(), String>;

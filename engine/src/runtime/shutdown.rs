@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::api::handle::Handle;
 use crate::error::ShutdownError;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::startup::{CoreThreads, POLL_INTERVAL};
@@ -60,12 +59,8 @@ impl CoreThreads {
         if let Some(change_logs) = &self.node.change_logs {
             change_logs.close();
         }
-        self.node.snapshots.stop_uploads();
-        // A snapshot in progress could wait forever for a hung core.
         let has_hung_core = result.as_ref().is_err_and(|error| !error.hung.is_empty());
-        if !has_hung_core {
-            self.node.snapshots.join();
-        }
+        self.node.background.iter().for_each(|work| work.stop(has_hung_core));
         if let Some(cluster) = self.node.cluster {
             cluster.close(&self.node, result.is_ok());
         }
@@ -120,7 +115,7 @@ impl CoreThreads {
     /// Stops the cores. The thread of a core that does not stop in time is left running.
     fn quit_and_join(&mut self) -> Result<(), ShutdownError> {
         // A running core stops before `quit` only if it panics.
-        let mut panicked = Handle::new(&self.node).stopped_cores();
+        let mut panicked = self.node.stopped_cores();
         self.quit();
         let quit_at = Instant::now();
         let mut hung = Vec::new();

@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,22 +14,18 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use event_listener::Event;
 use futures_lite::FutureExt;
-use gridkv_cluster::TokenKey;
+use gridkv_cluster::{TokenKey, WallTime};
 use gridkv_core::shard::SMALL_VALUE_BYTES;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
 use gridkv_storage::{Backend, Registry};
 
-use super::build::{build_core, error_chain};
-use crate::api::changes::ChangeLogs;
-use crate::api::handle::Handle;
-use crate::api::local::{Local, Service};
-use crate::api::metrics::resident_bytes;
-use crate::api::single_flight::SingleFlight;
-use crate::backup::snapshot::Snapshots;
 use crate::clock::wall_time;
 use crate::config::Config;
 use crate::error::OpenError;
+use crate::runtime::build::{build_core, error_chain};
+use crate::runtime::caller::Caller;
+use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
 use crate::runtime::cpus;
 use crate::runtime::data::{DataDir, random_secret};
@@ -38,16 +35,22 @@ use crate::runtime::fork::ForkGeneration;
 use crate::runtime::host::{Host, HostedCore};
 use crate::runtime::mailbox::{Mailbox, Message, Port, is_full};
 use crate::runtime::node::Node;
-use crate::runtime::plugin::{Driver, Guard, Plugin, Resources};
+use crate::runtime::plugin::{Driver, Guard, Resources};
 use crate::runtime::recovery::Recovery;
 use crate::runtime::routing::PubSub;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
+use crate::runtime::tasks::ShardAccess;
 use crate::runtime::token_keys::TokenKeys;
 use crate::runtime::undelivered::Undelivered;
+use crate::telemetry::process::resident_bytes;
 
 /// Polling interval during shutdown.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Creates the task that the embedding application runs on each core.
+pub(crate) type Service =
+    Arc<dyn Fn(Caller, ShardAccess) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
 
 /// The components that the embedding application adds to a node.
 #[derive(Default)]
@@ -135,10 +138,15 @@ pub(crate) struct CoreLaunch {
 }
 
 impl CoreThreads {
-    /// Starts a node. All its cores are running when this returns, and none after an error.
+    /// Starts a node with the resources that `open` returns. All its cores are running when this returns, and none after an error.
     pub(crate) fn start<D: Driver>(
         mut config: Config,
-        plugin: Box<dyn Plugin>,
+        open: impl FnOnce(
+            &Config,
+            Layout,
+            Option<&Arc<DataDir>>,
+            WallTime,
+        ) -> Result<Resources, OpenError>,
         extensions: Extensions,
         last_core: LastCore,
     ) -> Result<(Self, Option<HostedCore>), OpenError> {
@@ -151,14 +159,14 @@ impl CoreThreads {
         let (ports, mailboxes) = create_mailboxes(core_count)?;
         let start_time = wall_time();
         let layout = Layout { shard_count, core_count };
-        let resources = plugin.open(&config, layout, data.as_deref(), start_time)?;
+        let resources = open(&config, layout, data.as_ref(), start_time)?;
         let Resources { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
         let reader_count = if config.has_shared_reads { shard_count.into() } else { 0 };
         let node = Arc::new(Node {
             process: ForkGeneration::current(),
-            plugin,
-            plugin_state: resources.state,
+            extensions: resources.state,
+            background: resources.background,
             cluster,
             change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
@@ -172,12 +180,9 @@ impl CoreThreads {
             start_time,
             run_id: run_id(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
-            snapshots: Snapshots::new(data.as_ref(), start_time, &config)?,
             shared_readers: vec![OnceLock::new(); reader_count],
             removal_listener: on_removal,
             undelivered: Undelivered::default(),
-            single_flight: SingleFlight::default(),
-            keyspaces: Default::default(),
             core_stopped: Event::new(),
             closed: AtomicBool::new(false),
             quit: AtomicBool::new(false),
@@ -314,7 +319,7 @@ impl CoreLaunch {
 /// Spawns the application's tasks on a core.
 fn start_services(state: &CoreState, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::for_command(&state.node), state.shard_access()));
+        let task = service(Caller::surviving_shutdown(&state.node), state.shard_access());
         let id = state.id;
         state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {

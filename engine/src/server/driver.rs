@@ -63,7 +63,7 @@ impl PeerDriver for ServerCore {
 impl Driver for ServerCore {
     fn new(base: CoreState, mut ring: DataRing) -> Result<Self, OpenError> {
         let node = Arc::clone(&base.node);
-        let shared = node.plugin_state.iter().find_map(|it| Arc::clone(it).downcast().ok());
+        let shared = node.extensions.iter().find_map(|it| Arc::clone(it).downcast().ok());
         let cluster = node.cluster_node().map(|it| it.open_core(&node.config, base.id, &mut ring));
         let cluster = match cluster.transpose() {
             Ok(cluster) => cluster.map(Box::new),

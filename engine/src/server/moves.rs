@@ -152,6 +152,6 @@ pub(super) async fn on_all_clients<C: CallTarget, T: Send + 'static>(
     let guard = Guard(&handle.node().server().client_visit_count);
     guard.0.fetch_add(1, Ordering::SeqCst);
     // After this round no core posts a connection, and mailboxes deliver earlier ones first.
-    handle.on_all_cores(|_: &mut C| ()).await?;
-    handle.on_all_cores(visit).await
+    handle.caller().on_all_cores(|_: &mut C| ()).await?;
+    handle.caller().on_all_cores(visit).await
 }

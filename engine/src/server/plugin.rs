@@ -27,6 +27,7 @@ use super::shared::{CoreLoad, ServerNode};
 use super::slot_view::SlotsCache;
 use super::tls::TlsListener;
 use crate::api::handle::Handle;
+use crate::api::plugin::{BoxFuture, Cluster, Plugin};
 use crate::config::Config;
 use crate::error::OpenError;
 use crate::peers::catalog::SharedCatalog;
@@ -38,7 +39,7 @@ use crate::peers::start::{ClusterNode, check_standalone};
 use crate::peers::trust::reload_trust;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
-use crate::runtime::plugin::{BoxFuture, Guard, Plugin, Resources};
+use crate::runtime::plugin::{Guard, Resources};
 use crate::runtime::sockets::listen::Listeners;
 
 #[derive(Default)]
@@ -130,6 +131,10 @@ impl Plugin for ServerPlugin {
         Box::pin(reconfigure(handle, names, settings))
     }
 
+    fn cluster(&self, node: &Node) -> Option<&'static dyn Cluster> {
+        node.is_replicated().then_some(&ClusterOps)
+    }
+
     fn reload_users(&self, node: &Node) -> Result<(), String> {
         node.server().users.reload()
     }
@@ -147,12 +152,12 @@ async fn set_event_flags(handle: &Handle, flags: EventFlags) -> Result<(), Error
     for mut next in handle.on_all_shards(Access::Local, start).await? {
         while let Some(from) = next {
             let load = move |shards: &mut Shards| shards.by_token(from).load_some_keys(from);
-            next = handle.run_retryable(handle.node().layout.core_of(from), load).await?;
+            next = handle.caller().run_retryable(handle.node().layout.core_of(from), load).await?;
         }
     }
     let set =
         move |host: &mut ServerCore| host.state.feed.fanout.subscriptions.set_event_flags(flags);
-    handle.on_all_cores(set).await?;
+    handle.caller().on_all_cores(set).await?;
     handle.confirm_subscriptions().await
 }
 
@@ -175,7 +180,7 @@ async fn reconfigure(
         let credentials =
             reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
         let set_trust = move |host: &mut PeerHost| host.set_trust(&credentials);
-        handle.on_all_cores(set_trust).await.map_err(|error| (at, error.to_string()))?;
+        handle.caller().on_all_cores(set_trust).await.map_err(|error| (at, error.to_string()))?;
     }
     if let Some(at) = position_of("keyspace_events") {
         set_event_flags(handle, settings.keyspace_events)

@@ -1,9 +1,10 @@
-//! The [counters] and the [recorder] of each core, and their export as metrics and traces.
+//! The [counters] and the [recorder] of each core, and the export of traces.
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
 #[cfg(feature = "otlp")]
 pub(crate) mod otlp;
+pub(crate) mod process;
 pub(crate) mod recorder;
 #[cfg(feature = "node")]
 pub(crate) mod requests;

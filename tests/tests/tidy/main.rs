@@ -57,7 +57,7 @@ const FILE_PLACES: [&str; 15] = [
     "engine/src/runtime/sockets/listen.rs",
     "engine/src/bin/gridkv/main.rs",
     "engine/src/server/metrics.rs",
-    "engine/src/api/metrics.rs",
+    "engine/src/telemetry/process.rs",
     "engine/src/runtime/startup.rs",
     "engine/src/server/users/",
 ];

@@ -75,8 +75,8 @@ impl Target {
         };
         let token = self.handle.token_of(&self.key);
         let job = Message::Job(self.job(token, remove(end), complete));
-        self.handle.post(self.handle.node().layout.core_of(token), job).await?;
-        let popped = self.handle.wait_for(receiver).await??;
+        self.handle.caller().post(self.handle.node().layout.core_of(token), job).await?;
+        let popped = self.handle.caller().wait_for(receiver).await??;
         popped.map(|(delivery, element)| delivery.accept().map(|()| element)).transpose()
     }
 
@@ -92,14 +92,17 @@ impl Target {
         };
         let job = self.job(self.handle.token_of(&self.key), restore, report);
         let delivery = Delivery::new(self.handle.node(), job);
-        self.handle.check_usable().map(|()| delivery)
+        self.handle.caller().check_usable().map(|()| delivery)
     }
 
     /// Subscribes to the changes of the key.
     async fn watch(&self) -> Result<Subscription, Error> {
         let token = self.handle.token_of(&self.key);
         let core = self.handle.node().layout.core_of(token);
-        self.handle.on_shards(core, move |shards| shards.by_token(token).report_changes()).await?;
+        self.handle
+            .caller()
+            .on_shards(core, move |shards| shards.by_token(token).report_changes())
+            .await?;
         self.handle.subscribe_to(Topic { kind: TopicKind::Key, name: self.key.clone() }).await
     }
 

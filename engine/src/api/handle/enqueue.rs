@@ -245,7 +245,7 @@ impl Handle {
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
     ) -> Result<Receipt<T>, Error> {
-        self.check_usable()?;
+        self.caller.check_usable()?;
         let token = self.token_of(&request.key);
         let pending = self
             .pending
@@ -268,15 +268,15 @@ impl Handle {
             work(shard, key)
         };
         let job = self.keyed_job(token, request, work, hooks, complete);
-        let core = self.node.layout.core_of(token);
-        self.post(core, Message::Enqueued(job)).await?;
-        Ok(Receipt { result, doorbell: Some(Arc::clone(self.node.ports[core].doorbell())) })
+        let core = self.node().layout.core_of(token);
+        self.caller.post(core, Message::Enqueued(job)).await?;
+        Ok(Receipt { result, doorbell: Some(Arc::clone(self.node().ports[core].doorbell())) })
     }
 
     /// Waits until the writes that this handle and its clones have enqueued so far are finished.
     pub(crate) async fn await_enqueued(&self) -> Result<(), Error> {
         if let Some(pending) = self.pending.get().filter(|it| !it.barrier.is_idle()) {
-            self.check_usable()?;
+            self.caller.check_usable()?;
             check_yielding().await?;
             pending.barrier.wait().await;
         }

@@ -12,19 +12,14 @@ pub(crate) mod once;
 mod reads;
 mod work;
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use gridkv_cluster::quorum::{Level, Level as Consistency, OpError};
-use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, EquivalentCommand, OwnedArgs};
 use gridkv_core::error::Error;
-use gridkv_core::job::{
-    Access, Completion, Job, JobHeader, JobResult, ReplicationHooks, once, retryable,
-    with_completion,
-};
+use gridkv_core::job::{Access, Completion, Job, JobHeader, ReplicationHooks, with_completion};
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
@@ -32,12 +27,10 @@ use gridkv_core::shards::Shards;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
-use crate::runtime::closure;
-use crate::runtime::mailbox::{CallTarget, Message};
+use crate::runtime::caller::Caller;
+use crate::runtime::mailbox::Message;
 use crate::runtime::node::{CONTROL_CORE, Node};
-use crate::runtime::spin;
 use crate::runtime::state::CoreState;
-use crate::runtime::tasks::check_yielding;
 
 /// A single-key call, as seen by the core's scheduler.
 struct KeyRequest {
@@ -63,9 +56,7 @@ impl KeyRequest {
 /// Unless a method says otherwise, reads fail like [`Handle::get`] and writes like [`Handle::set`].
 #[derive(Clone)]
 pub struct Handle {
-    node: Arc<Node>,
-    /// True if the handle serves a client command, which runs to completion even during shutdown.
-    survives_shutdown: bool,
+    caller: Caller,
     level: Level,
     /// Shared by all clones, and allocated for the first enqueued write.
     pending: Arc<OnceLock<Arc<enqueue::PendingWrites>>>,
@@ -73,25 +64,20 @@ pub struct Handle {
 
 impl std::fmt::Debug for Handle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let cores = self.node.layout.core_count;
+        let cores = self.node().layout.core_count;
         f.debug_struct("Handle").field("cores", &cores).finish_non_exhaustive()
     }
 }
 
 impl Handle {
-    pub(crate) fn new(node: &Arc<Node>) -> Self {
-        Self {
-            node: Arc::clone(node),
-            survives_shutdown: false,
-            level: Level::Quorum,
-            pending: Arc::default(),
-        }
+    pub(crate) fn new(caller: Caller) -> Self {
+        Self { caller, level: Level::Quorum, pending: Arc::default() }
     }
 
     /// Creates a handle for client commands. A command that has started is not interrupted when the
     /// node begins to shut down.
     pub(crate) fn for_command(node: &Arc<Node>) -> Self {
-        Self { survives_shutdown: true, ..Self::new(node) }
+        Self::new(Caller::surviving_shutdown(node))
     }
 
     /// Returns a handle that uses this consistency level in a cluster. Read-modify-write calls are
@@ -245,16 +231,16 @@ impl Handle {
         access: Access,
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error> {
-        let core_count = self.node.layout.core_count;
+        let core_count = self.node().layout.core_count;
         let mut receivers = Vec::with_capacity(core_count);
         for core in 0..core_count {
             let work = work.clone();
             let run_on_each = move |shards: &mut Shards| {
                 shards.iter_mut().map(|shard| shard.with_blocking_reads(&work)).collect::<Vec<_>>()
             };
-            receivers.push(self.post_to_shards(core, access, run_on_each).await?);
+            receivers.push(self.caller.post_to_shards(core, access, run_on_each).await?);
         }
-        let mut results = Vec::with_capacity(usize::from(self.node.layout.shard_count));
+        let mut results = Vec::with_capacity(usize::from(self.node().layout.shard_count));
         for receiver in receivers {
             results.extend(receiver.await.map_err(|_| Error::Interrupted)??);
         }
@@ -306,9 +292,11 @@ impl Handle {
     ///
     /// Returns a [`SnapshotError`]. No partial snapshot is left behind.
     pub async fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
-        self.check_usable()?;
+        self.caller.check_usable()?;
         self.await_enqueued().await?;
-        snapshot::start(self, name, None)?.await.unwrap_or_else(|_| Err(Error::Interrupted.into()))
+        snapshot::start(&self.caller, name, None)?
+            .await
+            .unwrap_or_else(|_| Err(Error::Interrupted.into()))
     }
 
     /// Removes all keys. Waits if a write-ahead log is temporarily out of space.
@@ -319,7 +307,7 @@ impl Handle {
     /// have been cleared.
     pub async fn clear(&self) -> Result<(), Error> {
         self.await_enqueued().await?;
-        if let Some(cluster) = self.node.cluster {
+        if let Some(cluster) = self.cluster() {
             return cluster.clear(self).await;
         }
         match self.transact(CONTROL_CORE, Core::flush_all).await {
@@ -339,44 +327,42 @@ impl Handle {
         // The receiver may have been dropped.
         let on_end = move |result| drop(sender.send(result));
         let call = move |state: &mut CoreState| begin(&mut state.core, Box::new(on_end));
-        self.post(core, Message::Call(Box::new(call))).await?;
+        self.caller.post(core, Message::Call(Box::new(call))).await?;
         reply.await.map_err(|_| Error::Interrupted)?
     }
 
     /// Returns the number of shards. [`Handle::shard_of`] is always less than this.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
-        self.node.layout.shard_count
+        self.node().layout.shard_count
     }
 
     /// Returns the shard that owns `key`. One call to [`Handle::run_on`] can access multiple keys
     /// of the same shard.
     #[must_use]
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> u16 {
-        ShardRange::owner(self.token_of(key.as_ref()), self.node.layout.shard_count).0
+        ShardRange::owner(self.token_of(key.as_ref()), self.node().layout.shard_count).0
     }
 
     #[inline]
     pub(crate) fn token_of(&self, key: &[u8]) -> Token {
-        self.node.token_keys.current().token(key)
+        self.node().token_keys.current().token(key)
     }
 
     /// Returns true if the node is part of a cluster.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.node.is_replicated()
+        self.node().is_replicated()
     }
 
-    /// Returns the control core's view of the cluster state.
-    pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
-        let cluster_state = self.on_core(CONTROL_CORE, |state: &mut CoreState| {
-            state.core.replication.as_ref().and_then(|replication| replication.state().cloned())
-        });
-        cluster_state.await?.ok_or(Error::NotApplied { why: OpError::NoCluster })
+    #[inline]
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
     }
 
+    #[inline]
     pub(crate) fn node(&self) -> &Arc<Node> {
-        &self.node
+        self.caller.node()
     }
 
     /// Runs `work` with the shard of `key` on its core, and reruns it if it has to wait for the
@@ -439,127 +425,12 @@ impl Handle {
         let (token, access) = (self.token_of(&request.key), request.access);
         let (sender, receiver) = oneshot::async_channel();
         let job = self.keyed_job(token, request, work, hooks, sender);
-        let core = self.node.layout.core_of(token);
-        self.post(core, Message::Job(job)).await?;
+        let core = self.node().layout.core_of(token);
+        self.caller.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.
         let is_read = access == Access::Read;
-        let interrupted = |_| if is_read { self.stopped_error(core) } else { Error::Interrupted };
-        self.wait_for(receiver).await.map_err(interrupted)?
-    }
-
-    /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
-    /// failing with [`Error::Busy`], `work` must either change nothing or remember its progress.
-    pub(crate) async fn run_retryable<T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Error> {
-        self.wait_for(self.post_retryable(core, work).await?).await?
-    }
-
-    /// Posts retryable `work` to a core and returns the receiver of its result.
-    pub(crate) async fn post_retryable<T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-    ) -> Result<JobResult<T>, Error> {
-        let (job, receiver) = retryable(work);
-        self.post(core, Message::Job(job)).await?;
-        Ok(receiver)
-    }
-
-    /// Runs `work` once with the shards of a core. Returns its result when its writes are durable.
-    pub(crate) async fn on_shards<T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnOnce(&mut Shards) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        self.wait_for(self.post_to_shards(core, Access::Local, work).await?).await?
-    }
-
-    /// Waits for a result from a core, spinning first if configured. See `spin::wait_for`.
-    pub(crate) async fn wait_for<T>(&self, reply: oneshot::AsyncReceiver<T>) -> Result<T, Error> {
-        spin::wait_for(self.node.config.idle, reply).await.map_err(|_| Error::Interrupted)
-    }
-
-    /// Posts `work` to a core and returns the receiver of its result.
-    async fn post_to_shards<T: Send + 'static>(
-        &self,
-        core: usize,
-        access: Access,
-        work: impl FnOnce(&mut Shards) -> T + Send + 'static,
-    ) -> Result<JobResult<T>, Error> {
-        let (job, receiver) = once(access, work);
-        self.post(core, Message::Job(job)).await?;
-        Ok(receiver)
-    }
-
-    /// Runs `work` on a core. It must not write to the shards.
-    pub(crate) async fn on_core<C: CallTarget + ?Sized, T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnOnce(&mut C) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        self.post_to_core(core, work).await?.await.map_err(|_| Error::Interrupted)
-    }
-
-    /// Posts `work` to a core and returns the receiver of its result.
-    async fn post_to_core<C: CallTarget + ?Sized, T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnOnce(&mut C) -> T + Send + 'static,
-    ) -> Result<oneshot::AsyncReceiver<T>, Error> {
-        let (sender, receiver) = oneshot::async_channel();
-        // The receiver may have been dropped.
-        let call = move |target: &mut C| drop(sender.send(work(target)));
-        self.post(core, C::message(Box::new(call))).await?;
-        Ok(receiver)
-    }
-
-    /// Rejects a call that could never complete.
-    #[inline]
-    fn check_usable(&self) -> Result<(), Error> {
-        if !self.survives_shutdown && self.node.closed.load(Ordering::Acquire) {
-            Err(Error::Closed)
-        } else if !self.node.process.is_current() {
-            Err(Error::Forked)
-        } else if closure::is_running() {
-            Err(Error::OnCore)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Sends a message to a core, waiting while its mailbox is full.
-    pub(crate) async fn post(&self, core: usize, message: Message) -> Result<(), Error> {
-        self.check_usable()?;
-        check_yielding().await?;
-        self.node.ports[core].post(message).await.map_err(|_| self.stopped_error(core))
-    }
-
-    /// Returns the error for a core that no longer accepts calls.
-    fn stopped_error(&self, core: usize) -> Error {
-        if self.node.closed.load(Ordering::Acquire) {
-            Error::Closed
-        } else {
-            Error::CoreStopped { core }
-        }
-    }
-
-    /// Runs `work` on all cores in parallel.
-    pub(crate) async fn on_all_cores<C: CallTarget + ?Sized, T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut C) -> T + Clone + Send + 'static,
-    ) -> Result<Vec<T>, Error> {
-        let core_count = self.node.layout.core_count;
-        let mut receivers = Vec::with_capacity(core_count);
-        for core in 0..core_count {
-            receivers.push(self.post_to_core(core, work.clone()).await?);
-        }
-        let mut results = Vec::with_capacity(core_count);
-        for receiver in receivers {
-            results.push(receiver.await.map_err(|_| Error::Interrupted)?);
-        }
-        Ok(results)
+        let interrupted =
+            |_| if is_read { self.caller.stopped_error(core) } else { Error::Interrupted };
+        self.caller.wait_for(receiver).await.map_err(interrupted)?
     }
 }

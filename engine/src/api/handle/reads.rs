@@ -14,6 +14,7 @@ use gridkv_core::shard::{
 use gridkv_storage::Record;
 
 use super::Handle;
+use crate::api::plugin::ApiState;
 use crate::api::value::ValueGuard;
 use crate::clock::wall_time;
 
@@ -110,7 +111,7 @@ impl Handle {
             match self.get(key).await? {
                 Some(value) => return Ok(value),
                 None if permit.is_some() => break,
-                None => permit = self.node.single_flight.acquire_or_wait(key).await,
+                None => permit = ApiState::of(self.node()).single_flight.acquire_or_wait(key).await,
             }
         }
         let value = load.await?;
@@ -139,10 +140,11 @@ impl Handle {
     /// Returns true if reads through this handle may be served on the calling thread.
     #[inline]
     pub(crate) fn allows_shared_reads(&self) -> bool {
-        !self.node.shared_readers.is_empty()
+        !self.node().shared_readers.is_empty()
             && (!self.is_replicated()
                 || self.level == Level::One
-                || (self.level == Level::Linearizable && self.node.config.cluster.has_read_leases))
+                || (self.level == Level::Linearizable
+                    && self.node().config.cluster.has_read_leases))
     }
 
     /// Reads a key on the calling thread. Returns `None` if the read must go to the key's core.
@@ -152,7 +154,7 @@ impl Handle {
         key: &[u8],
         extract: impl Fn(Option<&Record<'_>>) -> T,
     ) -> Option<T> {
-        let node = &*self.node;
+        let node = &*self.node();
         if !self.allows_shared_reads() {
             return None;
         }
@@ -161,7 +163,7 @@ impl Handle {
 
         let reader = node.shared_readers[usize::from(node.layout.shard_of(token))].get()?;
         reader.prefetch(token);
-        if self.check_usable().is_err() || self.is_pending(token) {
+        if self.caller.check_usable().is_err() || self.is_pending(token) {
             return None;
         }
         let is_sampled = should_sample();

@@ -8,6 +8,7 @@ use gridkv_core::shards::Shards;
 
 use super::Handle;
 use crate::api::local::{JoinHandle, Local, run_and_report};
+use crate::runtime::caller::Caller;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
@@ -35,14 +36,14 @@ impl Handle {
             return Err(Error::Replicated);
         }
         let token = self.token_of(key.as_ref());
-        let core = self.node.layout.core_of(token);
+        let core = self.node().layout.core_of(token);
         self.await_enqueued().await?;
         let work = Guarded::new(work);
         let work = |shard: &mut Shard| closure::run(shard, work.into_inner());
         let work = move |shards: &mut Shards| shards.by_token(token).with_blocking_reads(work);
         // The closure may access any key, so it waits until none is locked.
-        let receiver = self.post_to_shards(core, Access::Any, work).await?;
-        self.wait_for(receiver).await??.map(Guarded::into_inner)
+        let receiver = self.caller.post_to_shards(core, Access::Any, work).await?;
+        self.caller.wait_for(receiver).await??.map(Guarded::into_inner)
     }
 
     /// Atomically replaces the value of `key` with the one that `change` returns, keeping its
@@ -145,15 +146,15 @@ impl Handle {
             return closure::release(result);
         }
         let token = self.token_of(key.as_ref());
-        let core = self.node.layout.core_of(token);
+        let core = self.node().layout.core_of(token);
         let key = key.as_ref().to_vec();
         let work = move |shards: &mut Shards| {
             Ok(closure::transaction(shards.by_token(token), &key, &mut work))
         };
         let hooks = ReplicationHooks::default();
         let (job, receiver) = retryable_with_key(JobHeader::ANY_KEY, Some(token), work, hooks);
-        self.post(core, Message::Job(job)).await?;
-        closure::release(self.wait_for(receiver).await??)
+        self.caller.post(core, Message::Job(job)).await?;
+        closure::release(self.caller.wait_for(receiver).await??)
     }
 
     /// Spawns a task on the core that owns `key`, where it accesses that core's keys without a
@@ -191,15 +192,15 @@ impl Handle {
         task: impl FnOnce(Local) -> F + Send + 'static,
     ) -> Result<JoinHandle<T>, Error> {
         self.await_enqueued().await?;
-        let core = self.node.layout.core_of(self.token_of(key.as_ref()));
+        let core = self.node().layout.core_of(self.token_of(key.as_ref()));
         let (sender, receiver) = oneshot::async_channel();
         // The task's calls keep working while the engine shuts down.
-        let handle = Self { survives_shutdown: true, ..self.clone() };
+        let handle = Self { caller: Caller::surviving_shutdown(self.node()), ..self.clone() };
         let start = move |state: &mut CoreState| {
             let local = Local::new(handle, state.shard_access());
             state.tasks.spawn_service(run_and_report(async { task(local).await }, sender));
         };
-        self.post(core, Message::Call(Box::new(start))).await?;
+        self.caller.post(core, Message::Call(Box::new(start))).await?;
         Ok(JoinHandle { receiver })
     }
 

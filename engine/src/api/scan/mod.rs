@@ -20,8 +20,8 @@ use gridkv_core::shards::Shards;
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
+use crate::api::plugin::ScanStep;
 use crate::runtime::mailbox::Message;
-use crate::runtime::plugin::ScanStep;
 
 type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 
@@ -298,7 +298,7 @@ async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
 
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.
 async fn step_by_token(handle: &Handle, from: Token, range: KeyRange) -> StepResult {
-    if let Some(cluster) = handle.node().cluster {
+    if let Some(cluster) = handle.cluster() {
         let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_INDEX_SLOTS).await?;
         keys.retain(|key| range.contains(key));
         return Ok((keys, next));
@@ -313,7 +313,7 @@ async fn start_step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> Result<JobResult<T>, Error> {
     let (job, receiver) = job::scan_step(work);
-    handle.post(core, Message::Job(job)).await?;
+    handle.caller().post(core, Message::Job(job)).await?;
     Ok(receiver)
 }
 
@@ -327,7 +327,7 @@ pub(crate) async fn step_local(
 ) -> StepResult {
     let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &filter);
     let receiver = start_step(handle, handle.node().layout.core_of(from), work).await?;
-    handle.wait_for(receiver).await?
+    handle.caller().wait_for(receiver).await?
 }
 
 #[cfg(test)]

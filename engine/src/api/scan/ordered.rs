@@ -12,7 +12,7 @@ use gridkv_storage::KeyRange;
 
 use super::start_step;
 use crate::api::handle::Handle;
-use crate::runtime::plugin::ScanStep;
+use crate::api::plugin::ScanStep;
 
 /// The number of keys requested from each shard per step.
 const STEP_KEYS: usize = 256;
@@ -22,7 +22,7 @@ type OrderedStep = ScanStep<Vec<u8>>;
 
 /// Returns the next keys of a range, or `None` if a store does not maintain key order.
 pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
-    if let Some(cluster) = handle.node().cluster {
+    if let Some(cluster) = handle.cluster() {
         return cluster.scan_by_key(handle, range, STEP_KEYS).await;
     }
     step_local(handle, range, STEP_KEYS).await
@@ -44,7 +44,7 @@ pub(crate) async fn step_local(
     }
     let mut steps = Vec::with_capacity(receivers.len());
     for receiver in receivers {
-        steps.push(handle.wait_for(receiver).await??);
+        steps.push(handle.caller().wait_for(receiver).await??);
     }
     Ok(steps.into_iter().collect::<Option<_>>().map(scan::merge))
 }

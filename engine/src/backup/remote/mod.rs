@@ -38,24 +38,27 @@ pub use self::receipt::{
     Receipt, SnapshotId, UploadedFile, UploadedPart, is_complete, list_parts, owner,
 };
 pub(crate) use self::retention::SCHEDULED_PREFIX;
-pub use self::target::{SnapshotTarget, Store};
+pub use self::target::Store;
 pub(crate) use self::uploader::{UploadMetrics, Uploader};
+use crate::config::snapshot_target::{SnapshotTarget, TargetKind};
 
-impl SnapshotTarget {
-    /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set. Opening
-    /// fails if the S3 client cannot be configured.
-    pub fn open(&self, timeout: Duration, quit: Arc<AtomicBool>) -> Result<Box<dyn Store>, String> {
-        let limits = target::CallLimits { timeout, quit };
-        match &self.kind {
-            target::Kind::Command { program, arguments } => {
-                Ok(Box::new(command::CommandStore::new(program, arguments, limits)))
-            }
-            #[cfg(feature = "s3")]
-            target::Kind::S3 { bucket, prefix } => {
-                Ok(Box::new(s3::S3Store::open(bucket, prefix, limits)?))
-            }
-            #[cfg(not(feature = "s3"))]
-            target::Kind::S3 { .. } => unreachable!("the target is rejected when it is parsed"),
+/// Opens the store of `target`. Each call to it fails after `timeout`, or once `quit` is set. Opening
+/// fails if the S3 client cannot be configured.
+pub fn open_store(
+    target: &SnapshotTarget,
+    timeout: Duration,
+    quit: Arc<AtomicBool>,
+) -> Result<Box<dyn Store>, String> {
+    let limits = target::CallLimits { timeout, quit };
+    match &target.kind {
+        TargetKind::Command { program, arguments } => {
+            Ok(Box::new(command::CommandStore::new(program, arguments, limits)))
         }
+        #[cfg(feature = "s3")]
+        TargetKind::S3 { bucket, prefix } => {
+            Ok(Box::new(s3::S3Store::open(bucket, prefix, limits)?))
+        }
+        #[cfg(not(feature = "s3"))]
+        TargetKind::S3 { .. } => unreachable!("the target is rejected when it is parsed"),
     }
 }

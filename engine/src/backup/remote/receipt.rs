@@ -16,7 +16,8 @@ use gridkv_storage::directory::{ClusterPart, SnapshotFiles, from_sealed_toml, to
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::target::{Store, is_safe_component};
+use super::target::Store;
+use crate::config::snapshot_target::is_safe_component;
 
 const FORMAT_VERSION: u64 = 1;
 

@@ -13,7 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::receipt::{self, Receipt, SnapshotId, UploadedPart, list_parts};
-use super::target::{Store, is_safe_component};
+use super::target::Store;
+use crate::config::snapshot_target::is_safe_component;
 
 /// Prefix of the names of scheduled snapshots.
 pub(crate) const SCHEDULED_PREFIX: &str = "auto-";

@@ -3,6 +3,7 @@ use std::sync::Mutex;
 
 use super::retention::prune;
 use super::*;
+use crate::config::snapshot_target::is_safe_component;
 
 #[derive(Default)]
 struct MemoryStore {
@@ -137,7 +138,7 @@ fn receipt_paths_cannot_escape_the_snapshot() {
     }
     let owners = ["a/b", "a_2fb", "..", "-r", "a b"].map(|name| owner(name, "00"));
     for owner in &owners {
-        assert!(target::is_safe_component(owner) && !owner.starts_with('-'), "{owner}");
+        assert!(is_safe_component(owner) && !owner.starts_with('-'), "{owner}");
     }
     assert_ne!(owners[0], owners[1]);
 }

@@ -96,7 +96,7 @@ fn is_protected(handle: &Handle) -> bool {
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
     // The setting can change at run time. If the core has stopped, assume that it is enabled.
     !requires_certificates
-        && block_on(handle.on_core(0, |state: &mut CoreState| state.settings.is_protected))
+        && block_on(handle.caller().on_core(0, |state: &mut CoreState| state.settings.is_protected))
             .unwrap_or(true)
 }
 
@@ -119,7 +119,9 @@ fn is_safe_host(host: &str, config: &Config) -> bool {
 fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Rejection> {
     // Like a client's request, a change of the cluster waits for the lease on the users.
     let awaits_users = |core: &mut ServerCore| core.state.awaits_users;
-    while request.method == Method::Post && block_on(handle.on_core(0, awaits_users)) == Ok(true) {
+    while request.method == Method::Post
+        && block_on(handle.caller().on_core(0, awaits_users)) == Ok(true)
+    {
         std::thread::sleep(Duration::from_millis(20));
     }
     let (name, password) = match &request.credentials {

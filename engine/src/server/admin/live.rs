@@ -75,7 +75,7 @@ async fn collect_event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, E
         let entries = host.state.recorder.requests.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
-    let mut slow = handle.on_all_cores(slow).await?.concat();
+    let mut slow = handle.caller().on_all_cores(slow).await?.concat();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.at));
     slow.truncate(ROW_COUNT);
     let slow =
@@ -93,6 +93,6 @@ async fn collect_event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, E
         slow: slow.collect(),
         hot: hot.into_iter().map(|it| (text(&it.key), it.per_second)).collect(),
         big: big.into_iter().map(|(key, bytes)| (text(&key), bytes)).collect(),
-        config: handle.on_core(0, config).await?,
+        config: handle.caller().on_core(0, config).await?,
     })
 }

@@ -81,7 +81,7 @@ impl Overview {
         let status = Status::collect(handle).await?;
         let totals = Totals::collect(handle).await?;
         let memory_limit = |host: &mut ServerCore| host.state.settings.max_memory;
-        let memory_limit = handle.on_core(0, memory_limit).await?;
+        let memory_limit = handle.caller().on_core(0, memory_limit).await?;
         let cluster_totals = match handle.is_replicated() {
             true => Some(ClusterTotals::collect(handle, &status).await?),
             false => None,

@@ -43,14 +43,14 @@ pub(crate) async fn pause(call: TaskCall) -> Result {
     let apply = move |host: &mut ServerCore| {
         host.state.client_pause = Some(requested.merged_with(host.state.client_pause));
     };
-    call.handle.on_all_cores(apply).await?;
+    call.handle.caller().on_all_cores(apply).await?;
     call.reply_ok();
     Ok(())
 }
 
 /// `CLIENT UNPAUSE`
 pub(crate) async fn unpause(call: TaskCall) -> Result {
-    call.handle.on_all_cores(ServerCore::unpause).await?;
+    call.handle.caller().on_all_cores(ServerCore::unpause).await?;
     call.reply_ok();
     Ok(())
 }

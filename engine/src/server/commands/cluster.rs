@@ -44,7 +44,10 @@ async fn load_view(call: &TaskCall) -> Result<SlotView> {
     check_enabled(node)?;
     if node.is_replicated() {
         // A client that has just lost a master must not have to wait for the next timer tick.
-        call.handle.on_core(CONTROL_CORE, |host: &mut PeerHost| host.update_slot_map()).await?;
+        call.handle
+            .caller()
+            .on_core(CONTROL_CORE, |host: &mut PeerHost| host.update_slot_map())
+            .await?;
     }
     Ok(SlotView::new(node.router().routes(), &node.config, client.local_address, client.is_tls))
 }
@@ -279,7 +282,7 @@ async fn scan_step<T: Send + 'static>(
         })?;
         Ok((items, next.filter(|next| *next <= slot.last())))
     };
-    handle.run_retryable(handle.node().layout.core_of(from), work).await
+    handle.caller().run_retryable(handle.node().layout.core_of(from), work).await
 }
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level

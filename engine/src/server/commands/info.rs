@@ -14,17 +14,19 @@ use super::latency::{request_stats, write_command_stats, write_latency_stats};
 use super::node::redis_settings;
 use super::{Result, TaskCall};
 use crate::api::census::{self, ShardCounts};
-use crate::api::metrics::{Totals, resident_bytes, space_amplification};
+use crate::api::metrics::{Totals, space_amplification};
+use crate::backup::snapshot::Snapshots;
 use crate::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_time, peak_resident_bytes, total_memory_bytes};
+use crate::telemetry::process::resident_bytes;
 use crate::telemetry::requests::RequestStats;
 
 /// `INFO [section ...]`
 pub(super) async fn info(call: TaskCall) -> Result {
     let totals = Totals::collect(&call.handle).await?;
     let settings = |host: &mut ServerCore| redis_settings(&host.state.settings, None);
-    let settings = call.handle.on_core(call.core, settings).await?;
+    let settings = call.handle.caller().on_core(call.core, settings).await?;
     let requested: Vec<String> =
         call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
     let is_requested = |name: &str| {
@@ -41,7 +43,7 @@ pub(super) async fn info(call: TaskCall) -> Result {
         false => RequestStats::default(),
     };
     let is_loading = call.handle.is_replicated()
-        && !call.handle.cluster_state().await.is_ok_and(|state| state.local.is_some());
+        && !call.handle.caller().cluster_state().await.is_ok_and(|state| state.local.is_some());
     let shards =
         if is_requested("keyspace") { census::recent(&call.handle).await? } else { Vec::new() };
     let data = InfoData { totals, shards, settings, request_stats, is_loading };
@@ -192,7 +194,7 @@ fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
     let takes_writes = log.failed_count + log.full_count == 0;
     field(report, "loading", u8::from(data.is_loading));
     field(report, "async_loading", 0);
-    let snapshots = call.handle.node().snapshots.metrics();
+    let snapshots = Snapshots::of(call.handle.node()).metrics();
     let seconds = |time: Option<Duration>| {
         time.map_or(-1, |it| i64::try_from(it.as_secs()).unwrap_or(i64::MAX))
     };

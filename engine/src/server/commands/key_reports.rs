@@ -21,7 +21,8 @@ const DEFAULT_COUNT: usize = 10;
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
     let hot = |host: &mut ServerCore| host.state.recorder.requests.hot_keys.hot(host.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
-    for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
+    for HotKey { key, per_second } in handle.caller().on_all_cores(hot).await?.into_iter().flatten()
+    {
         *by_key.entry(key).or_default() += per_second;
     }
     let mut keys: Vec<HotKey> =
@@ -38,7 +39,7 @@ pub(crate) async fn big_keys(
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
     let large = |host: &mut ServerCore| host.state.recorder.requests.hot_keys.large().to_vec();
-    let per_core = handle.on_all_cores(large).await?;
+    let per_core = handle.caller().on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in per_core.into_iter().flatten() {
         let largest = by_key.entry(key).or_default();
@@ -47,7 +48,7 @@ pub(crate) async fn big_keys(
     let candidates: Vec<Vec<u8>> = by_key.keys().cloned().collect();
     let measure = move |host: &mut ServerCore| record_sizes(host, &candidates);
     let mut deleted = Vec::new();
-    for (key, bytes) in handle.on_all_cores(measure).await?.into_iter().flatten() {
+    for (key, bytes) in handle.caller().on_all_cores(measure).await?.into_iter().flatten() {
         if let Some(bytes) = bytes {
             by_key.insert(key, usize::try_from(bytes).unwrap_or(usize::MAX));
         } else if !handle.is_replicated() {
@@ -61,7 +62,7 @@ pub(crate) async fn big_keys(
             let hot_keys = &mut host.state.recorder.requests.hot_keys;
             hot_keys.remove_large(|key| deleted.iter().any(|it| it == key));
         };
-        handle.on_all_cores(remove_deleted).await?;
+        handle.caller().on_all_cores(remove_deleted).await?;
     }
     let mut keys: Vec<_> = by_key.into_iter().collect();
     keys.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));

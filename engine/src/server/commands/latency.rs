@@ -18,7 +18,7 @@ use crate::telemetry::stalls::Spikes;
 /// Returns the command latencies, summed over all cores.
 pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error> {
     let read = |host: &mut ServerCore| host.state.recorder.requests.stats.clone();
-    let cores = handle.on_all_cores(read).await?;
+    let cores = handle.caller().on_all_cores(read).await?;
     let mut all = RequestStats::default();
     cores.iter().for_each(|core| all.add(core));
     Ok(all)
@@ -26,7 +26,7 @@ pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error
 
 async fn collect_spikes(handle: &Handle) -> Result<Spikes, Error> {
     let read = |host: &mut ServerCore| host.state.recorder.stalls.spikes.borrow().clone();
-    let cores = handle.on_all_cores(read).await?;
+    let cores = handle.caller().on_all_cores(read).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -122,7 +122,7 @@ pub(crate) async fn reset(call: TaskCall) -> Result {
         let removed = spikes.extract_if(.., |cause, _| is_selected(cause));
         removed.map(|(cause, _)| cause).collect::<Vec<_>>()
     };
-    let mut cleared = call.handle.on_all_cores(clear_spikes).await?.concat();
+    let mut cleared = call.handle.caller().on_all_cores(clear_spikes).await?.concat();
     cleared.sort_unstable();
     cleared.dedup();
     call.reply(|reply| reply.number(cleared.len()));
@@ -133,7 +133,7 @@ pub(crate) async fn reset(call: TaskCall) -> Result {
 pub(crate) async fn doctor(call: TaskCall) -> Result {
     let Spikes(events) = collect_spikes(&call.handle).await?;
     let threshold = |host: &mut ServerCore| host.state.settings.latency_threshold;
-    let threshold = call.handle.on_core(call.core, threshold).await?;
+    let threshold = call.handle.caller().on_core(call.core, threshold).await?;
     let Some(threshold) = threshold else {
         let off = "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold \
                    MILLISECONDS.\n";
@@ -204,7 +204,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result {
     let read = move |host: &mut ServerCore| {
         host.state.recorder.requests.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
-    let mut entries = call.handle.on_all_cores(read).await?.concat();
+    let mut entries = call.handle.caller().on_all_cores(read).await?.concat();
     entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.id)));
     entries.truncate(count);
     call.reply(|reply| {
@@ -226,7 +226,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result {
 pub(crate) async fn log_len(call: TaskCall) -> Result {
     let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| parse_log_kind(arg))?;
     let len = move |host: &mut ServerCore| host.state.recorder.requests.slowlog.len(kind);
-    let total: usize = call.handle.on_all_cores(len).await?.into_iter().sum();
+    let total: usize = call.handle.caller().on_all_cores(len).await?.into_iter().sum();
     call.reply(|reply| reply.number(total));
     Ok(())
 }
@@ -235,7 +235,7 @@ pub(crate) async fn log_len(call: TaskCall) -> Result {
 pub(crate) async fn log_reset(call: TaskCall) -> Result {
     let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| parse_log_kind(arg))?;
     let clear = move |host: &mut ServerCore| host.state.recorder.requests.slowlog.clear(kind);
-    call.handle.on_all_cores(clear).await?;
+    call.handle.caller().on_all_cores(clear).await?;
     call.reply_ok();
     Ok(())
 }

@@ -195,7 +195,7 @@ pub(super) async fn client_unblock(call: TaskCall) -> Result {
     };
     let id = integer(&call.arguments[2])?.cast_unsigned();
     let unblock = move |host: &mut ServerCore| host.server.unblock(&mut host.state, id, error);
-    let was_blocked = call.handle.on_all_cores(unblock).await?.contains(&true);
+    let was_blocked = call.handle.caller().on_all_cores(unblock).await?.contains(&true);
     call.reply(|reply| reply.integer(was_blocked.into()));
     Ok(())
 }
@@ -213,7 +213,7 @@ pub(super) async fn config_rewrite(call: TaskCall) -> Result {
 
 /// `CONFIG RESETSTAT`
 pub(super) async fn config_reset_stat(call: TaskCall) -> Result {
-    call.handle.on_all_cores(ServerCore::reset_stats).await?;
+    call.handle.caller().on_all_cores(ServerCore::reset_stats).await?;
     call.reply_ok();
     Ok(())
 }
@@ -399,7 +399,7 @@ pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result {
 /// `DEBUG SLEEP seconds`: blocks only this client.
 pub(super) async fn debug_sleep(call: TaskCall) -> Result {
     let is_enabled = |host: &mut ServerCore| host.state.settings.debug_commands;
-    check_debug(call.handle.on_core(call.core, is_enabled).await?)?;
+    check_debug(call.handle.caller().on_core(call.core, is_enabled).await?)?;
     let seconds = text(&call.arguments[2]).parse::<f64>().ok();
     let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
     let duration = duration.ok_or(Failure::NotAFloat)?;

@@ -5,6 +5,7 @@ use gridkv_core::commands::{is_keyword, text};
 
 use super::reply::ReplyExt as _;
 use super::{Result, TaskCall};
+use crate::backup::snapshot::Snapshots;
 use crate::backup::snapshot::{SnapshotError, start};
 
 impl From<SnapshotError> for Failure {
@@ -27,7 +28,7 @@ pub(super) async fn background_save(call: TaskCall) -> Result {
         _ => return Err(Failure::Syntax),
     }
     // The result is available through LASTSAVE and INFO.
-    drop(start(&call.handle, None, None)?);
+    drop(start(call.handle.caller(), None, None)?);
     call.reply(|reply| reply.simple("Background saving started"));
     Ok(())
 }
@@ -42,7 +43,7 @@ pub(super) async fn save(call: TaskCall) -> Result {
 /// `LASTSAVE`: returns the time at which the last successful snapshot was requested, or the node's
 /// start time if there is none.
 pub(super) async fn last_save(call: TaskCall) -> Result {
-    let saved_at = call.handle.node().snapshots.metrics().saved_at;
+    let saved_at = Snapshots::of(call.handle.node()).metrics().saved_at;
     call.reply(|reply| reply.number(saved_at.as_millis() / 1_000));
     Ok(())
 }

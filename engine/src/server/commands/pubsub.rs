@@ -87,7 +87,7 @@ pub(super) async fn tracking(call: TaskCall) -> Result {
     let connection = call.reply_slot.connection.into();
     let track =
         move |host: &mut ServerCore| host.server.set_tracking(&mut host.state, connection, options);
-    call.handle.on_core(call.core, track).await??;
+    call.handle.caller().on_core(call.core, track).await??;
     call.reply_ok();
     Ok(())
 }

@@ -197,7 +197,7 @@ async fn sample_key(handle: &Handle, scope: Option<&SlotSet>) -> Result<Option<V
     let shard = u16::try_from(chosen).expect("shard indexes fit in 16 bits");
     let first = ShardRange::new(shard, layout.shard_count).first();
     let work = move |shards: &mut Shards| shards.by_token(first).random_key();
-    handle.run_retryable(layout.core_of(first), work).await
+    handle.caller().run_retryable(layout.core_of(first), work).await
 }
 
 /// `DBSIZE`

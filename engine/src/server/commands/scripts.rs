@@ -19,7 +19,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) async fn load_in_cluster(mut call: TaskCall) -> Result {
     let source = call.arguments.swap_remove(2);
     let load = move |host: &mut ServerCore| register(&mut host.state, &source);
-    let digest = call.handle.on_core(call.core, load).await??;
+    let digest = call.handle.caller().on_core(call.core, load).await??;
     reconcile(&call.handle, Goal::Publish).await;
     call.reply(|reply| reply.bulk(digest.as_bytes()));
     Ok(())

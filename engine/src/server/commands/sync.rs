@@ -44,7 +44,7 @@ pub(super) async fn sync(call: TaskCall) -> Result {
     // Within the file, a client can recognize a failure only by the end of the connection.
     let client_id = call.client_id;
     let close = move |host: &mut ServerCore| host.server.close_after_replies(client_id);
-    call.handle.on_core(call.core, close).await?;
+    call.handle.caller().on_core(call.core, close).await?;
     result.inspect_err(|error| tracing::warn!(%error, "an export has failed"))
 }
 
@@ -114,7 +114,7 @@ async fn read_batch(
         })?;
         Ok((std::mem::take(&mut local_keys), records))
     };
-    let (mut local_keys, records) = handle.run_retryable(core, read).await?;
+    let (mut local_keys, records) = handle.caller().run_retryable(core, read).await?;
     keys.extend(local_keys.split_off(records.len()));
     Ok(local_keys.into_iter().zip(records).collect())
 }
@@ -125,7 +125,7 @@ async fn send_chunk(call: &TaskCall, mut chunk: Vec<u8>) -> Result {
         let reply_slot = call.reply_slot;
         let stream =
             move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_slot, chunk);
-        match call.handle.on_core(call.core, stream).await? {
+        match call.handle.caller().on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
             Some(_) => sleep(POLL_INTERVAL).await,

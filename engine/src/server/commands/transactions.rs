@@ -155,10 +155,10 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
             }
             Ok((captured, on_disk))
         };
-        pending_results.push(handle.post_retryable(core, find).await?);
+        pending_results.push(handle.caller().post_retryable(core, find).await?);
     }
     for pending in pending_results {
-        let (captured, on_disk) = handle.wait_for(pending).await??;
+        let (captured, on_disk) = handle.caller().wait_for(pending).await??;
         watches.extend(captured);
         remaining.extend(on_disk);
     }

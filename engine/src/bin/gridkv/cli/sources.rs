@@ -40,7 +40,7 @@ pub(super) fn flags() -> [Arg; 3] {
 pub(super) fn open_store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, String> {
     let open = |text: &String| {
         let target: SnapshotTarget = text.trim().parse()?;
-        target.open(Config::default().uploads.timeout, Arc::default())
+        gridkv::remote::open_store(&target, Config::default().uploads.timeout, Arc::default())
     };
     let store = matches.get_one::<String>("at").map(open).transpose();
     store.map_err(|reason| format!("--at: {reason}"))
