@@ -92,6 +92,10 @@ mod config;
 #[cfg(doctest)]
 mod doctests;
 mod error;
+/// Public only for the `gridkv` binary.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod migration;
 #[cfg(feature = "node")]
 mod peers;
 mod runtime;
@@ -142,6 +146,10 @@ pub use crate::api::value::ValueGuard;
 /// Public only for the `gridkv` binary.
 #[doc(hidden)]
 pub use crate::backup::remote;
+/// Public only for the `gridkv` binary.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use crate::backup::restore;
 pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::builder::Builder;
 pub use crate::config::snapshot_target::SnapshotTarget;

@@ -1,5 +1,7 @@
-//! Snapshots of a running node, and their upload to remote storage.
+//! Snapshots of a running node, their upload to remote storage, and restores.
 
 pub mod remote;
+#[cfg(feature = "server")]
+pub mod restore;
 pub(crate) mod settle;
 pub(crate) mod snapshot;

@@ -44,9 +44,11 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 15] = [
+const FILE_PLACES: [&str; 17] = [
     "engine/src/bin/gridkv/cli/",
     "engine/src/runtime/identity_files.rs",
+    "engine/src/backup/restore/",
+    "engine/src/migration/",
     "engine/src/peers/state_writer.rs",
     "engine/src/peers/ban.rs",
     "engine/src/peers/catalog.rs",

@@ -15,12 +15,10 @@ mod import;
 mod keygen;
 mod members;
 mod plan;
-mod plan_file;
 pub(crate) mod redis_options;
 mod restore;
 mod snapshot;
 mod snapshots;
-mod sources;
 mod status;
 mod target;
 
@@ -28,7 +26,6 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use rustix::rand::{GetRandomFlags, getrandom};
 
 /// Returns the clap definitions of the subcommands.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
@@ -95,15 +92,6 @@ fn print_line(line: &str) {
 fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
-fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
-    let mut bytes = [0; N];
-    let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
-    let len = rustix::io::retry_on_intr(fill)
-        .map_err(|error| format!("cannot get random bytes: {error}"))?;
-    assert_eq!(len, N, "getrandom fills requests of up to 256 bytes completely");
-    Ok(bytes)
 }
 
 fn format_bytes(bytes: u64) -> String {

@@ -1,11 +1,13 @@
 //! `gridkv snapshots`: lists the snapshots that nodes have uploaded to a remote store.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
-use gridkv::remote::{Store, UploadedPart, is_complete, list_parts};
+use gridkv::Config;
+use gridkv::remote::{Store, UploadedPart, is_complete, list_parts, open_store};
 
-use super::{flag, print_line, sources};
+use super::{flag, print_line, restore};
 
 /// The last millisecond of the year 9999. Later times cannot be formatted.
 const CUT_MS_MAX: u64 = 253_402_300_799_999;
@@ -17,7 +19,9 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
-    let store = sources::open_store(matches)?.expect("clap enforces required arguments");
+    let target = restore::store_target(matches)?.expect("clap enforces required arguments");
+    let store = open_store(&target, Config::default().uploads.timeout, Arc::default());
+    let store = store.map_err(|reason| format!("--at: {reason}"))?;
     for parts in list_parts(&*store)?.chunk_by(|previous, next| previous.id == next.id) {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));

@@ -38,16 +38,17 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 pub(super) type SlotRange = (u16, u16);
 
 /// The inputs that all members of a new cluster restore from.
-pub(super) struct Plan {
+pub struct Plan {
     pub(super) window: RestoreWindow,
-    pub(super) topology: Topology,
+    /// The initial topology of the new cluster.
+    pub topology: Topology,
     pub(super) sources: Vec<PlannedSource>,
 }
 
 /// The snapshot of one member of the old cluster.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct PlannedSource {
+pub struct PlannedSource {
     /// The member's name. Empty for a standalone node.
     pub(super) member: String,
     /// ID of the data directory from which the snapshot was taken.
@@ -57,7 +58,7 @@ pub(super) struct PlannedSource {
 
 impl PlannedSource {
     /// Returns the name used in messages.
-    pub(super) fn label(&self) -> &str {
+    pub fn label(&self) -> &str {
         if self.member.is_empty() { "the node" } else { &self.member }
     }
 }
@@ -87,7 +88,8 @@ impl Plan {
         })
     }
 
-    pub(super) fn read(path: &Path) -> Result<Self, String> {
+    /// Reads a plan file. Fails if it is corrupt or has an unknown format.
+    pub fn read(path: &Path) -> Result<Self, String> {
         let mut bytes = Vec::new();
         let read = std::fs::File::open(path)
             .and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
@@ -115,10 +117,7 @@ impl Plan {
     }
 
     /// Returns the snapshots that a member reads, each with the slots that it restores from it.
-    pub(super) fn required_sources(
-        &self,
-        member: &Member,
-    ) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
+    pub fn required_sources(&self, member: &Member) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
         let placement = Placement::new(&self.topology);
         let is_replica = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
         let portions = self.sources.iter().filter_map(|source| {

@@ -8,14 +8,14 @@
 //! A key is written exactly or not at all. Each skipped key is named, and makes the exit status 1
 //! unless `--partial` is given. Every write replaces a whole key, so an import can be repeated.
 
-mod source;
-
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Stderr, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use gridkv::migration::Source;
+use gridkv::restore::random_bytes;
 use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::token::database::{Database, is_reserved};
@@ -24,11 +24,10 @@ use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
 use gridkv_core::rdb::{Value, dump};
 use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
-use self::source::Source;
 use super::admin::node_flag;
 use super::doctor::available_memory_bytes;
 use super::target::Pipeline;
-use super::{flag, print_line, random_bytes, required, switch};
+use super::{flag, print_line, required, switch};
 
 /// Maximum number of bytes printed of a skipped key.
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;

@@ -14,24 +14,24 @@ use gridkv_core::rdb::{Commands, Entries, Entry};
 
 /// The validated input.
 #[derive(Default)]
-pub(super) struct Source {
-    pub(super) parts: Vec<InputFile>,
-    pub(super) touched: TouchedKeys,
+pub struct Source {
+    pub parts: Vec<InputFile>,
+    pub touched: TouchedKeys,
     /// The function libraries in the dump.
-    pub(super) libraries: Vec<String>,
+    pub libraries: Vec<String>,
     /// True if the last file ends in the middle of a command or transaction, which is then ignored.
-    pub(super) is_truncated: bool,
+    pub is_truncated: bool,
 }
 
 /// One file: an optional dump, followed by commands.
-pub(super) struct InputFile {
+pub struct InputFile {
     path: PathBuf,
     file: File,
     len: u64,
     /// The length of the dump in bytes, or 0 if the file has none.
     dump_len: u64,
     /// The number of commands, excluding those of an unfinished transaction.
-    pub(super) command_count: usize,
+    pub command_count: usize,
 }
 
 fn file_error(path: &Path, problem: impl std::fmt::Display) -> String {
@@ -42,7 +42,7 @@ impl Source {
     /// Opens and validates all files that `path` refers to, reading each once.
     ///
     /// Fails if a file is missing or corrupt, or if `path` is only one part of a multi-part log.
-    pub(super) fn open(path: &Path) -> Result<Self, String> {
+    pub fn open(path: &Path) -> Result<Self, String> {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(InputFile::open).collect::<Result<Vec<_>, _>>()?;
         // An empty file is valid only if a manifest lists it.
@@ -110,7 +110,7 @@ impl Source {
     }
 
     /// Calls `visit` for each key of the dump, if there is one.
-    pub(super) fn for_each_entry(
+    pub fn for_each_entry(
         &self,
         mut visit: impl FnMut(Entry) -> Result<(), String>,
     ) -> Result<(), String> {
@@ -133,7 +133,7 @@ impl InputFile {
     }
 
     /// Calls `visit` with the arguments of each complete command.
-    pub(super) fn for_each_command(
+    pub fn for_each_command(
         &self,
         mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
     ) -> Result<(), String> {

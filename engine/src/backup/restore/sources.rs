@@ -13,37 +13,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::remote::{Receipt, Store, UploadedFile, UploadedPart, is_complete, list_parts};
-use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::RestoreWindow;
 
-use super::{error_chain, flag, print_line, switch};
+use crate::backup::remote::{
+    Receipt, Store, UploadedFile, UploadedPart, is_complete, list_parts, open_store,
+};
+use crate::config::Config;
+use crate::config::snapshot_target::SnapshotTarget;
+use crate::runtime::build::error_chain;
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";
 
-/// Returns the flags that select snapshots.
-pub(super) fn flags() -> [Arg; 3] {
-    let from = "the snapshot directory; for a cluster, repeat it for each member. With --at: a \
-                snapshot name, an ID, or `latest`";
-    [
-        flag("from", "SNAPSHOT", from).action(ArgAction::Append),
-        flag("at", "TARGET", "the snapshot's upload target, as in --snapshot-to"),
-        switch("partial", "restores the available data even if acknowledged writes may be missing"),
-    ]
+/// Selects the snapshots that a restore or a plan reads.
+#[derive(Clone, Debug)]
+pub struct Selection<'a> {
+    /// The directories of the snapshots. With `store`: one name, an ID, or `latest`.
+    pub from: Vec<&'a str>,
+    /// The remote store to which the snapshots were uploaded.
+    pub store: Option<SnapshotTarget>,
+    /// True to go on even if acknowledged writes may be missing.
+    pub allows_partial: bool,
+    /// Receives one line for each snapshot that is skipped or missing.
+    pub warn: fn(&str),
 }
 
-/// Opens the store named by `--at`, if given.
-pub(super) fn open_store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, String> {
-    let open = |text: &String| {
-        let target: SnapshotTarget = text.trim().parse()?;
-        gridkv::remote::open_store(&target, Config::default().uploads.timeout, Arc::default())
-    };
-    let store = matches.get_one::<String>("at").map(open).transpose();
-    store.map_err(|reason| format!("--at: {reason}"))
+impl Selection<'_> {
+    /// Opens the remote store, if there is one.
+    pub fn open_store(&self) -> Result<Option<Box<dyn Store>>, String> {
+        let open = |target| open_store(target, Config::default().uploads.timeout, Arc::default());
+        self.store.as_ref().map(open).transpose().map_err(|reason| format!("--at: {reason}"))
+    }
 }
 
 /// A snapshot of one node.
@@ -63,18 +65,17 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Opens the snapshots selected by the flags; there is at least one. Fetched files go into a
+    /// Opens the snapshots of `selection`; there is at least one. Fetched files go into a
     /// directory next to `destination`.
-    pub(super) fn open(matches: &ArgMatches, destination: &Path) -> Result<Self, String> {
-        let from: Vec<&String> = matches.get_many("from").into_iter().flatten().collect();
-        let sources = match (open_store(matches)?, &from[..]) {
+    pub(super) fn open(selection: &Selection<'_>, destination: &Path) -> Result<Self, String> {
+        let sources = match (selection.open_store()?, &selection.from[..]) {
             (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
             (None, paths) => {
                 let opened = paths.iter().map(|path| open_local(path));
                 Self { snapshots: opened.collect::<Result<_, _>>()?, scratch: None }
             }
             (Some(store), [name]) => {
-                let parts = select_parts(&*store, name, matches)?;
+                let parts = select_parts(&*store, name, selection)?;
                 Self::from_store(store, parts, destination)?
             }
             (Some(_), _) => {
@@ -106,15 +107,15 @@ impl Sources {
 
     /// Fails if the snapshots lack a quorum of a slot, unless `--partial` is given. Returns true if
     /// every member's snapshot is present, and otherwise prints the missing members.
-    pub(super) fn check_coverage(&self, matches: &ArgMatches) -> Result<bool, String> {
+    pub(super) fn check_coverage(&self, selection: &Selection<'_>) -> Result<bool, String> {
         let parts: Vec<Option<&ClusterPart>> =
             self.snapshots.iter().map(|it| it.info.part.as_ref()).collect();
         let gaps = Gaps::new(&parts);
-        if (gaps.slot_count > 0 || gaps.minority_count > 0) && !matches.get_flag("partial") {
+        if (gaps.slot_count > 0 || gaps.minority_count > 0) && !selection.allows_partial {
             return Err(gaps.to_string());
         }
         if !gaps.members.is_empty() {
-            print_line(&gaps.to_string());
+            (selection.warn)(&gaps.to_string());
         }
         Ok(gaps.members.is_empty())
     }
@@ -171,7 +172,7 @@ fn open_local(path: &str) -> Result<Source, String> {
 fn select_parts(
     store: &dyn Store,
     selector: &str,
-    matches: &ArgMatches,
+    selection: &Selection<'_>,
 ) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
     let is_match = |it: &&UploadedPart| it.id.name == selector || it.id.to_string() == selector;
@@ -188,7 +189,7 @@ fn select_parts(
     for parts in all.chunk_by(|previous, next| previous.id == next.id).rev() {
         let (id, newest) = (&parts[0].id, &all[all.len() - 1].id);
         if is_complete(store, id, parts)? {
-            if id != newest && !matches.get_flag("partial") {
+            if id != newest && !selection.allows_partial {
                 let age = Duration::from_millis(newest.cut_ms - id.cut_ms);
                 return Err(format!(
                     "{newest} is incomplete, and the newest complete snapshot is {} older; to \
@@ -198,7 +199,7 @@ fn select_parts(
             }
             return Ok(parts.iter().filter(|it| !it.is_damaged).cloned().collect());
         }
-        print_line(&format!("skipping {id}, which is incomplete"));
+        (selection.warn)(&format!("skipping {id}, which is incomplete"));
     }
     Err(format!("no complete snapshot found; {remedy}"))
 }

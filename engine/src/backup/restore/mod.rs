@@ -1,0 +1,300 @@
+//! Creates a data directory with any number of shards from a snapshot. With a
+//! [`Plan`], it creates the directory of one member of a new cluster, containing
+//! only that member's slots.
+//!
+//! The directory is filled under a temporary name and renamed when complete, so a node cannot be
+//! started on a partial restore.
+//!
+//! # Why the member's key is moved
+//!
+//! The key enters the directory together with the records. A node that has not restored therefore
+//! cannot authenticate to the others, and cannot act as a member with empty slots. The key is also
+//! removed from its old location, so the member cannot restore a second time after the cluster has
+//! accepted new writes.
+
+mod plan;
+mod plan_file;
+mod sources;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+
+use gridkv_cluster::Slot;
+use gridkv_cluster::topology::Member;
+use gridkv_cluster::topology::consensus::encode_durable_state;
+use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
+use gridkv_storage::disk::probe;
+use gridkv_storage::file::slot_restore::{SlotSource, restore_slots};
+use gridkv_storage::file::{RestoreStats, RestoreWindow};
+use rustix::rand::{GetRandomFlags, getrandom};
+
+pub use self::plan::{PlanOptions, write_plan};
+use self::plan_file::directory_id;
+pub use self::plan_file::{Plan, PlannedSource};
+pub use self::sources::Selection;
+use self::sources::{Source, Sources, temp_path, write_error};
+use crate::backup::remote::{list_parts, owner};
+use crate::config::Config;
+use crate::runtime::build::error_chain;
+use crate::runtime::identity_files::{certificate_path, key_path, load_key};
+
+/// The parameters of a restore.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions<'a> {
+    /// The snapshots to read.
+    pub selection: Selection<'a>,
+    /// The directory to create. It must not exist, or be empty.
+    pub destination: &'a Path,
+    /// The number of shards; `None` for that of the snapshot. A plan overrides it.
+    pub shard_count: Option<u16>,
+    /// The size of a WAL segment; `None` for that of the snapshot.
+    pub segment_bytes: Option<u32>,
+    /// The disk space for fetched files; `None` for a quarter of the free space.
+    pub scratch_bytes: Option<u64>,
+}
+
+/// A complete restore.
+#[derive(Debug)]
+pub struct Restored {
+    /// What was read and written.
+    pub stats: RestoreStats,
+    /// The size of the files fetched from a remote store; `None` for local snapshots.
+    pub fetched_bytes: Option<u64>,
+}
+
+fn check_unused(destination: &Path) -> Result<(), String> {
+    let name = destination.display();
+    let exists = destination.try_exists().map_err(|error| format!("{name}: {error}"))?;
+    if exists && std::fs::read_dir(destination).is_ok_and(|mut it| it.next().is_some()) {
+        return Err(format!("{name} exists and is not empty; restore into a new directory"));
+    }
+    Ok(())
+}
+
+/// Restores all slots of the snapshots into one directory.
+///
+/// # Errors
+///
+/// Returns a message that names the remedy. If a snapshot is damaged, the directory is kept and
+/// holds the readable keys. After any other error, it does not exist.
+pub fn restore_all(options: &RestoreOptions<'_>) -> Result<Restored, String> {
+    check_unused(options.destination)?;
+    let sources = Sources::open(&options.selection, options.destination)?;
+    sources.check_coverage(&options.selection)?;
+    let job = Restore {
+        sources: &sources,
+        portions: sources.snapshots.iter().map(|source| (source, Slot::all().collect())).collect(),
+        window: sources.window(),
+        settings: directory_settings(options, &sources)?,
+        id: u128::from_le_bytes(random_bytes()?),
+        extra_files: Vec::new(),
+    };
+    job.run(options)
+}
+
+/// Restores the slots of one member of a plan, and moves the member's key from the directory
+/// `identity` into the new one. Also returns the member.
+///
+/// # Errors
+///
+/// As [`restore_all`]. The key stays in `identity`, unless its removal is what failed.
+pub fn restore_member<'a>(
+    options: &RestoreOptions<'_>,
+    plan: &'a Plan,
+    identity: &Path,
+) -> Result<(Restored, &'a Member), String> {
+    let RestoreOptions { selection, destination, .. } = options;
+    check_unused(destination)?;
+    let member = find_member(plan, identity)?;
+    let planned_sources = plan.required_sources(member);
+    let sources = match selection.open_store()? {
+        // Without `--from`, the plan selects the snapshot by its cut.
+        Some(store) if selection.from.is_empty() => {
+            let planned = planned_sources.iter().map(|(source, _)| source);
+            let owners: Vec<_> = planned.map(|it| owner(&it.member, &it.directory)).collect();
+            let mut parts = list_parts(&*store)?;
+            let cut_ms = plan.window.cut.wall().as_millis();
+            parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
+            Sources::from_store(store, parts, destination)?
+        }
+        _ => Sources::open(selection, destination)?,
+    };
+    let portions = select_portions(plan, planned_sources, &sources)?;
+    let mut extra_files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
+    let mut identity_files = vec![key_path(identity), certificate_path(identity)];
+    identity_files.retain(|path| path.exists());
+    for path in &identity_files {
+        let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        extra_files.push((path.file_name().expect("identity files have names").into(), bytes));
+    }
+    let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
+    let settings =
+        DirectorySettings { shard_count, token_secret, ..directory_settings(options, &sources)? };
+    let id = directory_id(plan.topology.cluster, member);
+    let restored =
+        Restore { sources: &sources, portions, window: plan.window, settings, id, extra_files }
+            .run(options)?;
+    for path in &identity_files {
+        std::fs::remove_file(path).map_err(write_error(path))?;
+    }
+    Ok((restored, member))
+}
+
+/// Returns the member of the plan whose key is in the directory `identity`.
+fn find_member<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> {
+    let (path, identity_name) = (key_path(identity), identity.display());
+    if !matches!(Directory::open(identity), Err(DirectoryError::Absent { .. })) {
+        return Err(format!(
+            "{identity_name} is a node's data directory, whose key cannot be moved; use a \
+             directory from `gridkv keygen`"
+        ));
+    }
+    let key = load_key(&path).map_err(|error| error_chain(&error))?.ok_or_else(|| {
+        format!(
+            "{} does not exist. A member can restore only once; after that, replace it with an \
+             empty node using --replace",
+            path.display()
+        )
+    })?;
+    let member = plan.topology.member(key.id()).filter(|member| member.key == key.public().0);
+    member.ok_or_else(|| {
+        format!("no member of the plan has the key in {identity_name}, {}", key.public())
+    })
+}
+
+/// Selects the snapshots that a member needs from the supplied ones.
+fn select_portions<'a>(
+    plan: &Plan,
+    planned_sources: Vec<(&PlannedSource, BTreeSet<Slot>)>,
+    sources: &'a Sources,
+) -> Result<Vec<(&'a Source, BTreeSet<Slot>)>, String> {
+    let is_planned = |source: &&Source| {
+        let is_listed = plan.sources.iter().any(|it| it.directory == source.directory.id());
+        is_listed && source.info.cut == plan.window.cut
+    };
+    if let Some(other) = sources.snapshots.iter().find(|it| !is_planned(it)) {
+        let label = &other.label;
+        return Err(format!("{label} is not one of the snapshots that the plan was created from"));
+    }
+    let (mut portions, mut missing) = (Vec::new(), Vec::new());
+    for (planned, slots) in planned_sources {
+        match sources.snapshots.iter().find(|it| it.directory.id() == planned.directory) {
+            Some(source) => portions.push((source, slots)),
+            None => missing.push(planned.label()),
+        }
+    }
+    if missing.is_empty() {
+        return Ok(portions);
+    }
+    let missing = missing.join(", ");
+    Err(format!("the snapshots of {missing} are missing: they contain slots of this member"))
+}
+
+fn directory_settings(
+    options: &RestoreOptions<'_>,
+    sources: &Sources,
+) -> Result<DirectorySettings, String> {
+    let mut config = Config::default();
+    // A member without slots may have no snapshot to read.
+    if let Some(Source { directory, .. }) = sources.snapshots.first() {
+        config.shards = Some(directory.shard_count());
+        config.segment = directory.segment_bytes();
+        config.database_zero = directory.token_key().database_zero();
+    }
+    let shard_count = options.shard_count.or(config.shards).unwrap_or(1);
+    let segment_bytes = options.segment_bytes.unwrap_or(config.segment);
+    let token_secret = config.database_zero.secret(random_bytes()?);
+    Ok(DirectorySettings { shard_count, segment_bytes, token_secret })
+}
+
+/// A restore job: the contents of the new directory.
+struct Restore<'a> {
+    sources: &'a Sources,
+    /// The slots to restore from each snapshot.
+    portions: Vec<(&'a Source, BTreeSet<Slot>)>,
+    window: RestoreWindow,
+    settings: DirectorySettings,
+    id: u128,
+    /// Additional files to write, by name.
+    extra_files: Vec<(std::ffi::OsString, Vec<u8>)>,
+}
+
+impl Restore<'_> {
+    /// Creates the directory. If a snapshot is damaged, it is kept although an error is returned.
+    fn run(&self, options: &RestoreOptions<'_>) -> Result<Restored, String> {
+        let destination = options.destination;
+        if let Some(bytes) = options.scratch_bytes {
+            self.sources.set_scratch_limit(bytes);
+        }
+        let temp_dir = temp_path(destination, "restoring")?;
+        let restored = self.populate(&temp_dir).and_then(|restored| {
+            std::fs::rename(&temp_dir, destination)
+                .and_then(|()| sync_parent(destination))
+                .map_err(|error| format!("cannot create {}: {error}", destination.display()))?;
+            Ok(restored)
+        });
+        if restored.is_err() {
+            // Report the original error, not a cleanup failure.
+            let _ = std::fs::remove_dir_all(&temp_dir);
+        }
+        self.check(restored?, &destination.display().to_string())
+    }
+
+    /// Writes the records and the additional files into the temporary directory, and syncs it.
+    fn populate(&self, temp_dir: &Path) -> Result<RestoreStats, String> {
+        let created = Directory::create_with_id(temp_dir, &self.settings, self.id);
+        let directory = created.map_err(|error| error_chain(&error))?;
+        let method = probe(temp_dir).map_err(write_error(temp_dir))?.method;
+        let portions = self.portions.iter();
+        let portions =
+            portions.map(|(source, slots)| SlotSource { snapshot: &source.directory, slots });
+        let portions: Vec<SlotSource<'_>> = portions.collect();
+        let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
+        let restored = restore_slots(&portions, &fetch, self.window, &directory, method);
+        let restored = restored.map_err(|error| error_chain(&error))?;
+        for (name, bytes) in &self.extra_files {
+            sources::write_new(&temp_dir.join(name), bytes)?;
+        }
+        File::open(temp_dir).and_then(|it| it.sync_all()).map_err(write_error(temp_dir))?;
+        Ok(restored)
+    }
+
+    /// Fails if the snapshots were damaged.
+    fn check(&self, stats: RestoreStats, destination: &str) -> Result<Restored, String> {
+        let RestoreStats { key_count, damaged_count, missing_count, .. } = stats;
+        let fetched_bytes = self.sources.fetched_bytes();
+        let check = match (self.sources.snapshots.first(), fetched_bytes) {
+            (Some(local), None) => format!("`gridkv check --data {}`", local.label),
+            _ => "`gridkv check` on a local copy of its files".to_owned(),
+        };
+        if damaged_count > 0 {
+            return Err(format!(
+                "{destination} contains the {key_count} readable keys, but {damaged_count} \
+                 locations in the snapshot are damaged; {check} lists them"
+            ));
+        }
+        if missing_count > 0 {
+            return Err(format!(
+                "{destination} is missing {missing_count} keys that the snapshot should contain; \
+                 {check} may show why"
+            ));
+        }
+        Ok(Restored { stats, fetched_bytes })
+    }
+}
+
+fn sync_parent(path: &Path) -> std::io::Result<()> {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
+}
+
+/// Returns at most 256 bytes from the kernel's random number generator.
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+    let mut bytes = [0; N];
+    let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
+    let len = rustix::io::retry_on_intr(fill)
+        .map_err(|error| format!("cannot get random bytes: {error}"))?;
+    assert_eq!(len, N, "getrandom fills requests of up to 256 bytes completely");
+    Ok(bytes)
+}
