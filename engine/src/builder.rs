@@ -15,8 +15,8 @@ use crate::api::local_core::LocalCore;
 use crate::api::plugin::open_resources;
 use crate::config::{Config, ConfigError, Cores, Idle};
 use crate::error::OpenError;
-use crate::runtime::host::HostedCore;
-use crate::runtime::startup::{CoreThreads, Extensions, LastCore};
+use crate::runtime::lifecycle::host::HostedCore;
+use crate::runtime::lifecycle::startup::{CoreThreads, Extensions, LastCore};
 #[cfg(feature = "node")]
 use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as NodePlugin};
 #[cfg(not(feature = "node"))]

@@ -8,8 +8,8 @@ use crate::api::plugin::ApiState;
 use crate::config::RuntimeKind;
 use crate::error::{OpenError, ShutdownError};
 use crate::runtime::caller::Caller;
+use crate::runtime::lifecycle::startup::CoreThreads;
 use crate::runtime::plugin::Guard;
-use crate::runtime::startup::CoreThreads;
 
 /// An open store and the threads of its cores. A process can open any number of engines.
 ///

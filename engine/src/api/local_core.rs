@@ -11,7 +11,7 @@ use crate::api::handle::Handle;
 use crate::api::local::Local;
 use crate::error::ShutdownError;
 use crate::runtime::caller::Caller;
-use crate::runtime::host::HostedCore;
+use crate::runtime::lifecycle::host::HostedCore;
 
 /// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). It is not
 /// `Send`.

@@ -259,7 +259,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
                 .await
                 .map(CallReply::Bool)
         }
-        Call::Report => super::reports::local_report(handle).await.map(CallReply::Report),
+        Call::Report => super::status::reports::local_report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_local(handle, id).await,
         Call::Ports(received) => {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))

@@ -25,9 +25,9 @@ use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_storage::directory::TOPOLOGY;
 
 use super::calls::call;
+use super::control::state_writer::write_durably;
 use super::host::PeerHost;
 use super::start::ClusterNode;
-use super::state_writer::write_durably;
 use crate::api::handle::Handle;
 use crate::error::OpenError;
 use crate::runtime::executor::{Priority, sleep};

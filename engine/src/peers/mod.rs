@@ -29,39 +29,23 @@
 //! - Only [`Driver::drain`](crate::runtime::plugin::Driver::drain), which runs after each event,
 //!   executes the outputs of the state machine. Nothing in this module blocks.
 
-mod acceptor;
+pub(crate) mod auth;
 pub(crate) mod backup;
-mod ban;
 mod calls;
 pub(crate) mod catalog;
-pub(crate) mod changes;
 pub(crate) mod control;
-mod disk_probe;
-pub(crate) mod events;
-mod frame_queue;
 pub(crate) mod host;
 // Public only for the `gridkv` binary.
 pub(crate) mod link;
-mod link_log;
-mod link_metrics;
-pub(crate) mod links;
 pub(crate) mod operations;
 mod pubsub;
 pub(crate) mod redis_view;
 pub(crate) mod repair;
 pub(crate) mod replicas;
-pub(crate) mod reports;
 pub(crate) mod scan;
-mod seeds;
 mod shared;
-mod spans;
 pub(crate) mod start;
-mod state_writer;
 pub(crate) mod status;
-mod topology_log;
-pub(crate) mod traffic;
-mod transport;
-pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Config;
@@ -70,7 +54,7 @@ use gridkv_core::pubsub::directory::Directory;
 use gridkv_net::ring::{ConnectionId, Received};
 
 use self::control::Control;
-use self::links::Links;
+use self::link::links::Links;
 use crate::config::ClusterConfig;
 use crate::runtime::node::CONTROL_CORE;
 

@@ -13,18 +13,18 @@ use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
-use super::reports::is_broken;
 use super::start::ClusterNode;
+use super::status::reports::is_broken;
 use super::status::{MemberState, MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
 use crate::api::health::{ClusterMember, ClusterProblems};
 use crate::api::plugin::{BoxFuture, Cluster, ScanStep};
 use crate::config::Config;
+use crate::runtime::lifecycle::startup::POLL_INTERVAL;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::plugin::Membership;
-use crate::runtime::startup::POLL_INTERVAL;
 use crate::runtime::state::CoreState;
 
 /// Time allowed for the other members to learn that the node is stopping, and to receive the

@@ -17,8 +17,8 @@ use gridkv_core::reply_to::LinkId;
 
 use super::PeerState;
 use super::host::PeerHost;
+use super::link::links::Links;
 use super::link::{QUEUED_BYTES_MAX, Target};
-use super::links::Links;
 use crate::runtime::state::CoreState;
 
 /// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.

@@ -5,10 +5,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use gridkv_core::pubsub::gaps::GapDetector;
 
-use super::events::EventLog;
 use super::redis_view::router::Router;
-use super::reports::Reports;
 use super::start::ClusterNode;
+use super::status::events::EventLog;
+use super::status::reports::Reports;
 use crate::runtime::node::Node;
 use crate::runtime::state::CoreState;
 

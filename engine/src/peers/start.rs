@@ -23,11 +23,13 @@ use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::disk::is_out_of_space;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::auth::{revoked_keys, trust};
+use super::control::seeds::{Seeds, resolve};
+use super::control::state_writer;
 use super::control::{Control, ControlSetup};
-use super::links::{Links, random_bytes};
-use super::seeds::{Seeds, resolve};
-use super::transport::PeerTransport;
-use super::{PeerState, ban, coordinator_config, state_writer, trust};
+use super::link::links::{Links, random_bytes};
+use super::link::transport::PeerTransport;
+use super::{PeerState, coordinator_config};
 use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::identity_files;
@@ -231,7 +233,7 @@ impl ClusterNode {
         let listener = Arc::clone(transport.streams.accept_fd());
         let mut cluster =
             PeerState::new(core, Links::new(Arc::clone(&self.credentials), self.hello, transport));
-        let revoked = ban::load(self.directory()).map_err(|error| {
+        let revoked = revoked_keys::load(self.directory()).map_err(|error| {
             invalid_option("data", &format!("cannot read the revoked keys: {error}"))
         })?;
         for key in revoked {

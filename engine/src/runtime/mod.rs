@@ -23,34 +23,24 @@
 //! - A panic stops only the core on which it occurs. Its clients are disconnected, calls for its
 //!   shards fail with an error that says so, and the other cores keep running.
 
-pub(crate) mod build;
 pub(crate) mod caller;
 pub(crate) mod change_logs;
 pub(crate) mod closure;
-pub(crate) mod cpus;
 pub(crate) mod data;
-#[expect(unsafe_code, reason = "passes buffers that the stores own to the kernel")]
-mod disk;
 pub(crate) mod event_loop;
 pub(crate) mod executor;
-#[expect(unsafe_code, reason = "registers a callback with the C library")]
-pub(crate) mod fork;
-pub(crate) mod host;
 #[doc(hidden)]
 #[cfg(feature = "node")]
 pub mod identity_files;
+pub(crate) mod lifecycle;
 pub(crate) mod mailbox;
 pub(crate) mod node;
 pub(crate) mod plugin;
-mod recovery;
 pub(crate) mod routing;
-pub(crate) mod shutdown;
 #[cfg(feature = "node")]
 pub(crate) mod sockets;
 pub(crate) mod spin;
-pub(crate) mod startup;
 pub(crate) mod state;
-mod stores;
 pub(crate) mod tasks;
 pub(crate) mod token_keys;
 pub(crate) mod undelivered;

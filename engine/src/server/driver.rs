@@ -17,12 +17,12 @@ use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_net::ring::DataRing;
 
 use super::Server;
-use super::accept::{ClientSocket, post_or_return};
-use super::batch_sizer::BYTES_PER_COMMAND;
 use super::blocked_state::BlockedClients;
-use super::commands::sentinel::{Demotion, LossAnnouncer};
+use super::commands::cluster::sentinel::{Demotion, LossAnnouncer};
+use super::connection::accept::{ClientSocket, post_or_return};
+use super::connection::affinity::MovedClient;
+use super::connection::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
-use super::moves::MovedClient;
 use super::session::ParsedBatch;
 use super::state::ServerState;
 use crate::config::Idle;

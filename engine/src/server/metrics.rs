@@ -7,7 +7,7 @@ use std::time::Duration;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::error::Error;
 
-use super::commands::latency::request_stats;
+use super::commands::reports::latency::request_stats;
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::api::metrics::{metric, seconds, write_header};

@@ -13,33 +13,24 @@
 //!   others for long.
 //! - A receive buffer is returned to the ring before the next event loop iteration.
 
-pub(crate) mod accept;
 pub(crate) mod admin;
-mod batch_sizer;
 mod blocked_state;
 mod catalog;
 pub(crate) mod commands;
+pub(crate) mod connection;
 mod core_ports;
 pub(crate) mod driver;
 pub(crate) mod feed;
 mod files;
 mod held_state;
-mod input;
 mod metrics;
-mod moves;
 mod options;
-mod output;
 pub(crate) mod plugin;
-mod pre_auth;
-mod receive;
-mod return_path;
 mod rewrite;
 pub(crate) mod session;
 mod shared;
 mod slot_view;
-mod slow_clients;
 mod state;
-pub(crate) mod tls;
 pub(crate) mod users;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -54,7 +45,7 @@ use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 
-use self::batch_sizer::BatchSizer;
+use self::connection::batch_sizer::BatchSizer;
 use self::session::{Client, Pause, Phase, Session};
 use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::PreAuth;
@@ -144,7 +135,7 @@ impl Server {
             accepted: VecDeque::new(),
             handshakes: VecDeque::new(),
             input_bytes: 0,
-            unauthenticated: pre_auth::new_tracker(),
+            unauthenticated: connection::pre_auth::new_tracker(),
             pre_auth_bytes: 0,
             unread,
             awaits_capacity: false,

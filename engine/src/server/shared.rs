@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use gridkv_core::scripts::cache::ScriptRegistry;
 
 use super::commands::Handler;
+use super::connection::tls::TlsListener;
 use super::core_ports::CoreListener;
 use super::slot_view::SlotsCache;
-use super::tls::TlsListener;
 use super::users::Users;
 use crate::runtime::node::Node;
 use crate::runtime::sockets::listen::ClientListener;

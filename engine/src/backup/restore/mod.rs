@@ -36,8 +36,8 @@ pub use self::sources::Selection;
 use self::sources::{Source, Sources, temp_path, write_error};
 use crate::backup::remote::{list_parts, owner};
 use crate::config::Config;
-use crate::runtime::build::error_chain;
 use crate::runtime::identity_files::{certificate_path, key_path, load_key};
+use crate::runtime::lifecycle::build::error_chain;
 
 /// The parameters of a restore.
 #[derive(Clone, Debug)]

@@ -22,7 +22,7 @@ use crate::backup::remote::{
 };
 use crate::config::Config;
 use crate::config::snapshot_target::SnapshotTarget;
-use crate::runtime::build::error_chain;
+use crate::runtime::lifecycle::build::error_chain;
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";

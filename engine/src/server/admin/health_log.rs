@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::api::health::{Health, HealthVerdict};
-use crate::peers::events::EventLog;
+use crate::peers::status::events::EventLog;
 
 /// The most recently logged state.
 pub(super) struct HealthLog {

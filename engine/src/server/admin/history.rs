@@ -16,7 +16,7 @@ use crate::api::handle::Handle;
 use crate::api::metrics::Totals;
 use crate::clock::wall_time;
 use crate::peers::status::{MemberState, Status};
-use crate::server::commands::latency::request_stats;
+use crate::server::commands::reports::latency::request_stats;
 use crate::telemetry::requests::RequestStats;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -81,7 +81,7 @@ impl History {
                 self.push(sample);
                 if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
-                    let _ = block_on(crate::peers::reports::poll_reports(handle));
+                    let _ = block_on(crate::peers::status::reports::poll_reports(handle));
                 }
             }
             if let Ok(health) = block_on(handle.health()) {

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::history::{History, Sample};
 use super::overview::Overview;
 use crate::api::handle::Handle;
-use crate::server::commands::key_reports::{big_keys, hot_keys};
+use crate::server::commands::reports::keys::{big_keys, hot_keys};
 use crate::server::driver::ServerCore;
 use crate::telemetry::requests::redaction::name_and_keys;
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};

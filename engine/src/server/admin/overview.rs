@@ -6,9 +6,9 @@ use serde::Serialize;
 
 use crate::api::handle::Handle;
 use crate::api::metrics::Totals;
-use crate::peers::events::Event;
-use crate::peers::reports::local_report;
 use crate::peers::status::Status;
+use crate::peers::status::events::Event;
+use crate::peers::status::reports::local_report;
 use crate::server::driver::ServerCore;
 
 /// The JSON object served at `/status`. The serialized names are a public interface.

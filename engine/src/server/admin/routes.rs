@@ -12,8 +12,8 @@ use super::overview::Overview;
 use crate::api::handle::Handle;
 use crate::api::health::Health;
 use crate::clock::wall_time;
-use crate::peers::changes::{self, AdminRequest};
-use crate::peers::reports::{StopImpact, stop_impact};
+use crate::peers::control::changes::{self, AdminRequest};
+use crate::peers::status::reports::{StopImpact, stop_impact};
 use crate::peers::{backup, repair};
 
 pub(super) struct Response {

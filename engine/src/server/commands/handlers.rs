@@ -4,10 +4,10 @@
 use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
-use super::{
-    acl, client_pause, cluster, docs, info, key_reports, latency, lcs, node, persistence, pubsub,
-    scan, scripts, sentinel, session, sync, transactions,
-};
+use super::cluster::{self, sentinel};
+use super::keys::{lcs, scan, sync};
+use super::reports::{info, keys, latency};
+use super::{acl, client_pause, docs, node, persistence, pubsub, scripts, session, transactions};
 use crate::runtime::executor::Priority;
 
 /// Creates the handler for an `async fn`. `Background` priority is for commands whose cost grows
@@ -92,9 +92,9 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("flushdb", task!(scan::flush_database)),
     ("function|flush", Session(session::reply_ok)),
     ("function|list", Session(session::empty_list)),
-    ("gridkv|bigkeys", task!(key_reports::big_keys_command)),
+    ("gridkv|bigkeys", task!(keys::big_keys_command)),
     ("gridkv|consistency", Session(cluster::consistency)),
-    ("gridkv|hotkeys", task!(key_reports::hot_keys_command)),
+    ("gridkv|hotkeys", task!(keys::hot_keys_command)),
     ("gridkv|scope", Session(cluster::scope)),
     ("gridkv|snapshot", task!(persistence::snapshot)),
     ("hello", Session(session::hello)),

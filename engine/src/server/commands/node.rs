@@ -13,8 +13,8 @@ use super::session::describe_client;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
+use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
-use crate::server::moves::on_all_clients;
 use crate::server::session::{Client, Session};
 
 const DEBUG_SLEEP_MAX: Duration = Duration::from_secs(3_600);

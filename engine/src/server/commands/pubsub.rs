@@ -14,9 +14,9 @@ use gridkv_core::shard::KEY_BYTES_MAX;
 use super::reply::ReplyExt as _;
 use super::session::parse_on_off;
 use super::{Result, SessionCall, TaskCall};
+use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
 use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
-use crate::server::moves::on_all_clients;
 
 /// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;

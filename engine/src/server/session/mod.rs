@@ -52,9 +52,9 @@ use self::merged::Merged;
 use self::run::IncrementalCommand;
 use self::transaction::Replay;
 use crate::runtime::sockets::tls::TlsConnection;
+use crate::server::connection::input::Input;
+use crate::server::connection::return_path::SocketPath;
 use crate::server::held_state::{Held, RunningSplit};
-use crate::server::input::Input;
-use crate::server::return_path::SocketPath;
 use crate::server::state::{RequestSizes, ServerState};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
 

@@ -3,7 +3,7 @@
 use gridkv_storage::{ReceivePool, SHARED_VALUE_BYTES_MIN};
 
 use super::{Pause, Session};
-use crate::server::input::Input;
+use crate::server::connection::input::Input;
 use crate::server::state::ServerState;
 
 /// Space in a large buffer for the arguments after the value, such as `PX 60000 NX`.

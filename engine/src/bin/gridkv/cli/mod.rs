@@ -5,6 +5,7 @@
 //! can distinguish.
 
 mod admin;
+pub(crate) mod backup;
 mod check;
 mod client;
 pub(crate) mod config;
@@ -14,11 +15,7 @@ mod generated;
 mod import;
 mod keygen;
 mod members;
-mod plan;
 pub(crate) mod redis_options;
-mod restore;
-mod snapshot;
-mod snapshots;
 mod status;
 mod target;
 
@@ -29,8 +26,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 /// Returns the clap definitions of the subcommands.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
-    let data = [check::command(), snapshot::command(), snapshots::command()];
-    let restores = [plan::command(), restore::command()];
+    let data = [check::command(), backup::snapshot::command(), backup::snapshots::command()];
+    let restores = [backup::plan::command(), backup::restore::command()];
     let redis = [import::command(), export::command()];
     let cluster = [client::command(), status::command(), keygen::command()];
     let others = members::commands().into_iter().chain(generated::commands());
@@ -48,10 +45,10 @@ pub(crate) fn run(
         "check" => return Some(check::run(matches)),
         "cli" => return Some(client::run(matches).unwrap_or_else(|error| crate::fail(&error))),
         "status" => return Some(status::run(matches)),
-        "snapshot" => snapshot::run(matches),
-        "snapshots" => snapshots::run(matches),
-        "plan" => plan::run(matches),
-        "restore" => restore::run(matches),
+        "snapshot" => backup::snapshot::run(matches),
+        "snapshots" => backup::snapshots::run(matches),
+        "plan" => backup::plan::run(matches),
+        "restore" => backup::restore::run(matches),
         "import" => import::run(matches),
         "export" => export::run(matches),
         "keygen" => keygen::run(matches),

@@ -1,0 +1,161 @@
+//! Persists the node's Paxos state for the topology on a separate thread, because a sync takes
+//! milliseconds and the control core also serves clients.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
+
+use crate::peers::control;
+use crate::runtime::node::Node;
+
+/// Retry interval while the disk is full or failing.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Space preallocated for the next version of the file.
+const SPARE_BYTES: u64 = 64 << 10;
+
+// The values of `StateWriter::state`.
+const IDLE: u8 = 0;
+const BUSY: u8 = 1;
+/// The write is durable but has not been reported yet.
+const DONE: u8 = 2;
+const FAILED: u8 = 3;
+
+/// A file whose contents are atomically replaced, one version at a time.
+pub(super) struct StateWriter {
+    file: PathBuf,
+    state: Arc<AtomicU8>,
+    /// Started by the first write.
+    thread: Option<(Sender<Vec<u8>>, JoinHandle<()>)>,
+}
+
+impl StateWriter {
+    pub(crate) fn new(file: PathBuf) -> Self {
+        Self { file, state: Arc::new(AtomicU8::new(IDLE)), thread: None }
+    }
+
+    /// Starts replacing the file's contents with `bytes`.
+    pub(super) fn start_write(&mut self, node: &Arc<Node>, bytes: Vec<u8>) {
+        let previous = self.state.swap(BUSY, Ordering::AcqRel);
+        assert_eq!(previous, IDLE, "one write is in flight at a time");
+        if self.thread.is_none() {
+            self.thread =
+                spawn_writer(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
+        }
+        let Some((sender, _)) = &self.thread else {
+            // If the thread could not be started, write synchronously on the core.
+            let result = write_durably(&self.file, &bytes).inspect_err(
+                |error| tracing::error!(%error, "cannot persist the topology; stopping"),
+            );
+            return self.state.store(if result.is_ok() { DONE } else { FAILED }, Ordering::Release);
+        };
+        sender.send(bytes).expect("the writer thread outlives its sender");
+    }
+
+    /// Returns true if [`StateWriter::take_done`] has a result to report.
+    pub(crate) fn is_done(&self) -> bool {
+        matches!(self.state.load(Ordering::Acquire), DONE | FAILED)
+    }
+
+    /// Returns true if a write has become durable since the last call.
+    /// Panics if the write failed, because other nodes rely on this state being durable.
+    pub(super) fn take_done(&self) -> bool {
+        match self.state.load(Ordering::Acquire) {
+            DONE => self.state.swap(IDLE, Ordering::AcqRel) == DONE,
+            FAILED => panic!("cannot write the cluster's state to disk"),
+            _ => false,
+        }
+    }
+}
+
+impl Drop for StateWriter {
+    /// Waits for the write in progress, because another node may open the directory immediately
+    /// afterwards.
+    fn drop(&mut self) {
+        if let Some((sender, thread)) = self.thread.take() {
+            drop(sender);
+            // The thread has already logged its errors.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Starts the writer thread. Returns `None` if it cannot be spawned.
+fn spawn_writer(
+    file: PathBuf,
+    state: Arc<AtomicU8>,
+    node: Weak<Node>,
+) -> Option<(Sender<Vec<u8>>, JoinHandle<()>)> {
+    let (sender, receiver) = bounded(1);
+    let run = move || run_writer(&file, &receiver, &state, &node);
+    let thread = std::thread::Builder::new().name("gridkv-keeper".to_owned()).spawn(run);
+    thread.ok().map(|thread| (sender, thread))
+}
+
+/// Writes each requested version, retrying until it succeeds or the node stops. Retrying is safe
+/// because each attempt writes the whole file and no promise is sent before it is durable.
+fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
+    while let Ok(bytes) = requests.recv() {
+        let mut has_logged = false;
+        while let Err(error) = write_durably(file, &bytes) {
+            if !std::mem::replace(&mut has_logged, true) {
+                tracing::error!(
+                    file = %file.display(), %error,
+                    "cannot persist the topology; this node takes no part in topology changes \
+                     until it can"
+                );
+            }
+            // No new work arrives before this write completes.
+            if requests.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
+                return;
+            }
+        }
+        state.store(DONE, Ordering::Release);
+        let Some(node) = node.upgrade() else { return };
+        // If the mailbox is full, the control core is about to run anyway and polls the state
+        // itself.
+        control::try_post(&node, crate::peers::host::PeerHost::poll_state_writer);
+    }
+}
+
+/// Replaces a file atomically: after a crash it has either its old or its new contents.
+///
+/// The previous version is kept as a spare file with preallocated space and is overwritten next
+/// time, so the write usually succeeds even on a full disk.
+pub(crate) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
+    let spare = file.with_extension("tmp");
+    let mut output =
+        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&spare)?;
+    output.write_all(bytes)?;
+    output.set_len(bytes.len() as u64)?;
+    // If preallocation fails, a later version may run out of space.
+    let _ = fallocate(&output, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES);
+    output.sync_all()?;
+    if renameat_with(CWD, &spare, CWD, file, RenameFlags::EXCHANGE).is_err() {
+        // There is no previous version, or the file system does not support `RENAME_EXCHANGE`.
+        std::fs::rename(&spare, file)?;
+    }
+    File::open(file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_has_its_last_version() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("topology");
+        for text in ["first", "second, and longer", "3"] {
+            write_durably(&file, text.as_bytes()).unwrap();
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Status reports from members. Only a member itself knows its disk usage and load, so each node
+//! polls the others periodically in order to report on the entire cluster.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use gridkv_cluster::NodeId;
+use gridkv_cluster::wire::call::{Call, CallReply, Report};
+use gridkv_core::dispatch::Replication;
+use gridkv_core::error::Error;
+use gridkv_core::shard::{HANG_THRESHOLD, Shard};
+
+use super::Status;
+use super::disk_probe::DiskProbe;
+use crate::api::handle::Handle;
+use crate::api::metrics::Totals;
+use crate::backup::snapshot::Snapshots;
+use crate::peers::calls::{gather, pause};
+use crate::peers::host::PeerHost;
+
+/// Age at which a report expires.
+const REPORT_TTL: Duration = Duration::from_secs(30);
+/// A node with a disk operation of this age cannot stand in for another.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often the members are asked while a disk is slow, before a stop is refused.
+const POLL_COUNT_MAX: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The cached reports of the other members, and the inputs to this node's report.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    /// The latest report of each other member, by name.
+    by_member: Mutex<BTreeMap<String, (Instant, Report)>>,
+    /// The read and write latencies for this node's own report.
+    latencies: [AtomicU32; 2],
+    disk_probe: DiskProbe,
+}
+
+impl Reports {
+    /// Sets this node's recent read and write latencies. See [`Report::p99_us`].
+    pub(crate) fn set_latencies(&self, latencies: [u32; 2]) {
+        for (cell, latency) in self.latencies.iter().zip(latencies) {
+            cell.store(latency, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn unexpired(&self) -> Vec<(String, Report)> {
+        let reports = self.by_member.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);
+        fresh.map(|(name, (_, report))| (name.clone(), report.clone())).collect()
+    }
+}
+
+/// Requests a report from every reachable member. One that does not reply keeps its cached report.
+/// Returns the new reports.
+pub(crate) async fn poll_reports(handle: &Handle) -> Result<BTreeMap<NodeId, Report>, Error> {
+    let state = handle.caller().cluster_state().await?;
+    let peers = state.alive.iter().copied().filter(|node| Some(*node) != state.local).collect();
+    let mut reports = BTreeMap::new();
+    let on_reply = |node, reply| {
+        if let CallReply::Report(report) = reply {
+            reports.insert(node, report);
+        }
+        false
+    };
+    gather(handle, peers, &Call::Report, on_reply).await?;
+    let is_member = |name: &String| state.topology.members.iter().any(|it| it.name == *name);
+    let mut cached =
+        handle.node().reports().by_member.lock().unwrap_or_else(PoisonError::into_inner);
+    cached.retain(|name, _| is_member(name));
+    for member in &state.topology.members {
+        let report = reports.get(&member.node()).cloned();
+        cached.extend(report.map(|it| (member.name.clone(), (Instant::now(), it))));
+    }
+    Ok(reports)
+}
+
+/// The effect of stopping this node on the rest of its cluster.
+pub(crate) enum StopImpact {
+    None,
+    /// This many slots have too few replicas to tolerate any stop.
+    Unavoidable(u16),
+    /// Slots would lose their quorum because other members are impaired, as described.
+    Outage(String),
+}
+
+/// Asks the other members whether they can stand in for this node.
+pub(crate) async fn stop_impact(handle: &Handle) -> Result<StopImpact, Error> {
+    let status = Status::collect(handle).await?;
+    let members = || status.members.iter().filter(|it| it.is_in_topology());
+    let local = members().find(|it| it.is_self).map(|it| NodeId(it.node));
+    let Some((leaders, local)) = status.leaders.as_ref().zip(local) else {
+        return Ok(StopImpact::None);
+    };
+    let mut reports = BTreeMap::new();
+    for _ in 0..POLL_COUNT_MAX {
+        reports = poll_reports(handle).await?;
+        if !reports.values().any(|it| it.has(Report::DISK_SLOW) && !is_broken(it)) {
+            break;
+        }
+        pause(handle, POLL_INTERVAL).await?;
+    }
+    reports.insert(local, local_report(handle).await?);
+    let quorums = handle.node().config.cluster.quorums();
+    let lost_count = |is_up: &dyn Fn(NodeId) -> bool| {
+        leaders.unavailable_count(quorums, |node| node != local && is_up(node))
+            - leaders.unavailable_count(quorums, is_up)
+    };
+    let is_reliable = |node| {
+        let is_stopping = |it: &Report| node != local && it.has(Report::DRAINING);
+        reports.get(&node).is_some_and(|it| !it.has(Report::UNRELIABLE) && !is_stopping(it))
+    };
+    // Full members still serve reads and deletions.
+    let is_working = |node| reports.get(&node).is_some_and(|it| !is_broken(it));
+    let count = lost_count(&is_reliable).max(lost_count(&is_working));
+    let impaired = members().filter(|it| !it.is_self && !is_reliable(NodeId(it.node)));
+    let reasons = impaired.map(|it| match reports.get(&NodeId(it.node)) {
+        Some(report) => format!("{}: {}", it.id, report.problems[0]),
+        None => format!("{} is unreachable", it.id),
+    });
+    let reasons = reasons.collect::<Vec<_>>().join("; ");
+    Ok(match count {
+        0 => StopImpact::None,
+        _ if reasons.is_empty() => StopImpact::Unavoidable(count),
+        _ => StopImpact::Outage(format!(
+            "stopping this node would leave {count} slots without a quorum ({reasons})"
+        )),
+    })
+}
+
+/// Returns true if the reporting member acknowledges no write or deletion although it is reachable.
+pub(crate) fn is_broken(report: &Report) -> bool {
+    report.has(Report::DISK_HUNG) || report.has(Report::LOG_FAILED)
+}
+
+/// Returns the problems of one core, the most severe first.
+fn core_problems(host: &mut PeerHost) -> [Option<&'static str>; 4] {
+    let shards = &host.state().core.shards;
+    let (has_failed, warning) = (shards.iter().any(Shard::has_failed), shards.capacity_warning());
+    let is_unreliable = has_failed
+        || warning.is_some()
+        || shards.iter().any(|shard| shard.disk_wait() >= DISK_WAIT_MAX)
+        || host.replication().is_some_and(Replication::is_recovering);
+    [
+        has_failed.then_some(Report::LOG_FAILED),
+        shards.iter().any(Shard::is_disk_hung).then_some(Report::DISK_HUNG),
+        warning,
+        is_unreliable.then_some(Report::UNRELIABLE),
+    ]
+}
+
+pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
+    let (node, mut problems) = (handle.node(), Vec::new());
+    if let Some(cluster) = node.cluster_node().filter(|_| node.config.is_on_disk())
+        && let Some(age) =
+            node.reports().disk_probe.run(cluster.directory(), |it| pause(handle, it)).await?
+    {
+        let problem = if age < HANG_THRESHOLD { Report::DISK_SLOW } else { Report::DISK_HUNG };
+        problems.extend([problem, Report::UNRELIABLE].map(str::to_owned));
+    }
+    let cores = handle.caller().on_all_cores(core_problems).await?;
+    let stopped = handle.stopped_cores();
+    if !stopped.is_empty() {
+        problems.push(format!("stopped cores: {stopped:?}"));
+    }
+    for kind in 0..cores[0].len() {
+        let problem = cores.iter().find_map(|core| core[kind]).map(str::to_owned);
+        problems.extend(problem.filter(|it| !problems.contains(it)));
+    }
+    problems.extend(node.draining.load(Ordering::Acquire).then(|| Report::DRAINING.to_owned()));
+    problems.extend(Snapshots::of(handle.node()).upload_problem());
+    let totals = Totals::collect(handle).await?;
+    let free_bytes = Snapshots::of(handle.node()).free_bytes();
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]
+    let ops_per_second = totals.all.per_second.commands.max(0.0) as u64;
+    let p99_us = handle.node().reports().latencies.each_ref().map(|it| it.load(Ordering::Relaxed));
+    Ok(Report { problems, ops_per_second, p99_us, free_bytes })
+}

@@ -1,0 +1,288 @@
+//! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
+//!
+//! A scan covers the keys in the connection's database and [scope](crate::server::commands::scope).
+
+use std::ops::RangeInclusive;
+use std::time::Instant;
+
+use gridkv_cluster::quorum::Level;
+use gridkv_cluster::token::database::{Database, name_of};
+use gridkv_cluster::token::slot_set::SlotSet;
+use gridkv_cluster::{ShardRange, Slot, Token};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::is_keyword;
+use gridkv_core::error::Error;
+use gridkv_core::machine::Core;
+use gridkv_core::scan::STEP_INDEX_SLOTS;
+use gridkv_core::scan::command::{ScanCommand, StepRequest};
+use gridkv_core::shard::Shard;
+use gridkv_core::shards::Shards;
+
+use super::reads::{join_all, type_of};
+use crate::api::census::{self, CHEAP_COUNT_MAX};
+use crate::api::handle::Handle;
+use crate::api::scan::step_local;
+use crate::peers::redis_view::slot_map::SlotScope;
+use crate::peers::scan as replicated;
+use crate::server::commands::reply::ReplyExt as _;
+use crate::server::commands::{Result, TaskCall};
+
+/// `SCAN`, `CLUSTERSCAN` and `KEYS`: see [`ScanCommand`].
+pub(crate) async fn list_keys(call: TaskCall) -> Result {
+    let handle = &call.handle;
+    let mut scan = ScanCommand::parse(&call.arguments, handle.node().config.output_limit)?;
+    let (database, scope) =
+        (call.client.database, slots(&call, slot_scope(&call).filter(|_| !scan.ignores_scope())));
+    let next_in_scope = |from| scope.as_ref().map_or(Some(from), |it| it.seek(from));
+    while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
+        check_connected(&call)?;
+        let ((mut keys, next), cost) = if handle.is_replicated() {
+            let (mut keys, next) =
+                replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
+            // The step stops at the first slot that is outside the scope, so charge only for the
+            // keys it returned.
+            let cost = keys.len().clamp(1, budget);
+            keys.retain(|key| database.contains(key) && pattern.matches(key));
+            ((keys, next), cost)
+        } else {
+            // A step stays within one shard, and the scope of a port consists of whole shards.
+            (
+                step_local(handle, from, budget, move |key| {
+                    database.contains(key) && pattern.matches(key)
+                })
+                .await?,
+                budget,
+            )
+        };
+        if let Some(slot) = scan.slot_filter() {
+            keys.retain(|key| handle.token_of(key).slot() == slot);
+        }
+        let keys = filter_by_type(handle, keys, scan.type_filter()).await?;
+        scan.on_step((keys, next), cost)?;
+    }
+    let mut chunks = scan.into_reply();
+    call.out.replace(chunks.pop().unwrap_or_default());
+    call.chunks.replace(chunks);
+    Ok(())
+}
+
+fn slot_scope(call: &TaskCall) -> Option<SlotScope> {
+    call.client.slot_scope(call.handle.node().router())
+}
+
+fn database_slot(call: &TaskCall) -> Option<Slot> {
+    call.handle.node().token_keys.current().database_slot(call.client.database)
+}
+
+/// Returns the slots of `scope` that can hold keys of the client's database, or `None` for all.
+fn slots(call: &TaskCall, scope: Option<SlotScope>) -> Option<SlotSet> {
+    let Some(slot) = database_slot(call) else { return scope.map(|it| it.slots) };
+    let mut slots = SlotSet::default();
+    slots.set(slot, scope.is_none_or(|it| it.slots.contains(slot.first())));
+    Some(slots)
+}
+
+/// A scan over the keys of the client's database.
+struct DatabaseScan<'a> {
+    call: &'a TaskCall,
+    slots: Option<&'a SlotSet>,
+    next: Option<Token>,
+    /// No step starts after this token.
+    last: Token,
+}
+
+impl<'a> DatabaseScan<'a> {
+    const ALL: RangeInclusive<Token> = Token::MIN..=Token::MAX;
+
+    const fn new(
+        call: &'a TaskCall,
+        slots: Option<&'a SlotSet>,
+        tokens: RangeInclusive<Token>,
+    ) -> Self {
+        Self { call, slots, next: Some(*tokens.start()), last: *tokens.end() }
+    }
+
+    /// Returns the stored keys of the next step, or `None` at the end.
+    async fn step(&mut self) -> Result<Option<Vec<Vec<u8>>>, Error> {
+        let from = self.next.and_then(|from| self.slots.map_or(Some(from), |it| it.seek(from)));
+        let Some(from) = from.filter(|it| *it <= self.last) else { return Ok(None) };
+        let handle = &self.call.handle;
+        let mut keys;
+        (keys, self.next) = if handle.is_replicated() {
+            replicated::step_by_token(handle, from, STEP_INDEX_SLOTS, self.slots).await?
+        } else {
+            step_local(handle, from, STEP_INDEX_SLOTS, |_| true).await?
+        };
+        keys.retain(|key| self.call.client.database.contains(key));
+        Ok(Some(keys))
+    }
+}
+
+/// Filters keys by value type, if one is requested. The index does not store types, so each key is
+/// read.
+async fn filter_by_type(
+    handle: &Handle,
+    keys: Vec<Vec<u8>>,
+    value_type: Option<&str>,
+) -> Result<Vec<Vec<u8>>, Error> {
+    const READ_CONCURRENCY: usize = 32;
+    if value_type.is_none() {
+        return Ok(keys);
+    }
+    let mut matching = Vec::new();
+    for keys in keys.chunks(READ_CONCURRENCY) {
+        let types = join_all(keys.iter().map(|key| type_of(handle, key)).collect()).await;
+        for (key, actual_type) in keys.iter().zip(types) {
+            matching.extend((actual_type? == value_type).then(|| key.clone()));
+        }
+    }
+    Ok(matching)
+}
+
+/// Aborts a scan whose client has disconnected.
+fn check_connected(call: &TaskCall) -> Result {
+    if call.client.liveness.is_abandoned(Instant::now()) {
+        return Err(Failure::text("ERR the client has closed its connection"));
+    }
+    Ok(())
+}
+
+/// `RANDOMKEY`
+pub(crate) async fn random_key(call: TaskCall) -> Result {
+    let (database, slots) = (call.client.database, slots(&call, slot_scope(&call)));
+    let mut random = None;
+    if database == Database::ZERO && !call.handle.is_replicated() {
+        random = sample_key(&call.handle, slots.as_ref()).await?.filter(|it| database.contains(it));
+    }
+    // Sampling is bounded, and can miss a few keys among many other records.
+    let (first, last) =
+        database_slot(&call).map_or((Token::MIN, Token::MAX), |it| (it.first(), it.last()));
+    let start = Token(fastrand::u64(first.0..=last.0));
+    for tokens in [start..=last, first..=start] {
+        let mut scan = DatabaseScan::new(&call, slots.as_ref(), tokens);
+        while random.is_none()
+            && let Some(keys) = scan.step().await?
+        {
+            random = fastrand::choice(keys);
+        }
+    }
+    call.reply(|reply| reply.bulk_or_null(random.as_deref().map(name_of)));
+    Ok(())
+}
+
+/// Returns the number of keys in each shard of a standalone node, or 0 for one outside `scope`.
+async fn shard_key_counts(handle: &Handle, scope: Option<&SlotSet>) -> Result<Vec<u64>, Error> {
+    let shards = handle.run_on_all(|shard| shard.stats().key_count).await?;
+    let count = |(key_count, shard)| {
+        let first = ShardRange::new(shard, handle.node().layout.shard_count).first();
+        if scope.is_none_or(|slots| slots.contains(first)) { key_count } else { 0 }
+    };
+    Ok(shards.into_iter().zip(0..).map(count).collect())
+}
+
+/// Returns a random key from a shard that is chosen in proportion to its number of keys.
+async fn sample_key(handle: &Handle, scope: Option<&SlotSet>) -> Result<Option<Vec<u8>>, Error> {
+    let counts = shard_key_counts(handle, scope).await?;
+    let total: u64 = counts.iter().sum();
+    if total == 0 {
+        return Ok(None);
+    }
+    let mut rank = fastrand::u64(0..total);
+    let mut chosen = 0;
+    while rank >= counts[chosen] {
+        rank -= counts[chosen];
+        chosen += 1;
+    }
+    let layout = handle.node().layout;
+    let shard = u16::try_from(chosen).expect("shard indexes fit in 16 bits");
+    let first = ShardRange::new(shard, layout.shard_count).first();
+    let work = move |shards: &mut Shards| shards.by_token(first).random_key();
+    handle.caller().run_retryable(layout.core_of(first), work).await
+}
+
+/// `DBSIZE`
+pub(crate) async fn db_size(call: TaskCall) -> Result {
+    let (handle, scope) = (&call.handle, slot_scope(&call));
+    let is_one_slot = handle.is_replicated() && database_slot(&call).is_some();
+    let key_count = if call.client.database != Database::ZERO || is_one_slot {
+        count_keys(&call, scope).await?
+    } else if handle.is_replicated() {
+        // A large count is estimated as a share, so that the results of all masters add up.
+        match (scope, replicated::key_count(handle).await?) {
+            (None, total) => total,
+            (Some(scope), total) if total > CHEAP_COUNT_MAX => scope.share(total),
+            (scope, _) => count_keys(&call, scope).await?,
+        }
+    } else {
+        let mut shards = census::current(handle).await?;
+        shards
+            .retain(|shard| scope.as_ref().is_none_or(|it| it.slots.contains(shard.range.first())));
+        shards.iter().map(|it| it.databases[0].key_count).sum()
+    };
+    call.reply(|reply| reply.number(key_count));
+    Ok(())
+}
+
+async fn count_keys(call: &TaskCall, scope: Option<SlotScope>) -> Result<u64> {
+    let slots = slots(call, scope);
+    let (mut scan, mut count) = (DatabaseScan::new(call, slots.as_ref(), DatabaseScan::ALL), 0);
+    while let Some(keys) = scan.step().await? {
+        check_connected(call)?;
+        count += keys.len() as u64;
+    }
+    Ok(count)
+}
+
+fn check_flush_mode(call: &TaskCall) -> Result {
+    match &call.arguments[1..] {
+        [] => Ok(()),
+        [arg] if is_keyword(arg, "ASYNC") || is_keyword(arg, "SYNC") => Ok(()),
+        _ => Err(Failure::Syntax),
+    }
+}
+
+/// `FLUSHALL [ASYNC | SYNC]`. The keys disappear immediately, and their memory is freed
+/// incrementally so that no core stalls.
+///
+/// The scope does not apply. A cluster-aware client sends the command to every master. The first
+/// one flushes all keys; the others find nothing to flush unless there was a write in between.
+pub(crate) async fn flush_all(call: TaskCall) -> Result {
+    check_flush_mode(&call)?;
+    if !call.handle.is_replicated() || !replicated::is_empty(&call.handle).await? {
+        call.handle.clear().await?;
+    }
+    call.reply_ok();
+    Ok(())
+}
+
+/// `FLUSHDB [ASYNC | SYNC]`. A standalone node clears the shards that hold only database 0. All
+/// other keys are deleted one by one: a cluster cannot rule out that another database gets its first
+/// key during a flush. The scope does not apply.
+pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
+    check_flush_mode(&call)?;
+    call.handle = call.handle.with_consistency(Level::Quorum);
+    let (handle, mut slots) = (&call.handle, slots(&call, None));
+    if call.client.database == Database::ZERO && !handle.is_replicated() {
+        // This finds out which databases a reopened store has. Otherwise all count as used.
+        census::recent(handle).await?;
+        let shared = |it: &mut Shard| (!it.databases().is_empty()).then(|| it.range());
+        let before = handle.run_on_all(shared).await?;
+        handle.transact(call.core, Core::flush_unshared).await?;
+        let after = handle.run_on_all(shared).await?;
+        let remaining = slots.insert(SlotSet::default());
+        for slot in before.into_iter().chain(after).flatten().flat_map(ShardRange::slots) {
+            remaining.set(slot, true);
+        }
+    }
+    let mut scan = DatabaseScan::new(&call, slots.as_ref(), DatabaseScan::ALL);
+    let partly = |error| Error::Partly(Box::new(error));
+    let mut step =
+        scan.step().await.map_err(|it| if handle.is_replicated() { it } else { partly(it) })?;
+    while let Some(keys) = step {
+        let batch = keys.into_iter().fold(handle.batch(), |batch, key| batch.delete(key));
+        batch.run().await.into_iter().try_for_each(|it| it.map(drop)).map_err(partly)?;
+        step = scan.step().await.map_err(partly)?;
+    }
+    call.reply_ok();
+    Ok(())
+}

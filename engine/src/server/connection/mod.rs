@@ -1,0 +1,12 @@
+//! The input and output of client connections, from accepting them to closing them.
+
+pub(crate) mod accept;
+pub(crate) mod affinity;
+pub(crate) mod batch_sizer;
+pub(crate) mod input;
+mod output;
+pub(crate) mod pre_auth;
+mod receive;
+pub(crate) mod return_path;
+mod slow_clients;
+pub(crate) mod tls;
