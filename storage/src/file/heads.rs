@@ -20,9 +20,9 @@ use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{Kind, read_record, record_bytes, size_u32};
 use super::index::Location;
-use super::inventory::{read, read_error};
 use super::log::{Append, AppendError, Priority};
-use super::read_ahead::{ByteRange, ReadAhead};
+use super::recovery::inventory::{read, read_error};
+use super::recovery::read_ahead::{ByteRange, ReadAhead};
 use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk};
 

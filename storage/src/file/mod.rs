@@ -17,10 +17,8 @@
 //! | `heads` | the consensus state of each slot |
 //! | `purge` | purging the records of slots that have moved away |
 //! | `reads` | loading records into memory |
-//! | `recover` | recovery from the files of a directory |
-//! | `offline`, `slot_restore` | verifying and restoring a directory that no node is using |
-//! | `startup` | starting the first segment of a run, even on a full disk |
-//! | `checkpoint` | the on-disk index, for fast startup after a clean shutdown |
+//! | `recovery` | recovery from the files of a directory or a checkpoint, and starting the first segment |
+//! | `offline` | verifying and restoring a directory that no node is using |
 //! | `compact` | copying live records out of mostly dead segments |
 //! | `eviction` | deleting keys at the memory limit |
 //! | `scrub` | periodically reading all data to detect corruption |
@@ -44,7 +42,6 @@
 //! record of the key.
 
 mod admission;
-mod checkpoint;
 mod compact;
 mod damage;
 mod error;
@@ -52,22 +49,15 @@ mod eviction;
 pub(crate) mod format;
 mod heads;
 pub(crate) mod index;
-mod inventory;
 mod log;
 mod offline;
-mod offsets;
 mod purge;
-mod read_ahead;
 mod reads;
-mod recover;
+mod recovery;
 mod replication;
-mod scan;
 mod scan_reads;
 mod scrub;
-pub mod slot_restore;
-mod startup;
 mod store;
-mod toc;
 
 #[cfg(test)]
 mod crash;
@@ -90,13 +80,14 @@ use self::format::{Kind, record_bytes};
 use self::heads::HeadIndex;
 use self::index::{Index, KeyId, Location, RecordMeta};
 use self::log::{Append, Priority, Wal};
+pub use self::offline::slot_restore;
 pub use self::offline::{
     CollectionCheck, OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport,
     check_shard, has_damaged_records, is_file_backend, read_copies, restore,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;
-pub use self::recover::RecoveryReport;
+pub use self::recovery::RecoveryReport;
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{

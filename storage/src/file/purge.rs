@@ -18,10 +18,10 @@ use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
 use super::FileStorage;
 use super::error::RecoveryError;
 use super::format::{Kind, LogLocation, SegmentId, TocEntry, read_toc, u32_at, u64_at};
-use super::inventory::{SegmentInfo, read};
 use super::log::{Append, AppendError, Priority};
-use super::recover::read_toc_bytes;
-use super::scan::scan;
+use super::recovery::inventory::{SegmentInfo, read};
+use super::recovery::read_toc_bytes;
+use super::recovery::scan::scan;
 use crate::disk::Disk;
 
 /// Length of a purge record's key, which encodes the first token and the offset.

@@ -39,7 +39,8 @@ use super::format::{
 use super::index::{KeyId, Location, RecordMeta};
 use super::log::{Append, AppendError, FileMeta, FileState, OldestSegments, Priority};
 use super::purge::Purge;
-use super::{FileStorage, is_expired, scan};
+use super::recovery::scan;
+use super::{FileStorage, is_expired};
 use crate::backend::LogPosition;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 

@@ -58,12 +58,12 @@ pub(super) use self::files::{FileMeta, FileState, OldestSegments};
 use self::reserve::FileTotals;
 pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
+use super::format::toc::TocBuilder;
 use super::format::{
     COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
     append_record, record_bytes, record_bytes_max, size_u32,
 };
 use super::index::Location;
-use super::toc::TocBuilder;
 use crate::backend::{Durability, LogPosition, LogStats};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, SpaceHandle};
 

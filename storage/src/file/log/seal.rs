@@ -6,8 +6,8 @@ use std::io;
 use super::{ActiveSegment, FileMeta, FileState, Purpose, Wal};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
+use crate::file::format::toc::TocBuilder;
 use crate::file::format::{SegmentId, TocEntry, size_u32, toc_bytes};
-use crate::file::toc::TocBuilder;
 
 /// A segment that is being sealed.
 pub(super) struct SealJob {

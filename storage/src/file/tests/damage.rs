@@ -3,10 +3,10 @@
 
 use super::*;
 use crate::disk::BLOCK_BYTES;
+use crate::file::format::toc::TocBuilder;
 use crate::file::format::{
     COMMIT_HEADER_BYTES, DATA_START, SegmentId, TocEntry, read_toc, read_trailer, toc_bytes,
 };
-use crate::file::toc::TocBuilder;
 
 /// The offsets of the two copies of a segment's header.
 const HEADER_OFFSETS: [u64; 2] = [0, BLOCK_BYTES as u64];
@@ -59,7 +59,7 @@ fn segment_of(fx: &Fixture, file: FileId) -> u32 {
 fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = gridkv_cluster::Timestamp(u64::MAX);
-    let extent = recover::RecoveryOptions { cut, is_offline: true };
+    let extent = recovery::RecoveryOptions { cut, is_offline: true };
     let (mut store, recovered) =
         FileStorage::recover(disk.clone(), small_options(), &options, extent).unwrap();
     let mut report = ShardReport { damages: recovered.damages, ..ShardReport::default() };

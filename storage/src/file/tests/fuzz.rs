@@ -10,7 +10,7 @@ use crate::file::format::{
     CommitHeader, DATA_START, GRANULE_BYTES, SegmentId, TOC_ENTRY_BYTES, parse_header, read_key,
     read_record, read_toc, read_trailer,
 };
-use crate::file::scan::scan;
+use crate::file::recovery::scan::scan;
 
 const FILES: u32 = 4;
 /// Maximum number of scan steps, and of reads that the scan may wait for.

@@ -6,7 +6,7 @@ use gridkv_cluster::Slot;
 
 use super::*;
 use crate::disk::SyncMethod;
-use crate::file::slot_restore::{SlotSource, restore_slots};
+use crate::file::offline::slot_restore::{SlotSource, restore_slots};
 use crate::file::{RestoreStats, RestoreWindow, restore};
 
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).

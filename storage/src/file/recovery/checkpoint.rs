@@ -13,15 +13,15 @@
 use gridkv_cluster::{Slot, Version};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::FileStorage;
-use super::format::{
-    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at,
-};
-use super::heads::{HeadIndex, HeadMeta};
-use super::index::{DumpReader, Index, Location};
-use super::log::{FileMeta, FileState};
 use super::read_ahead::{ByteRange, ReadAhead};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking, zeroed};
+use crate::file::FileStorage;
+use crate::file::format::{
+    FORMAT, FORMAT_MIN, SegmentId, put_u32, put_u64, put_version, u32_at, u64_at, version_at,
+};
+use crate::file::heads::{HeadIndex, HeadMeta};
+use crate::file::index::{DumpReader, Index, Location};
+use crate::file::log::{FileMeta, FileState};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
 /// Bytes per write.
@@ -150,16 +150,16 @@ fn decode_head_entry(entry: &[u8], files: &[Option<FileMeta>]) -> Option<(Slot, 
 
 /// The data of a valid checkpoint.
 pub(super) struct Checkpoint {
-    pub(super) index: Index,
-    pub(super) heads: HeadIndex,
-    pub(super) version_max: Version,
-    pub(super) floor: Version,
+    pub(crate) index: Index,
+    pub(crate) heads: HeadIndex,
+    pub(crate) version_max: Version,
+    pub(crate) floor: Version,
 }
 
 /// Reads a directory's checkpoint and applies it to `files`. Returns `None` and leaves `files`
 /// unchanged if it is stale, corrupt or unreadable. None of these is an error, because recovery
 /// then rebuilds the index from the segments.
-pub(super) fn load<D: Disk>(
+pub(crate) fn load<D: Disk>(
     disk: &mut D,
     file_bytes: u64,
     files: &mut Vec<Option<FileMeta>>,
@@ -255,7 +255,7 @@ impl<'a, D: Disk> BodyReader<'a, D> {
 
 impl<D: Disk> FileStorage<D> {
     /// Writes the checkpoint. A failure only slows down the next startup.
-    pub(super) fn write_checkpoint(&mut self) {
+    pub(crate) fn write_checkpoint(&mut self) {
         let is_closed = |it: &FileMeta| {
             matches!(it.state, FileState::Sealed | FileState::Free | FileState::Spare)
         };

@@ -1,14 +1,14 @@
 //! Restores a subset of the slots, so that the members of a new cluster can restore in parallel.
 //!
 //! All replicas of a key are in the same slot, and a shard is a range of slots. The records of each
-//! slot are therefore merged exactly as in a full [`restore`](super::restore), and shards without a
+//! slot are therefore merged exactly as in a full [`restore`](crate::file::restore), and shards without a
 //! wanted slot are never opened.
 
 use std::collections::BTreeSet;
 
 use gridkv_cluster::{ShardRange, Slot};
 
-use super::offline::{
+use super::{
     MergeSource, OfflineError, RestoreStats, RestoreWindow, check_placement, recover_shard,
 };
 use crate::directory::Directory;

@@ -11,15 +11,15 @@ use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 const IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// A part of a file. Offset and length are multiples of the block size.
-pub(super) struct ByteRange {
-    pub(super) file: FileId,
-    pub(super) offset: u64,
-    pub(super) len: usize,
+pub(crate) struct ByteRange {
+    pub(crate) file: FileId,
+    pub(crate) offset: u64,
+    pub(crate) len: usize,
 }
 
 /// Reads a list of byte ranges in order, keeping several reads in flight.
 #[derive(Default)]
-pub(super) struct ReadAhead {
+pub(crate) struct ReadAhead {
     /// Ranges whose reads have not been submitted yet.
     ranges: VecDeque<ByteRange>,
     /// Submitted reads and their lengths, in range order.
@@ -31,13 +31,13 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn new(ranges: impl Iterator<Item = ByteRange>) -> Self {
+    pub(crate) fn new(ranges: impl Iterator<Item = ByteRange>) -> Self {
         Self { ranges: ranges.collect(), ..Self::default() }
     }
 
     /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
     /// Fails if the operating system accepts no more operations.
-    pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
+    pub(crate) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
         // The first read is about to be consumed, so it does not count towards the limit.
         while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < IN_FLIGHT_BYTES
             && let Some(ByteRange { file, offset, len }) = self.ranges.pop_front()
@@ -59,13 +59,13 @@ impl ReadAhead {
         Ok(if completion.result.is_ok() { completion.buffer } else { None })
     }
 
-    pub(super) fn recycle(&mut self, buffer: Buffer) {
+    pub(crate) fn recycle(&mut self, buffer: Buffer) {
         self.buffers.push(buffer);
     }
 
     /// Waits for the in-flight reads and discards their data. Otherwise their completions would be
     /// delivered to the next user of the disk.
-    pub(super) fn cancel(mut self, disk: &mut impl Disk) -> io::Result<()> {
+    pub(crate) fn cancel(mut self, disk: &mut impl Disk) -> io::Result<()> {
         self.ranges.clear();
         while !self.in_flight.is_empty() {
             self.next(disk)?;

@@ -1,6 +1,6 @@
-//! Byte offsets of the fields that [`format`](super::format) draws. Checksums are at offset 0.
+//! Byte offsets of the fields that [`format`](crate::file::format) draws. Checksums are at offset 0.
 
-pub(super) mod header {
+pub(crate) mod header {
     pub(in crate::file) const MAGIC: usize = 8;
     pub(in crate::file) const FORMAT: usize = 16;
     pub(in crate::file) const SEGMENT: usize = 20;
@@ -12,7 +12,7 @@ pub(super) mod header {
     pub(in crate::file) const PRIOR_OFFSET: usize = 88;
 }
 
-pub(super) mod commit {
+pub(crate) mod commit {
     pub(in crate::file) const SEGMENT: usize = 8;
     pub(in crate::file) const INDEX: usize = 12;
     pub(in crate::file) const BYTES: usize = 16;
@@ -23,12 +23,12 @@ pub(super) mod commit {
     pub(in crate::file) const SEALED_BEFORE: usize = 44;
 }
 
-pub(super) mod record {
+pub(crate) mod record {
     pub(in crate::file) const SIZE_AND_KIND: usize = 4;
     pub(in crate::file) const KEY_LEN: usize = 8;
 }
 
-pub(super) mod entry {
+pub(crate) mod entry {
     pub(in crate::file) const TOKEN: usize = 0;
     pub(in crate::file) const TIMESTAMP: usize = 8;
     pub(in crate::file) const EXPIRY_OR_ORIGIN: usize = 16;
@@ -38,7 +38,7 @@ pub(super) mod entry {
     pub(in crate::file) const FINGERPRINT: usize = 32;
 }
 
-pub(super) mod trailer {
+pub(crate) mod trailer {
     pub(in crate::file) const MAGIC: usize = 8;
     pub(in crate::file) const SEGMENT: usize = 16;
     pub(in crate::file) const RECORD_COUNT: usize = 20;

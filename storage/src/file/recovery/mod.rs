@@ -17,13 +17,22 @@
 //! where the preceding WAL ends. A recovery that runs before the old segments are sealed finds that
 //! end, and examines only the WAL after it for torn writes.
 
+mod checkpoint;
+pub(crate) mod inventory;
+pub(crate) mod read_ahead;
+pub(crate) mod scan;
+mod startup;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 use gridkv_cluster::{Timestamp, Version, WallTime};
 
-use super::checkpoint::{self, Checkpoint};
+use self::checkpoint::Checkpoint;
+use self::inventory::{Inventory, SegmentInfo, read, read_error, take_inventory};
+use self::read_ahead::{ByteRange, ReadAhead};
+use self::scan::{Scan, scan};
 use super::compact::Compaction;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
@@ -34,12 +43,9 @@ use super::format::{
 };
 use super::heads::{HeadIndex, HeadMeta};
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
-use super::inventory::{Inventory, SegmentInfo, read, read_error, take_inventory};
 use super::log::{FileState, RecoveredWal, Wal};
 use super::purge::PurgeMap;
-use super::read_ahead::{ByteRange, ReadAhead};
 use super::reads::Reads;
-use super::scan::{Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
 use super::{FileOptions, FileStorage};

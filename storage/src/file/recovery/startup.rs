@@ -3,18 +3,18 @@
 
 use std::io;
 
-use super::FileStorage;
-use super::error::RecoveryError;
 use super::inventory::read;
-use super::log::{FileState, Wal};
 use super::scan::scan;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, run_blocking, zeroed};
+use crate::file::FileStorage;
+use crate::file::error::RecoveryError;
+use crate::file::log::{FileState, Wal};
 
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 impl<D: Disk> FileStorage<D> {
     /// Drives the WAL, blocking the caller, until `is_done` returns true.
-    pub(super) fn run_until(
+    pub(in crate::file) fn run_until(
         &mut self,
         is_done: impl Fn(&Wal<D>) -> bool,
     ) -> Result<(), RecoveryError> {

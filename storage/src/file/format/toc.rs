@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use gridkv_cluster::Version;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::format::{
+use super::{
     Kind, SegmentId, TOC_ENTRY_BYTES, TRAILER_BYTES, TocEntry, Trailer, encode_trailer, toc_bytes,
 };
 use crate::disk::{BLOCK_BYTES, Buffer};
@@ -19,7 +19,7 @@ const _: () = assert!(CHUNK_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
 
 /// The entries of a segment's records, in order. An entry may span two chunks.
 #[derive(Default)]
-pub(super) struct TocBuilder {
+pub(crate) struct TocBuilder {
     chunks: VecDeque<Buffer>,
     chunk_bytes: usize,
     count: u32,
@@ -31,19 +31,19 @@ pub(super) struct TocBuilder {
 
 impl TocBuilder {
     /// Creates an empty table of contents for a segment of `file_bytes` bytes.
-    pub(super) fn new(file_bytes: usize) -> Self {
+    pub(crate) fn new(file_bytes: usize) -> Self {
         let chunk_bytes = (file_bytes / CHUNKS_PER_SEGMENT).next_multiple_of(BLOCK_BYTES);
         let chunk_bytes = chunk_bytes.clamp(BLOCK_BYTES, CHUNK_BYTES_MAX);
         Self { chunk_bytes, ..Self::default() }
     }
 
-    pub(super) fn from_entries(file_bytes: usize, entries: &[TocEntry]) -> Self {
+    pub(crate) fn from_entries(file_bytes: usize, entries: &[TocEntry]) -> Self {
         let mut toc = Self::new(file_bytes);
         entries.iter().for_each(|entry| toc.push(entry));
         toc
     }
 
-    pub(super) fn push(&mut self, entry: &TocEntry) {
+    pub(crate) fn push(&mut self, entry: &TocEntry) {
         let full_count = self.full_chunk_count();
         self.extend(&entry.encode());
         self.count += 1;
@@ -73,23 +73,23 @@ impl TocBuilder {
         }
     }
 
-    pub(super) fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.count
     }
 
     /// Returns the trailer that follows this table of contents.
-    pub(super) fn trailer(&self, data_end: u32, version_max: Version) -> Trailer {
+    pub(crate) fn trailer(&self, data_end: u32, version_max: Version) -> Trailer {
         let Self { count, purge_count, .. } = *self;
         Trailer { record_count: count, data_end, purge_count, version_max }
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.chunks.iter().map(Buffer::capacity).sum()
     }
 
     /// Converts the entries into the final blocks of their segment, as chunks. The last chunk ends
     /// with the trailer.
-    pub(super) fn finish(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
+    pub(crate) fn finish(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
         assert_eq!(trailer.record_count, self.count);
         let full_count = self.full_chunk_count();
         self.chunks.iter().skip(full_count).for_each(|chunk| self.checksum.update(chunk));
@@ -107,8 +107,8 @@ impl TocBuilder {
 mod tests {
     use gridkv_cluster::Token;
 
-    use super::super::format::read_toc;
     use super::*;
+    use crate::file::format::read_toc;
 
     #[test]
     fn contents_round_trip_at_any_count() {

@@ -1,5 +1,7 @@
 //! Offline operations on a data directory that no node is using: verification and restore.
 
+pub mod slot_restore;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -19,11 +21,11 @@ use super::format::{
     read_toc, read_trailer, toc_bytes,
 };
 use super::index::Location;
-use super::inventory::read;
 use super::log::FileMeta;
 use super::log::FileState;
-use super::recover::{RecoveryOptions, RecoveryReport};
-use super::scan::{Scan, scan, scan_records};
+use super::recovery::inventory::read;
+use super::recovery::scan::{Scan, scan, scan_records};
+use super::recovery::{RecoveryOptions, RecoveryReport};
 use super::{FileOptions, FileStorage};
 use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Tombstones,

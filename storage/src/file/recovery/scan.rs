@@ -1,51 +1,51 @@
 //! Reads a segment record by record, for when its table of contents is missing or corrupt.
 //!
 //! A scan finds every valid record, and the holes between them that contain other bytes. Whether a
-//! hole is a torn write or corruption is decided by [`recover`](super::recover), which also sees
+//! hole is a torn write or corruption is decided by [`recover`](crate::file::recovery), which also sees
 //! the other segments.
 
 use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::{Slot, Token, TokenKey, Version};
 
-use super::format::{
+use crate::disk::BLOCK_BYTES;
+use crate::file::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, GRANULE_BYTES, Kind, LogLocation,
     RECORD_HEADER_BYTES, Record, SegmentId, TocEntry, fingerprint, read_record, size_u32,
 };
-use super::heads;
-use super::purge::Purge;
-use crate::disk::BLOCK_BYTES;
+use crate::file::heads;
+use crate::file::purge::Purge;
 
 /// A part of a segment in which records are invalid or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hole {
+pub(crate) struct Hole {
     /// Start of the commit that contains, or should contain, the hole.
-    pub(super) commit_at: usize,
+    pub(crate) commit_at: usize,
     /// Start of the invalid bytes.
-    pub(super) offset: usize,
+    pub(crate) offset: usize,
     /// Number of invalid bytes. There are none if two adjacent commits merely skip an index.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     /// True if a valid commit follows in the segment. Set once the scan is complete.
     pub(super) has_successor: bool,
 }
 
 /// The result of scanning a segment.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(crate) struct Scan {
     /// The valid records, in order.
-    pub(super) entries: Vec<TocEntry>,
-    pub(super) holes: Vec<Hole>,
+    pub(crate) entries: Vec<TocEntry>,
+    pub(crate) holes: Vec<Hole>,
     /// End of the last valid commit.
-    pub(super) end: usize,
+    pub(crate) end: usize,
     /// The index that the next commit of the segment would have.
     pub(super) next_commit_index: u32,
     /// The durable locations recorded in the commit headers.
     pub(super) durable_ends: Vec<LogLocation>,
-    pub(super) version_max: Version,
+    pub(crate) version_max: Version,
     /// All segments before this one were sealed.
-    pub(super) sealed_before: SegmentId,
+    pub(crate) sealed_before: SegmentId,
     /// True if a corrupt commit follows `end`.
-    pub(super) has_damaged_tail: bool,
+    pub(crate) has_damaged_tail: bool,
 }
 
 impl Scan {
@@ -55,7 +55,7 @@ impl Scan {
 }
 
 /// Scans a segment. `bytes` must span from its first byte to where the last commit may end.
-pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
+pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
     let mut holes_before_last_commit = 0;
@@ -90,7 +90,7 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
 }
 
 /// Visits the valid records of a segment with their offsets.
-pub(super) fn scan_records(
+pub(crate) fn scan_records(
     segment: SegmentId,
     bytes: &[u8],
     token_key: &TokenKey,
@@ -134,7 +134,7 @@ fn scan_commit(
 }
 
 /// Builds the table of contents entry of a record.
-pub(super) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> TocEntry {
+pub(crate) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> TocEntry {
     let mutation = &record.mutation;
     let (token, fingerprint) = match record.header.kind {
         // The WAL never writes a malformed purge key. If one occurs, purge as little as possible.

@@ -2,27 +2,27 @@
 
 use gridkv_cluster::Version;
 
-use super::damage::{Damage, DamagedPart};
-use super::error::RecoveryError;
-use super::format::{
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
+use crate::file::damage::{Damage, DamagedPart};
+use crate::file::error::RecoveryError;
+use crate::file::format::{
     DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
     SegmentId, Trailer, parse_header, read_trailer, u64_at,
 };
-use super::log::{FileMeta, FileState};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
+use crate::file::log::{FileMeta, FileState};
 
 /// A segment found in a file.
-pub(super) struct SegmentInfo {
-    pub(super) file: FileId,
-    pub(super) id: SegmentId,
+pub(crate) struct SegmentInfo {
+    pub(crate) file: FileId,
+    pub(crate) id: SegmentId,
     /// Size of the file, in bytes.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     /// `None` if the segment is not sealed.
-    pub(super) trailer: Option<Trailer>,
+    pub(crate) trailer: Option<Trailer>,
     /// Id of the hash key used for the tokens in the table of contents.
-    pub(super) token_key_id: u64,
+    pub(crate) token_key_id: u64,
     /// In the first segment of a run, the location at which the preceding WAL ends.
-    pub(super) prior_end: Option<LogLocation>,
+    pub(crate) prior_end: Option<LogLocation>,
     /// True if one of the two header copies is blank.
     pub(super) has_blank_copy: bool,
 }
@@ -31,13 +31,13 @@ pub(super) struct SegmentInfo {
 #[derive(Default)]
 pub(super) struct Inventory {
     /// Indexed by file number.
-    pub(super) files: Vec<Option<FileMeta>>,
-    pub(super) segments: Vec<SegmentInfo>,
-    pub(super) version_max: Version,
-    pub(super) floor: Version,
-    pub(super) damages: Vec<Damage>,
+    pub(crate) files: Vec<Option<FileMeta>>,
+    pub(crate) segments: Vec<SegmentInfo>,
+    pub(crate) version_max: Version,
+    pub(crate) floor: Version,
+    pub(crate) damages: Vec<Damage>,
     /// The highest segment number in any header.
-    pub(super) segment_max: SegmentId,
+    pub(crate) segment_max: SegmentId,
     /// Size of the checkpoint file, if one exists.
     pub(super) checkpoint_bytes: Option<u64>,
     /// Files whose header write was interrupted. They hold no needed data.
@@ -205,7 +205,7 @@ impl Inventory {
 }
 
 /// Reads a range of a file, blocking the caller.
-pub(super) fn read<D: Disk>(
+pub(crate) fn read<D: Disk>(
     disk: &mut D,
     file: FileId,
     offset: u64,
@@ -217,7 +217,7 @@ pub(super) fn read<D: Disk>(
     Ok(buffer)
 }
 
-pub(super) fn read_error<D: Disk>(disk: &D, file: FileId, source: std::io::Error) -> RecoveryError {
+pub(crate) fn read_error<D: Disk>(disk: &D, file: FileId, source: std::io::Error) -> RecoveryError {
     RecoveryError::Read { file: disk.name(file), source }
 }
 

@@ -72,11 +72,14 @@
 //! Records of slots that moved to other nodes are [purged](super::purge) rather than deleted.
 //! The trailer counts the purge records, because recovery must load them first.
 
+mod offsets;
+pub(crate) mod toc;
+
 use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes};
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::offsets::{commit, entry, header, record, trailer};
+use self::offsets::{commit, entry, header, record, trailer};
 pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
