@@ -1,5 +1,5 @@
 //! Benchmarks inter-node frames ([`gridkv_cluster::wire::frame`]) and the mutation archives that
-//! they carry ([`gridkv_cluster::mutation`]).
+//! they carry ([`gridkv_cluster::model::mutation`]).
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench frames -- write
@@ -23,7 +23,7 @@ use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use gridkv::Mutation;
-use gridkv_cluster::mutation;
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 
 const BODY_BYTES: [usize; 3] = [64, 1 << 10, 64 << 10];

@@ -26,7 +26,7 @@ use std::thread;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use gridkv::Mutation;
 use gridkv::storage::sync_log::{Read, Sequence, SyncReader, sync_log};
-use gridkv_cluster::mutation;
+use gridkv_cluster::model::mutation;
 
 const LOG_BYTES: usize = 16 << 20;
 const VALUE_BYTES: [usize; 2] = [64, 1 << 10];

@@ -35,28 +35,24 @@ pub mod catalog;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;
-pub mod hlc;
 #[cfg(feature = "membership")]
 pub mod identity;
 pub mod leader;
 #[cfg(feature = "membership")]
 pub mod member;
 pub mod model;
-pub mod mutation;
 pub mod probe;
 pub mod quorum;
 pub mod registry;
 pub mod state;
 #[cfg(feature = "membership")]
 pub mod swim;
-pub mod time;
-pub mod token;
 pub mod topology;
 pub mod user_lease;
 pub mod wire;
 
-pub use hlc::HybridClock;
+pub use model::hlc::HybridClock;
+pub use model::mutation::{Draft, Mutation, ValueType};
+pub use model::time::{Instant, Now, WallTime};
+pub use model::token::{ShardId, ShardRange, Slot, Token, TokenKey};
 pub use model::{MemberId, NodeId, Timestamp, Version};
-pub use mutation::{Draft, Mutation, ValueType};
-pub use time::{Instant, Now, WallTime};
-pub use token::{ShardId, ShardRange, Slot, Token, TokenKey};

@@ -107,11 +107,11 @@ mod telemetry;
 
 #[cfg(feature = "node")]
 pub use crate::runtime::identity_files;
+pub use gridkv_cluster::model::endpoint::{Endpoint, ParseError};
+pub use gridkv_cluster::model::token::database::DatabaseZero;
 pub use gridkv_cluster::quorum::Level as Consistency;
 pub use gridkv_cluster::quorum::OpError as NotAppliedReason;
-pub use gridkv_cluster::token::database::DatabaseZero;
 pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
-pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };

@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gridkv_cluster::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, Version, mutation};
+use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, Version};
 use rkyv::util::AlignedVec;
 
 use crate::backend::LogPosition;

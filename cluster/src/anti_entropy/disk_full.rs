@@ -19,13 +19,13 @@
 
 use std::time::Duration;
 
-use super::digest::TokenRange;
 use super::section::Section;
 use super::{AntiEntropy, Versions};
 use crate::model::NodeId;
-use crate::mutation::Mutation;
+use crate::model::digest::TokenRange;
+use crate::model::mutation::Mutation;
+use crate::model::time::{Instant, Now};
 use crate::probe;
-use crate::time::{Instant, Now};
 use crate::wire::message::Reason;
 
 /// A value that expires within this time is skipped, so that it does not use up the disk reserve.

@@ -31,7 +31,6 @@
 //! node that returns from an outage therefore first requests the records written since the outage
 //! began, and compares digests afterwards.
 
-mod digest;
 mod disk_full;
 mod horizon;
 mod pass;
@@ -48,7 +47,6 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-pub use self::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use self::pass::{Pass, PassProgress};
 pub use self::pass::{RECENT_COUNT_MAX, VERSION_COUNT_MAX, compare};
 use self::repair::Repair;
@@ -57,14 +55,15 @@ pub use self::rounds::GarbageStats;
 use self::rounds::Round;
 use self::section::{MergeState, Peer, Section, build_sections};
 pub use self::stats::{PeerProgress, Stats};
+pub use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
+use crate::model::mutation::{Archive, Mutation};
+use crate::model::time::{Instant, Now};
+use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{Archive, Mutation};
 use crate::probe;
 use crate::quorum::{OpError, QuorumConfig, View};
-use crate::time::{Instant, Now};
-use crate::token::{ShardRange, Token};
 use crate::topology::slots::Backfill;
-use crate::wire::comparison::ComparisonReply;
+use crate::wire::anti_entropy::ComparisonReply;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId};
 
 /// First request ID used by anti-entropy. Coordinators use the IDs below it.

@@ -17,12 +17,12 @@
 use std::time::Duration;
 
 use super::Versions;
-use super::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use super::section::{Peer, Section};
+use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
+use crate::model::time::Instant;
+use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::time::Instant;
-use crate::token::{ShardRange, Token};
-use crate::wire::comparison::{ComparisonReply, ComparisonRequest, Summary};
+use crate::wire::anti_entropy::{ComparisonReply, ComparisonRequest, Summary};
 use crate::wire::message::Reason;
 
 /// Maximum number of keys per digest. They are scanned without yielding.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::AntiEntropy;
 use super::section::Peer;
 use crate::model::NodeId;
-use crate::time::Instant;
-use crate::token::Token;
+use crate::model::time::Instant;
+use crate::model::token::Token;
 use crate::wire::message::Reason;
 
 /// Number of repairs whose start time is retained.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::{AntiEntropy, AntiEntropyOutput, REPORT_INTERVAL, Versions, arrival_horizon};
 use crate::model::Timestamp;
-use crate::time::{Instant, Now};
+use crate::model::time::{Instant, Now};
 
 /// Minimum delay before a round.
 const DELAY_MIN: Duration = Duration::from_secs(1);

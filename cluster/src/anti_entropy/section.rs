@@ -7,11 +7,11 @@
 
 use smallvec::SmallVec;
 
-use super::digest::TokenRange;
+use crate::model::digest::TokenRange;
+use crate::model::time::Instant;
+use crate::model::token::{ShardRange, Slot, Token};
 use crate::model::{NodeId, Timestamp};
 use crate::quorum::{QuorumConfig, View};
-use crate::time::Instant;
-use crate::token::{ShardRange, Slot, Token};
 use crate::topology::replica_set::majority;
 use crate::wire::message::Reason;
 

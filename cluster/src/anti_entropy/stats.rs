@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::AntiEntropy;
 use crate::model::NodeId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 /// Counters of one core since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::mutation;
-use crate::token::Slot;
+use crate::model::mutation;
+use crate::model::token::Slot;
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
-use crate::wire::comparison::{ComparisonRequest, ReplyWriter, Summary};
+use crate::wire::anti_entropy::{ComparisonRequest, ReplyWriter, Summary};
 use crate::wire::message::Leadership;
 
 const CONFIG: Config = Config {
@@ -129,7 +129,7 @@ impl Cluster {
         replicas: &[ReplicaData],
         opened_at: Timestamp,
     ) -> Self {
-        let wall = crate::time::WallTime::from_millis(2_000_000);
+        let wall = crate::model::time::WallTime::from_millis(2_000_000);
         let mut cluster = Self {
             number: 1,
             topology,
@@ -386,7 +386,7 @@ fn round_ends_when_all_replicas_were_compared() {
     for _ in 0..2 {
         cluster.advance(CONFIG.interval);
     }
-    let started_at = Timestamp::from_wall(crate::time::WallTime::from_millis(2_000_000));
+    let started_at = Timestamp::from_wall(crate::model::time::WallTime::from_millis(2_000_000));
     let (round, floor) = cluster.settled[0];
     assert_eq!((round, floor < started_at), (cluster.topology.gc.round, true));
 }

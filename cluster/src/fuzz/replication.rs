@@ -8,16 +8,16 @@ use std::time::Duration;
 use rkyv::util::AlignedVec;
 
 use super::Source;
-use crate::hlc::HybridClock;
+use crate::model::hlc::HybridClock;
+use crate::model::mutation::{self, Draft, Mutation};
+use crate::model::time::{Instant, Now, WallTime};
+use crate::model::token::{Slot, Token};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
     Applied, Archive, ClientId, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
     OpError, OpId, OpKind, QuorumConfig, RecordError, RecordStore, ReplicaState, SlotStatus, View,
     serve,
 };
-use crate::time::{Instant, Now, WallTime};
-use crate::token::{Slot, Token};
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, migrations, topology};
 use crate::topology::{Change, Member, Topology};

@@ -8,7 +8,7 @@ use super::{
     EXPIRY_BYTES, Field, Fields, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, encode_expiry,
     width,
 };
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 
 /// An edit of one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -32,7 +32,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 pub use self::edit::{Edit, Splice};
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 
 /// Flag: the count and the end offsets take 4 bytes instead of 2.
 const IS_WIDE: u8 = 1;

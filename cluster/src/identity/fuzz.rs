@@ -3,7 +3,7 @@
 use super::trust::Mode;
 use super::*;
 use crate::fuzz::{self, Source};
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 
 const TARGET: u16 = 3;
 const MODES: [Mode; 3] = [Mode::Unsigned, Mode::Signed, Mode::Certified];

@@ -1,6 +1,6 @@
 //! The replay window for a sender's sequence numbers, and the rate limit on work done for a sender.
 
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 
 /// Size of the replay window, which allows for reordered datagrams.
 pub(super) const WINDOW_LEN: u64 = 64;

@@ -3,10 +3,10 @@
 use smallvec::SmallVec;
 
 use super::message::{Ballot, Batch, HeadState, Term};
+use crate::model::mutation::Mutation;
+use crate::model::time::{Instant, WallTime};
+use crate::model::token::Token;
 use crate::model::{Timestamp, Version};
-use crate::mutation::Mutation;
-use crate::time::{Instant, WallTime};
-use crate::token::Token;
 use crate::wire::codec::List;
 
 /// An idle head keeps a buffer of up to this many bytes.

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::model::NodeId;
-use crate::time::{Instant, Now, WallTime};
+use crate::model::time::{Instant, Now, WallTime};
 
 /// A leader's lease. The default has expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

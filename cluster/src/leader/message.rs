@@ -10,10 +10,10 @@
 use std::ops::Range;
 
 use crate::anti_entropy::Digest;
+use crate::model::mutation::Mutation;
+use crate::model::time::WallTime;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::Mutation;
 use crate::quorum::OpError;
-use crate::time::WallTime;
 use crate::wire::codec::{List, Packed, packed};
 use crate::wire::message::Reason;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use crate::model::NodeId;
+use crate::model::time::Instant;
 use crate::quorum::{OpError, View};
-use crate::time::Instant;
 use crate::wire::message::Reason;
 
 /// The time for which a new leader is left in place although another replica is preferred.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::*;
 use crate::anti_entropy::Digest;
+use crate::model::mutation::Mutation;
+use crate::model::time::{Instant, Now, WallTime};
+use crate::model::token::Token;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::Mutation;
 use crate::quorum::{OpError, View};
-use crate::time::{Instant, Now, WallTime};
-use crate::token::Token;
 use crate::topology::placement::Placement;
 use crate::topology::tests::topology;
 use crate::wire::codec::{List, Packed, pack_all};

@@ -20,9 +20,9 @@ use std::sync::Arc;
 
 use super::Member;
 use crate::model::MemberId;
+use crate::model::endpoint::Endpoint;
+use crate::model::time::Now;
 use crate::swim;
-use crate::time::Now;
-use crate::topology::endpoint::Endpoint;
 use crate::topology::{self, Topology, consensus, is_placeholder_address, placeholder_address};
 
 /// Address information that is newer than the committed topology.

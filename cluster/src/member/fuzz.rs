@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::fuzz::{self, Source};
+use crate::model::time::WallTime;
 use crate::swim::fuzz::{address, arbitrary_packet, new_swim};
-use crate::time::WallTime;
 use crate::topology::consensus::fuzz::{
     Observed, address as member_address, change, local_config, wire_request, wire_response,
 };

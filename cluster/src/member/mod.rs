@@ -37,10 +37,10 @@ use std::time::Duration;
 use self::addresses::AddressBook;
 use crate::identity::Sender;
 use crate::model::MemberId;
+use crate::model::time::{Instant, Now};
 use crate::quorum::ReplicaState;
 use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
-use crate::time::{Instant, Now};
 use crate::topology::consensus::{
     self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
 };

@@ -3,8 +3,8 @@
 use super::{DEFERRED_COUNT_MAX, LOOPBACK, Member, MemberOutput};
 use crate::identity::Sender;
 use crate::model::MemberId;
+use crate::model::time::Now;
 use crate::swim;
-use crate::time::Now;
 use crate::topology::consensus::{self, ReplyTo, Request, Response};
 use crate::topology::{Change, Refusal};
 

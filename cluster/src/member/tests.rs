@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::identity::PublicKey;
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 use crate::topology::consensus::BootstrapMode;
 use crate::topology::consensus::update::TopologyUpdate;
 

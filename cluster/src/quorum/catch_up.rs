@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::NodeId;
+use crate::model::time::Instant;
 use crate::probe;
-use crate::time::Instant;
 
 /// Number of entries read from the sync log per batch.
 pub(super) const BATCH_LEN_MAX: usize = 128;

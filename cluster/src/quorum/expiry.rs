@@ -22,8 +22,8 @@
 
 use super::op::Rank;
 use crate::model::Version;
-use crate::mutation::Mutation;
-use crate::time::WallTime;
+use crate::model::mutation::Mutation;
+use crate::model::time::WallTime;
 
 /// Returns true if a record has expired at `wall`. A tombstone never expires.
 pub(super) fn is_expired(record: &Mutation<'_>, wall: WallTime) -> bool {

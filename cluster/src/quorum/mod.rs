@@ -40,7 +40,7 @@ mod unconfirmed;
 mod view;
 mod write;
 
-pub use crate::mutation::Archive;
+pub use crate::model::mutation::Archive;
 
 pub use self::catch_up::PeerLag;
 pub use self::coordinator::{

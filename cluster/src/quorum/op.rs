@@ -4,10 +4,10 @@ use smallvec::SmallVec;
 
 use super::account::Charge;
 use super::thresholds::JointQuorum;
+use crate::model::mutation::{Archive, Draft};
+use crate::model::time::Instant;
+use crate::model::token::Token;
 use crate::model::{NodeId, Version};
-use crate::mutation::{Archive, Draft};
-use crate::time::Instant;
-use crate::token::Token;
 use crate::topology::replica_set::{ReplicaSet, majority};
 use crate::wire::message::Reason;
 

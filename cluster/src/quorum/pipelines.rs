@@ -16,7 +16,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::op::{ClientId, OpId, OpMeta};
-use crate::token::Token;
+use crate::model::token::Token;
 
 /// For each client and key with a write in flight: that write and the operations that started after
 /// it.

@@ -5,9 +5,9 @@
 use smallvec::SmallVec;
 
 use super::op::{Level, OpError, OpMeta, Rank, Status, Targets};
+use crate::model::mutation::Archive;
+use crate::model::mutation::{self, Mutation};
 use crate::model::{NodeId, Version};
-use crate::mutation::Archive;
-use crate::mutation::{self, Mutation};
 use crate::quorum::thresholds::JointQuorum;
 use crate::topology::replica_set::ReplicaSet;
 

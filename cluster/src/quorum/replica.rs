@@ -1,12 +1,12 @@
 //! The replica of one shard: serves plain reads, writes and repairs from a store.
 
 use super::view::View;
-use crate::hlc::HybridClock;
+use crate::model::hlc::HybridClock;
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::WallTime;
+use crate::model::token::Token;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Mutation};
 use crate::probe;
-use crate::time::WallTime;
-use crate::token::Token;
 use crate::wire::message::{
     Leadership, NO_REPLY, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId,
 };

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::NodeId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 use crate::wire::message::RequestId;
 
 /// Maximum number of unconfirmed writes per peer.

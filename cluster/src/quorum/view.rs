@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::model::NodeId;
-use crate::token::Token;
+use crate::model::token::Token;
 use crate::topology::placement::Placement;
 use crate::topology::{Member, Topology};
 

@@ -27,8 +27,8 @@
 use smallvec::SmallVec;
 
 use super::op::{Level, OpError, OpMeta, Outcome, Status, Targets};
+use crate::model::mutation::{Archive, Draft};
 use crate::model::{NodeId, Version};
-use crate::mutation::{Archive, Draft};
 use crate::quorum::thresholds::JointQuorum;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Leadership;

@@ -19,7 +19,7 @@ use super::config::Config;
 use super::packet::Body;
 use super::roster::LiveDigest;
 use super::{Swim, jitter};
-use crate::time::Instant;
+use crate::model::time::Instant;
 use crate::topology::replica_set::majority;
 
 /// Maximum number of seeds. Further seeds are ignored.

@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use super::member::{Member, State};
 use super::packet::{Body, Packet};
 use super::{Swim, SwimOutput};
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 /// Number of unanswered pings after which the other process is considered gone.
 const PING_COUNT_MAX: u32 = 5;

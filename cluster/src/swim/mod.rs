@@ -82,7 +82,7 @@ use self::roster::Roster;
 use self::suspicion::Suspicion;
 use crate::identity::Sender;
 use crate::model::MemberId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 /// Maximum local health multiplier: the value that performed best in the Lifeguard paper.
 const HEALTH_MAX: u32 = 8;

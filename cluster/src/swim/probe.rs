@@ -19,7 +19,7 @@ use super::member::Member;
 use super::packet::Body;
 use super::{State, Swim};
 use crate::model::MemberId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 /// Maximum number of indirect probes in flight for other members. Further requests are ignored.
 const RELAYS_MAX: usize = 256;

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::config::MEMBERS_MAX;
 use super::member::{Member, Rank, State};
 use crate::model::MemberId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 /// Digest of a set of live members. Equal sets have equal digests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

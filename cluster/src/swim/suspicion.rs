@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::config::Config;
 use crate::model::MemberId;
-use crate::time::Instant;
+use crate::model::time::Instant;
 
 #[derive(Debug)]
 pub(super) struct Suspicion {

@@ -26,7 +26,7 @@ use super::replica_set::Replicas;
 use super::slots::NodeSet;
 use super::{Member, Topology};
 use crate::model::NodeId;
-use crate::token::{SLOT_COUNT, Slot, Token};
+use crate::model::token::{SLOT_COUNT, Slot, Token};
 use crate::wire::VERSION_EVEN_RANGES;
 
 /// A cached layout with a hash of its inputs. A layout takes a millisecond to compute for a hundred

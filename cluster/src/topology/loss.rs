@@ -46,7 +46,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::token::SLOT_COUNT;
+    use crate::model::token::SLOT_COUNT;
     use crate::topology::tests::{member, rebalanced, topology};
     use crate::topology::{Member, Refusal};
 

@@ -8,7 +8,6 @@
 mod change;
 #[cfg(feature = "membership")]
 pub mod consensus;
-pub mod endpoint;
 pub mod gc;
 mod layout;
 mod loss;
@@ -26,12 +25,12 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 pub(crate) use self::change::placeholder_address;
 pub use self::change::{Change, Refusal, is_placeholder_address};
-use self::endpoint::Endpoint;
 use self::gc::GcState;
 use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;
+use crate::model::endpoint::Endpoint;
+use crate::model::token::SLOT_COUNT;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
-use crate::token::SLOT_COUNT;
 
 /// The version number of a topology. Each change increments it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -458,7 +457,8 @@ pub(crate) mod tests {
         let moved = half.last + 1 - half.first;
         assert_eq!(after.migrating_count() + moved, joined.migrating_count());
         let placement = placement::Placement::new(&after);
-        let set = placement.replica_set(crate::token::Slot::new(half.first).unwrap().first());
+        let set =
+            placement.replica_set(crate::model::token::Slot::new(half.first).unwrap().first());
         assert_eq!((set.epoch(), set.is_migrating()), (after.epoch, false));
         assert!(set.current().contains(&NodeId(4)));
     }
@@ -497,7 +497,7 @@ pub(crate) mod tests {
         assert_eq!(after.members.len(), 5);
         let (before, after) =
             (placement::Placement::new(&before), placement::Placement::new(&after));
-        for slot in crate::token::Slot::all() {
+        for slot in crate::model::token::Slot::all() {
             let renamed = before.replicas(slot.first()).iter().map(|node| match node {
                 NodeId(2) => NodeId(6),
                 other => *other,

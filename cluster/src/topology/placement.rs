@@ -8,7 +8,7 @@ use super::replica_set::{ReplicaSet, Replicas};
 use super::slots::SlotRun;
 use super::{Epoch, Topology};
 use crate::model::NodeId;
-use crate::token::{SLOT_COUNT, Slot, Token, TokenKey};
+use crate::model::token::{SLOT_COUNT, Slot, Token, TokenKey};
 
 /// The replicas of all slots in one topology.
 #[derive(Clone, Debug, PartialEq, Eq)]

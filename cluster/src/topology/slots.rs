@@ -26,7 +26,7 @@ use super::layout::Layout;
 use super::replica_set::{REPLICA_COUNT_MAX, majority};
 use super::{Topology, is_member_set};
 use crate::model::NodeId;
-use crate::token::{SLOT_COUNT, Slot};
+use crate::model::token::{SLOT_COUNT, Slot};
 
 /// Sorted member numbers. A topology of a hundred nodes contains thousands of these sets.
 pub type NodeSet = SmallVec<[u16; 6]>;

@@ -7,10 +7,10 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::WallTime;
+use crate::model::token::Slot;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Mutation};
-use crate::time::WallTime;
-use crate::token::Slot;
 
 /// A value with a packed encoding. A decoded value may borrow from its input.
 pub trait Packed<'a>: Sized {

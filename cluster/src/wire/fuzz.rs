@@ -1,14 +1,14 @@
 //! Feeds arbitrary and corrupted bytes to each decoder in this module: see [`crate::fuzz`].
 
+use super::anti_entropy::{ComparisonReply, ComparisonRequest};
 use super::call::{Call, CallReply};
 use super::codec::Packed;
-use super::comparison::{ComparisonReply, ComparisonRequest};
 use super::frame::FrameReader;
 use super::message::{self, Message};
 use super::{body, preamble};
 use crate::fuzz::{self, Source};
 use crate::leader;
-use crate::mutation::{self, Mutation};
+use crate::model::mutation::{self, Mutation};
 
 /// Returns the bytes of each sample message.
 fn samples() -> Vec<Vec<u8>> {

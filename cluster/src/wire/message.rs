@@ -15,8 +15,8 @@
 use rkyv::util::AlignedVec;
 
 use super::field;
+use crate::model::mutation::{self, Mutation};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Mutation};
 
 /// A coordinator's request ID. It is unique on its core for the lifetime of the node.
 pub type RequestId = u64;
@@ -102,7 +102,7 @@ pub enum PeerRequestKind {
     /// Return the watermark stored for that shard and store.
     ReadWatermark,
     /// Compare a token range for anti-entropy. The mutation is a
-    /// [`ComparisonRequest`](super::comparison::ComparisonRequest).
+    /// [`ComparisonRequest`](super::anti_entropy::ComparisonRequest).
     Compare,
     /// Return the [heads](crate::leader::Head) in a token range. Request and reply have the form of a
     /// comparison, and each returned record is a [`carrier`] whose key is a slot's first token.
@@ -179,7 +179,7 @@ pub enum ReplyKind {
         /// The watermark; zero if none is stored.
         mark: WireVersion,
     },
-    /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonReply).
+    /// The accompanying mutation is an [anti-entropy reply](super::anti_entropy::ComparisonReply).
     Compared {
         /// True if the replica is known to hold every write that it acknowledged in the range.
         is_complete: bool,

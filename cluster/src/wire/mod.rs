@@ -37,10 +37,10 @@
 //! Frames, introductions and datagrams also have their own format byte, because they are parsed
 //! before the sender is known.
 
+pub mod anti_entropy;
 pub mod body;
 pub mod call;
 pub mod codec;
-pub mod comparison;
 pub mod frame;
 #[cfg(test)]
 mod fuzz;

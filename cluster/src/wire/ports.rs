@@ -7,8 +7,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::token::SLOT_COUNT;
-use crate::topology::endpoint::Endpoint;
+use crate::model::endpoint::Endpoint;
+use crate::model::token::SLOT_COUNT;
 
 /// A node's ports for one kind of client, either with or without TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]

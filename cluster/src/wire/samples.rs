@@ -8,8 +8,8 @@
 use std::fmt::Write;
 use std::num::NonZeroU8;
 
+use super::anti_entropy::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
 use super::call::{Call, CallReply, Report};
-use super::comparison::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
     Leadership, PeerRequest, REQUEST_KINDS, Reason, Reply, ReplyKind, push_reply, push_request,
@@ -19,10 +19,10 @@ use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::catalog::{self, Catalog, Delta};
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::WallTime;
+use crate::model::token::Token;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Mutation};
-use crate::time::WallTime;
-use crate::token::Token;
 use crate::topology::consensus::update::{Stamp, TopologyUpdate};
 use crate::topology::consensus::{Ballot, Request, Response, encode_durable_state};
 use crate::topology::slots::Backfill;

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Token, WallTime};
 use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
 

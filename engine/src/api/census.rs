@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_lite::future;
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;

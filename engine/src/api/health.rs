@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_core::disk_queue::StuckWork;
 use gridkv_core::dispatch::readiness::UnreadyReason;
 use gridkv_core::error::Error;

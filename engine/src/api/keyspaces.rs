@@ -22,8 +22,8 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::token::database::Database;
 use gridkv_core::error::Error;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::quorum::QuorumConfig;
-use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
 use super::text::{

@@ -20,8 +20,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gridkv_cluster::token::database::DatabaseZero;
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
+use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
+use gridkv_cluster::model::endpoint::{Endpoint, ParseError};
 use gridkv_storage::directory::is_valid_segment_size;
 use gridkv_storage::{Durability, Eviction};
 

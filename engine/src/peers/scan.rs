@@ -1,9 +1,9 @@
 //! Scans and counts of keys that are replicated on several nodes; see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
+use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::identity::{Credentials, Hello, Identity};
+use gridkv_cluster::model::endpoint::Endpoint;
+use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::swim::{self, Swim};
-use gridkv_cluster::token::database::DatabaseZero;
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::{self, BootstrapMode, Consensus, LocalConfig};
-use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::VERSION_SINGLE_DATABASE;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::dispatch;

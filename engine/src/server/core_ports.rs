@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use gridkv_cluster::ShardRange;
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::wire::ports::{NodePorts, PortSet};
 use gridkv_core::shards::Layout;
 

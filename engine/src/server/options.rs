@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_net::transport::Transport;
 
 #[cfg(doc)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_core::resp::{Protocol, Reply};
 
 use crate::config::Config;

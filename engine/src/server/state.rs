@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};

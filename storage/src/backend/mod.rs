@@ -468,7 +468,7 @@ pub trait Replicable {
     ) -> Step<Option<Token>>;
 
     /// Like [`Replicable::scan_accepted`], but may skip any record that is not the
-    /// [owner](gridkv_cluster::token::hidden::is_owner) of a collection. Used after a restart.
+    /// [owner](gridkv_cluster::model::token::hidden::is_owner) of a collection. Used after a restart.
     fn scan_owners(
         &mut self,
         from: Token,
@@ -531,7 +531,7 @@ pub trait Replicable {
 /// Scans, statistics and other operations on the entire keyspace of a store.
 ///
 /// Scans, random samples, key counts, eviction and the [`Observer`] skip
-/// [hidden records](gridkv_cluster::token::hidden). All other operations include them.
+/// [hidden records](gridkv_cluster::model::token::hidden). All other operations include them.
 #[delegatable_trait]
 pub trait Keyspace {
     /// Visits live records in token order, starting at `from`, until about `budget` index slots

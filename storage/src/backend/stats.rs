@@ -10,7 +10,7 @@ pub struct Stats {
     pub expiring_key_count: u64,
     /// Sum of the expiry times of those keys, in milliseconds since the Unix epoch.
     pub expiry_sum_ms: u128,
-    /// [Hidden records](gridkv_cluster::token::hidden) with a value. They do not count as keys, but
+    /// [Hidden records](gridkv_cluster::model::token::hidden) with a value. They do not count as keys, but
     /// are included in all sizes.
     pub hidden_count: u64,
     /// Tombstones retained by the store.

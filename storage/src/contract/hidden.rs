@@ -1,10 +1,10 @@
-//! Contract checks for [hidden records](gridkv_cluster::token::hidden).
+//! Contract checks for [hidden records](gridkv_cluster::model::token::hidden).
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gridkv_cluster::token::hidden;
+use gridkv_cluster::model::token::hidden;
 
 use super::range::scan_range;
 use super::replication::scan_accepted;

@@ -22,7 +22,7 @@
 use std::fmt;
 use std::path::Path;
 
-use gridkv_cluster::token::database::DatabaseZero;
+use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::{ShardRange, TokenKey};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -36,7 +36,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Decides what claim a write has on the last disk space and memory.
 
-use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::mutation::payload_bytes;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 
 use super::format::{record_bytes, toc_bytes};

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Mutation, Slot, Version};
 
 use super::FileStorage;

@@ -68,8 +68,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::mutation::payload_bytes;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;

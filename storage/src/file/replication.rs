@@ -2,7 +2,7 @@
 //! heads.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::token::hidden::OWNER_BYTES_UNIT;
+use gridkv_cluster::model::token::hidden::OWNER_BYTES_UNIT;
 use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 use super::format;

@@ -23,7 +23,8 @@
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, mutation};
+use gridkv_cluster::Instant;
+use gridkv_cluster::model::mutation;
 
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
 use super::index::{KeyId, RecordMeta};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
 use super::format::{record_bytes, record_bytes_max};

@@ -54,7 +54,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::{fs, io};
 
 use fastrand::Rng;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;

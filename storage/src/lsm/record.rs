@@ -20,8 +20,9 @@ use std::borrow::Cow;
 use std::io;
 
 use fjall::Slice;
-use gridkv_cluster::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime, mutation};
+use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime};
 use rkyv::util::AlignedVec;
 
 /// Longer values are stored separately from their records.

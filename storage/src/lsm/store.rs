@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::token::hidden::{is_hidden, is_owner};
+use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use eviction::{Lfu, Waiters};
 use fastrand::Rng;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Slot, Token, TokenKey, ValueType, Version, WallTime,
 };

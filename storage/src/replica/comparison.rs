@@ -6,7 +6,7 @@
 
 use gridkv_cluster::anti_entropy::{TokenRange, VERSION_COUNT_MAX, Versions, compare};
 use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
-use gridkv_cluster::wire::comparison::{ComparisonRequest, ReplyWriter, Summary};
+use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, Summary};
 use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};
 

@@ -31,9 +31,10 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
-use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
+use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime};
 use rkyv::util::AlignedVec;
 
 use self::store::{ChangeConsumers, StoreView, WaitReason};

@@ -6,7 +6,7 @@
 //! an overrun. The mutations that it missed must then be recovered by anti-entropy.
 //!
 //! An entry is an archived mutation. It is read into a buffer that
-//! [`gridkv_cluster::mutation::access`] can use in place. The log treats entries as opaque bytes
+//! [`gridkv_cluster::model::mutation::access`] can use in place. The log treats entries as opaque bytes
 //! and numbers them from 1.
 
 mod ring;

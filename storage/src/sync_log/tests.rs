@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use fastrand::Rng;
-use gridkv_cluster::mutation::{access, encode};
+use gridkv_cluster::model::mutation::{access, encode};
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Version, WallTime};
 use proptest::prelude::*;
 use rkyv::util::AlignedVec;

@@ -39,7 +39,7 @@ use std::sync::{Arc, atomic as sync};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
 use crate::backend::Patch;

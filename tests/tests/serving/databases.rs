@@ -1,7 +1,7 @@
 //! Numbered databases on a standalone node.
 
-use gridkv_cluster::token::database::Database;
-use gridkv_cluster::token::hidden;
+use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::model::token::hidden;
 use gridkv_core::commands::{Flag, KeySearch, table};
 use gridkv_tests::assert_contains;
 use gridkv_tests::checks::{check_databases, check_replies};

@@ -1,6 +1,6 @@
 //! Discovers a server's type and version, and a cluster's slot map.
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_core::resp::Value;
 
 use super::address::{Address, Endpoint, Protocol};

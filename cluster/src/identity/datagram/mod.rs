@@ -71,7 +71,7 @@ use super::sender::Sender;
 use super::trust::{Mode, Security, Trust};
 use super::window::{Budget, ReplayWindow};
 use crate::model::MemberId;
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 use crate::wire::take;
 
 /// Maximum payload size in bytes.

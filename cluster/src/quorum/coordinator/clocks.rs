@@ -27,10 +27,10 @@ use smallvec::SmallVec;
 
 use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, View, request_id};
+use crate::model::time::{Instant, Now, WallTime};
+use crate::model::token::Token;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::quorum::op::{OpError, OpId, OpKind, OpMeta, Outcome};
-use crate::time::{Instant, Now, WallTime};
-use crate::token::Token;
 use crate::topology::Member;
 use crate::topology::replica_set::majority;
 use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};

@@ -13,11 +13,11 @@ use smallvec::SmallVec;
 
 use super::skew::ClockSkew;
 use super::{Config, Coordinator, CoordinatorOutput, OpState, request_id};
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::Now;
 use crate::model::{NodeId, Version};
-use crate::mutation::{self, Mutation};
 use crate::quorum::op::{OpId, Status};
 use crate::quorum::view::View;
-use crate::time::Now;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
 
 /// How long a read waits for a replica, in addition to one and a half round trips.

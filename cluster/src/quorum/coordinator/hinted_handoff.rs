@@ -7,9 +7,9 @@ use rkyv::util::AlignedVec;
 use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, OpId, request_id};
 use crate::model::NodeId;
-use crate::mutation;
+use crate::model::mutation;
+use crate::model::time::Now;
 use crate::quorum::catch_up::{BATCH_LEN_MAX, SliceEnd};
-use crate::time::Now;
 use crate::wire::message::{PeerRequest, PeerRequestKind};
 
 /// A slice of the sync log, read for a peer.

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use super::{Coordinator, CoordinatorOutput};
 use super::{OpState, Stats};
 use crate::model::NodeId;
-use crate::mutation::{self, Mutation};
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::{Instant, Now};
 use crate::quorum::expiry;
 use crate::quorum::op::{OpId, Status, Targets};
 use crate::quorum::read::QuorumRead;
-use crate::time::{Instant, Now};
 use crate::wire::message::{NO_REPLY, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
 /// Limits on the number of decided reads waiting for replies, and on the bytes of their records.

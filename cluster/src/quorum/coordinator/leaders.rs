@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::ops::OpState;
 use super::{Coordinator, CoordinatorOutput, Stats, check_quorum, request_id, split_request_id};
 use crate::model::NodeId;
+use crate::model::time::Now;
+use crate::model::token::Token;
 use crate::quorum::op::{Level, OpError, OpId, Status, Targets};
 use crate::quorum::round::Round;
 use crate::quorum::thresholds::JointQuorum;
-use crate::time::Now;
-use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::RequestId;
 

@@ -56,12 +56,12 @@ use super::op::{ClientId, Level, OpError, OpId, OpKind, OpMeta, Outcome, Status}
 use super::pipelines::Pipelines;
 use super::unconfirmed::UnconfirmedWrites;
 use super::{Archive, View};
-use crate::hlc::HybridClock;
 use crate::model::NodeId;
-use crate::mutation::Mutation;
+use crate::model::hlc::HybridClock;
+use crate::model::mutation::Mutation;
+use crate::model::time::{Instant, Now, WallTime};
+use crate::model::token::Token;
 use crate::quorum::thresholds::{JointQuorum, QuorumConfig, QuorumPolicy};
-use crate::time::{Instant, Now, WallTime};
-use crate::token::Token;
 use crate::topology::replica_set::{ReplicaSet, majority};
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 

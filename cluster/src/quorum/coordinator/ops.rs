@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 
 use crate::model::NodeId;
+use crate::model::time::Instant;
 use crate::quorum::op::{OpId, OpKind, OpMeta, Targets};
 use crate::quorum::read::QuorumRead;
 use crate::quorum::write::QuorumWrite;
-use crate::time::Instant;
 
 /// The state of one entry in the table.
 pub(super) enum OpState {

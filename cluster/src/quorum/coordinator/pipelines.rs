@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::Coordinator;
 use super::ops::OpState;
+use crate::model::time::Now;
 use crate::probe;
 use crate::quorum::op::{OpId, OpMeta};
 use crate::quorum::write::WriteProgress;
-use crate::time::Now;
 
 impl Coordinator {
     /// Unblocks the operations after a completed write, up to and including the next write. Returns

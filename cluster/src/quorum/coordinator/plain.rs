@@ -3,14 +3,14 @@
 use super::check_quorum;
 use super::ops::OpState;
 use super::{Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, request_id, split_request_id};
+use crate::model::mutation::{self, Draft, Mutation};
+use crate::model::time::Now;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::expiry;
 use crate::quorum::op::{OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
 use crate::quorum::read::{QuorumRead, ReadProgress};
 use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::write::{QuorumWrite, WriteProgress};
-use crate::time::Now;
 use crate::wire::message::{Reason, Reply, ReplyKind};
 
 impl Coordinator {

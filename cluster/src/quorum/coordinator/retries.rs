@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::time::Instant;
 use crate::quorum::op::OpId;
-use crate::time::Instant;
 
 /// The pending retry of each operation that has one.
 #[derive(Debug, Default)]

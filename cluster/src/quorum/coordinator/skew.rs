@@ -32,8 +32,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::NodeId;
+use crate::model::time::{Instant, Now, WallTime};
 use crate::quorum::op::OpId;
-use crate::time::{Instant, Now, WallTime};
 
 /// Time for which a clock reading stays valid.
 const READING_TTL: Duration = Duration::from_secs(10);

@@ -6,13 +6,13 @@
 //! result and starts an ordinary read, which can [adopt](Coordinator::adopt_reply) the peer's reply.
 
 use super::{Coordinator, OpState, request_id};
+use crate::model::mutation::Mutation;
+use crate::model::time::{Instant, Now};
+use crate::model::token::Token;
 use crate::model::{NodeId, Version};
-use crate::mutation::Mutation;
 use crate::quorum::expiry;
 use crate::quorum::op::{ClientId, Level, OpId};
 use crate::quorum::thresholds::JointQuorum;
-use crate::time::{Instant, Now};
-use crate::token::Token;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 
 /// A read whose result awaits the confirmation of one peer. A new view invalidates it.

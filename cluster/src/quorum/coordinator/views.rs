@@ -8,10 +8,10 @@ use std::rc::Rc;
 use super::Coordinator;
 use super::ops::OpState;
 use crate::model::NodeId;
+use crate::model::time::Now;
 use crate::quorum::op::{OpId, OpMeta, Status, Targets};
 use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::view::View;
-use crate::time::Now;
 use crate::topology::Member;
 
 impl Coordinator {

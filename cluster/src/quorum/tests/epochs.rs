@@ -2,7 +2,7 @@
 
 use super::script::{Script, found, record};
 use super::*;
-use crate::token::Slot;
+use crate::model::token::Slot;
 use crate::topology::Change;
 use crate::topology::tests::{member, topology};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::kit::Cluster;
 use super::*;
 use crate::model::Version;
-use crate::mutation::{self, Mutation};
+use crate::model::mutation::{self, Mutation};
 
 /// Returns the key's record on each node: its version and whether it has a value.
 fn replica_versions(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {

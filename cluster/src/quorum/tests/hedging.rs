@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::script::{Script, found, record};
 use super::*;
 use crate::model::Version;
-use crate::mutation;
+use crate::model::mutation;
 
 /// Starts a read whose local record has version 5.
 fn read(script: &mut Script, level: Level, pending: u64) -> OpId {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use rkyv::util::AlignedVec;
 
 use super::*;
-use crate::hlc::HybridClock;
+use crate::model::hlc::HybridClock;
+use crate::model::mutation::{self, Mutation};
+use crate::model::time::{Instant, Now};
+use crate::model::token::Slot;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Mutation};
-use crate::time::{Instant, Now};
-use crate::token::Slot;
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::kit::{Cluster, Packet};
 use super::*;
+use crate::model::mutation::Mutation;
 use crate::model::{Timestamp, Version};
-use crate::mutation::Mutation;
 
 const KEY: &[u8] = b"k";
 

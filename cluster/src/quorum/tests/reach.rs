@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::kit::Cluster;
 use super::script::{Script, found, record};
 use super::*;
+use crate::model::time::Instant;
 use crate::model::{Timestamp, Version};
-use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::tests::topology;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::kit::{Store, value};
 use super::script::found;
 use super::*;
-use crate::hlc::HybridClock;
+use crate::model::hlc::HybridClock;
+use crate::model::mutation::Mutation;
+use crate::model::token::Slot;
 use crate::model::{Timestamp, Version};
-use crate::mutation::Mutation;
-use crate::token::Slot;
 use crate::topology::tests::topology;
 use crate::wire::message::{PeerRequest, Reply};
 

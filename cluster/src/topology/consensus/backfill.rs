@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::proposer::ChangeOptions;
 use super::{Consensus, Request};
+use crate::model::time::Instant;
 use crate::model::{NodeId, Timestamp};
-use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::slots::{BACKFILL_COUNT_MAX, Backfill};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::proposal::Proposal;
 use super::{CHANGE_TIMEOUT, ChangeRequest, Consensus, FREEZE_TIME, PROPOSAL_TIMEOUT};
 use crate::model::Timestamp;
-use crate::time::Instant;
+use crate::model::time::Instant;
 use crate::topology::{Epoch, Refusal};
 
 /// A chosen flush whose change request is waiting for the clocks to pass the cutoff.

@@ -11,9 +11,9 @@ use super::{
     ReplyTo,
 };
 use crate::model::MemberId;
+use crate::model::time::Instant;
+use crate::model::token::database::DatabaseZero;
 use crate::state::Survey;
-use crate::time::Instant;
-use crate::token::database::DatabaseZero;
 use crate::topology::{Change, Member, Refusal, Topology, placeholder_address};
 
 /// What a node states about itself in a [`Request::Join`].

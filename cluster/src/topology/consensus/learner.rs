@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::request::Request;
 use super::update::{self, Stamp, Step, TopologyUpdate};
 use super::{ChangeRequest, Consensus, ConsensusOutput, PendingFetch, REQUEST_INTERVAL};
-use crate::time::Instant;
+use crate::model::time::Instant;
 use crate::topology::{Epoch, Topology};
 
 impl Consensus {

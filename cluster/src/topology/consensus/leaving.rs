@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use super::update::{Stamp, TopologyUpdate};
 use super::{Consensus, ConsensusOutput, REQUEST_INTERVAL, Request};
-use crate::time::Instant;
+use crate::model::time::Instant;
 use crate::topology::Topology;
 use crate::topology::replica_set::majority;
 

@@ -78,7 +78,7 @@ use self::proposer::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
 use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
 use crate::model::MemberId;
-use crate::time::{Instant, WallTime};
+use crate::model::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, encode_durable_state, persisted_token_secret, persisted_version};
 pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};

@@ -17,8 +17,8 @@ use super::PROMISE_TIMEOUT;
 use super::acceptor::Ballot;
 use super::request::Request;
 use super::update::{Stamp, TopologyUpdate};
+use crate::model::time::Instant;
 use crate::model::{NodeId, Timestamp};
-use crate::time::Instant;
 use crate::topology::replica_set::majority;
 use crate::topology::{Change, FLUSH_TIMESTAMP_MAX, Member, Topology};
 
@@ -252,7 +252,7 @@ fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId)
 mod tests {
     use super::Progress::{Chosen, MustFreeze, Pending, Promised};
     use super::*;
-    use crate::time::WallTime;
+    use crate::model::time::WallTime;
     use crate::topology::tests::{member, topology};
 
     fn empty_promise() -> Promise {

@@ -13,8 +13,8 @@ use super::{
     CHANGE_TIMEOUT, ChangeRequest, Consensus, ConsensusOutput, Failure, PROMISE_TIMEOUT,
     PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, QUEUE_LEN_MAX, Tag,
 };
+use crate::model::time::Instant;
 use crate::model::{MemberId, NodeId, Timestamp};
-use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
 
 /// Range of the random delay between an aborted proposal and the next one.

@@ -4,7 +4,7 @@
 pub mod denied;
 pub mod rules;
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use sha2::{Digest as _, Sha256};
 
 use self::denied::{Denial, Reason};

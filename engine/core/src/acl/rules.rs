@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 
 use super::denied::{Denial, Reason};
 use super::{PasswordDigest, User, password_digest};

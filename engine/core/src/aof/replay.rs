@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{Slot, TokenKey, WallTime};
 use gridkv_storage::Storage;
 

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
 
-use gridkv_cluster::token::hidden::{is_hidden, is_owner};
+use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Token, ValueType};
 use gridkv_storage::{Record, StoreEvent};
 

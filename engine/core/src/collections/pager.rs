@@ -11,7 +11,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use gridkv_cluster::token::hidden::PAGED;
+use gridkv_cluster::model::token::hidden::PAGED;
 use rustc_hash::FxHashMap;
 
 use super::TREE_COUNT;

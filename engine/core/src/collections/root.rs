@@ -12,7 +12,7 @@
 
 use std::ops::Range;
 
-use gridkv_cluster::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
+use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
 use gridkv_cluster::{Mutation, Slot, Timestamp, Token, ValueType};
 use gridkv_storage::Record;
 

@@ -5,8 +5,8 @@
 //! is a key of its database that has no valid name. Replies, error messages and ACL rules use
 //! [`name_of`] to translate keys back.
 
-use gridkv_cluster::token::database::{Database, NAMELESS_KEY, is_reserved, name_of};
-use gridkv_cluster::token::hidden;
+use gridkv_cluster::model::token::database::{Database, NAMELESS_KEY, is_reserved, name_of};
+use gridkv_cluster::model::token::hidden;
 use smallvec::SmallVec;
 
 use super::failure::{Failure, Result};

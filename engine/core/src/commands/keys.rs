@@ -180,7 +180,11 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
         Some(record) if record.value_type == ValueType::Collection => {
             call.reply.bulk(match type_name(record.value_type, record.value) {
                 "stream" => b"stream",
-                _ if !gridkv_cluster::token::hidden::has_pages(record.value_type, record.value) => {
+                _ if !gridkv_cluster::model::token::hidden::has_pages(
+                    record.value_type,
+                    record.value,
+                ) =>
+                {
                     b"listpack"
                 }
                 "list" => b"quicklist",

@@ -1,7 +1,7 @@
 //! Commands that change several keys atomically: RENAME, RENAMENX, COPY, MOVE and MSETNX.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 
 use super::databases::parse_database;
 use super::failure::{Failure, Result};

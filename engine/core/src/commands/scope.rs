@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use smallvec::SmallVec;
 
 #[cfg(feature = "commands")]

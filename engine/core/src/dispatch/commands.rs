@@ -8,9 +8,10 @@
 //!
 //! A deletion reports whether the key existed, so it reads. Plain requests execute as dry runs.
 
+use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome};
-use gridkv_cluster::token::hidden::has_pages;
-use gridkv_cluster::{Now, Token, Version, mutation, probe};
+use gridkv_cluster::{Now, Token, Version, probe};
 
 use super::client_order::Path;
 use super::request::ReplicatedRequest;

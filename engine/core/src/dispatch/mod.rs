@@ -59,13 +59,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
 };
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
-    HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime, mutation,
+    HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
 };
 use gridkv_storage::ReadError;
 use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};

@@ -3,7 +3,7 @@
 //! A large message is passed to the driver by itself, which saves a copy. The messages for one
 //! destination keep their order.
 
-use gridkv_cluster::mutation::{self, Archive};
+use gridkv_cluster::model::mutation::{self, Archive};
 use gridkv_cluster::wire::message::{self, PeerRequest, PeerRequestKind, Reply};
 use gridkv_cluster::{NodeId, Now, ShardRange, Token};
 

@@ -1,9 +1,10 @@
 //! Starts plain reads, and holds the results of [speculative](Speculation) ones until a peer has
 //! confirmed them.
 
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{Level, OpId, OpKind, Speculation, split_request_id};
 use gridkv_cluster::wire::message::Reply;
-use gridkv_cluster::{Mutation, NodeId, Now, ValueType, mutation, probe};
+use gridkv_cluster::{Mutation, NodeId, Now, ValueType, probe};
 
 use super::Replication;
 use super::client_order::Path;

@@ -7,7 +7,7 @@ use gridkv_cluster::anti_entropy::{
     self, AntiEntropy, AntiEntropyOutput, GarbageStats, PeerProgress, RepairProgress, Stats,
     TokenRange,
 };
-use gridkv_cluster::wire::comparison::first_token;
+use gridkv_cluster::wire::anti_entropy::first_token;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 

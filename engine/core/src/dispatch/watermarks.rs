@@ -20,10 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{Archive, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
-use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
+use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version};
 use gridkv_storage::LogPosition;
 
 use super::{Replication, ReplicationOutput, peer_shard};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::wire::pubsub::Entry;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 use gridkv_storage::{RemovalCause, StoreEvent};

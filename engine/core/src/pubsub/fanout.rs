@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::token::database::{Database, name_of};
+use gridkv_cluster::model::token::database::{Database, name_of};
 
 use super::directory::Directory;
 use super::events::Event;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::wire::pubsub::Entry;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -1,7 +1,7 @@
 //! Writes RDB files that Redis 5.0 and later and Valkey can load. Streams need Redis 7.2.
 
 use crc::{Digest, Table};
-use gridkv_cluster::token::database::{Database, name_of};
+use gridkv_cluster::model::token::database::{Database, name_of};
 
 use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Field, Fields};

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
 use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};

@@ -16,10 +16,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use gridkv_cluster::model::token::SLOT_COUNT;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::quorum::{OpError, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::token::hidden::is_hidden;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Mutation, NodeId, Slot, Token};
 use gridkv_storage::KeyRange;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
 use gridkv_storage::{Accepted, Record};

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 

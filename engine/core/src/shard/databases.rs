@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_storage::StoreEvent;
 
 use super::Shard;

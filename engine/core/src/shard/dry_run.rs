@@ -6,7 +6,7 @@
 //! known fails with [`Error::Busy`], as if its value were on disk, and is retried once the cluster
 //! has returned the record. The write is serialized here for the replicas and the sync log.
 
-use gridkv_cluster::mutation::{self, Archive};
+use gridkv_cluster::model::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Token, Version};
 use gridkv_storage::Record;
 

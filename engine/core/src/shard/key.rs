@@ -1,6 +1,6 @@
 //! The form in which a shard receives keys.
 
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Token, TokenKey};
 
 use crate::error::{Error, Result};

@@ -18,7 +18,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use gridkv_cluster::token::hidden;
+use gridkv_cluster::model::token::hidden;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::{Key, Overlay, Role, Shard};

@@ -1,6 +1,6 @@
 //! Finds and deletes *orphans*: the pages of a collection whose root no longer refers to them.
 
-use gridkv_cluster::token::hidden::is_owner;
+use gridkv_cluster::model::token::hidden::is_owner;
 use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 

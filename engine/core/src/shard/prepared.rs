@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use gridkv_cluster::token::hidden::{self, LANE};
+use gridkv_cluster::model::token::hidden::{self, LANE};
 use gridkv_cluster::wire::codec::{List, Packed};
 use gridkv_cluster::{Instant, Mutation, ValueType, Version, WallTime};
 use gridkv_storage::Durability;

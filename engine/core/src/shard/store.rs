@@ -109,7 +109,7 @@ impl Shard {
         self.apply(key.token, mutation)
     }
 
-    /// Writes a [hidden record](gridkv_cluster::token::hidden). `max_value` does not apply.
+    /// Writes a [hidden record](gridkv_cluster::model::token::hidden). `max_value` does not apply.
     pub(super) fn write_hidden(
         &mut self,
         key: Key<'_>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::token::hidden::{is_hidden, is_owner};
+use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use gridkv_cluster::TokenKey;
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use smallvec::SmallVec;
 
 use super::{Args, Transaction};

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use gridkv_cluster::Slot;
 use gridkv_cluster::identity::PublicKey;
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_storage::directory::Directory;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::RestoreWindow;
 

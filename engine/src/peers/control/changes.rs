@@ -4,8 +4,8 @@ use std::num::NonZeroU8;
 
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::member::Input;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::swim::State;
-use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::consensus::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
 use gridkv_core::error::Error;

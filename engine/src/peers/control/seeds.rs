@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use gridkv_cluster::Instant;
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
 
 use crate::peers::control;
 use crate::runtime::node::Node;

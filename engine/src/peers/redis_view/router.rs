@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gridkv_cluster::token::slot_set::{AtomicSlotSet, SlotSet};
+use gridkv_cluster::model::token::slot_set::{AtomicSlotSet, SlotSet};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::wire::ports::{NodePorts, PortAnnouncement, PortSet};
 use gridkv_cluster::{Instant, NodeId, Slot, Token};

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::token::slot_set::SlotSet;
+use gridkv_cluster::model::token::SLOT_COUNT;
+use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::wire::ports::{NodePorts, PortSet};
 use gridkv_cluster::{NodeId, Slot};
 use xxhash_rust::xxh3::xxh3_64;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::{QuorumConfig, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology};

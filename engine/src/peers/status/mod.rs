@@ -11,11 +11,11 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::PeerProgress;
 use gridkv_cluster::model::NodeId;
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::error::Error;
 use serde::Serialize;
 

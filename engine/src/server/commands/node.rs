@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword, text};
 use gridkv_storage::Durability;

@@ -1,6 +1,6 @@
 //! Connection commands, and others that the client's own core can serve immediately.
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::acl::DEFAULT_USER;
 use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::databases::parse_database;

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::token::database::Database;
 use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Run};

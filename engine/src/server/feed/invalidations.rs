@@ -3,7 +3,7 @@
 //! An invalidation is queued behind the replies to all requests that have started. Even if it
 //! overtakes a read on another core, it therefore reaches the client after the value.
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::text;

@@ -1,7 +1,7 @@
 //! Admission control: delays or rejects requests before they run.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::token::database::{Database, DatabaseZero};
+use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_core::acl::denied::Denial;
 use gridkv_core::commands::databases::{anchor_in_zero, qualify};
 use gridkv_core::commands::failure::Failure;

@@ -4,9 +4,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
+use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::token::database::Database;
-use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::acl::{DEFAULT_USER, User};
 use gridkv_core::commands::Command;

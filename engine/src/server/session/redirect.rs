@@ -9,8 +9,8 @@
 //!   However, once the connection was redirected for the slot, its transactions are too, because a
 //!   pipelined transaction must not overtake the redirected request.
 
-use gridkv_cluster::token::database::{Database, DatabaseZero};
-use gridkv_cluster::topology::endpoint::Endpoint;
+use gridkv_cluster::model::endpoint::Endpoint;
+use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::Command;
 use gridkv_core::commands::failure::Failure;

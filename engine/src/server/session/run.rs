@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::token::database::Database;
 use gridkv_core::commands::effects::Effects;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::index_of;

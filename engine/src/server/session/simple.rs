@@ -5,7 +5,7 @@
 //! and waiting work are checked again after each request that is large or has to wait.
 
 use bytes::Bytes;
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::{Command, ReplySink};
 use gridkv_core::reply_to::PartOutcome;

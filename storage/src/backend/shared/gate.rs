@@ -17,7 +17,7 @@ use crate::backend::{Durability, LogPosition};
 const STRIPE_COUNT: usize = 1_024;
 /// The index of the additional stripe that covers the whole shard.
 const SHARD_STRIPE: usize = STRIPE_COUNT;
-const SLOT_COUNT: usize = gridkv_cluster::token::SLOT_COUNT as usize;
+const SLOT_COUNT: usize = gridkv_cluster::model::token::SLOT_COUNT as usize;
 /// Capacity of the ring of samples.
 pub(super) const SAMPLE_COUNT: usize = 256;
 

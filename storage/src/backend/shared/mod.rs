@@ -20,7 +20,7 @@ mod stripe;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::{Arc, atomic as sync};
 
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Now, Token, TokenKey, ValueType, Version, WallTime};
 
 pub use self::gate::Gate;

@@ -29,7 +29,7 @@ mod shortage;
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::mutation::payload_bytes;
+use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token};
 
 use super::format::{

@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 use gridkv_cluster::Timestamp;
-use gridkv_cluster::token::hidden;
+use gridkv_cluster::model::token::hidden;
 
 use super::*;
 use crate::backend::parts::*;

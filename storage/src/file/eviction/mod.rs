@@ -20,7 +20,7 @@ pub(super) mod state;
 
 use std::time::Duration;
 
-use gridkv_cluster::token::hidden::has_pages;
+use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::{Instant, Mutation, Token};
 
 use self::history::History;

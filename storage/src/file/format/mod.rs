@@ -75,7 +75,7 @@
 mod offsets;
 pub(crate) mod toc;
 
-use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes};
+use gridkv_cluster::model::mutation::{access, encode_into, encoded_bytes, payload_bytes};
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -48,8 +48,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::mutation::payload_bytes;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::admission::fits_empty_file;

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use gridkv_cluster::token::hidden::is_hidden;
-use gridkv_cluster::token::hidden::{COMMITTED_BYTES, is_lane};
+use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::hidden::{COMMITTED_BYTES, is_lane};
 use gridkv_cluster::wire::codec::List;
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
-    mutation,
 };
 
 use super::damage::{Damage, DamagedPart};

@@ -4,8 +4,8 @@
 //! hole is a torn write or corruption is decided by [`recover`](crate::file::recovery), which also sees
 //! the other segments.
 
-use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::token::hidden::is_hidden;
+use gridkv_cluster::model::mutation::payload_bytes;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Slot, Token, TokenKey, Version};
 
 use crate::disk::BLOCK_BYTES;

@@ -24,7 +24,7 @@ pub(super) mod replica;
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::token::hidden::{has_pages, is_hidden};
+use gridkv_cluster::model::token::hidden::{has_pages, is_hidden};
 use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, WallTime};
 
 use super::MemoryStorage;

@@ -201,7 +201,7 @@ fn lru_keeps_new_keys_among_many_pages() {
     let mut cache = Cache::new(1 << 30, Eviction::Lru);
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     for number in 0..20_000_u32 {
-        let key = gridkv_cluster::token::hidden::key(
+        let key = gridkv_cluster::model::token::hidden::key(
             token_of(&[number as u8]).slot(),
             &number.to_le_bytes(),
         );

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::{Digest, TokenRange};
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::wire::comparison::{ComparisonReply, ComparisonRequest, Summary};
+use gridkv_cluster::wire::anti_entropy::{ComparisonReply, ComparisonRequest, Summary};
 
 use super::*;
 

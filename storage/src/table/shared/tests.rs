@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use fastrand::Rng;
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::{NodeId, ShardRange, Timestamp};
 
 use crate::backend::parts::*;

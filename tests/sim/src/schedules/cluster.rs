@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::leader::Message;
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Member, Topology};
 use gridkv_cluster::wire::message::{self, PeerRequestKind};
-use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp, mutation};
+use gridkv_cluster::{Instant, MemberId, NodeId, Now, Timestamp};
 use gridkv_core::dispatch::ReplicationOutput;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::shards::Layout;
@@ -586,7 +587,7 @@ impl Cluster {
 /// Splits a batch, so that each message can be delayed or lost by itself.
 fn unbatch(output: ReplicationOutput) -> Vec<ReplicationOutput> {
     use ReplicationOutput::{PeerReplies, PeerReply, PeerRequest, PeerRequests};
-    use gridkv_cluster::mutation::{archive, encode};
+    use gridkv_cluster::model::mutation::{archive, encode};
     let (PeerRequests { messages, .. } | PeerReplies { messages, .. }) = &output else {
         return vec![output];
     };

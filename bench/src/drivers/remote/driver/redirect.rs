@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use gridkv_cluster::token::SLOT_COUNT;
+use gridkv_cluster::model::token::SLOT_COUNT;
 
 use super::super::address::Endpoint;
 use super::{Connection, Driver, InFlight, RetryState, Stage, TargetError};

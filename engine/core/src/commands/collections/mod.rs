@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use arrayvec::ArrayString;
 use gridkv_cluster::WallTime;
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 
 use super::failure::{Failure, Result};
 use super::scope::TxnScope;

@@ -1,6 +1,6 @@
 //! `SORT` and `SORT_RO`. Strings compare by their bytes, and ties are ordered by element.
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 
 use super::algebra::collector;
 use super::*;

@@ -6,13 +6,14 @@ use std::time::Duration;
 use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::{Decline, Head, HeadState, Message};
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{OpError, OpId, admit_anti_entropy};
+use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, first_token};
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
-use gridkv_cluster::wire::comparison::{ComparisonRequest, ReplyWriter, first_token};
 use gridkv_cluster::wire::message::{
     DecodeError, Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, carrier,
 };
-use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Timestamp, Token, mutation, probe};
+use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Timestamp, Token, probe};
 use gridkv_storage::prefetch;
 use rkyv::util::AlignedVec;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 
 use super::context::MEMORY_BYTES_MAX;
 use super::source::ScriptFlags;

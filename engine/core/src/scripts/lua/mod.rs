@@ -32,7 +32,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
 
 use self::commands::CommandRunner;

@@ -18,7 +18,7 @@ use gridkv::migration::Source;
 use gridkv::restore::random_bytes;
 use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::token::database::{Database, is_reserved};
+use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
 use gridkv_core::rdb::{Value, dump};

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::hash::Field;
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
 use super::admin::{NodeStream, connect};

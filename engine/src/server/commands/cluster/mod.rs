@@ -8,10 +8,10 @@
 
 pub(crate) mod sentinel;
 
+use gridkv_cluster::model::endpoint::Endpoint;
+use gridkv_cluster::model::token::SLOT_COUNT;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::token::database::name_of;
-use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{NodeId, Slot, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword};

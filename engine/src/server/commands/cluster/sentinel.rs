@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::NodeId;
+use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;
 use gridkv_core::dispatch::readiness::UnreadyReason;

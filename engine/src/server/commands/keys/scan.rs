@@ -5,9 +5,9 @@
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
+use gridkv_cluster::model::token::database::{Database, name_of};
+use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::token::database::{Database, name_of};
-use gridkv_cluster::token::slot_set::SlotSet;
 use gridkv_cluster::{ShardRange, Slot, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_keyword;

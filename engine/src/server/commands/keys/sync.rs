@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_keyword, text};

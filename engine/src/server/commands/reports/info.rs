@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use gridkv_cluster::token::database::Database;
+use gridkv_cluster::model::token::database::Database;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::commands::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;

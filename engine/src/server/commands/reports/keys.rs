@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::token::database::name_of;
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;

@@ -21,9 +21,9 @@ use super::{aligned, take, take_prefixed};
 use crate::anti_entropy::{
     Digest, RECENT_COUNT_MAX, SUBRANGE_COUNT, TokenRange, VERSION_COUNT_MAX,
 };
+use crate::model::mutation::{self, Mutation};
+use crate::model::token::Token;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::mutation::{self, Mutation};
-use crate::token::Token;
 
 /// A request to compare a range of tokens with another node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@
 //! *owner* record that leads from pages to their collection, and `t` a *lane* of two-phase commit.
 
 use super::{SLOT_BITS, Slot, crc16};
-use crate::mutation::ValueType;
+use crate::model::mutation::ValueType;
 
 /// The prefix of all hidden keys. It is not valid UTF-8.
 pub const PREFIX: &[u8; 8] = b"\xffgridkv{";

@@ -32,8 +32,8 @@ use rkyv::rancor;
 use rkyv::rend::unaligned::{u32_ule, u64_ule};
 use rkyv::util::AlignedVec;
 
+use crate::model::time::WallTime;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::time::WallTime;
 
 /// The type of a value. Stores and replicas treat the value as opaque bytes; only commands
 /// interpret it.

@@ -3,7 +3,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::Version;
-use crate::token::Token;
+use crate::model::token::Token;
 
 /// Number of subranges into which a range is split when the replicas differ.
 pub const SUBRANGE_COUNT: usize = 16;

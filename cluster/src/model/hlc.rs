@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
+use crate::model::time::WallTime;
 use crate::model::{NodeId, Timestamp, Version};
-use crate::time::WallTime;
 
 /// A remote timestamp is too far ahead. The clock is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,9 +1,16 @@
 //! Basic types shared by all modules: node identities, timestamps and versions.
 
+pub(crate) mod digest;
+pub mod endpoint;
+pub mod hlc;
+pub mod mutation;
+pub mod time;
+pub mod token;
+
 use std::fmt;
 use std::time::Duration;
 
-use crate::time::WallTime;
+use crate::model::time::WallTime;
 
 /// A node's number in the topology. It breaks ties between versions with the same timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,7 +26,7 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// A reading of a [hybrid logical clock](crate::hlc): 48 bits of wall time in milliseconds, and 16
+/// A reading of a [hybrid logical clock](crate::model::hlc): 48 bits of wall time in milliseconds, and 16
 /// bits that hold the fraction of the millisecond and serve as the logical counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
