@@ -23,7 +23,7 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::WallTime;
-use crate::wire::aligned;
+use crate::model::aligned;
 
 /// A delta takes no further entries once it has this many bytes.
 const DELTA_BYTES: usize = 256 << 10;

@@ -4,18 +4,14 @@
 //! are passed in as arguments, and actions are returned as values. The crate's `clippy.toml` bans
 //! the types that would break this rule.
 //!
-//! - [`model`]: [`NodeId`], [`MemberId`], [`Version`]
-//! - [`token`]: key placement with [`Slot`], [`Token`] and [`ShardRange`]
-//! - [`mutation`]: [`Mutation`], the form in which a write is sent and stored
+//! - [`model`]: [`NodeId`], [`Version`], [`Token`], [`Mutation`], [`Instant`] and other shared types
 //! - [`hash`]: the encoding of hash values
-//! - [`time`]: [`Instant`] and [`WallTime`], which callers pass in
 //! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
 //! - [`wire`]: the inter-node wire format and its version
 //! - [`quorum`]: coordinators and replicas for plain reads and writes
 //! - [`leader`]: consensus per slot, for read-modify-writes and transactions
 //! - [`anti_entropy`]: finds and repairs differences between replicas
 //! - [`catalog`]: the users and scripts that every member keeps
-//! - [`hlc`]: [`HybridClock`], the source of versions
 //! - [`identity`]: node identity, trust and authentication
 //! - [`swim`]: [`Swim`](swim::Swim), the failure detector
 //! - [`member`]: [`Member`](member::Member), which composes failure detection and topology

@@ -31,13 +31,3 @@ pub struct ClusterState {
     /// tombstone garbage collection round and is waiting for the others.
     pub is_collecting: bool,
 }
-
-/// A summary of the data that a node holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Survey {
-    /// True if the node has no keys and no tombstones.
-    pub is_empty: bool,
-    /// The latest timestamp that any of the node's clocks has issued or observed. The node has
-    /// accepted no writes since.
-    pub latest: u64,
-}

@@ -47,8 +47,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+pub use self::pass::compare;
 use self::pass::{Pass, PassProgress};
-pub use self::pass::{RECENT_COUNT_MAX, VERSION_COUNT_MAX, compare};
 use self::repair::Repair;
 pub use self::repair::{RepairFailure, RepairProgress};
 pub use self::rounds::GarbageStats;
@@ -433,7 +433,7 @@ impl AntiEntropy {
     fn merge(&mut self, request: PeerRequest, archive: &[u8]) {
         self.stats.records += 1;
         self.stats.record_bytes += archive.len() as u64;
-        let record = Rc::new(crate::wire::aligned(archive));
+        let record = Rc::new(crate::model::aligned(archive));
         self.outputs.push_back(AntiEntropyOutput::Merge { request, record });
     }
 

@@ -22,17 +22,13 @@ use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::model::time::Instant;
 use crate::model::token::{ShardRange, Token};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::wire::anti_entropy::{ComparisonReply, ComparisonRequest, Summary};
+use crate::wire::anti_entropy::{
+    ComparisonReply, ComparisonRequest, RECENT_COUNT_MAX, Summary, VERSION_COUNT_MAX,
+};
 use crate::wire::message::Reason;
 
 /// Maximum number of keys per digest. They are scanned without yielding.
 pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
-/// Maximum number of versions sent in place of their digest when all records are compared.
-pub const VERSION_COUNT_MAX: usize = 64;
-/// The corresponding limit when only recent records are compared. Nearly all of those are missing
-/// locally, and catch-up has delivered some. Splitting them into ranges of 64 would cost a scan on
-/// both nodes per range.
-pub const RECENT_COUNT_MAX: usize = 2_048;
 
 /// The state of a pass, which determines the caller's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -128,7 +128,7 @@ fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
 fn transmit(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
     source.maybe_corrupt(&mut damaged);
-    let body = crate::wire::aligned(&damaged);
+    let body = crate::model::aligned(&damaged);
     if let Some(Ok(message)) = message::read(&body).next() {
         deliver(message);
     }

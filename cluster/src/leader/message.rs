@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use crate::anti_entropy::Digest;
+use crate::model::digest::Digest;
 use crate::model::mutation::Mutation;
 use crate::model::time::WallTime;
 use crate::model::{NodeId, Timestamp, Version};

@@ -39,8 +39,9 @@ use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::model::time::{Instant, Now};
 use crate::quorum::ReplicaState;
-use crate::state::{ClusterState, Survey};
+use crate::state::ClusterState;
 use crate::swim::{self, Swim, SwimOutput};
+use crate::topology::consensus::Survey;
 use crate::topology::consensus::{
     self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
 };

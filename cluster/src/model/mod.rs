@@ -1,6 +1,13 @@
-//! Basic types shared by all modules: node identities, timestamps and versions.
+//! The types that all protocols share. This file has node identities, timestamps and versions.
+//!
+//! - [`token`]: key placement with slots, tokens and shard ranges
+//! - [`mutation`]: the form in which a write is sent and stored
+//! - [`time`]: instants and wall times, which callers pass in
+//! - [`hlc`]: the hybrid logical clock, the source of versions
+//! - [`digest`]: summaries of token ranges
+//! - [`endpoint`]: the addresses that members announce to clients
 
-pub(crate) mod digest;
+pub mod digest;
 pub mod endpoint;
 pub mod hlc;
 pub mod mutation;
@@ -10,7 +17,9 @@ pub mod token;
 use std::fmt;
 use std::time::Duration;
 
-use crate::model::time::WallTime;
+use rkyv::util::AlignedVec;
+
+use self::time::WallTime;
 
 /// A node's number in the topology. It breaks ties between versions with the same timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -89,4 +98,11 @@ impl fmt::Display for Version {
         let fraction = self.timestamp.0 & Timestamp::FRACTION_MASK;
         write!(f, "{}+{fraction}@{}", self.timestamp.wall(), self.node.0)
     }
+}
+
+/// Copies `bytes` into a buffer that is aligned for rkyv archives.
+pub(crate) fn aligned(bytes: &[u8]) -> AlignedVec {
+    let mut buffer = AlignedVec::with_capacity(bytes.len());
+    buffer.extend_from_slice(bytes);
+    buffer
 }

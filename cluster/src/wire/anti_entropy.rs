@@ -17,13 +17,19 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::message::carrier;
-use super::{aligned, take, take_prefixed};
-use crate::anti_entropy::{
-    Digest, RECENT_COUNT_MAX, SUBRANGE_COUNT, TokenRange, VERSION_COUNT_MAX,
-};
+use super::{take, take_prefixed};
+use crate::model::aligned;
+use crate::model::digest::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::model::mutation::{self, Mutation};
 use crate::model::token::Token;
 use crate::model::{NodeId, Timestamp, Version};
+
+/// Maximum number of versions sent in place of their digest when all records are compared.
+pub const VERSION_COUNT_MAX: usize = 64;
+/// The corresponding limit when only recent records are compared. Nearly all of those are missing
+/// locally, and catch-up has delivered some. Splitting them into ranges of 64 would cost a scan on
+/// both nodes per range.
+pub const RECENT_COUNT_MAX: usize = 2_048;
 
 /// A request to compare a range of tokens with another node.
 #[derive(Clone, Debug, PartialEq, Eq)]

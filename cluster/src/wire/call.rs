@@ -8,9 +8,10 @@
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
+use super::Malformed;
 use super::ports::PortAnnouncement;
-use super::{Malformed, aligned};
 use crate::catalog::Delta;
+use crate::model::aligned;
 
 const MALFORMED: Malformed = Malformed("malformed remote call");
 

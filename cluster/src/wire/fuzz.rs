@@ -42,7 +42,7 @@ fn run_decoders(bytes: &[u8]) {
         assert_eq!(leader::Message::unpack(&mut &packed[..]), Some(message));
     }
     let _ = leader::HeadState::unpack(&mut &bytes[..]);
-    let aligned = super::aligned(bytes);
+    let aligned = crate::model::aligned(bytes);
     for message in message::read(&aligned) {
         if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {
             decode_comparison(&mutation);

@@ -391,7 +391,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::aligned;
+    use crate::model::aligned;
     use crate::wire::samples::reply_kinds;
 
     /// Returns a body with messages of every kind, and those messages.

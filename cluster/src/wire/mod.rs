@@ -51,8 +51,6 @@ pub mod pubsub;
 #[cfg(test)]
 mod samples;
 
-use rkyv::util::AlignedVec;
-
 /// The latest inter-node protocol version that this build supports.
 pub const VERSION: u16 = 23;
 
@@ -97,11 +95,4 @@ pub(crate) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 fn take_prefixed<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = u32::from_le_bytes(take(rest)?) as usize;
     rest.split_off(..len)
-}
-
-/// Copies `bytes` into a buffer that is aligned for rkyv archives.
-pub(crate) fn aligned(bytes: &[u8]) -> AlignedVec {
-    let mut buffer = AlignedVec::with_capacity(bytes.len());
-    buffer.extend_from_slice(bytes);
-    buffer
 }

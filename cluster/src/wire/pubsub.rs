@@ -10,7 +10,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use super::{Malformed, aligned};
+use super::Malformed;
+use crate::model::aligned;
 
 // The kind byte of an entry.
 const MESSAGE: u8 = 0;

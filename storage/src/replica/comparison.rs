@@ -4,8 +4,9 @@
 //! A peer also sees records that are not durable yet. It merges every record that this store has
 //! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
-use gridkv_cluster::anti_entropy::{TokenRange, VERSION_COUNT_MAX, Versions, compare};
+use gridkv_cluster::anti_entropy::{TokenRange, Versions, compare};
 use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
+use gridkv_cluster::wire::anti_entropy::VERSION_COUNT_MAX;
 use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, Summary};
 use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};

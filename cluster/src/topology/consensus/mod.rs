@@ -81,9 +81,8 @@ use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, encode_durable_state, persisted_token_secret, persisted_version};
-pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};
+pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Survey, Tag};
 pub use self::request::{Request, Response};
-use crate::state::Survey;
 
 /// Time for which a node listens for an existing cluster with its name before bootstrapping one. If
 /// its address belonged to a member, the other members probe it and dial it at least once per
