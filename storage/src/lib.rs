@@ -11,7 +11,7 @@
 //! clock; callers pass in the wall time. Writes are [`Mutation`]s, merged by last-writer-wins on
 //! their [`Version`], so duplicates and reordering are harmless.
 //!
-//! Each backend is a cargo feature, enabled by default, and passes the checks in [`contract`]. The
+//! Each backend is a cargo feature, enabled by default, and passes the checks in `contract`. The
 //! other modules are:
 //!
 //! - [`registry`]: looks up backends by name.
@@ -40,6 +40,7 @@ mod arena;
 pub mod backend;
 mod built_in;
 pub mod changes;
+#[cfg(any(test, feature = "testing"))]
 pub mod contract;
 #[expect(unsafe_code, reason = "intrinsics")]
 mod cpu;

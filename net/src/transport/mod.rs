@@ -15,7 +15,8 @@
 //!
 //! # Contract
 //!
-//! [`contract::check`] tests these guarantees, including for transports from other crates.
+//! With the feature `testing`, `contract::check` tests these guarantees, including for
+//! transports from other crates.
 //!
 //! - **Order:** the bytes of a stream arrive exactly once and in order. Write boundaries are not
 //!   preserved.
@@ -28,6 +29,7 @@
 //!   reordered or duplicated. A reply can be sent to the sender's address.
 //! - No operation blocks.
 
+#[cfg(feature = "testing")]
 pub mod contract;
 mod mismatch;
 mod preamble;

@@ -7,7 +7,7 @@
 //! | implementation | purpose |
 //! |---|---|
 //! | [`DirectDisk`] | direct I/O on the io_uring that serves its [`IoPort`] |
-//! | [`SimulatedDisk`] | tests: seeded loss of unsynced data, torn writes, full disks and I/O errors |
+//! | `SimulatedDisk` | tests, with the feature `testing`: seeded loss of unsynced data, torn writes, full disks and I/O errors |
 
 #[cfg(test)]
 mod contract;
@@ -15,6 +15,7 @@ mod direct;
 #[expect(unsafe_code, reason = "passes raw buffers and descriptors to the kernel")]
 mod port;
 mod probe;
+#[cfg(any(test, feature = "testing"))]
 mod simulated;
 mod space;
 mod wakeup;
@@ -28,6 +29,7 @@ pub use self::direct::DirectDisk;
 pub(crate) use self::direct::parse_file_name;
 pub use self::port::{IoPort, Submission};
 pub use self::probe::{ProbeResult, probe};
+#[cfg(any(test, feature = "testing"))]
 pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
 pub use self::space::SharedSpace;
 #[cfg(feature = "file")]

@@ -139,7 +139,7 @@ fn packages_depend_only_downwards() {
         let kinds = ["dependencies", "dev-dependencies", "build-dependencies"];
         for kind in kinds {
             let Some(table) = manifest.get(kind).and_then(toml::Value::as_table) else { continue };
-            for dependency in table.keys().filter(|it| it.starts_with("gridkv")) {
+            for dependency in table.keys().filter(|it| it.starts_with("gridkv") && *it != name) {
                 assert!(allowed[name].contains(&dependency.as_str()), "{name} uses {dependency}");
             }
         }
