@@ -25,7 +25,7 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::encode_durable_state;
 use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::probe;
-use gridkv_storage::file::offline::slot_restore::{SlotSource, restore_slots};
+use gridkv_storage::file::slot_restore::{SlotSource, restore_slots};
 use gridkv_storage::file::{RestoreStats, RestoreWindow};
 use rustix::rand::{GetRandomFlags, getrandom};
 
