@@ -1,14 +1,14 @@
 //! The layout of the source tree, and the vocabulary.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use super::{code_lines, none, root, sources};
 
 const ENGINE: &str = "engine/src/";
-const ENGINE_FOLDERS: [&str; 8] =
-    ["api", "backup", "bin", "config", "peers", "runtime", "server", "telemetry"];
-const ENGINE_FILES_MAX: usize = 5;
+const FOLDER_FILES_MAX: usize = 17;
+/// `engine/core` does not have its layers yet, and each property of the simulator has a file.
+const LARGE_FOLDERS: [&str; 2] = ["engine/core/", "tests/sim/src/properties"];
 const FEATURE_LINES_MAX: usize = 40;
 
 /// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.
@@ -37,29 +37,16 @@ fn engine() -> impl Iterator<Item = (String, String)> {
 }
 
 #[test]
-fn engine_has_its_folders_and_few_files() {
-    let names: Vec<String> = engine().map(|(name, _)| name).collect();
-    let folders: BTreeSet<&str> =
-        names.iter().filter_map(|it| Some(it.split_once('/')?.0)).collect();
-    assert_eq!(folders, ENGINE_FOLDERS.into());
-    let files: Vec<&String> = names.iter().filter(|name| !name.contains('/')).collect();
-    assert!(files.len() <= ENGINE_FILES_MAX, "{files:?}");
-}
-
-#[test]
-fn lower_layers_import_neither_server_nor_peers() {
-    let mut found = Vec::new();
-    for (name, text) in engine() {
-        let forbidden: &[&str] = match name.split_once('/').map(|(folder, _)| folder) {
-            None | Some("server" | "bin") => &[],
-            Some("peers") => &["server::"],
-            Some(_) => &["server::", "peers::"],
-        };
-        let imports =
-            code_lines(&text).filter(|(_, line)| forbidden.iter().any(|it| line.contains(it)));
-        found.extend(imports.map(|(number, _)| format!("{name}:{number}")));
+fn folders_have_few_files() {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let names: Vec<String> = sources().into_keys().filter(|name| name.contains("/src/")).collect();
+    for (folder, _) in names.iter().filter_map(|name| name.rsplit_once('/')) {
+        *counts.entry(folder).or_default() += 1;
     }
-    none("imports from a higher layer; extend runtime/plugin.rs instead", &found);
+    counts.retain(|folder, count| {
+        *count > FOLDER_FILES_MAX && !LARGE_FOLDERS.iter().any(|it| folder.starts_with(it))
+    });
+    assert!(counts.is_empty(), "folders that need subfolders: {counts:?}");
 }
 
 #[test]

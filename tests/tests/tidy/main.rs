@@ -3,8 +3,8 @@
 //!
 //! The limits below are ratchets: they may only be lowered.
 
-mod cycles;
 mod guarantees;
+mod layers;
 mod layout;
 mod links;
 
