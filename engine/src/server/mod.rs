@@ -24,7 +24,6 @@ pub(crate) mod feed;
 mod files;
 mod held_state;
 mod metrics;
-mod options;
 pub(crate) mod plugin;
 mod rewrite;
 pub(crate) mod session;

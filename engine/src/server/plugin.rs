@@ -45,7 +45,7 @@ use crate::runtime::sockets::listen::Listeners;
 #[derive(Default)]
 pub(crate) struct ServerPlugin {
     /// The transports from which the option `transport` selects.
-    pub(super) transports: Registry,
+    pub(crate) transports: Registry,
 }
 
 impl Plugin for ServerPlugin {

@@ -38,6 +38,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "engine",
         &[
+            "builder",
             "server standalone",
             "peers",
             "api",
@@ -49,10 +50,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
         ],
     ),
 ];
-
-/// The file that assembles the layers of the engine. Like the crate root, it is above all of them.
-/// The server adds methods to its `Builder`.
-const ASSEMBLY: &str = "builder";
 
 type Module = Vec<String>;
 
@@ -120,7 +117,7 @@ fn violations(layers: &[&str], modules: &BTreeMap<Module, String>) -> Vec<String
         .collect();
     let mut found = BTreeSet::new();
     for (module, code) in modules {
-        let Some(top) = module.first().filter(|it| *it != ASSEMBLY) else { continue };
+        let Some(top) = module.first() else { continue };
         if depth(top).is_none() {
             found.insert(format!("{top} is in no layer"));
         }
@@ -128,10 +125,7 @@ fn violations(layers: &[&str], modules: &BTreeMap<Module, String>) -> Vec<String
             let Some(name) = name_in_root(&path, module) else { continue };
             let target =
                 if depth(name).is_some() { name } else { exports.get(name).unwrap_or(&name) };
-            let is_assembly = target == ASSEMBLY && depth(top) != Some(0);
-            if target != top
-                && (is_assembly || depth(target).is_some_and(|it| Some(it) <= depth(top)))
-            {
+            if target != top && depth(target).is_some_and(|it| Some(it) <= depth(top)) {
                 found.insert(format!("{} imports {path}", module.join("::")));
             }
         }
@@ -161,7 +155,6 @@ fn every_form_of_upward_import_is_found() {
         "let _: crate::Type;",
         "use crate::high::*;",
         "use crate::peer;",
-        "use crate::builder::Builder;",
     ] {
         assert_eq!(check("low/child", code), 1, "{code}");
     }

@@ -1,5 +1,8 @@
 //! The builder that configures and opens an engine.
 
+#[cfg(feature = "node")]
+mod node;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
