@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::client::{Client, flatten, integer, items, ok, text};
-use crate::process::{eprint_line, run_tool};
+use crate::process::run_tool;
 use crate::{assert_contains, wait_for};
 
 const LIST_COUNT: usize = 10;
@@ -14,15 +14,13 @@ const LIST_LEN: usize = 100;
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Returns `None` if this process may not mount file systems.
-    pub fn mount(path: &Path) -> Option<Self> {
+    /// Mounts the file system at `path`. This needs root.
+    pub fn mount(path: &Path) -> Self {
         std::fs::create_dir_all(path).expect("a directory can be made");
         let target = path.to_string_lossy();
-        if run_tool(&["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", &target]).is_err() {
-            eprint_line("SKIPPED: no file system can be mounted here");
-            return None;
-        }
-        Some(Self(path.to_owned()))
+        run_tool(&["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", &target])
+            .expect("this process may mount file systems");
+        Self(path.to_owned())
     }
 
     /// Sets the size, such as `16m`.

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use gridkv::{Blocking, Builder, Engine, Handle, ShutdownError};
 
 use crate::client::Client;
-use crate::process::eprint_line;
 
 /// The core and shard counts of a test node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,16 +25,10 @@ pub fn any_port() -> SocketAddr {
 }
 
 /// Returns a builder for a listening in-memory node with the given shape.
-///
-/// If the machine has fewer CPUs than the shape has cores, the node gets fewer cores and a note is
-/// printed.
 pub fn builder(shape: Shape) -> Builder {
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let cores = shape.cores.min(cpu_count);
-    if cores < shape.cores {
-        eprint_line(&format!("only {cpu_count} CPUs: {shape:?} gets {cores} cores"));
-    }
-    Engine::builder().cores(cores).shards(shape.shards).storage("memory").listen(any_port())
+    assert!(shape.cores <= cpu_count, "this test needs {} CPUs", shape.cores);
+    Engine::builder().cores(shape.cores).shards(shape.shards).storage("memory").listen(any_port())
 }
 
 /// A running node. Dropping it shuts it down, and fails the test if a core has panicked or hangs.

@@ -1,23 +1,15 @@
 //! Tests of `cluster` with real servers.
 
-use std::io::{self, Write};
 use std::path::Path;
-use std::process::Command;
 
 use crate::program::bench;
 
 /// The primary is killed during the partition, so counting the jobs waits for the failover.
 #[test]
+#[ignore = "needs Valkey, iproute2 and user namespaces"]
 fn partition_loses_jobs_only_with_sentinel() {
     // `cargo test --workspace` builds this binary.
     let gridkv = Path::new(env!("CARGO_BIN_EXE_gridkv-bench")).with_file_name("gridkv-tested");
-    let probe = "valkey-server --version && unshare -rn ip link add type veth";
-    if !gridkv.exists()
-        || !Command::new("sh").args(["-c", probe]).output().unwrap().status.success()
-    {
-        let _ = writeln!(io::stderr(), "SKIPPED: needs gridkv-tested, and `{probe}` to succeed");
-        return;
-    }
     let page = tempfile::NamedTempFile::new().unwrap();
     let arguments = [
         "cluster",

@@ -108,6 +108,7 @@ fn directory_lock_is_exclusive() {
 }
 
 #[test]
+#[ignore = "needs util-linux"]
 fn lock_reports_holder_and_ends_on_exit() {
     let (_parent, path) = existing_directory();
     let script =

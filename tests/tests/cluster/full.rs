@@ -94,10 +94,11 @@ fn consumers_are_served_at_the_memory_limit() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disks_are_freed_after_rejected_writes() {
     let mut cluster = Cluster::new(3, &Spec::file().with("--shards 1 --request-timeout 15s"));
     let disks = cluster.members.iter().map(|member| SmallDisk::mount(&member.data));
-    let Some(disks) = disks.collect::<Option<Vec<_>>>() else { return };
+    let disks: Vec<SmallDisk> = disks.collect();
     disks.iter().for_each(|disk| disk.resize("20m"));
     cluster.start_all();
     full::fill_disk(&mut cluster.members[0].connect(), 14_000);

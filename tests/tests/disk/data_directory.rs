@@ -106,9 +106,10 @@ fn unusable_directory_is_refused_with_advice() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lsm_starts_on_a_full_disk() {
     let (_root, path) = temp_path("disk");
-    let Some(disk) = SmallDisk::mount(&path) else { return };
+    let disk = SmallDisk::mount(&path);
     let open =
         || Node::open(on_disk(Shape { cores: 1, shards: 1 }, &path.join("data")).storage("lsm"));
     disk.resize("1g");
@@ -128,9 +129,10 @@ fn lsm_starts_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disk_rejects_writes_until_space_is_freed() {
     let (_root, path) = temp_path("disk");
-    let Some(_disk) = SmallDisk::mount(&path) else { return };
+    let _disk = SmallDisk::mount(&path);
     let data = path.join("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 1 }, &data));
     let mut client = node.connect();
@@ -165,9 +167,10 @@ fn full_disk_rejects_writes_until_space_is_freed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disk_is_freed_after_rejected_writes() {
     let (_root, path) = temp_path("disk");
-    let Some(disk) = SmallDisk::mount(&path) else { return };
+    let disk = SmallDisk::mount(&path);
     disk.resize("16m");
     let start = || Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
     let mut program = start();
@@ -181,9 +184,10 @@ fn full_disk_is_freed_after_rejected_writes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn full_disk_names_the_snapshots_that_hold_it() {
     let (_root, path) = temp_path("disk");
-    let Some(_disk) = SmallDisk::mount(&path) else { return };
+    let _disk = SmallDisk::mount(&path);
     let program = Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
     let mut client = program.connect();
     client.cmd_ok("SAVE");

@@ -173,9 +173,6 @@ fn panic_on(node: &Node, key: &str) {
 #[test]
 fn panic_stops_only_its_own_core() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 8);
     for client in &mut clients {
@@ -220,9 +217,6 @@ fn panic_stops_only_its_own_core() {
 #[test]
 fn dead_cores_clients_free_the_limit() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "max_clients", "4"));
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 4);
     clients.iter_mut().for_each(|client| client.call_ok(&["SET", alive, "value"]));
@@ -303,9 +297,6 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
 #[test]
 fn slow_core_delays_only_its_callers() {
     let node = Node::on_two_cores();
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let store = node.blocking();
     let (fast_key, slow_key) = (&node.shard_keys(0, 1)[0], &node.shard_keys(1, 1)[0]);
     store.set(fast_key, "value").unwrap();

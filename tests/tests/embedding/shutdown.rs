@@ -19,9 +19,6 @@ fn core_of_client(node: &Node) -> u16 {
 #[test]
 fn shutdown_names_a_hung_core_and_ends() {
     let node = Node::on_two_cores();
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let store = node.handle();
     let (hung, healthy) = (node.shard_keys(0, 1).remove(0), node.shard_keys(1, 1).remove(0));
     block_on(store.set(&healthy, "value")).unwrap();
@@ -46,9 +43,6 @@ fn shutdown_names_a_hung_core_and_ends() {
 #[test]
 fn shutdown_completes_multi_step_commands() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let mut client = node.connect();
     let core = core_of_client(&node);
     let (from, to) = (node.shard_keys(core, 1).remove(0), node.shard_keys(1 - core, 1).remove(0));
@@ -72,9 +66,6 @@ fn shutdown_completes_multi_step_commands() {
 #[test]
 fn shutdown_completes_a_multi_step_transaction() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let mut client = node.connect();
     let core = core_of_client(&node);
     let (local_key, remote_key) =

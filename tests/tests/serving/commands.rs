@@ -141,8 +141,9 @@ fn diff_with_redis(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) 
 }
 
 #[test]
+#[ignore = "needs Redis"]
 fn redis_gives_the_same_replies() {
-    let Some(redis) = Redis::start() else { return };
+    let redis = Redis::start("redis-server");
     let node = start(SHAPES[1]);
     let addresses = [node.address, redis.address];
     let diffs = diff_all(|file, scenario| diff_with_redis(file, scenario, addresses));

@@ -247,30 +247,44 @@ fn hash_above_max_value_is_imported() {
     assert_eq!(target.cmd_text("KEYS *"), "h");
 }
 
-/// An exported file can be imported again, and can be loaded by Redis if it is installed.
+/// Writes 5,001 keys, of which `large` has 10 MiB and expires, and exports them.
+fn export_sample(node: &Node) -> (tempfile::TempDir, std::path::PathBuf) {
+    let mut client = node.connect();
+    for number in 0..5_000 {
+        client.send(&["SET", &format!("key:{number}"), &number.to_string()]);
+    }
+    (0..5_000).for_each(|_| assert_eq!(client.reply(), ok()));
+    let large = "v".repeat(10 << 20);
+    client.call_ok(&["SET", "large", &large, "PXAT", "4102444800000"]);
+    let (root, path) = temp_path("dump.rdb");
+    let output = run_cli(&["export", utf8(&path), "--from", &node.address.to_string()]);
+    assert!(output.stdout.starts_with("5001 keys were written to "), "{output:?}");
+    (root, path)
+}
+
+/// An exported file can be imported again.
 #[test]
 fn exported_file_has_all_keys() {
     for node in Node::of_each_shape() {
         let mut client = node.connect();
-        for number in 0..5_000 {
-            client.send(&["SET", &format!("key:{number}"), &number.to_string()]);
-        }
-        (0..5_000).for_each(|_| assert_eq!(client.reply(), ok()));
-        let large = "v".repeat(10 << 20);
-        client.call_ok(&["SET", "large", &large, "PXAT", "4102444800000"]);
-        let (_root, path) = temp_path("dump.rdb");
-        let output = run_cli(&["export", utf8(&path), "--from", &node.address.to_string()]);
-        assert!(output.stdout.starts_with("5001 keys were written to "), "{output:?}");
+        let (_root, path) = export_sample(&node);
         client.cmd_ok("FLUSHALL");
         assert_eq!(import(&node, &path).stdout, "5001 keys were written\n");
         assert_eq!(client.cmd("GET key:4999"), bulk("4999"));
-        assert!(client.cmd("GET large") == bulk(&large));
+        assert!(client.cmd("GET large") == bulk(&"v".repeat(10 << 20)));
         assert_eq!(client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
-        if let Some(redis) = Redis::load(&path) {
-            let mut redis_client = Client::connect(redis.address);
-            assert_eq!(redis_client.cmd("DBSIZE"), Value::Integer(5_001));
-            assert_eq!(redis_client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
-        }
+    }
+}
+
+#[test]
+#[ignore = "needs Redis"]
+fn redis_loads_an_export() {
+    for node in Node::of_each_shape() {
+        let (_root, path) = export_sample(&node);
+        let redis = Redis::load(&path);
+        let mut client = Client::connect(redis.address);
+        assert_eq!(client.cmd("DBSIZE"), Value::Integer(5_001));
+        assert_eq!(client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
     }
 }
 

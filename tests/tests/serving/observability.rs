@@ -57,9 +57,6 @@ fn requests_are_counted_once_across_cores() {
 #[test]
 fn slow_log_shows_waits_for_stalled_core() {
     let node = Node::on_two_cores();
-    if node.engine().core_count() < 2 {
-        return;
-    }
     let (stall, keys) = (Duration::from_millis(100), node.key_per_shard());
     // A node assigns each new client to the core with the fewest clients, so every core gets some
     // of these. They are reused for all keys, because a core keeps counting closed connections for

@@ -98,21 +98,13 @@ fn query_permissions(
 }
 
 #[test]
-fn command_permissions_match_redis() {
+fn command_permissions_match_the_table() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     let (all, containers) = list_commands(&mut client);
     let covered = Case::all().iter().map(|line| line.command(&containers)).collect();
     assert_eq!(all, covered, "the table has a line for each command");
-    let redis = Redis::start();
-    // Older versions have other categories.
-    let mut redis_client = redis.as_ref().and_then(|redis| {
-        let mut client = Client::connect(redis.address);
-        text(&client.cmd("INFO server")).contains("redis_version:8.").then_some(client)
-    });
-    for client in [Some(&mut client), redis_client.as_mut()].into_iter().flatten() {
-        USERS.iter().for_each(|(user, rules)| set_user(client, &user.to_string(), rules));
-    }
+    USERS.iter().for_each(|(user, rules)| set_user(&mut client, &user.to_string(), rules));
     for line in Case::all() {
         let command = line.command(&containers);
         let (letters, mut categories) = query_permissions(&mut client, &line, &command);
@@ -123,11 +115,26 @@ fn command_permissions_match_redis() {
         // These categories do not exist in Redis.
         categories.retain(|name| !["@server", "@cluster"].contains(&name.as_str()));
         assert_eq!(categories, line.categories, "{command}");
-        if let Some(redis_client) = &mut redis_client {
-            let expected = (line.allowed.to_owned(), line.categories.clone());
-            let in_redis = query_permissions(redis_client, &line, &command);
-            assert_eq!(in_redis, expected, "Redis: {}", line.request);
-        }
+    }
+}
+
+/// Older versions have other categories.
+#[test]
+#[ignore = "needs Redis 8"]
+fn table_of_permissions_matches_redis() {
+    let node = Node::on_one_core();
+    let (_, containers) = list_commands(&mut node.connect());
+    let redis = Redis::start("redis-server-8");
+    let mut client = Client::connect(redis.address);
+    USERS.iter().for_each(|(user, rules)| set_user(&mut client, &user.to_string(), rules));
+    for line in Case::all().iter().filter(|line| !line.is_gridkv_only) {
+        let in_redis = query_permissions(&mut client, line, &line.command(&containers));
+        assert_eq!(
+            in_redis,
+            (line.allowed.to_owned(), line.categories.clone()),
+            "{}",
+            line.request
+        );
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use gridkv_tests::client::{Client, encode, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{Program, command, run, run_cli};
 use gridkv_tests::{DEADLINE, assert_contains, wait_for};
 
@@ -82,10 +81,9 @@ fn admin_action_is_logged_with_its_user() {
 }
 
 #[test]
+#[ignore = "needs a network interface"]
 fn open_admin_port_answers_local_clients_only() {
-    let Some(ip) = external_address() else {
-        return eprint_line("no external address: skipping protected mode");
-    };
+    let ip = external_address();
     let mut program = Program::launch_on(command(&[]), ip, &[]);
     program.wait_until_ready().unwrap();
     assert_eq!(http_status(program.admin, "GET /healthz", ""), "200");

@@ -11,7 +11,7 @@ use gridkv_tests::client::{
     Client, ReadEnd, bulk, encode, items, numbered_keys, ok, report_field, simple, text,
 };
 use gridkv_tests::data::temp_path;
-use gridkv_tests::process::{KillOnDrop, eprint_line};
+use gridkv_tests::process::KillOnDrop;
 use gridkv_tests::program::{Finished, Program, command, http_get, path, run, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 use rustix::process::Signal;
@@ -289,11 +289,8 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
 
 /// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
+#[ignore = "needs util-linux"]
 fn low_kernel_limits_are_reported_or_tolerated() {
-    if std::process::Command::new("prlimit").arg("--version").output().is_err() {
-        eprint_line("SKIPPED: prlimit is not installed");
-        return;
-    }
     // The limit on file descriptors is too low even to start the cores.
     let mut too_low = std::process::Command::new("prlimit");
     too_low.arg("--nofile=12:12").arg(path()).args(["--listen", "127.0.0.1:0", "--admin", "off"]);
@@ -322,6 +319,7 @@ fn low_kernel_limits_are_reported_or_tolerated() {
 
 /// Users other than root are often limited to 64 KiB of locked memory.
 #[test]
+#[ignore = "needs util-linux"]
 fn node_serves_without_locked_memory() {
     let limited = |program: &std::ffi::OsStr| {
         let mut command = std::process::Command::new("setpriv");
@@ -332,9 +330,6 @@ fn node_serves_without_locked_memory() {
         command.args(["prlimit", "--memlock=65536"]).arg(program);
         command
     };
-    if !limited("true".as_ref()).status().is_ok_and(|status| status.success()) {
-        return eprint_line("SKIPPED: setpriv and prlimit do not work here");
-    }
     let mut program = Program::spawn(limited(path().as_ref()), &[]);
     program.connect().cmd_ok("SET key value");
     assert_eq!(program.terminate().code(), Some(0));
@@ -504,6 +499,7 @@ fn config_check_validates_the_acl_file() {
 
 /// The server runs in its own mount namespace, where it sees fake cgroup files.
 #[test]
+#[ignore = "needs util-linux and user namespaces"]
 fn all_cores_means_the_control_groups_quota() {
     let in_namespace = |script: &str| {
         let mut command = std::process::Command::new("unshare");
@@ -511,9 +507,6 @@ fn all_cores_means_the_control_groups_quota() {
         command.arg(format!("mount -t tmpfs none /sys/fs/cgroup; cd /sys/fs/cgroup; {script}"));
         command
     };
-    if !in_namespace("true").status().is_ok_and(|status| status.success()) {
-        return eprint_line("no mount namespace: the quota is not tried");
-    }
     let version_1 = |quota: &str| {
         format!(
             "echo 1:cpu:/ >groups; mkdir cpu; echo {quota} >cpu/cpu.cfs_quota_us; \

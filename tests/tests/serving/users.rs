@@ -7,7 +7,6 @@ use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::{Client, ReadEnd, error_text, items, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::process::eprint_line;
 use gridkv_tests::program::{Program, command, run};
 use tempfile::TempDir;
 
@@ -52,19 +51,20 @@ fn invalid_acl_file_names_its_line() {
     assert_contains(&error, &["line 2: +nosuch: Unknown command"]);
 }
 
-/// Returns a non-loopback address of this machine, or `None` if it has none.
-pub(crate) fn external_address() -> Option<std::net::IpAddr> {
-    let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
+/// Returns a non-loopback address of this machine.
+pub(crate) fn external_address() -> std::net::IpAddr {
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
     // Nothing is sent: this only looks up the route.
-    socket.connect("192.0.2.1:9").ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_loopback())
+    socket.connect("192.0.2.1:9").expect("this machine has a default route");
+    let address = socket.local_addr().unwrap().ip();
+    assert!(!address.is_loopback(), "the default route is through the loopback interface");
+    address
 }
 
 #[test]
+#[ignore = "needs a network interface"]
 fn protected_mode_refuses_remote_clients() {
-    let Some(ip) = external_address() else {
-        return eprint_line("no external address: skipping protected mode");
-    };
+    let ip = external_address();
     let listen = |protected: &str, password: &str| {
         let options = with(builder(SHAPES[1]), "listen", "0.0.0.0:0");
         Node::open(with(with(options, "protected_mode", protected), "password", password))

@@ -96,6 +96,14 @@ fn sources() -> BTreeMap<String, String> {
     found
 }
 
+/// Returns the names of the files in the repository, one per line.
+fn tracked_files() -> String {
+    let listed = std::process::Command::new("git").arg("ls-files").current_dir(root()).output();
+    let listed = listed.expect("git is installed");
+    assert!(listed.status.success(), "this is not a git checkout: {listed:?}");
+    String::from_utf8(listed.stdout).expect("file names are UTF-8")
+}
+
 /// Fails with the list of findings, if there are any.
 fn none(what: &str, found: &[String]) {
     assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
@@ -219,13 +227,27 @@ fn sources_have_no_leftovers() {
     let mut found = Vec::new();
     for (name, text) in sources() {
         for (number, line) in code_lines(&text) {
-            let is_ignored = line.contains(concat!("#[", "ignore"));
-            if is_ignored || leftovers.iter().any(|it| line.contains(it)) {
+            if leftovers.iter().any(|it| line.contains(it)) {
                 found.push(format!("{name}:{number}: {}", line.trim()));
             }
         }
     }
     none("leftovers", &found);
+}
+
+/// The full tier runs all ignored tests, so a test cannot be switched off this way.
+#[test]
+fn ignored_tests_are_slow_or_need_something() {
+    let mut found = Vec::new();
+    for (name, text) in sources() {
+        for (number, line) in code_lines(&text) {
+            let Some(reason) = line.trim_start().strip_prefix("#[ignore") else { continue };
+            if reason != " = \"slow\"]" && !reason.starts_with(" = \"needs ") {
+                found.push(format!("{name}:{number}"));
+            }
+        }
+    }
+    none("ignored tests whose reason is neither \"slow\" nor \"needs ...\"", &found);
 }
 
 #[test]
@@ -309,13 +331,9 @@ fn socket_and_file_io_stay_in_place() {
 }
 
 #[test]
+#[ignore = "needs git"]
 fn top_level_has_only_expected_entries() {
-    let listed = std::process::Command::new("git").args(["ls-files"]).current_dir(root()).output();
-    let Some(listed) = listed.ok().filter(|it| it.status.success()) else {
-        gridkv_tests::process::eprint_line("SKIPPED: not a git checkout");
-        return;
-    };
-    let text = String::from_utf8(listed.stdout).unwrap();
+    let text = tracked_files();
     let entries: BTreeSet<&str> = text
         .lines()
         .filter_map(|line| line.split('/').next())
@@ -350,8 +368,9 @@ fn translated_readme_has_the_same_commands() {
     assert_eq!(examples("README.md"), examples("README.zh.md"));
 }
 
-/// The mutants are run by hand: see `tests/mutants.sh`.
+/// See `tests/mutants.sh`.
 #[test]
+#[ignore = "needs git"]
 fn mutant_patches_still_apply() {
     let mut found = BTreeMap::new();
     files(&root().join("tests/mutants"), "patch", &mut found);
