@@ -13,7 +13,7 @@ mkdir "$place/src"
 cp "$root/engine/examples/quickstart.rs" "$place/src/main.rs"
 cd "$place"
 
-features=(embedded lsm node tls quic glommio scripts otlp all)
+features=(embedded lsm node tls quic glommio scripts all)
 [ $# = 0 ] || [ "$1" = --check ] || features=("$@")
 for feature in "${features[@]}"; do
     # Cargo prunes the entries that this feature does not need.

@@ -276,8 +276,8 @@ impl ClusterConfig {
 }
 
 fn collector_url(text: &str) -> ParseResult<String> {
-    if !cfg!(feature = "otlp") {
-        return invalid("expected off, because gridkv was built without the otlp feature");
+    if !cfg!(feature = "node") {
+        return invalid("expected off, because gridkv was built without the node feature");
     }
     match text.strip_prefix("http://").and_then(|rest| rest.split('/').next()) {
         Some(host) if !host.is_empty() => Ok(text.to_owned()),

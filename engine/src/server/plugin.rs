@@ -101,7 +101,6 @@ impl Plugin for ServerPlugin {
             let install =
                 Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
             resources.state.push(Arc::new(SharedCatalog::open(&cluster, install)?));
-            #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
                 let collector =
                     crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());

@@ -2,7 +2,7 @@
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
-#[cfg(feature = "otlp")]
+#[cfg(feature = "node")]
 pub(crate) mod otlp;
 pub(crate) mod process;
 pub(crate) mod recorder;

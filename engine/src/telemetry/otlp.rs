@@ -1,60 +1,72 @@
-//! Exports traced operations to an OpenTelemetry collector, using OTLP over HTTP.
+//! Exports traced operations to an OpenTelemetry collector, using [OTLP] over HTTP with JSON.
 //!
 //! A core only queues a span for the [`Collector`] thread, and drops it if the queue is full. All
 //! nodes derive the same trace and span IDs from the operation ID, so traces are complete without
 //! propagating a trace context between nodes.
+//!
+//! In OTLP's JSON, IDs are hexadecimal, 64-bit integers are strings, enumerations are integers, and
+//! a field with its default value may be omitted.
+//!
+//! [OTLP]: https://opentelemetry.io/docs/specs/otlp/
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::pin::Pin;
+use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use futures_lite::future::block_on;
 use gridkv_cluster::NodeId;
-use gridkv_core::dispatch::traces::{Span, SpanPart};
-use opentelemetry::trace::{
-    SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
-};
-use opentelemetry::{InstrumentationScope, KeyValue};
-use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
-use opentelemetry_otlp::{WithExportConfig, WithHttpConfig};
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
+use gridkv_core::dispatch::traces::{Span, SpanOutcome, SpanPart};
+use percent_encoding::percent_decode_str;
+use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 /// Capacity of the span queue, and maximum number of spans per export.
 const QUEUE_LEN: usize = 2_048;
 const BATCH_LEN: usize = 512;
-/// Maximum time that a span waits for its batch to fill, and the timeout of an export.
+/// Maximum time that a span waits for its batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// The timeout of each connect, write and read, and the time after which no retry starts.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before each retry. A random delay of up to `RETRY_JITTER_MS` is added.
+const RETRY_DELAYS_MS: [u64; 3] = [100, 200, 400];
+const RETRY_JITTER_MS: u64 = 100;
 /// Minimum interval between warnings about failed exports.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+// The values of `SpanKind`, `StatusCode` and `SpanFlags` in OTLP's `trace.proto`.
+const KIND_SERVER: u8 = 2;
+const KIND_CLIENT: u8 = 3;
+const STATUS_UNSET: u8 = 0;
+const STATUS_ERROR: u8 = 2;
+const FLAGS_SAMPLED_LOCAL_PARENT: u32 = 0x101;
+const FLAGS_SAMPLED_REMOTE_PARENT: u32 = 0x301;
+
 /// A handle to the exporter thread, which exits when this is dropped.
-pub(crate) struct Collector(Sender<SpanData>);
+pub(crate) struct Collector(Sender<QueuedSpan>);
+
+struct QueuedSpan {
+    span: Span,
+    start_time: SystemTime,
+    local_node: NodeId,
+}
 
 impl Collector {
-    /// Starts the exporter for the collector at `url`, such as `http://127.0.0.1:4318`.
+    /// Starts the exporter for the collector at `url`, such as `http://127.0.0.1:4318`. Reads
+    /// additional headers and resource attributes from OpenTelemetry's environment variables.
     ///
     /// # Errors
     ///
     /// Fails if the URL is invalid or the thread cannot be started.
     pub(crate) fn start(url: &str, node: &str) -> Result<Self, String> {
-        let url = url.trim_end_matches('/');
-        let exporter = opentelemetry_otlp::SpanExporter::builder()
-            .with_http()
-            .with_http_client(Client)
-            .with_endpoint(format!("{url}/v1/traces"))
-            .with_timeout(EXPORT_TIMEOUT);
-        let mut exporter = exporter.build().map_err(|error| error.to_string())?;
-        let instance = KeyValue::new("service.instance.id", node.to_owned());
-        let resource = Resource::builder().with_service_name("gridkv").with_attribute(instance);
-        exporter.set_resource(&resource.build());
+        let headers = std::env::var("OTEL_EXPORTER_OTLP_TRACES_HEADERS")
+            .or_else(|_| std::env::var("OTEL_EXPORTER_OTLP_HEADERS"));
+        let client = Client::new(url, &headers.unwrap_or_default())
+            .ok_or("expected a collector URL, such as http://127.0.0.1:4318")?;
+        let attributes = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+        let resource = encode_resource(node, &attributes);
         let (sender, spans) = bounded(QUEUE_LEN);
-        let run = move || export_batches(&exporter, &spans);
+        let run = move || export_batches(&client, &resource, &spans);
         let thread = std::thread::Builder::new().name("gridkv-otlp".to_owned()).spawn(run);
         thread.map_err(|error| error.to_string())?;
         Ok(Self(sender))
@@ -63,35 +75,79 @@ impl Collector {
     /// Queues a span that started `ago` on the node `local_node`.
     pub(crate) fn send(&self, span: &Span, ago: Duration, local_node: NodeId) {
         let start_time = SystemTime::now() - ago;
-        let (trace, id, parent) = identifiers(span, local_node);
-        let flags = TraceFlags::SAMPLED;
-        let (name, span_kind) = match span.part {
-            SpanPart::Operation(_) => (span.name.to_owned(), SpanKind::Server),
-            SpanPart::ReplicaRequest(..) => {
-                (format!("{} at a replica", span.name), SpanKind::Client)
-            }
-            SpanPart::Served(..) => (format!("{} served", span.name), SpanKind::Server),
-            SpanPart::Forwarded(..) => (format!("{} forwarded", span.name), SpanKind::Client),
-        };
-        let key = KeyValue::new("db.key", span.key.escape_ascii().to_string());
-        let is_success = matches!(span.outcome, "done" | "answered");
         // If the queue is full, the span is dropped.
-        let _ = self.0.try_send(SpanData {
-            span_context: SpanContext::new(trace, id, flags, false, TraceState::default()),
-            parent_span_id: parent,
-            parent_span_is_remote: matches!(span.part, SpanPart::Served(..)),
-            span_kind,
-            name: Cow::Owned(name),
-            start_time,
-            end_time: start_time + span.duration,
-            attributes: vec![key],
-            dropped_attributes_count: 0,
-            events: SpanEvents::default(),
-            links: SpanLinks::default(),
-            status: if is_success { Status::Unset } else { Status::error(span.outcome) },
-            instrumentation_scope: InstrumentationScope::builder("gridkv").build(),
-        });
+        let _ = self.0.try_send(QueuedSpan { span: span.clone(), start_time, local_node });
     }
+}
+
+/// Exports spans in batches until the `Collector` is dropped.
+fn export_batches(client: &Client, resource: &Json, spans: &Receiver<QueuedSpan>) {
+    let mut logged_at: Option<Instant> = None;
+    while let Ok(first) = spans.recv() {
+        let deadline = Instant::now() + BATCH_DELAY;
+        let rest = std::iter::from_fn(|| spans.recv_deadline(deadline).ok());
+        let batch: Vec<QueuedSpan> = std::iter::once(first).chain(rest).take(BATCH_LEN).collect();
+        if let Err(error) = client.export(&encode_request(resource, &batch).to_string())
+            && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
+        {
+            logged_at = Some(Instant::now());
+            tracing::warn!(%error, "cannot export traces to the collector");
+        }
+    }
+}
+
+/// Returns an `ExportTraceServiceRequest`.
+fn encode_request(resource: &Json, batch: &[QueuedSpan]) -> Json {
+    let spans: Json = batch.iter().map(encode_span).collect();
+    let scope = json!({ "scope": { "name": "gridkv" }, "spans": spans });
+    json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [scope] }] })
+}
+
+/// Returns the `Resource` that describes this node, with `additional` as `KEY=VALUE,...`.
+fn encode_resource(node: &str, additional: &str) -> Json {
+    let own = [("service.name", "gridkv"), ("service.instance.id", node)];
+    let attributes: BTreeMap<&str, &str> = parse_pairs(additional).chain(own).collect();
+    let attributes = attributes.into_iter().map(|(key, value)| encode_attribute(key, value));
+    json!({ "attributes": attributes.collect::<Json>() })
+}
+
+fn encode_span(QueuedSpan { span, start_time, local_node }: &QueuedSpan) -> Json {
+    let (trace, id, parent) = identifiers(span, *local_node);
+    let (suffix, kind, flags) = match span.part {
+        SpanPart::Operation(_) => ("", KIND_SERVER, FLAGS_SAMPLED_LOCAL_PARENT),
+        SpanPart::ReplicaRequest(..) => (" at a replica", KIND_CLIENT, FLAGS_SAMPLED_LOCAL_PARENT),
+        SpanPart::Served(..) => (" served", KIND_SERVER, FLAGS_SAMPLED_REMOTE_PARENT),
+        SpanPart::Forwarded(..) => (" forwarded", KIND_CLIENT, FLAGS_SAMPLED_LOCAL_PARENT),
+    };
+    let status = match span.outcome {
+        SpanOutcome::Done | SpanOutcome::Answered => json!({ "code": STATUS_UNSET }),
+        SpanOutcome::Forwarded | SpanOutcome::Refused | SpanOutcome::Unknown => {
+            json!({ "code": STATUS_ERROR, "message": span.outcome.name() })
+        }
+    };
+    let start = start_time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    json!({
+        "traceId": format!("{trace:032x}"),
+        "spanId": format!("{id:016x}"),
+        "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
+        "flags": flags,
+        "name": format!("{}{suffix}", span.name),
+        "kind": kind,
+        "startTimeUnixNano": start.as_nanos().to_string(),
+        "endTimeUnixNano": (start + span.duration).as_nanos().to_string(),
+        "attributes": [encode_attribute("db.key", &span.key.escape_ascii().to_string())],
+        "status": status,
+    })
+}
+
+fn encode_attribute(key: &str, value: &str) -> Json {
+    json!({ "key": key, "value": { "stringValue": value } })
+}
+
+/// Parses `KEY=VALUE,...`, ignoring other items.
+fn parse_pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let pairs = text.split(',').filter_map(|item| item.split_once('='));
+    pairs.map(|(key, value)| (key.trim(), value.trim())).filter(|(key, _)| !key.is_empty())
 }
 
 /// Hashed into a span ID, so that the spans of one request differ.
@@ -103,81 +159,201 @@ enum Role {
 }
 
 /// Returns the trace ID, span ID and parent span ID of a span. OTLP reserves the ID 0.
-fn identifiers(span: &Span, local_node: NodeId) -> (TraceId, SpanId, SpanId) {
+fn identifiers(span: &Span, local_node: NodeId) -> (u128, u64, Option<u64>) {
     let encode =
         |id: u64, node: u64, role: Role| [id, node, role as u64].map(u64::to_le_bytes).concat();
-    let span_id = |id, node, role| SpanId::from(xxh3_64(&encode(id, node, role)).max(1));
+    let span_id = |id, node, role| xxh3_64(&encode(id, node, role)).max(1);
     let local = u64::from(local_node.0);
     // IDs of forwarded commands are unique only per node.
     let sender = if matches!(span.part, SpanPart::Forwarded(..)) { local + 1 } else { 0 };
-    let trace = TraceId::from(xxh3_128(&encode(span.operation.0, sender, Role::Root)).max(1));
+    let trace = xxh3_128(&encode(span.operation.0, sender, Role::Root)).max(1);
     let root = span_id(span.operation.0, sender, Role::Root);
     match span.part {
-        SpanPart::Operation(_) | SpanPart::Forwarded(..) => (trace, root, SpanId::INVALID),
-        SpanPart::ReplicaRequest(id, to) => (trace, span_id(id, to.0.into(), Role::Request), root),
-        SpanPart::Served(id, _) => {
-            (trace, span_id(id, local, Role::Replica), span_id(id, local, Role::Request))
+        SpanPart::Operation(_) | SpanPart::Forwarded(..) => (trace, root, None),
+        SpanPart::ReplicaRequest(id, to) => {
+            (trace, span_id(id, to.0.into(), Role::Request), Some(root))
         }
-    }
-}
-
-/// Exports spans in batches until the `Collector` is dropped.
-fn export_batches(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
-    let mut logged_at: Option<Instant> = None;
-    while let Ok(first) = spans.recv() {
-        let deadline = Instant::now() + BATCH_DELAY;
-        let rest = std::iter::from_fn(|| spans.recv_deadline(deadline).ok());
-        let batch = std::iter::once(first).chain(rest).take(BATCH_LEN).collect();
-        if let Err(error) = block_on(exporter.export(batch))
-            && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
-        {
-            logged_at = Some(Instant::now());
-            tracing::warn!(%error, "cannot export traces to the collector");
+        SpanPart::Served(id, _) => {
+            (trace, span_id(id, local, Role::Replica), Some(span_id(id, local, Role::Request)))
         }
     }
 }
 
 /// A blocking HTTP client that opens one connection per request. The exporter thread has nothing
 /// else to do meanwhile.
-#[derive(Debug)]
-struct Client;
+struct Client {
+    host: String,
+    port: u16,
+    /// The request line, and the headers other than `Content-Length`.
+    head: String,
+}
 
-impl HttpClient for Client {
-    fn send_bytes<'a, 'b>(
-        &'a self,
-        request: Request<Bytes>,
-    ) -> Pin<Box<dyn Future<Output = Result<Response<Bytes>, HttpError>> + Send + 'b>>
-    where
-        'a: 'b,
-        Self: 'b,
-    {
-        Box::pin(async move { Ok(post(&request)?) })
+impl Client {
+    /// Returns `None` if the URL is invalid. `headers` has the form `NAME=VALUE,...`, with
+    /// percent-encoded values; invalid ones are ignored.
+    fn new(url: &str, headers: &str) -> Option<Self> {
+        let is_word = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+        let rest = url.strip_prefix("http://").filter(|rest| is_word(rest))?.trim_end_matches('/');
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        // Credentials in the URL are ignored.
+        let authority = authority.rsplit('@').next()?;
+        let (host, port) = match authority.rsplit_once(':') {
+            Some((host, port)) if !authority.ends_with(']') => (host, port.parse().ok()?),
+            _ => (authority, 80),
+        };
+        let mut head = format!(
+            "POST {path}/v1/traces HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\
+             Content-Type: application/json\r\nUser-Agent: gridkv/{}\r\n",
+            env!("CARGO_PKG_VERSION")
+        );
+        for (name, value) in parse_pairs(headers) {
+            let value = percent_decode_str(value).decode_utf8_lossy();
+            if is_word(name) && !value.is_empty() && !value.contains(char::is_control) {
+                head.push_str(&format!("{name}: {value}\r\n"));
+            }
+        }
+        Some(Self { host: host.trim_matches(['[', ']']).to_owned(), port, head })
+    }
+
+    /// Sends a request, and retries the failures that OTLP defines as temporary.
+    fn export(&self, body: &str) -> io::Result<()> {
+        let deadline = Instant::now() + EXPORT_TIMEOUT;
+        let mut result = self.post(body);
+        for delay_ms in RETRY_DELAYS_MS {
+            let delay = Duration::from_millis(delay_ms + fastrand::u64(..=RETRY_JITTER_MS));
+            let is_temporary = matches!(result, Err(_) | Ok(429 | 502..=504));
+            if !is_temporary || Instant::now() + delay >= deadline {
+                break;
+            }
+            std::thread::sleep(delay);
+            result = self.post(body);
+        }
+        match result? {
+            200..=299 => Ok(()),
+            status => Err(io::Error::other(format!("the response has status {status}"))),
+        }
+    }
+
+    /// Sends a request once, and returns the status code of the response.
+    fn post(&self, body: &str) -> io::Result<u16> {
+        let mut stream = self.connect()?;
+        stream.set_read_timeout(Some(EXPORT_TIMEOUT))?;
+        stream.set_write_timeout(Some(EXPORT_TIMEOUT))?;
+        let request = format!("{}Content-Length: {}\r\n\r\n{body}", self.head, body.len());
+        stream.write_all(request.as_bytes())?;
+        let mut response = Vec::new();
+        // Only the status code matters.
+        stream.take(4_096).read_to_end(&mut response)?;
+        let mut headers = [httparse::EMPTY_HEADER; 64];
+        let mut parsed = httparse::Response::new(&mut headers);
+        let status = parsed.parse(&response).ok().and(parsed.code);
+        status.ok_or_else(|| io::Error::other("the response is not HTTP"))
+    }
+
+    /// Tries each address of the host in turn.
+    fn connect(&self) -> io::Result<TcpStream> {
+        let mut last_error = io::Error::other("the host has no address");
+        for address in (self.host.as_str(), self.port).to_socket_addrs()? {
+            match TcpStream::connect_timeout(&address, EXPORT_TIMEOUT) {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
     }
 }
 
-fn post(request: &Request<Bytes>) -> io::Result<Response<Bytes>> {
-    let invalid_data =
-        |message: &str| io::Error::new(io::ErrorKind::InvalidData, message.to_owned());
-    let uri = request.uri();
-    let host = uri.host().ok_or_else(|| invalid_data("the address has no host"))?;
-    let mut stream =
-        TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80)))?;
-    stream.set_read_timeout(Some(EXPORT_TIMEOUT))?;
-    stream.set_write_timeout(Some(EXPORT_TIMEOUT))?;
-    let mut head = format!("POST {} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n", uri.path());
-    for (name, value) in request.headers() {
-        head.push_str(&format!("{name}: {}\r\n", value.to_str().unwrap_or_default()));
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use gridkv_cluster::quorum::OpId;
+    use gridkv_core::reply_to::LinkId;
+
+    use super::*;
+
+    fn queued(part: SpanPart, name: &'static str, outcome: SpanOutcome) -> QueuedSpan {
+        let span = Span {
+            part,
+            operation: OpId(7),
+            name,
+            key: b"k\xff".to_vec(),
+            started_at: gridkv_cluster::Instant::ZERO,
+            duration: Duration::from_micros(5),
+            outcome,
+        };
+        let start_time = SystemTime::UNIX_EPOCH + Duration::new(1_800_000_000, 1);
+        QueuedSpan { span, start_time, local_node: NodeId(1) }
     }
-    head.push_str(&format!("Content-Length: {}\r\n\r\n", request.body().len()));
-    stream.write_all(head.as_bytes())?;
-    stream.write_all(request.body())?;
-    let mut response = Vec::new();
-    // Only the status code matters.
-    stream.take(4_096).read_to_end(&mut response)?;
-    let mut headers = [httparse::EMPTY_HEADER; 64];
-    let mut parsed = httparse::Response::new(&mut headers);
-    parsed.parse(&response).map_err(|_| invalid_data("the response is not HTTP"))?;
-    let status = parsed.code.ok_or_else(|| invalid_data("the response has no status"))?;
-    let response = Response::builder().status(status).body(Bytes::new());
-    response.map_err(io::Error::other)
+
+    /// The expected fields are those that `opentelemetry-otlp` 0.33 writes, less empty ones.
+    #[test]
+    fn request_follows_the_json_mapping() {
+        let batch = [
+            queued(SpanPart::Operation(OpId(7)), "set", SpanOutcome::Refused),
+            queued(SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "write", SpanOutcome::Answered),
+            queued(SpanPart::Served(7 << 8, LinkId(0)), "write", SpanOutcome::Answered),
+        ];
+        let span = |name: &str, id: &str, parent: &str, kind: u8, flags: u32, status: Json| {
+            json!({
+                "traceId": "5f4ab0488a3fcc4dba617c15580e7c1c",
+                "spanId": id,
+                "parentSpanId": parent,
+                "flags": flags,
+                "name": name,
+                "kind": kind,
+                "startTimeUnixNano": "1800000000000000001",
+                "endTimeUnixNano": "1800000000000005001",
+                "attributes": [{ "key": "db.key", "value": { "stringValue": "k\\xff" } }],
+                "status": status,
+            })
+        };
+        let [root, request, served] = ["d0b7e3a7501199a5", "5833b6cfc3c014df", "c588fbcd9c288bfe"];
+        let expected = json!({ "resourceSpans": [{
+            "resource": { "attributes": [
+                { "key": "region", "value": { "stringValue": "north" } },
+                { "key": "service.instance.id", "value": { "stringValue": "n1" } },
+                { "key": "service.name", "value": { "stringValue": "gridkv" } },
+            ] },
+            "scopeSpans": [{ "scope": { "name": "gridkv" }, "spans": [
+                span("set", root, "", 2, 257, json!({ "code": 2, "message": "refused" })),
+                span("write at a replica", request, root, 3, 257, json!({ "code": 0 })),
+                span("write served", served, request, 2, 769, json!({ "code": 0 })),
+            ] }],
+        }] });
+        let resource = encode_resource("n1", "service.name=other, region = north,junk");
+        assert_eq!(encode_request(&resource, &batch), expected);
+    }
+
+    #[test]
+    fn client_parses_url_and_headers() {
+        let client = Client::new("http://[::1]:4318/base/", "key=a%20b,split=a%0D%0Ab").unwrap();
+        assert_eq!((client.host.as_str(), client.port), ("::1", 4_318));
+        assert!(client.head.starts_with("POST /base/v1/traces HTTP/1.1\r\nHost: [::1]\r\n"));
+        assert!(client.head.ends_with("\r\nkey: a b\r\n"));
+        for url in ["http://collector", "http://[::1]/"] {
+            assert_eq!(Client::new(url, "").unwrap().port, 80);
+        }
+        for url in ["https://collector", "http://collector:port", "http://collector/a b"] {
+            assert!(Client::new(url, "").is_none(), "{url}");
+        }
+    }
+
+    #[test]
+    fn export_retries_only_temporary_failures() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let collector = std::thread::spawn(move || {
+            for status in [503, 200, 400] {
+                let (mut stream, _) = listener.accept().unwrap();
+                write!(stream, "HTTP/1.1 {status} Reason\r\n\r\n").unwrap();
+                stream.shutdown(std::net::Shutdown::Write).unwrap();
+                io::copy(&mut stream, &mut io::sink()).unwrap();
+            }
+        });
+        let client = Client::new(&url, "").unwrap();
+        client.export("{}").unwrap();
+        assert_eq!(client.export("{}").unwrap_err().to_string(), "the response has status 400");
+        collector.join().unwrap();
+    }
 }

@@ -16,7 +16,7 @@ use gridkv_cluster::{Now, Token, Version, probe};
 use super::client_order::Path;
 use super::request::ReplicatedRequest;
 use super::slots::SlotRequest;
-use super::traces::SpanPart;
+use super::traces::{SpanOutcome, SpanPart};
 use super::{CompletedRequest, Replication};
 use crate::commands::failure::Failure;
 use crate::error::{self, Error};
@@ -233,7 +233,7 @@ impl Replication {
         probe!(true, "a plain read meets an open batch");
         let CoordinatedRequest { request, path, .. } =
             self.pending.remove(op).expect("an operation completes only once");
-        self.traces.end(now.at, SpanPart::Operation(op), "forwarded");
+        self.traces.end(now.at, SpanPart::Operation(op), SpanOutcome::Forwarded);
         self.start_at_leader(now, request, path, None);
     }
 
@@ -253,7 +253,7 @@ impl Replication {
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
         if stored.is_some_and(|it| has_pages(it.value_type, it.value.unwrap_or_default())) {
             // Only the leader is certain to have the pages that belong to this root.
-            self.traces.end(now.at, SpanPart::Operation(op), "forwarded");
+            self.traces.end(now.at, SpanPart::Operation(op), SpanOutcome::Forwarded);
             return self.start_at_leader(now, pending.request, pending.path, None);
         }
         if stored.is_some_and(|it| it.value.is_some()) {
@@ -287,12 +287,12 @@ impl Replication {
         CoordinatedRequest { request, path, .. }: CoordinatedRequest,
         result: Result<Version, Error>,
     ) {
-        let label = match result.as_ref().map_err(Error::outcome) {
-            Ok(_) => "done",
-            Err(error::Outcome::NotApplied) => "refused",
-            Err(error::Outcome::Unknown) => "unknown",
+        let outcome = match result.as_ref().map_err(Error::outcome) {
+            Ok(_) => SpanOutcome::Done,
+            Err(error::Outcome::NotApplied) => SpanOutcome::Refused,
+            Err(error::Outcome::Unknown) => SpanOutcome::Unknown,
         };
-        self.traces.end(now.at, SpanPart::Operation(op), label);
+        self.traces.end(now.at, SpanPart::Operation(op), outcome);
         if let Some(key) = request.ordering_key()
             && let Some(held) = self.order.finish(key, path)
         {

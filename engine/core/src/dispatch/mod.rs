@@ -79,7 +79,7 @@ use self::reads::SpeculativeRead;
 use self::slot_cleanup::SlotCleanup;
 use self::slots::Slots;
 use self::tombstone_gc::TombstoneGc;
-use self::traces::{SpanPart, Tracer};
+use self::traces::{SpanOutcome, SpanPart, Tracer};
 use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
@@ -629,7 +629,7 @@ impl Replication {
         }
         let Some(local) = self.local_node() else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.id, local), "answered");
+        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.id, local), SpanOutcome::Answered);
         self.coordinator.on_reply(now, local, reply, record.as_ref());
     }
 

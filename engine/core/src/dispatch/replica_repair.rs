@@ -11,7 +11,7 @@ use gridkv_cluster::wire::anti_entropy::first_token;
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
-use super::traces::SpanPart;
+use super::traces::{SpanOutcome, SpanPart};
 use super::{Replication, ReplicationOutput, peer_shard};
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -78,7 +78,11 @@ impl Replication {
         } else if AntiEntropy::owns_request(reply.id) {
             self.anti_entropy.on_reply(now, &ShardVersions(shards), from, reply, record);
         } else {
-            self.traces.end(now.at, SpanPart::ReplicaRequest(reply.id, from), "answered");
+            self.traces.end(
+                now.at,
+                SpanPart::ReplicaRequest(reply.id, from),
+                SpanOutcome::Answered,
+            );
             self.coordinator.on_reply(now, from, reply, record);
         }
     }

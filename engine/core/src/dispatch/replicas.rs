@@ -6,7 +6,7 @@ use gridkv_cluster::{Mutation, Now, Token, WallTime};
 use gridkv_storage::replica::Response;
 
 use super::Replication;
-use super::traces::SpanPart;
+use super::traces::{SpanOutcome, SpanPart};
 use crate::reply_to::ReplicaReplyTo;
 use crate::shards::Shards;
 
@@ -95,7 +95,7 @@ impl Replication {
         let Response { source, reply, record, .. } = response;
         match source {
             ReplicaReplyTo::Link(link) => {
-                self.traces.end(now.at, SpanPart::Served(reply.id, link), "answered");
+                self.traces.end(now.at, SpanPart::Served(reply.id, link), SpanOutcome::Answered);
                 self.send_reply(link, reply, record);
             }
             ReplicaReplyTo::Local => self.local_replies.push_back((reply, record)),

@@ -45,6 +45,35 @@ pub enum SpanPart {
     Forwarded(u64, NodeId),
 }
 
+/// How a part of an operation ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpanOutcome {
+    /// The operation succeeded.
+    Done,
+    /// The request got a reply.
+    Answered,
+    /// The operation was forwarded to another node.
+    Forwarded,
+    /// The operation failed and was not applied.
+    Refused,
+    /// The operation failed and may have been applied.
+    Unknown,
+}
+
+impl SpanOutcome {
+    /// Returns the outcome as one word.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Answered => "answered",
+            Self::Forwarded => "forwarded",
+            Self::Refused => "refused",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
 /// A timed part of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
@@ -60,8 +89,8 @@ pub struct Span {
     pub started_at: Instant,
     /// The elapsed time, with the resolution of an event loop iteration.
     pub duration: Duration,
-    /// The outcome, as one word.
-    pub outcome: &'static str,
+    /// How the part ended.
+    pub outcome: SpanOutcome,
 }
 
 struct OpenSpan {
@@ -153,14 +182,14 @@ impl Tracer {
 
     /// Ends a span if it is open.
     #[inline(always)]
-    pub(super) fn end(&mut self, now: Instant, part: SpanPart, outcome: &'static str) {
+    pub(super) fn end(&mut self, now: Instant, part: SpanPart, outcome: SpanOutcome) {
         if !self.open.is_empty() {
             self.close(now, part, outcome);
         }
     }
 
     #[cold]
-    fn close(&mut self, now: Instant, part: SpanPart, outcome: &'static str) {
+    fn close(&mut self, now: Instant, part: SpanPart, outcome: SpanOutcome) {
         if let Some(OpenSpan { operation, name, key, started_at }) = self.open.remove(&part) {
             let duration = now.saturating_since(started_at);
             let span = Span { part, operation, name, key, started_at, duration, outcome };
@@ -201,10 +230,10 @@ mod tests {
         traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
         let write = request(7 << 8, PeerRequestKind::Write);
         traces.begin_requests(at(0), &[NodeId(1), NodeId(2)], write, b"k");
-        traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
-        traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
-        traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
-        traces.end(at(91), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
+        traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), SpanOutcome::Answered);
+        traces.end(at(1), SpanPart::Operation(OpId(7)), SpanOutcome::Done);
+        traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), SpanOutcome::Answered);
+        traces.end(at(91), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), SpanOutcome::Answered);
         let spans: Vec<Span> = std::iter::from_fn(|| traces.poll()).collect();
         let times: Vec<u128> = spans.iter().map(|span| span.duration.as_millis()).collect();
         assert_eq!(times, [1, 1, 90]);

@@ -23,7 +23,8 @@ impl PeerHost {
             member.map_or("a former member", |member| &member.name)
         };
         let links = self.cluster().map(|cluster| &cluster.links);
-        let Span { name, duration, outcome, .. } = span;
+        let Span { name, duration, .. } = span;
+        let outcome = span.outcome.name();
         let key = span.key.escape_ascii();
         let description = match span.part {
             SpanPart::Operation(_) => format!("{name} {outcome}"),
@@ -37,7 +38,6 @@ impl PeerHost {
         };
         let operation = format_args!("{:012x}", span.operation.0);
         tracing::info!(target: TARGET, %operation, %key, took = ?duration, "{description}");
-        #[cfg(feature = "otlp")]
         if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {
             let age = self.state().time().at.saturating_since(span.started_at);

@@ -13,7 +13,7 @@ use gridkv_cluster::{Instant, NodeId, Version, probe};
 use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::state::{PendingGroup, SentGroup};
-use crate::dispatch::traces::SpanPart;
+use crate::dispatch::traces::{SpanOutcome, SpanPart};
 use crate::error::Error;
 use crate::job::Access;
 
@@ -193,7 +193,7 @@ impl SlotDriver<'_> {
                 self.node.traces.end(
                     self.now.at,
                     SpanPart::Forwarded(request.op.0, from),
-                    "answered",
+                    SpanOutcome::Answered,
                 );
                 // The client's next plain write must be newer.
                 let _ = self.observe(result.version.timestamp);
