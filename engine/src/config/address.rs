@@ -1,11 +1,11 @@
 //! Listen addresses for clients.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::text::{ParseResult, address, invalid, join};
+use super::syntax::{Custom, ParseResult, invalid, join, parsed};
 
 const UNIX_PREFIX: &str = "unix:";
 
@@ -54,26 +54,25 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-/// Parses a comma-separated list of addresses, or `off` for none.
-pub(super) fn parse_addresses(text: &str) -> ParseResult<Vec<ClientAddress>> {
-    if text == "off" {
-        return Ok(Vec::new());
-    }
-    text.split(',').map(|text| parse_address(text.trim())).collect()
+/// An IP address and port. A host name is resolved.
+pub(super) const ADDRESS: Custom<SocketAddr> = parsed(socket_address);
+
+/// A comma-separated list of client addresses.
+pub(super) const CLIENT_ADDRESSES: Custom<Vec<ClientAddress>> = Custom(
+    |text| text.split(',').map(|text| client_address(text.trim())).collect(),
+    |addresses| join(addresses.iter()),
+);
+
+pub(super) fn socket_address(text: &str) -> ParseResult<SocketAddr> {
+    let resolved = text.to_socket_addrs().ok().and_then(|mut resolved| resolved.next());
+    resolved.map_or_else(|| invalid("expected an address such as 127.0.0.1:7379, or off"), Ok)
 }
 
-fn parse_address(text: &str) -> ParseResult<ClientAddress> {
+fn client_address(text: &str) -> ParseResult<ClientAddress> {
     match text.strip_prefix(UNIX_PREFIX) {
         Some("") => invalid("expected a path, as in unix:/run/gridkv.sock"),
         Some(path) => Ok(ClientAddress::Unix(Path::new(path).into())),
-        None => match address(text)? {
-            Some(address) => Ok(ClientAddress::Tcp(address)),
-            None => invalid("expected either addresses or off, not both"),
-        },
+        None if text == "off" => invalid("expected either addresses or off, not both"),
+        None => socket_address(text).map(ClientAddress::Tcp),
     }
-}
-
-/// The inverse of [`parse_addresses`].
-pub(super) fn format_addresses(addresses: &[ClientAddress]) -> String {
-    if addresses.is_empty() { "off".to_owned() } else { join(addresses.iter()) }
 }

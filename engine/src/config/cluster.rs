@@ -5,12 +5,9 @@ use std::time::Duration;
 
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::quorum::QuorumConfig;
-use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
-use super::text::{
-    OptionError, ParseResult, address, boolean, endpoint, format_duration, format_size, invalid,
-    join, keyword_or, name_of, number, one_of, or_keyword, positive_duration, size,
-};
+use super::address::socket_address;
+use super::syntax::{Custom, Number, Or, ParseResult, invalid, parsed};
 
 /// How nodes authenticate each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,15 +24,15 @@ pub enum ClusterSecurity {
     Tls,
 }
 
-const SECURITY_MODES: [(&str, ClusterSecurity); 4] = [
-    ("auto", ClusterSecurity::Auto),
-    ("off", ClusterSecurity::Off),
-    ("sign", ClusterSecurity::Sign),
-    ("tls", ClusterSecurity::Tls),
-];
-
 /// Maximum replication factor.
-const REPLICAS_MAX: u8 = 16;
+pub(super) const REPLICAS_MAX: u8 = 16;
+
+pub(super) const QUORUM: Or<Number<u8>> = Or("majority", Number(1, REPLICAS_MAX));
+pub(super) const COLLECTOR_URL: Custom<String> = parsed(collector_url);
+pub(super) const CLUSTER_ADDRESS: Custom<SocketAddr> = parsed(cluster_address);
+pub(super) const TRANSPORT: Custom<String> = parsed(transport);
+pub(super) const NAME: Custom<String> = parsed(short_name);
+pub(super) const PUBLIC_KEY: Custom<String> = parsed(public_key);
 
 /// The cluster options, validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,107 +169,6 @@ impl ClusterConfig {
             cluster_key: String::new(),
         }
     }
-
-    /// Sets one option from its text.
-    pub(super) fn set(&mut self, name: &str, text: &str) -> ParseResult<()> {
-        let quorum = || keyword_or(text, "majority", |it| number(it, 1, REPLICAS_MAX));
-        match name {
-            "cluster" => self.address = cluster_address(text)?,
-            "cluster_announce" => self.announce = keyword_or(text, "auto", endpoint)?,
-            "join" => self.join = parse_list(text, endpoint)?,
-            "bootstrap" => self.bootstrap = boolean(text)?,
-            "cluster_name" => self.name = short_name(text)?,
-            "node_id" => self.node_name = short_name(text)?,
-            "zone" => self.zone = short_name(text)?,
-            "replicas" => self.replica_count = number(text, 1, REPLICAS_MAX)?,
-            "min_copies" => self.copies_min = quorum()?,
-            "multi" => self.is_multi_strict = one_of(text, &[("any", false), ("strict", true)])?,
-            "write_quorum" => self.write_quorum = quorum()?,
-            "read_quorum" => self.read_quorum = quorum()?,
-            "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
-            "request_timeout" => self.request_timeout = positive_duration(text)?,
-            "max_clock_drift" => self.clock_drift_max = positive_duration(text)?,
-            "read_leases" => self.has_read_leases = boolean(text)?,
-            "sync_log" => self.sync_log_bytes = size(text, 64 << 10, 16 << 30)?,
-            "probe_interval" => self.probe_interval = positive_duration(text)?,
-            "probe_timeout" => self.probe_timeout = positive_duration(text)?,
-            "exchange_interval" => self.exchange_interval = positive_duration(text)?,
-            "repair_interval" => self.repair_interval = positive_duration(text)?,
-            "move_rate" => {
-                self.move_rate = keyword_or(text, "off", |it| size(it, 64 << 10, 1 << 40))?;
-            }
-            "trace_sample" if text == "off" => self.trace_sample = 0,
-            "trace_sample" => self.trace_sample = number(text, 1, u64::MAX)?,
-            "otlp" if text == "off" => self.otlp = String::new(),
-            "otlp" => self.otlp = collector_url(text)?,
-            "evict_after" => self.evict_after = keyword_or(text, "off", positive_duration)?,
-            "max_absence" => self.absence_max = positive_duration(text)?,
-            "forget_after" => self.forget_after = positive_duration(text)?,
-            "replace" => self.replaces = short_name(text)?,
-            "protocol" if text == "latest" => self.protocol = VERSION,
-            "protocol" => self.protocol = number(text, VERSION_MIN, VERSION)?,
-            "transport" if text.is_empty() => return invalid("expected a name, such as tcp"),
-            "transport" => self.transport = text.to_owned(),
-            "connect_timeout" => self.connect_timeout = positive_duration(text)?,
-            "peer_timeout" => self.peer_timeout = positive_duration(text)?,
-            "keepalive" => self.keepalive = positive_duration(text)?,
-            "cluster_security" => self.security = one_of(text, &SECURITY_MODES)?,
-            "cluster_secret" => text.clone_into(&mut self.secret),
-            "trusted_keys" => self.trusted_keys = parse_list(text, public_key)?,
-            "cluster_key" if text.is_empty() => self.cluster_key.clear(),
-            "cluster_key" => self.cluster_key = public_key(text)?,
-            _ => return Err(OptionError::Unknown),
-        }
-        Ok(())
-    }
-
-    /// Returns an option's value as text.
-    pub(super) fn text(&self, name: &str) -> Option<String> {
-        let quorum = |count: Option<u8>| or_keyword(count, "majority");
-        Some(match name {
-            "cluster" => or_keyword(self.address, "off"),
-            "cluster_announce" => or_keyword(self.announce.as_ref(), "auto"),
-            "join" => join(self.join.iter()),
-            "bootstrap" => self.bootstrap.to_string(),
-            "cluster_name" => self.name.clone(),
-            "node_id" => self.node_name.clone(),
-            "zone" => self.zone.clone(),
-            "replicas" => self.replica_count.to_string(),
-            "min_copies" => quorum(self.copies_min),
-            "multi" => if self.is_multi_strict { "strict" } else { "any" }.to_owned(),
-            "write_quorum" => quorum(self.write_quorum),
-            "read_quorum" => quorum(self.read_quorum),
-            "virtual_nodes" => self.virtual_nodes.to_string(),
-            "request_timeout" => format_duration(self.request_timeout),
-            "max_clock_drift" => format_duration(self.clock_drift_max),
-            "read_leases" => self.has_read_leases.to_string(),
-            "sync_log" => format_size(self.sync_log_bytes as u64),
-            "move_rate" => or_keyword(self.move_rate.map(format_size), "off"),
-            "trace_sample" if self.trace_sample == 0 => "off".to_owned(),
-            "trace_sample" => self.trace_sample.to_string(),
-            "otlp" if self.otlp.is_empty() => "off".to_owned(),
-            "otlp" => self.otlp.clone(),
-            "probe_interval" => format_duration(self.probe_interval),
-            "probe_timeout" => format_duration(self.probe_timeout),
-            "exchange_interval" => format_duration(self.exchange_interval),
-            "repair_interval" => format_duration(self.repair_interval),
-            "evict_after" => or_keyword(self.evict_after.map(format_duration), "off"),
-            "max_absence" => format_duration(self.absence_max),
-            "forget_after" => format_duration(self.forget_after),
-            "replace" => self.replaces.clone(),
-            "protocol" if self.protocol == VERSION => "latest".to_owned(),
-            "protocol" => self.protocol.to_string(),
-            "transport" => self.transport.clone(),
-            "connect_timeout" => format_duration(self.connect_timeout),
-            "peer_timeout" => format_duration(self.peer_timeout),
-            "keepalive" => format_duration(self.keepalive),
-            "cluster_security" => name_of(self.security, &SECURITY_MODES)?,
-            "cluster_secret" => self.secret.clone(),
-            "trusted_keys" => join(self.trusted_keys.iter()),
-            "cluster_key" => self.cluster_key.clone(),
-            _ => return None,
-        })
-    }
 }
 
 fn collector_url(text: &str) -> ParseResult<String> {
@@ -286,18 +182,17 @@ fn collector_url(text: &str) -> ParseResult<String> {
 }
 
 /// Parses the cluster address. Port 0 is rejected, because the address is advertised to peers.
-fn cluster_address(text: &str) -> ParseResult<Option<SocketAddr>> {
-    match address(text)? {
-        Some(address) if address.port() == 0 => invalid(
+fn cluster_address(text: &str) -> ParseResult<SocketAddr> {
+    match socket_address(text)? {
+        address if address.port() == 0 => invalid(
             "expected the address at which other nodes reach this one, such as 10.0.0.1:7380",
         ),
-        parsed => Ok(parsed),
+        address => Ok(address),
     }
 }
 
-/// Parses a comma-separated list, ignoring empty items.
-fn parse_list<T>(text: &str, parse: fn(&str) -> ParseResult<T>) -> ParseResult<Vec<T>> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect()
+fn transport(text: &str) -> ParseResult<String> {
+    if text.is_empty() { invalid("expected a name, such as tcp") } else { Ok(text.to_owned()) }
 }
 
 /// Parses a name of at most 64 printable ASCII characters.

@@ -1,6 +1,6 @@
 //! The options of the ports that cluster-aware clients use to reach individual cores.
 
-use super::text::{OptionError, ParseResult, keyword_or, number, or_keyword};
+use super::syntax::{Number, Or, Shared, Syntax as _};
 
 /// The options of the core ports, which `CLUSTER SLOTS` presents as masters and replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,27 +16,18 @@ pub struct CorePortsConfig {
     pub master_count_max: Option<usize>,
 }
 
-impl CorePortsConfig {
-    pub(super) fn set(&mut self, name: &str, text: &str) -> ParseResult<()> {
-        let port = |text| keyword_or(text, "auto", |text| number(text, 0, u16::MAX));
-        match name {
-            "core_ports" if text == "off" => (self.is_enabled, self.first) = (false, None),
-            "core_ports" => (self.is_enabled, self.first) = (true, port(text)?),
-            "core_ports_tls" => self.first_tls = port(text)?,
-            "core_ports_max" => {
-                self.master_count_max = keyword_or(text, "cores", |text| number(text, 1, 1_024))?;
-            }
-            _ => return Err(OptionError::Unknown),
-        }
-        Ok(())
-    }
+/// The syntax of a first port.
+pub(super) const PORT: Or<Number<u16>> = Or("auto", Number(0, u16::MAX));
 
-    pub(super) fn text(&self, name: &str) -> Option<String> {
-        Some(match name {
-            "core_ports" => or_keyword(self.first, if self.is_enabled { "auto" } else { "off" }),
-            "core_ports_tls" => or_keyword(self.first_tls, "auto"),
-            "core_ports_max" => or_keyword(self.master_count_max, "cores"),
-            _ => return None,
-        })
-    }
-}
+/// The syntax of `core_ports`, which sets both `is_enabled` and `first`.
+pub(super) const CORE_PORTS: Shared<CorePortsConfig> = Shared(
+    |ports, text| {
+        (ports.is_enabled, ports.first) =
+            if text == "off" { (false, None) } else { (true, PORT.parse(text)?) };
+        Ok(())
+    },
+    |ports| match ports.first {
+        None if !ports.is_enabled => "off".to_owned(),
+        first => PORT.format(&first),
+    },
+);

@@ -10,6 +10,7 @@ mod cluster;
 mod core_ports;
 mod options;
 pub(crate) mod snapshot_target;
+mod syntax;
 mod text;
 mod tls;
 mod uploads;
@@ -27,15 +28,10 @@ use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
 
 pub use self::address::ClientAddress;
-use self::address::{format_addresses, parse_addresses};
 pub use self::cluster::{ClusterConfig, ClusterSecurity};
 pub use self::core_ports::CorePortsConfig;
 pub use self::options::{OPTIONS, OptionInfo};
-use self::text::{
-    OptionError, ParseResult, address, boolean, cpu_list, durability, duration, endpoint, eviction,
-    format_duration, format_size, idle, invalid, join, keyword_or, name_of, number, one_of,
-    or_keyword, permissions, positive_duration, segment, size,
-};
+use self::syntax::{OptionError, ParseResult};
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
 pub use self::uploads::UploadConfig;
 use crate::error::OpenError;
@@ -75,15 +71,6 @@ pub enum RuntimeKind {
     Portable,
 }
 
-const PLACEMENTS: [(&str, DatabaseZero); 2] =
-    [("sharded", DatabaseZero::Sharded), ("single", DatabaseZero::Single)];
-
-const RUNTIMES: [(&str, Option<RuntimeKind>); 3] = [
-    ("auto", None),
-    ("io_uring", Some(RuntimeKind::IoUring)),
-    ("portable", Some(RuntimeKind::Portable)),
-];
-
 /// The CPUs that the cores run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -104,12 +91,6 @@ pub enum LogFormat {
     /// One JSON object per line.
     Json,
 }
-
-const LOG_FORMATS: [(&str, LogFormat); 2] =
-    [("human", LogFormat::Human), ("json", LogFormat::Json)];
-
-const SYNC_METHODS: [(&str, SyncMethod); 2] =
-    [("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
 
 /// All options, validated. [`Config::default`] has the defaults of the `gridkv` binary.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -380,87 +361,7 @@ impl Config {
 
     /// Like [`Config::set`], with an error that names neither the option nor its source.
     pub(crate) fn set_option(&mut self, name: &str, text: &str) -> ParseResult<()> {
-        let text = text.trim();
-        let buffer = |text: &str| size(text, 64 << 10, 16 << 30);
-        match name {
-            "listen" => self.listen = parse_addresses(text)?,
-            "socket_mode" => self.socket_mode = permissions(text)?,
-            "announce" => self.announce = keyword_or(text, "auto", endpoint)?,
-            "admin" => self.admin = address(text)?,
-            // `cores` and `cpus` share one field, so the default of one must not reset the other.
-            "cores" if text == "all" => {
-                if !matches!(self.cores, Cores::Cpus(_)) {
-                    self.cores = Cores::All;
-                }
-            }
-            "cores" => self.cores = Cores::Count(number(text, 1, 1_024)?),
-            "cpus" if text == "any" => {
-                if matches!(self.cores, Cores::Cpus(_)) {
-                    self.cores = Cores::All;
-                }
-            }
-            "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
-            "shards" => self.shards = keyword_or(text, "cores", |text| number(text, 1, 4_096))?,
-            "database_0" => self.database_zero = one_of(text, &PLACEMENTS)?,
-            "storage" => self.storage = text.to_owned(),
-            "data" if text.is_empty() => return invalid("expected a directory"),
-            "data" => self.data = PathBuf::from(text),
-            "durability" => self.durability = durability(text)?,
-            "cache" => self.cache = size(text, 1 << 20, u64::MAX)?,
-            "segment" => self.segment = segment(text)?,
-            "sync" => self.sync = keyword_or(text, "auto", |text| one_of(text, &SYNC_METHODS))?,
-            "scrub_interval" => self.scrub_interval = keyword_or(text, "off", positive_duration)?,
-            "max_memory" => {
-                self.max_memory = keyword_or(text, "none", |text| size(text, 1 << 20, u64::MAX))?;
-            }
-            "eviction" => self.eviction = eviction(text)?,
-            "max_value" => self.max_value = size(text, 1, 512 << 20)?,
-            "change_log" => self.change_log = keyword_or(text, "off", buffer)?,
-            "keyspace_events" if text == "off" => self.keyspace_events = EventFlags::default(),
-            "keyspace_events" => self.keyspace_events = text.parse().or_else(invalid)?,
-            "shared_reads" => self.has_shared_reads = boolean(text)?,
-            "ordered_index" => self.has_ordered_index = boolean(text)?,
-            "pinned" => self.is_pinned = boolean(text)?,
-            "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
-            "idle" => self.idle = idle(text)?,
-            name => return self.set_service_option(name, text),
-        }
-        Ok(())
-    }
-
-    /// Sets a client, logging or snapshot option, or delegates to the group that has `name`.
-    fn set_service_option(&mut self, name: &str, text: &str) -> ParseResult<()> {
-        let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
-        match name {
-            "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
-            "script_timeout" => self.script_timeout = positive_duration(text)?,
-            "client_timeout" => self.client_timeout = duration(text)?,
-            "output_timeout" => self.output_timeout = duration(text)?,
-            "output_limit" => self.output_limit = size(text, 64 << 10, u64::MAX)?,
-            "input_limit" => self.input_limit = size(text, 1 << 20, u64::MAX)?,
-            "waiting_limit" => self.waiting_limit = size(text, 1 << 20, u64::MAX)?,
-            "password" => text.clone_into(&mut self.password),
-            "sentinel_name" => text.clone_into(&mut self.sentinel_name),
-            "acl_file" => self.acl_file = (!text.is_empty()).then(|| PathBuf::from(text)),
-            "protected_mode" => self.is_protected = one_of(text, &[("yes", true), ("no", false)])?,
-            "admin_auth" => self.admin_auth = keyword_or(text, "auto", boolean)?,
-            "admin_tls" => self.admin_tls = boolean(text)?,
-            "debug_commands" => self.debug_commands = boolean(text)?,
-            "slowlog_threshold" => self.slowlog_threshold = keyword_or(text, "off", duration)?,
-            "slowlog_len" => self.slowlog_len = number(text, 0, 1_000_000)?,
-            "log" => text.clone_into(&mut self.log),
-            "log_format" => self.log_format = one_of(text, &LOG_FORMATS)?,
-            "snapshot_every" => self.snapshot_every = keyword_or(text, "off", duration)?,
-            "snapshot_keep" => self.snapshot_keep = number(text, 1, 100_000)?,
-            "large_request" => self.large_request = bytes(text)?,
-            "large_reply" => self.large_reply = bytes(text)?,
-            "latency_threshold" => self.latency_threshold = keyword_or(text, "off", duration)?,
-            name if name.starts_with("core_ports") => return self.core_ports.set(name, text),
-            name if name.starts_with("tls_") => return self.tls.set(name, text),
-            name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
-            name => return self.cluster.set(name, text),
-        }
-        Ok(())
+        (find(name).ok_or(OptionError::Unknown)?.set)(self, text.trim())
     }
 
     /// Sets options from a TOML document. Errors name `source_name`.
@@ -547,105 +448,24 @@ impl Config {
     /// Returns an option's value as text that [`Config::set`] parses back to the same value.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<String> {
-        Some(match name {
-            "listen" => format_addresses(&self.listen),
-            "socket_mode" => format!("{:03o}", self.socket_mode),
-            "announce" => or_keyword(self.announce.as_ref(), "auto"),
-            "admin" => or_keyword(self.admin, "off"),
-            "cores" => match &self.cores {
-                Cores::All | Cores::Cpus(_) => "all".to_owned(),
-                Cores::Count(count) => count.to_string(),
-            },
-            "cpus" => match &self.cores {
-                Cores::Cpus(cpus) => join(cpus.iter()),
-                Cores::All | Cores::Count(_) => "any".to_owned(),
-            },
-            "shards" => or_keyword(self.shards, "cores"),
-            "database_0" => self.database_zero.name().to_owned(),
-            "storage" => self.storage.clone(),
-            "data" => self.data.display().to_string(),
-            "durability" => match self.durability {
-                Durability::Commit => "commit".to_owned(),
-                Durability::Interval(duration) => format!("interval:{}", format_duration(duration)),
-                Durability::None => "none".to_owned(),
-            },
-            "cache" => format_size(self.cache),
-            "segment" => format_size(self.segment.into()),
-            "sync" => or_keyword(self.sync.and_then(|it| name_of(it, &SYNC_METHODS)), "auto"),
-            "scrub_interval" => duration_or_off(self.scrub_interval),
-            "max_memory" => or_keyword(self.max_memory.map(format_size), "none"),
-            "eviction" => self.eviction.name().trim_start_matches("allkeys-").to_owned(),
-            "max_value" => format_size(self.max_value as u64),
-            "change_log" => size_or_off(self.change_log),
-            "keyspace_events" if self.keyspace_events == EventFlags::default() => "off".to_owned(),
-            "keyspace_events" => self.keyspace_events.to_string(),
-            "shared_reads" => self.has_shared_reads.to_string(),
-            "ordered_index" => self.has_ordered_index.to_string(),
-            "pinned" => self.is_pinned.to_string(),
-            "runtime" => name_of(self.runtime, &RUNTIMES)?,
-            "idle" => match self.idle {
-                Idle::Auto => "auto".to_owned(),
-                Idle::Park => "park".to_owned(),
-                Idle::Spin(duration) => format!("spin:{}", format_duration(duration)),
-                Idle::Batch(duration) => format!("batch:{}", format_duration(duration)),
-                Idle::Poll => "poll".to_owned(),
-            },
-            name => return self.service_option_text(name),
-        })
-    }
-
-    /// The inverse of [`Config::set_service_option`].
-    fn service_option_text(&self, name: &str) -> Option<String> {
-        Some(match name {
-            "max_clients" => self.max_clients.to_string(),
-            "script_timeout" => format_duration(self.script_timeout),
-            "client_timeout" => format_duration(self.client_timeout),
-            "output_timeout" => format_duration(self.output_timeout),
-            "output_limit" => format_size(self.output_limit as u64),
-            "input_limit" => format_size(self.input_limit as u64),
-            "waiting_limit" => format_size(self.waiting_limit as u64),
-            "password" => self.password.clone(),
-            "sentinel_name" => self.sentinel_name.clone(),
-            "acl_file" => or_keyword(self.acl_file.as_ref().map(|file| file.display()), ""),
-            "protected_mode" => if self.is_protected { "yes" } else { "no" }.to_owned(),
-            "admin_auth" => or_keyword(self.admin_auth, "auto"),
-            "admin_tls" => self.admin_tls.to_string(),
-            "debug_commands" => self.debug_commands.to_string(),
-            "slowlog_threshold" => duration_or_off(self.slowlog_threshold),
-            "slowlog_len" => self.slowlog_len.to_string(),
-            "log" => self.log.clone(),
-            "log_format" => name_of(self.log_format, &LOG_FORMATS)?,
-            "snapshot_every" => duration_or_off(self.snapshot_every),
-            "snapshot_keep" => self.snapshot_keep.to_string(),
-            "large_request" => size_or_off(self.large_request),
-            "large_reply" => size_or_off(self.large_reply),
-            "latency_threshold" => duration_or_off(self.latency_threshold),
-            name if name.starts_with("core_ports") => self.core_ports.text(name)?,
-            name if name.starts_with("tls_") => self.tls.text(name)?,
-            name if name.starts_with("snapshot_to") => self.uploads.text(name)?,
-            name => self.cluster.text(name)?,
-        })
+        find(name).map(|option| (option.format)(self))
     }
 }
 
-fn duration_or_off(duration: Option<Duration>) -> String {
-    or_keyword(duration.map(format_duration), "off")
-}
-
-fn size_or_off(bytes: Option<usize>) -> String {
-    or_keyword(bytes.map(|bytes| format_size(bytes as u64)), "off")
+fn find(name: &str) -> Option<&'static OptionInfo> {
+    OPTIONS.iter().find(|option| option.name == name)
 }
 
 /// Returns true if an option's value must be redacted.
 pub(crate) fn is_secret(name: &str, text: &str) -> bool {
-    OPTIONS.iter().any(|option| option.name == name && option.is_secret(text))
+    find(name).is_some_and(|option| option.is_secret(text))
 }
 
 impl fmt::Display for Config {
     /// Formats the effective configuration as TOML, with passwords and secrets redacted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for option in OPTIONS {
-            let mut text = self.text(option.name).unwrap_or_default();
+            let mut text = (option.format)(self);
             if option.is_secret(&text) {
                 "***".clone_into(&mut text);
             }

@@ -1,6 +1,26 @@
-//! All options, with their defaults.
+//! The table of all options.
+//!
+//! An option is a field of [`Config`] and one row of [`OPTIONS`]. The row provides the default, the
+//! parser, the printed value, the flag, the help text and the reference.
 
+use gridkv_cluster::wire::{VERSION, VERSION_MIN};
+use gridkv_core::pubsub::events::EventFlags;
+
+use super::Config;
+use super::address::{ADDRESS, CLIENT_ADDRESSES};
+use super::cluster::{
+    CLUSTER_ADDRESS, COLLECTOR_URL, NAME, PUBLIC_KEY, QUORUM, REPLICAS_MAX, TRANSPORT,
+};
+use super::core_ports::{CORE_PORTS, PORT};
 use super::snapshot_target::SnapshotTarget;
+use super::syntax::{
+    Custom, Keyword, List, Number, OneOf, OptionError, Or, ParseResult, Size, Syntax as _,
+};
+use super::text::{
+    BOOLEAN, CERTIFICATE_POLICIES, CORE_COUNT, CPUS, DIRECTORY, DURABILITY, ENDPOINT, EVENTS,
+    EVICTION, IDLE, LOG_FORMATS, PATH, PERMISSIONS, PLACEMENTS, POSITIVE_TIME, RUNTIMES,
+    SECURITY_MODES, SEGMENT, SYNC_METHODS, TEXT, TIME, USER_MAPPINGS,
+};
 
 /// The description of one option, for help texts and listings.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +34,9 @@ pub struct OptionInfo {
     pub default: &'static str,
     /// A description, for help texts.
     pub help: &'static str,
+    group: &'static str,
+    pub(super) set: fn(&mut Config, &str) -> ParseResult<()>,
+    pub(super) format: fn(&Config) -> String,
 }
 
 impl OptionInfo {
@@ -32,246 +55,251 @@ impl OptionInfo {
     /// Returns the option's group in help texts, such as `Network` or `Storage`.
     #[must_use]
     pub fn group(&self) -> &'static str {
-        match self.name {
-            "listen" | "socket_mode" | "announce" | "sentinel_name" | "admin" | "max_clients"
-            | "client_timeout" | "output_timeout" | "output_limit" | "input_limit"
-            | "waiting_limit" => "Network",
-            "keyspace_events" => "Network",
-            name if name.starts_with("core_ports") => "Network",
-            "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
-            | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
-            | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
-            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" | "script_timeout" => "CPU",
-            "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval" => "Storage",
-            name if name == "database_0" || name.starts_with("snapshot_") => "Storage",
-            "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
-            | "ordered_index" => "Memory",
-            "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
-            | "large_request" | "large_reply" | "latency_threshold" | "trace_sample" | "otlp" => {
-                "Logging"
-            }
-            _ => "Cluster",
-        }
+        self.group
     }
 }
 
-/// Builds a table of options from entries of the form `NAME: SYNTAX = DEFAULT, HELP;`.
+const TARGET: Custom<SnapshotTarget> =
+    Custom(|text| text.parse().map_err(OptionError::Invalid), SnapshotTarget::unredacted);
+
+/// Builds the table from rows of the form `GROUP NAME: VALUE = DEFAULT, FIELD: SYNTAX, HELP;`.
+/// `FIELD` is a path within [`Config`], and `SYNTAX` is a [`Syntax`](super::syntax::Syntax).
 macro_rules! options {
-    ($($name:literal: $value:literal = $default:literal, $help:literal;)*) => {
-        &[$(OptionInfo { name: $name, value: $value, default: $default, help: $help }),*]
+    ($(
+        $group:ident $name:literal: $value:literal = $default:literal,
+        $($field:ident).+: $syntax:expr, $help:literal;
+    )*) => {
+        &[$(OptionInfo {
+            name: $name,
+            value: $value,
+            default: $default,
+            help: $help,
+            group: stringify!($group),
+            set: |config, text| $syntax.set(&mut config$(.$field)+, text),
+            format: |config| $syntax.format(&config$(.$field)+),
+        }),*]
     };
 }
 
 /// Every option of a node.
 pub const OPTIONS: &[OptionInfo] = options! {
-    "listen": "ADDR[,ADDR...]|off" = "127.0.0.1:7379",
+    Network "listen": "ADDR[,ADDR...]|off" = "127.0.0.1:7379",
+        listen: Keyword("off", Vec::new(), CLIENT_ADDRESSES),
         "addresses for Redis clients: HOST:PORT, or unix:PATH for a Unix-domain socket";
-    "socket_mode": "MODE" = "770",
+    Network "socket_mode": "MODE" = "770", socket_mode: PERMISSIONS,
         "permissions of Unix-domain sockets, in octal";
-    "announce": "HOST:PORT|auto" = "auto",
+    Network "announce": "HOST:PORT|auto" = "auto", announce: Or("auto", ENDPOINT),
         "address advertised to cluster-aware clients (auto: the one that the client connected to)";
-    "core_ports": "PORT|auto|off" = "auto",
+    Network "core_ports": "PORT|auto|off" = "auto", core_ports: CORE_PORTS,
         "first of the ports for cluster-aware clients, two per core (auto: 14500 for port 7379)";
-    "core_ports_tls": "PORT|auto" = "auto",
+    Network "core_ports_tls": "PORT|auto" = "auto", core_ports.first_tls: PORT,
         "first of the core ports for TLS clients (auto: derived from the port of tls_listen)";
-    "core_ports_max": "N|cores" = "cores",
+    Network "core_ports_max": "N|cores" = "cores",
+        core_ports.master_count_max: Or("cores", Number(1, 1_024)),
         "maximum number of masters that this node presents; further cores share their ports";
-    "admin": "ADDR|off" = "127.0.0.1:7381",
+    Network "admin": "ADDR|off" = "127.0.0.1:7381", admin: Or("off", ADDRESS),
         "address that serves the status page, /metrics, /healthz and /readyz";
-    "tls_listen": "ADDR|off" = "off",
+    Security "tls_listen": "ADDR|off" = "off", tls.address: Or("off", ADDRESS),
         "address for TLS clients";
-    "tls_cert": "FILE" = "",
+    Security "tls_cert": "FILE" = "", tls.certificate: PATH,
         "the node's certificate chain (PEM); reloaded when it changes";
-    "tls_key": "FILE" = "",
+    Security "tls_key": "FILE" = "", tls.key: PATH,
         "the private key of the certificate (PEM)";
-    "tls_ca": "FILE" = "",
+    Security "tls_ca": "FILE" = "", tls.clients: Or("", PATH),
         "certificate authorities for client certificates (PEM)";
-    "tls_clients": "off|optional|required" = "off",
+    Security "tls_clients": "off|optional|required" = "off",
+        tls.client_certificates: CERTIFICATE_POLICIES,
         "client certificate authentication";
-    "tls_user": "off|cn|uri" = "off",
+    Security "tls_user": "off|cn|uri" = "off", tls.user: USER_MAPPINGS,
         "field of a client certificate that names the user, instead of AUTH";
-    "cores": "N|all" = "all",
+    CPU "cores": "N|all" = "all", cores: CORE_COUNT,
         "number of cores, one per CPU (all: every CPU, up to the container's CPU limit)";
-    "cpus": "LIST|any" = "any",
+    CPU "cpus": "LIST|any" = "any", cores: CPUS,
         "CPUs to run on, such as 0,2-3 (instead of cores)";
-    "shards": "N|cores" = "cores",
+    CPU "shards": "N|cores" = "cores", shards: Or("cores", Number(1, 4_096)),
         "number of shards that partition the keys";
-    "database_0": "sharded|single" = "sharded",
+    Storage "database_0": "sharded|single" = "sharded", database_zero: PLACEMENTS,
         "placement of database 0, fixed when the data is created (sharded: over all cores and \
          nodes; single: in one slot, so that all its keys can be used together in a cluster)";
-    "storage": "NAME" = "file",
+    Storage "storage": "NAME" = "file", storage: TEXT,
         "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), \
          memory (lost at shutdown), cache (in memory, with eviction)";
-    "data": "DIR" = "./gridkv-data",
+    Storage "data": "DIR" = "./gridkv-data", data: DIRECTORY,
         "data directory of an on-disk backend; used by one node at a time";
-    "durability": "commit|interval:TIME|none" = "commit",
+    Storage "durability": "commit|interval:TIME|none" = "commit", durability: DURABILITY,
         "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; \
          none: reply immediately, no guarantee";
-    "cache": "SIZE" = "512MiB",
+    Memory "cache": "SIZE" = "512MiB", cache: Size(1 << 20, u64::MAX),
         "size of the record cache of an on-disk backend";
-    "segment": "SIZE" = "64MiB",
+    Storage "segment": "SIZE" = "64MiB", segment: SEGMENT,
         "size of WAL segments, a power of two, 1MiB to 64MiB";
-    "sync": "auto|fdatasync|dsync" = "auto",
+    Storage "sync": "auto|fdatasync|dsync" = "auto", sync: Or("auto", SYNC_METHODS),
         "WAL sync method (auto: the faster one)";
-    "scrub_interval": "TIME|off" = "7days",
+    Storage "scrub_interval": "TIME|off" = "7days", scrub_interval: Or("off", POSITIVE_TIME),
         "how often all files are checked for damage, in the background";
-    "snapshot_every": "TIME|off" = "off",
+    Storage "snapshot_every": "TIME|off" = "off", snapshot_every: Or("off", TIME),
         "interval between automatic snapshots";
-    "snapshot_keep": "N" = "7",
+    Storage "snapshot_keep": "N" = "7", snapshot_keep: Number(1, 100_000),
         "number of automatic snapshots to retain";
-    "snapshot_to": "command:PROGRAM|s3://BUCKET/PREFIX|off" = "off",
+    Storage "snapshot_to": "command:PROGRAM|s3://BUCKET/PREFIX|off" = "off",
+        uploads.target: Or("off", TARGET),
         "where snapshots are uploaded and verified (s3 requires a build with that feature)";
-    "snapshot_to_keep": "N" = "7",
+    Storage "snapshot_to_keep": "N" = "7", uploads.keep: Number(1, 100_000),
         "number of complete automatic uploads to retain";
-    "snapshot_to_timeout": "TIME" = "15m",
+    Storage "snapshot_to_timeout": "TIME" = "15m", uploads.timeout: POSITIVE_TIME,
         "timeout for uploading or downloading one snapshot file";
-    "max_memory": "SIZE|none" = "none",
+    Memory "max_memory": "SIZE|none" = "none", max_memory: Or("none", Size(1 << 20, u64::MAX)),
         "memory limit for records and index";
-    "eviction": "POLICY" = "noeviction",
+    Memory "eviction": "POLICY" = "noeviction", eviction: EVICTION,
         "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; \
          volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with an \
          expiry";
-    "max_value": "SIZE" = "16MiB",
+    Memory "max_value": "SIZE" = "16MiB", max_value: Size(1, 512 << 20),
         "maximum value size, at most 512MiB";
-    "script_timeout": "TIME" = "90ms",
+    CPU "script_timeout": "TIME" = "90ms", script_timeout: POSITIVE_TIME,
         "CPU time after which a script, or a transaction in a cluster, is rolled back; its core \
          serves no other request meanwhile";
-    "change_log": "SIZE|off" = "off",
+    Memory "change_log": "SIZE|off" = "off", change_log: Or("off", Size(64 << 10, 16 << 30)),
         "buffer of recent changes, for the change stream of the API";
-    "keyspace_events": "FLAGS|off" = "off",
+    Network "keyspace_events": "FLAGS|off" = "off",
+        keyspace_events: Keyword("off", EventFlags::default(), EVENTS),
         "keyspace events for subscribers, as in notify-keyspace-events of Redis, such as KEA";
-    "shared_reads": "true|false" = "false",
+    Memory "shared_reads": "true|false" = "false", has_shared_reads: BOOLEAN,
         "let the embedded API read records in memory without contacting a core (true when embedded)";
-    "ordered_index": "true|false" = "false",
+    Memory "ordered_index": "true|false" = "false", has_ordered_index: BOOLEAN,
         "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
          needed with lsm)";
-    "pinned": "true|false" = "true",
+    CPU "pinned": "true|false" = "true", is_pinned: BOOLEAN,
         "pin each core to one CPU (false also allows more cores than CPUs, for tests)";
-    "runtime": "auto|io_uring|portable" = "auto",
+    CPU "runtime": "auto|io_uring|portable" = "auto", runtime: RUNTIMES,
         "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise \
          portable)";
-    "idle": "auto|park|batch:TIME|spin:TIME|poll" = "auto",
+    CPU "idle": "auto|park|batch:TIME|spin:TIME|poll" = "auto", idle: IDLE,
         "behaviour of an idle core (auto: spins briefly after in-process calls, and batches \
          pipelines or large values; batch: under load, waits to batch requests)";
-    "max_clients": "N" = "10000",
+    Network "max_clients": "N" = "10000", max_clients: Number(1, 10_000_000),
         "maximum number of concurrent clients";
-    "client_timeout": "TIME" = "0s",
+    Network "client_timeout": "TIME" = "0s", client_timeout: TIME,
         "disconnect clients that are idle for this long (0s: never)";
-    "output_timeout": "TIME" = "60s",
+    Network "output_timeout": "TIME" = "60s", output_timeout: TIME,
         "disconnect clients that leave replies unread for this long";
-    "output_limit": "SIZE" = "256MiB",
+    Network "output_limit": "SIZE" = "256MiB", output_limit: Size(64 << 10, u64::MAX),
         "maximum size of unread replies per client";
-    "input_limit": "SIZE" = "256MiB",
+    Network "input_limit": "SIZE" = "256MiB", input_limit: Size(1 << 20, u64::MAX),
         "maximum size of incomplete requests per core";
-    "waiting_limit": "SIZE" = "256MiB",
+    Network "waiting_limit": "SIZE" = "256MiB", waiting_limit: Size(1 << 20, u64::MAX),
         "maximum size of in-flight requests, and of unread replies, per core";
-    "password": "TEXT" = "",
+    Security "password": "TEXT" = "", password: TEXT,
         "password that clients must send (empty: none)";
-    "sentinel_name": "NAME" = "mymaster",
+    Network "sentinel_name": "NAME" = "mymaster", sentinel_name: TEXT,
         "name of the master that Sentinel clients ask for";
-    "acl_file": "FILE" = "",
+    Security "acl_file": "FILE" = "", acl_file: Or("", PATH),
         "file of users and permissions, with lines `user NAME RULE ...` (empty: none)";
-    "protected_mode": "yes|no" = "yes",
+    Security "protected_mode": "yes|no" = "yes",
+        is_protected: OneOf(&[("yes", true), ("no", false)]),
         "serve only local clients if the node has no password";
-    "admin_tls": "true|false" = "false",
+    Security "admin_tls": "true|false" = "false", admin_tls: BOOLEAN,
         "use TLS on the admin port, with tls_cert and tls_key";
-    "admin_auth": "auto|true|false" = "auto",
+    Security "admin_auth": "auto|true|false" = "auto", admin_auth: Or("auto", BOOLEAN),
         "require authentication on the admin port, except for /healthz and /readyz (auto: if \
          clients need a password)";
-    "debug_commands": "true|false" = "false",
+    Logging "debug_commands": "true|false" = "false", debug_commands: BOOLEAN,
         "enable the DEBUG command";
-    "slowlog_threshold": "TIME|off" = "10ms",
+    Logging "slowlog_threshold": "TIME|off" = "10ms", slowlog_threshold: Or("off", TIME),
         "commands slower than this are recorded in the slow log";
-    "slowlog_len": "N" = "128",
+    Logging "slowlog_len": "N" = "128", slowlog_len: Number(0, 1_000_000),
         "number of slow log entries per core";
-    "large_request": "SIZE|off" = "1MiB",
+    Logging "large_request": "SIZE|off" = "1MiB", large_request: Or("off", Size(0, u64::MAX)),
         "larger requests are logged (COMMANDLOG)";
-    "large_reply": "SIZE|off" = "1MiB",
+    Logging "large_reply": "SIZE|off" = "1MiB", large_reply: Or("off", Size(0, u64::MAX)),
         "requests with larger replies are logged (COMMANDLOG)";
-    "latency_threshold": "TIME|off" = "10ms",
+    Logging "latency_threshold": "TIME|off" = "10ms", latency_threshold: Or("off", TIME),
         "work that blocks a core for longer is recorded (LATENCY)";
-    "cluster": "ADDR|off" = "off",
+    Cluster "cluster": "ADDR|off" = "off", cluster.address: Or("off", CLUSTER_ADDRESS),
         "address for other nodes (TCP and UDP)";
-    "cluster_announce": "HOST:PORT|auto" = "auto",
+    Cluster "cluster_announce": "HOST:PORT|auto" = "auto", cluster.announce: Or("auto", ENDPOINT),
         "address advertised to other nodes, for example behind NAT (auto: the cluster address)";
-    "join": "HOST:PORT,..." = "",
+    Cluster "join": "HOST:PORT,..." = "", cluster.join: List(ENDPOINT),
         "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved for \
          each attempt";
-    "bootstrap": "true|false" = "false",
+    Cluster "bootstrap": "true|false" = "false", cluster.bootstrap: BOOLEAN,
         "form a cluster immediately, without first listening for an existing one";
-    "replace": "NAME" = "",
+    Cluster "replace": "NAME" = "", cluster.replaces: NAME,
         "a permanently lost member that this node replaces when it joins";
-    "cluster_name": "NAME" = "gridkv",
+    Cluster "cluster_name": "NAME" = "gridkv", cluster.name: NAME,
         "cluster name; nodes of other clusters are rejected";
-    "node_id": "NAME" = "",
+    Cluster "node_id": "NAME" = "", cluster.node_name: NAME,
         "this node's name (empty: derived from its identity)";
-    "zone": "NAME" = "",
+    Cluster "zone": "NAME" = "", cluster.zone: NAME,
         "this node's failure zone; replicas are spread over zones";
-    "replicas": "N" = "3",
+    Cluster "replicas": "N" = "3", cluster.replica_count: Number(1, REPLICAS_MAX),
         "replication factor; used only when the cluster is formed";
-    "min_copies": "N|majority" = "majority",
+    Cluster "min_copies": "N|majority" = "majority", cluster.copies_min: QUORUM,
         "minimum number of replicas that must acknowledge a write; used only when the cluster is \
          formed";
-    "multi": "any|strict" = "any",
+    Cluster "multi": "any|strict" = "any",
+        cluster.is_multi_strict: OneOf(&[("any", false), ("strict", true)]),
         "cross-slot MULTI in a cluster (any: is atomic for each slot; strict: is rejected)";
-    "write_quorum": "N|majority" = "majority",
+    Cluster "write_quorum": "N|majority" = "majority", cluster.write_quorum: QUORUM,
         "replicas that a write at quorum waits for";
-    "read_quorum": "N|majority" = "majority",
+    Cluster "read_quorum": "N|majority" = "majority", cluster.read_quorum: QUORUM,
         "replicas that a read at quorum queries";
-    "virtual_nodes": "N" = "128",
+    Cluster "virtual_nodes": "N" = "128", cluster.virtual_nodes: Number(1, 4_096),
         "this node's positions on the token ring, which is its weight; 1 on all nodes gives each \
          one equal range";
-    "request_timeout": "TIME" = "1s",
+    Cluster "request_timeout": "TIME" = "1s", cluster.request_timeout: POSITIVE_TIME,
         "how long an operation may wait for replicas";
-    "max_clock_drift": "TIME" = "500ms",
+    Cluster "max_clock_drift": "TIME" = "500ms", cluster.clock_drift_max: POSITIVE_TIME,
         "how far ahead another node's clock may be";
-    "read_leases": "true|false" = "false",
+    Cluster "read_leases": "true|false" = "false", cluster.has_read_leases: BOOLEAN,
         "let a slot's leader serve linearizable reads without messages; a failover waits for the \
          lease, up to max_clock_drift";
-    "sync_log": "SIZE" = "16MiB",
+    Cluster "sync_log": "SIZE" = "16MiB", cluster.sync_log_bytes: Size(64 << 10, 16 << 30),
         "buffer of recent writes, from which a reconnected peer catches up";
-    "repair_interval": "TIME" = "10min",
+    Cluster "repair_interval": "TIME" = "10min", cluster.repair_interval: POSITIVE_TIME,
         "interval between anti-entropy rounds, which compare all data with the other replicas";
-    "move_rate": "SIZE|off" = "off",
+    Cluster "move_rate": "SIZE|off" = "off", cluster.move_rate: Or("off", Size(64 << 10, 1 << 40)),
         "limit for fetching missing data from other nodes, in bytes per second per core";
-    "probe_interval": "TIME" = "350ms",
+    Cluster "probe_interval": "TIME" = "350ms", cluster.probe_interval: POSITIVE_TIME,
         "interval between SWIM probes";
-    "probe_timeout": "TIME" = "150ms",
+    Cluster "probe_timeout": "TIME" = "150ms", cluster.probe_timeout: POSITIVE_TIME,
         "probe timeout, before probing indirectly";
-    "exchange_interval": "TIME" = "10s",
+    Cluster "exchange_interval": "TIME" = "10s", cluster.exchange_interval: POSITIVE_TIME,
         "interval between member list exchanges";
-    "evict_after": "TIME|off" = "off",
+    Cluster "evict_after": "TIME|off" = "off", cluster.evict_after: Or("off", POSITIVE_TIME),
         "remove members that are down for this long, but keep at least --replicas members";
-    "max_absence": "TIME" = "24h",
+    Cluster "max_absence": "TIME" = "24h", cluster.absence_max: POSITIVE_TIME,
         "absence after which `gridkv status` recommends removing or replacing a dead member";
-    "forget_after": "TIME" = "1h",
+    Cluster "forget_after": "TIME" = "1h", cluster.forget_after: POSITIVE_TIME,
         "how long dead members are remembered";
-    "protocol": "N|latest" = "latest",
+    Cluster "protocol": "N|latest" = "latest",
+        cluster.protocol: Keyword("latest", VERSION, Number(VERSION_MIN, VERSION)),
         "highest peer protocol version to use; pin it during an upgrade to allow a rollback";
-    "transport": "NAME" = "tcp",
+    Cluster "transport": "NAME" = "tcp", cluster.transport: TRANSPORT,
         "transport between nodes, the same on all: tcp, tls (tcp, encrypted), quic";
-    "connect_timeout": "TIME" = "3s",
+    Cluster "connect_timeout": "TIME" = "3s", cluster.connect_timeout: POSITIVE_TIME,
         "timeout for connecting to another node, and for the handshake";
-    "peer_timeout": "TIME" = "3s",
+    Cluster "peer_timeout": "TIME" = "3s", cluster.peer_timeout: POSITIVE_TIME,
         "how long another node may leave data unacknowledged before the connection is closed";
-    "keepalive": "TIME" = "10s",
+    Cluster "keepalive": "TIME" = "10s", cluster.keepalive: POSITIVE_TIME,
         "idle time after which a connection between nodes is probed";
-    "cluster_security": "auto|off|sign|tls" = "auto",
+    Security "cluster_security": "auto|off|sign|tls" = "auto", cluster.security: SECURITY_MODES,
         "sign: nodes authenticate each other; tls: they also encrypt (auto: sign when there is a \
          secret, a password or a key)";
-    "cluster_secret": "TEXT|file:PATH" = "",
+    Security "cluster_secret": "TEXT|file:PATH" = "", cluster.secret: TEXT,
         "shared secret that authenticates nodes, the same on all (empty: the password)";
-    "trusted_keys": "KEY,..." = "",
+    Security "trusted_keys": "KEY,..." = "", cluster.trusted_keys: List(PUBLIC_KEY),
         "public keys of the trusted nodes (sign, tls)";
-    "cluster_key": "KEY" = "",
+    Security "cluster_key": "KEY" = "", cluster.cluster_key: Keyword("", String::new(), PUBLIC_KEY),
         "public key that signed the node certificates (sign)";
-    "trace_sample": "N|off" = "off",
+    Logging "trace_sample": "N|off" = "off",
+        cluster.trace_sample: Keyword("off", 0, Number(1, u64::MAX)),
         "in a cluster, trace operations on one in N keys, logging their timings on every node \
          involved";
-    "otlp": "URL|off" = "off",
+    Logging "otlp": "URL|off" = "off", cluster.otlp: Keyword("off", String::new(), COLLECTOR_URL),
         "OTLP/HTTP collector that also receives the traces, such as http://127.0.0.1:4318";
-    "log": "LEVEL" = "info",
+    Logging "log": "LEVEL" = "info", log: TEXT,
         "log level: error, warn, info, debug, trace";
-    "log_format": "human|json" = "human",
+    Logging "log_format": "human|json" = "human", log_format: LOG_FORMATS,
         "log output format";
 };

@@ -1,96 +1,124 @@
-//! Parsers and formatters for option values.
+//! The syntaxes of specific option values, such as durations and the names of enumerations.
 
-use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::str::FromStr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use gridkv_cluster::model::endpoint::{Endpoint, ParseError};
+use gridkv_cluster::model::token::database::DatabaseZero;
+use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::directory::is_valid_segment_size;
+use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction};
 
-use super::Idle;
+use super::cluster::ClusterSecurity;
+use super::syntax::{
+    Custom, Number, OneOf, ParseResult, Shared, Syntax as _, format_size, invalid, join, parsed,
+};
+use super::tls::{CertificateUser, ClientCertificates};
+use super::{Cores, Idle, LogFormat, RuntimeKind};
 
-/// The reason why an option was not set.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum OptionError {
-    #[error("unknown option")]
-    Unknown,
-    /// The value is invalid. The text describes the allowed values.
-    #[error("{0}")]
-    Invalid(String),
+pub(super) const TEXT: Custom<String> = parsed(|text| Ok(text.to_owned()));
+pub(super) const PATH: Custom<PathBuf> =
+    Custom(|text| Ok(text.into()), |it| it.display().to_string());
+pub(super) const DIRECTORY: Custom<PathBuf> = Custom(directory, PATH.1);
+pub(super) const PERMISSIONS: Custom<u32> = Custom(permissions, |mode| format!("{mode:03o}"));
+pub(super) const ENDPOINT: Custom<Endpoint> = parsed(endpoint);
+pub(super) const TIME: Custom<Duration> = Custom(duration, |time| format_duration(*time));
+pub(super) const POSITIVE_TIME: Custom<Duration> = Custom(positive_duration, TIME.1);
+pub(super) const SEGMENT: Custom<u32> = Custom(segment, |bytes| format_size((*bytes).into()));
+pub(super) const EVENTS: Custom<EventFlags> = parsed(|text| text.parse().or_else(invalid));
+pub(super) const EVICTION: Custom<Eviction> =
+    Custom(eviction, |policy| policy.name().trim_start_matches("allkeys-").to_owned());
+
+pub(super) const BOOLEAN: OneOf<'_, bool> = OneOf(&[("true", true), ("false", false)]);
+pub(super) const PLACEMENTS: OneOf<'_, DatabaseZero> =
+    OneOf(&[("sharded", DatabaseZero::Sharded), ("single", DatabaseZero::Single)]);
+pub(super) const RUNTIMES: OneOf<'_, Option<RuntimeKind>> = OneOf(&[
+    ("auto", None),
+    ("io_uring", Some(RuntimeKind::IoUring)),
+    ("portable", Some(RuntimeKind::Portable)),
+]);
+pub(super) const LOG_FORMATS: OneOf<'_, LogFormat> =
+    OneOf(&[("human", LogFormat::Human), ("json", LogFormat::Json)]);
+pub(super) const SYNC_METHODS: OneOf<'_, SyncMethod> =
+    OneOf(&[("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)]);
+pub(super) const CERTIFICATE_POLICIES: OneOf<'_, ClientCertificates> = OneOf(&[
+    ("off", ClientCertificates::Off),
+    ("optional", ClientCertificates::Optional),
+    ("required", ClientCertificates::Required),
+]);
+pub(super) const USER_MAPPINGS: OneOf<'_, CertificateUser> = OneOf(&[
+    ("off", CertificateUser::Off),
+    ("cn", CertificateUser::Common),
+    ("uri", CertificateUser::Uri),
+]);
+pub(super) const SECURITY_MODES: OneOf<'_, ClusterSecurity> = OneOf(&[
+    ("auto", ClusterSecurity::Auto),
+    ("off", ClusterSecurity::Off),
+    ("sign", ClusterSecurity::Sign),
+    ("tls", ClusterSecurity::Tls),
+]);
+
+pub(super) const IDLE: Custom<Idle> = Custom(idle, |idle| match *idle {
+    Idle::Auto => "auto".to_owned(),
+    Idle::Park => "park".to_owned(),
+    Idle::Spin(time) => format!("spin:{}", format_duration(time)),
+    Idle::Batch(time) => format!("batch:{}", format_duration(time)),
+    Idle::Poll => "poll".to_owned(),
+});
+
+pub(super) const DURABILITY: Custom<Durability> = Custom(durability, |mode| match *mode {
+    Durability::Commit => "commit".to_owned(),
+    Durability::Interval(time) => format!("interval:{}", format_duration(time)),
+    Durability::None => "none".to_owned(),
+});
+
+// `cores` and `cpus` share one field, so the default of one must not reset the other.
+pub(super) const CORE_COUNT: Shared<Cores> = Shared(set_core_count, |cores| match cores {
+    Cores::All | Cores::Cpus(_) => "all".to_owned(),
+    Cores::Count(count) => count.to_string(),
+});
+
+pub(super) const CPUS: Shared<Cores> = Shared(set_cpus, |cores| match cores {
+    Cores::Cpus(cpus) => join(cpus.iter()),
+    Cores::All | Cores::Count(_) => "any".to_owned(),
+});
+
+fn set_core_count(cores: &mut Cores, text: &str) -> ParseResult<()> {
+    if text != "all" {
+        *cores = Cores::Count(Number(1, 1_024).parse(text)?);
+    } else if !matches!(cores, Cores::Cpus(_)) {
+        *cores = Cores::All;
+    }
+    Ok(())
 }
 
-pub(super) type ParseResult<T> = Result<T, OptionError>;
-
-pub(super) fn invalid<T>(text: impl Into<String>) -> ParseResult<T> {
-    Err(OptionError::Invalid(text.into()))
+fn set_cpus(cores: &mut Cores, text: &str) -> ParseResult<()> {
+    if text != "any" {
+        *cores = Cores::Cpus(cpu_list(text)?);
+    } else if matches!(cores, Cores::Cpus(_)) {
+        *cores = Cores::All;
+    }
+    Ok(())
 }
 
-/// Returns `None` if `text` is the keyword, such as `off`, and otherwise parses it.
-pub(super) fn keyword_or<T>(
-    text: &str,
-    keyword: &str,
-    parse: impl FnOnce(&str) -> ParseResult<T>,
-) -> ParseResult<Option<T>> {
-    if text == keyword { Ok(None) } else { parse(text).map(Some) }
-}
-
-/// The inverse of [`keyword_or`].
-pub(super) fn or_keyword(value: Option<impl fmt::Display>, keyword: &str) -> String {
-    value.map_or_else(|| keyword.to_owned(), |value| value.to_string())
-}
-
-pub(super) fn address(text: &str) -> ParseResult<Option<SocketAddr>> {
-    keyword_or(text, "off", |text| {
-        let resolved = text.to_socket_addrs().ok().and_then(|mut resolved| resolved.next());
-        resolved.map_or_else(|| invalid("expected an address such as 127.0.0.1:7379, or off"), Ok)
-    })
+fn directory(text: &str) -> ParseResult<PathBuf> {
+    if text.is_empty() { invalid("expected a directory") } else { Ok(text.into()) }
 }
 
 /// Parses octal file permissions.
-pub(super) fn permissions(text: &str) -> ParseResult<u32> {
+fn permissions(text: &str) -> ParseResult<u32> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
     mode.map_or_else(|| invalid("expected permissions such as 770"), Ok)
 }
 
 /// Parses the address of another node without resolving its host name.
-pub(super) fn endpoint(text: &str) -> ParseResult<Endpoint> {
+fn endpoint(text: &str) -> ParseResult<Endpoint> {
     text.parse().or_else(|error: ParseError| invalid(error.to_string()))
 }
 
-/// Parses an integer in an inclusive range.
-pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
-    text: &str,
-    min: T,
-    max: T,
-) -> ParseResult<T> {
-    match text.parse::<T>() {
-        Ok(number) if number >= min && number <= max => Ok(number),
-        _ => invalid(format!("expected a whole number from {min} to {max}")),
-    }
-}
-
-/// Parses a size in bytes, such as `64MiB`, in an inclusive range.
-pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> ParseResult<T> {
-    if let Ok(size) = text.parse::<ByteSize>()
-        && (min..=max).contains(&size.as_u64())
-        && let Ok(bytes) = T::try_from(size.as_u64())
-    {
-        return Ok(bytes);
-    }
-    let min = ByteSize::b(min).display().iec();
-    invalid(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
-}
-
-/// Formats a size with a unit if that is exact, and otherwise as a number of bytes.
-pub(super) fn format_size(bytes: u64) -> String {
-    let rounded = ByteSize::b(bytes).display().iec().to_string().replace(' ', "");
-    if rounded.parse() == Ok(ByteSize::b(bytes)) { rounded } else { bytes.to_string() }
-}
-
-pub(super) fn duration(text: &str) -> ParseResult<Duration> {
+fn duration(text: &str) -> ParseResult<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) => Ok(duration),
         Err(_) if text == "0" => Ok(Duration::ZERO),
@@ -98,44 +126,24 @@ pub(super) fn duration(text: &str) -> ParseResult<Duration> {
     }
 }
 
-pub(super) fn positive_duration(text: &str) -> ParseResult<Duration> {
+fn positive_duration(text: &str) -> ParseResult<Duration> {
     match duration(text)? {
         Duration::ZERO => invalid("expected a duration above zero"),
         time => Ok(time),
     }
 }
 
-pub(super) fn format_duration(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     humantime::format_duration(duration).to_string()
 }
 
-pub(super) fn boolean(text: &str) -> ParseResult<bool> {
-    one_of(text, &[("true", true), ("false", false)])
-}
-
-/// Returns the value whose name is `text`.
-pub(super) fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> ParseResult<T> {
-    match choices.iter().find(|(word, _)| *word == text) {
-        Some((_, value)) => Ok(*value),
-        None => {
-            let choices = choices.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-            invalid(format!("expected {choices}"))
-        }
-    }
-}
-
-/// The inverse of [`one_of`].
-pub(super) fn name_of<T: PartialEq>(value: T, choices: &[(&str, T)]) -> Option<String> {
-    choices.iter().find(|(_, choice)| *choice == value).map(|(name, _)| (*name).to_owned())
-}
-
 /// Parses an eviction policy, with or without Redis's `allkeys-` prefix.
-pub(super) fn eviction(text: &str) -> ParseResult<Eviction> {
+fn eviction(text: &str) -> ParseResult<Eviction> {
     let short = Eviction::NAMED.map(|(name, policy)| (name.trim_start_matches("allkeys-"), policy));
-    one_of(text, &Eviction::NAMED).or_else(|_| one_of(text, &short))
+    OneOf(&Eviction::NAMED).parse(text).or_else(|_| OneOf(&short).parse(text))
 }
 
-pub(super) fn idle(text: &str) -> ParseResult<Idle> {
+fn idle(text: &str) -> ParseResult<Idle> {
     match text.split_once(':') {
         Some(("spin", time)) => duration(time).map(Idle::Spin),
         Some(("batch", time)) => duration(time).map(Idle::Batch),
@@ -146,7 +154,7 @@ pub(super) fn idle(text: &str) -> ParseResult<Idle> {
     }
 }
 
-pub(super) fn durability(text: &str) -> ParseResult<Durability> {
+fn durability(text: &str) -> ParseResult<Durability> {
     let usage = "expected commit, interval:TIME (such as interval:100ms) or none";
     match text.split_once(':') {
         Some(("interval", time)) => match duration(time)? {
@@ -161,14 +169,14 @@ pub(super) fn durability(text: &str) -> ParseResult<Durability> {
 
 const SEGMENT_BYTES_MIN: u32 = 1 << 20;
 
-pub(super) fn segment(text: &str) -> ParseResult<u32> {
+fn segment(text: &str) -> ParseResult<u32> {
     let parsed = text.parse::<ByteSize>().ok().and_then(|size| u32::try_from(size.as_u64()).ok());
     parsed
         .filter(|bytes| *bytes >= SEGMENT_BYTES_MIN && is_valid_segment_size(*bytes as usize))
         .map_or_else(|| invalid("expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB"), Ok)
 }
 
-pub(super) fn cpu_list(text: &str) -> ParseResult<Vec<usize>> {
+fn cpu_list(text: &str) -> ParseResult<Vec<usize>> {
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -185,10 +193,6 @@ pub(super) fn cpu_list(text: &str) -> ParseResult<Vec<usize>> {
     distinct.sort_unstable();
     distinct.dedup();
     if distinct.len() == cpus.len() { Ok(cpus) } else { invalid("a CPU is listed twice") }
-}
-
-pub(super) fn join(items: impl Iterator<Item = impl fmt::Display>) -> String {
-    items.map(|item| item.to_string()).collect::<Vec<_>>().join(",")
 }
 
 /// Returns true for an environment variable with which Kubernetes announces a Service.
