@@ -71,11 +71,6 @@ impl Blocking {
         self.wait_with_outcome(Outcome::Unknown, call)
     }
 
-    /// Like [`Blocking::wait`] for a read-only call, whose outcome is known even after a timeout.
-    fn read<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        self.wait_with_outcome(Outcome::NotApplied, call)
-    }
-
     /// Blocks until `call` completes. On timeout, fails with `Error::TimedOut` and `outcome`.
     fn wait_with_outcome<T, E: From<Error>>(
         &self,
@@ -107,21 +102,7 @@ impl Blocking {
         {
             return Ok(value);
         }
-        self.read(self.handle.get(key))
-    }
-
-    /// Blocking form of [`Handle::inspect`].
-    pub fn inspect<T>(
-        &self,
-        key: impl AsRef<[u8]>,
-        visit: impl Fn(&[u8]) -> T,
-    ) -> Result<Option<T>, Error> {
-        self.read(self.handle.inspect(key, visit))
-    }
-
-    /// Blocking form of [`Handle::get_ref`].
-    pub fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
-        self.read(self.handle.get_ref(key))
+        self.wait_with_outcome(Outcome::NotApplied, self.handle.get(key))
     }
 
     /// Blocking form of [`Handle::get_or_try_insert_with`]. The timeout does not interrupt `load`.
@@ -132,117 +113,6 @@ impl Blocking {
         load: impl FnOnce() -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         self.wait(self.handle.get_or_try_insert_with(key, expiry, async { load() }))
-    }
-
-    /// Blocking form of [`Handle::get_versioned`].
-    pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        self.read(self.handle.get_versioned(key))
-    }
-
-    /// Blocking form of [`Handle::set`].
-    pub fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
-        self.wait(self.handle.set(key, value))
-    }
-
-    /// Blocking form of [`Handle::set_with`].
-    pub fn set_with(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<SetOutcome, Error> {
-        self.wait(self.handle.set_with(key, value, options))
-    }
-
-    /// Blocking form of [`Handle::enqueue_set`].
-    pub fn enqueue_set(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-    ) -> Result<Receipt<()>, Error> {
-        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_set(key, value))
-    }
-
-    /// Blocking form of [`Handle::enqueue_set_with`].
-    pub fn enqueue_set_with(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<Receipt<SetOutcome>, Error> {
-        self.wait_with_outcome(
-            Outcome::NotApplied,
-            self.handle.enqueue_set_with(key, value, options),
-        )
-    }
-
-    /// Blocking form of [`Handle::enqueue_delete`].
-    pub fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error> {
-        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_delete(key))
-    }
-
-    /// Blocking form of [`Handle::enqueue_increment`].
-    pub fn enqueue_increment(
-        &self,
-        key: impl AsRef<[u8]>,
-        delta: i64,
-    ) -> Result<Receipt<i64>, Error> {
-        self.wait_with_outcome(Outcome::NotApplied, self.handle.enqueue_increment(key, delta))
-    }
-
-    /// Blocking form of [`Handle::compare_and_set`].
-    pub fn compare_and_set(
-        &self,
-        key: impl AsRef<[u8]>,
-        version: Version,
-        value: impl Into<Vec<u8>>,
-    ) -> Result<SetOutcome, Error> {
-        self.wait(self.handle.compare_and_set(key, version, value))
-    }
-
-    /// Blocking form of [`Handle::delete`].
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.wait(self.handle.delete(key))
-    }
-
-    /// Blocking form of [`Handle::get_many`].
-    pub fn get_many<K: AsRef<[u8]>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<Vec<Option<Vec<u8>>>, Error> {
-        self.read(self.handle.get_many(keys))
-    }
-
-    /// Blocking form of [`Handle::get_and_expire`].
-    pub fn get_and_expire(
-        &self,
-        key: impl AsRef<[u8]>,
-        expiry: Expiry,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        self.wait(self.handle.get_and_expire(key, expiry))
-    }
-
-    /// Blocking form of [`Handle::take`].
-    pub fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        self.wait(self.handle.take(key))
-    }
-
-    /// Blocking form of [`Handle::compare_and_delete`].
-    pub fn compare_and_delete(
-        &self,
-        key: impl AsRef<[u8]>,
-        version: Version,
-    ) -> Result<bool, Error> {
-        self.wait(self.handle.compare_and_delete(key, version))
-    }
-
-    /// Blocking form of [`Handle::append`].
-    pub fn append(
-        &self,
-        key: impl AsRef<[u8]>,
-        suffix: impl Into<Vec<u8>>,
-    ) -> Result<usize, Error> {
-        self.wait(self.handle.append(key, suffix))
     }
 
     /// Returns an iterator over all keys, each step of which can fail. See [`Handle::keys`].
@@ -260,120 +130,93 @@ impl Blocking {
     pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<BlockingChanges, Error> {
         self.wait(async { self.handle.changes_since(cursor) }).map(BlockingChanges)
     }
+}
 
-    /// Blocking form of [`Handle::sync`].
-    pub fn sync(&self) -> Result<(), Error> {
-        self.wait(self.handle.sync())
-    }
+/// Defines methods that block on the [`Handle`] method of the same name. `$outcome` is the outcome
+/// of a call that times out. Generic parameters are written in square brackets.
+macro_rules! blocking_methods {
+    ($outcome:expr; $(
+        fn $name:ident $([$($generic:tt)+])? ($($arg:ident: $type:ty),* $(,)?) -> $result:ty;
+    )+) => {
+        impl Blocking {$(
+            #[doc = concat!("Blocking form of [`Handle::", stringify!($name), "`].")]
+            pub fn $name $(<$($generic)+>)? (&self, $($arg: $type),*) -> $result {
+                self.wait_with_outcome($outcome, self.handle.$name($($arg),*))
+            }
+        )+}
+    };
+}
 
-    /// Blocking form of [`Handle::health`].
-    pub fn health(&self) -> Result<Health, Error> {
-        self.read(self.handle.health())
-    }
+// Calls that only read, or only wait for space in a queue, have no effect if they time out.
+blocking_methods! {
+    Outcome::NotApplied;
+    fn inspect[T](key: impl AsRef<[u8]>, visit: impl Fn(&[u8]) -> T) -> Result<Option<T>, Error>;
+    fn get_ref(key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error>;
+    fn get_versioned(key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error>;
+    fn enqueue_set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<Receipt<()>, Error>;
+    fn enqueue_set_with(
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<Receipt<SetOutcome>, Error>;
+    fn enqueue_delete(key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error>;
+    fn enqueue_increment(key: impl AsRef<[u8]>, delta: i64) -> Result<Receipt<i64>, Error>;
+    fn get_many[K: AsRef<[u8]>](
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Vec<u8>>>, Error>;
+    fn health() -> Result<Health, Error>;
+    fn scan(from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error>;
+    fn members() -> Result<Vec<ClusterMember>, Error>;
+    fn metrics() -> Result<String, Error>;
+    fn wait_ready() -> Result<(), Error>;
+    fn exists(key: impl AsRef<[u8]>) -> Result<bool, Error>;
+    fn time_to_live(key: impl AsRef<[u8]>) -> Result<Option<Option<Duration>>, Error>;
+    fn log_stats() -> Result<Option<LogStats>, Error>;
+    fn stats() -> Result<Stats, Error>;
+}
 
-    /// Blocking form of [`Handle::scan`].
-    pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
-        self.read(self.handle.scan(from, prefix))
-    }
-
-    /// Blocking form of [`Handle::members`].
-    pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
-        self.read(self.handle.members())
-    }
-
-    /// Blocking form of [`Handle::metrics`].
-    pub fn metrics(&self) -> Result<String, Error> {
-        self.read(self.handle.metrics())
-    }
-
-    /// Blocking form of [`Handle::wait_ready`].
-    pub fn wait_ready(&self) -> Result<(), Error> {
-        self.read(self.handle.wait_ready())
-    }
-
-    /// Blocking form of [`Handle::exists`].
-    pub fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.read(self.handle.exists(key))
-    }
-
-    /// Blocking form of [`Handle::increment`].
-    pub fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        self.wait(self.handle.increment(key, delta))
-    }
-
-    /// Blocking form of [`Handle::expire`].
-    pub fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
-        self.wait(self.handle.expire(key, expiry))
-    }
-
-    /// Blocking form of [`Handle::time_to_live`].
-    pub fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Option<Duration>>, Error> {
-        self.read(self.handle.time_to_live(key))
-    }
-
-    /// Blocking form of [`Handle::run_on`].
-    pub fn run_on<T: Send + 'static>(
-        &self,
+blocking_methods! {
+    Outcome::Unknown;
+    fn set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error>;
+    fn set_with(
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        options: SetOptions,
+    ) -> Result<SetOutcome, Error>;
+    fn compare_and_set(
+        key: impl AsRef<[u8]>,
+        version: Version,
+        value: impl Into<Vec<u8>>,
+    ) -> Result<SetOutcome, Error>;
+    fn delete(key: impl AsRef<[u8]>) -> Result<bool, Error>;
+    fn get_and_expire(key: impl AsRef<[u8]>, expiry: Expiry) -> Result<Option<Vec<u8>>, Error>;
+    fn take(key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error>;
+    fn compare_and_delete(key: impl AsRef<[u8]>, version: Version) -> Result<bool, Error>;
+    fn append(key: impl AsRef<[u8]>, suffix: impl Into<Vec<u8>>) -> Result<usize, Error>;
+    fn sync() -> Result<(), Error>;
+    fn increment(key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error>;
+    fn expire(key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error>;
+    fn run_on[T: Send + 'static](
         key: impl AsRef<[u8]>,
         work: impl FnOnce(&mut Shard) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        self.wait(self.handle.run_on(key, work))
-    }
-
-    /// Blocking form of [`Handle::transaction`].
-    pub fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
-        &self,
+    ) -> Result<T, Error>;
+    fn transaction[T: Send + 'static, E: From<Error> + Send + 'static](
         key: impl AsRef<[u8]>,
         work: impl FnMut(&mut Shard) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, E> {
-        self.wait(self.handle.transaction(key, work))
-    }
-
-    /// Blocking form of [`Handle::update`].
-    pub fn update<T: Send + 'static>(
-        &self,
+    ) -> Result<T, E>;
+    fn update[T: Send + 'static](
         key: impl AsRef<[u8]>,
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
-    ) -> Result<T, Error> {
-        self.wait(self.handle.update(key, change))
-    }
-
-    /// Blocking form of [`Handle::update_with`].
-    pub fn update_with<T: Send + 'static>(
-        &self,
+    ) -> Result<T, Error>;
+    fn update_with[T: Send + 'static](
         key: impl AsRef<[u8]>,
         change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
-    ) -> Result<T, Error> {
-        self.wait(self.handle.update_with(key, change))
-    }
-
-    /// Blocking form of [`Handle::run_on_all`].
-    pub fn run_on_all<T: Send + 'static>(
-        &self,
+    ) -> Result<T, Error>;
+    fn run_on_all[T: Send + 'static](
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
-    ) -> Result<Vec<T>, Error> {
-        self.wait(self.handle.run_on_all(work))
-    }
-
-    /// Blocking form of [`Handle::snapshot`].
-    pub fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
-        self.wait(self.handle.snapshot(name))
-    }
-
-    /// Blocking form of [`Handle::log_stats`].
-    pub fn log_stats(&self) -> Result<Option<LogStats>, Error> {
-        self.read(self.handle.log_stats())
-    }
-
-    /// Blocking form of [`Handle::stats`].
-    pub fn stats(&self) -> Result<Stats, Error> {
-        self.read(self.handle.stats())
-    }
-
-    /// Blocking form of [`Handle::clear`].
-    pub fn clear(&self) -> Result<(), Error> {
-        self.wait(self.handle.clear())
-    }
+    ) -> Result<Vec<T>, Error>;
+    fn snapshot(name: Option<&str>) -> Result<SnapshotInfo, SnapshotError>;
+    fn clear() -> Result<(), Error>;
 }
 
 /// Runs a future on this thread for at most `timeout`. Returns `None` on timeout.
