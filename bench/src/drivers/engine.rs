@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Shard};
+use gridkv_core::error::error_chain;
 use tempfile::TempDir;
 
 use super::{LoadMemory, LoadPhase, Preparation, TargetError};
@@ -267,13 +268,5 @@ impl KeyWriter {
             Err(Error::Busy) => self.deferred = Some((key.to_vec(), value.to_vec())),
             Err(error) => self.errors.record_error(&error.to_string()),
         }
-    }
-}
-
-/// Formats an error and its chain of causes on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(cause) => format!("{error}: {}", error_chain(cause)),
-        None => error.to_string(),
     }
 }

@@ -307,3 +307,10 @@ impl From<ReadError> for Error {
         Self::Read(Box::new(error))
     }
 }
+
+/// Formats an error and its chain of causes as one line.
+#[must_use]
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}

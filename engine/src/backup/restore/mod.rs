@@ -23,6 +23,7 @@ use std::path::Path;
 use gridkv_cluster::Slot;
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::encode_durable_state;
+use gridkv_core::error::error_chain;
 use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::probe;
 use gridkv_storage::file::slot_restore::{SlotSource, restore_slots};
@@ -37,7 +38,6 @@ use self::sources::{Source, Sources, temp_path, write_error};
 use crate::backup::remote::{list_parts, owner};
 use crate::config::Config;
 use crate::runtime::identity_files::{certificate_path, key_path, load_key};
-use crate::runtime::lifecycle::build::error_chain;
 
 /// The parameters of a restore.
 #[derive(Clone, Debug)]

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::SLOT_COUNT;
+use gridkv_core::error::error_chain;
 use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::RestoreWindow;
 
@@ -22,7 +23,6 @@ use crate::backup::remote::{
 };
 use crate::config::Config;
 use crate::config::snapshot_target::SnapshotTarget;
-use crate::runtime::lifecycle::build::error_chain;
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";

@@ -8,7 +8,6 @@
 //! | none of these | no authentication |
 
 use std::collections::BTreeSet;
-use std::error::Error as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use gridkv_cluster::identity::{
     Certificate, Credentials, Identity, PublicKey, Security, Trust, cluster_key,
 };
 use gridkv_cluster::model::MemberId;
+use gridkv_core::error::error_chain;
 
 use crate::api::handle::Handle;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
@@ -104,10 +104,9 @@ pub(crate) fn load_security(
 /// file.
 fn parse_secrets(text: &str) -> Result<Vec<String>, String> {
     let text = match text.strip_prefix(FILE_PREFIX) {
-        Some(path) => identity_files::load_secret(Path::new(path)).map_err(|error| {
-            let cause = error.source().map_or_else(String::new, |cause| format!(": {cause}"));
-            format!("{error}{cause}")
-        })?,
+        Some(path) => {
+            identity_files::load_secret(Path::new(path)).map_err(|error| error_chain(&error))?
+        }
         None => text.to_owned(),
     };
     let secrets: Vec<String> = text.split_whitespace().map(str::to_owned).collect();

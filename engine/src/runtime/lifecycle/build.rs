@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use gridkv_cluster::ShardRange;
-use gridkv_core::error::Outcome;
+use gridkv_core::error::{Outcome, error_chain};
 use gridkv_core::machine::{Core, CoreSetup};
 use gridkv_core::pubsub::changed::ChangedKeys;
 use gridkv_core::shard::{Shard, ShardOptions};
@@ -186,10 +186,4 @@ fn open_store(
     };
     let backend = registry.get(&config.storage).map_err(|it| OpenError::Storage(it.to_string()))?;
     backend.open(&options).map_err(|error| OpenError::Storage(error_chain(&error)))
-}
-
-/// Formats an error and its chain of causes as one line.
-pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

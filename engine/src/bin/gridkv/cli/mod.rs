@@ -23,6 +23,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use gridkv_core::error::error_chain;
 
 /// Returns the clap definitions of the subcommands.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
@@ -83,12 +84,6 @@ fn required<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
 /// gone away.
 fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-/// Formats an error and its chain of causes as one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 fn format_bytes(bytes: u64) -> String {
