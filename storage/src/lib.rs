@@ -21,6 +21,7 @@
 //! - [`shared`]: reads from other threads.
 //! - [`disk`]: asynchronous direct I/O, on a real or a simulated disk.
 //! - [`directory`]: the layout of the data directory.
+//! - [`atomic_file`]: atomic replacement of a file.
 //!
 //! [`Mutation`]: gridkv_cluster::Mutation
 //! [`Version`]: gridkv_cluster::Version
@@ -37,6 +38,7 @@
 
 #[expect(unsafe_code, reason = "maps, shares and purges memory")]
 mod arena;
+pub mod atomic_file;
 pub mod backend;
 mod built_in;
 pub mod changes;

@@ -22,6 +22,7 @@ use gridkv_cluster::catalog::{Catalog, Delta, Entry, Kind};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::user_lease::{self, Contact};
 use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_storage::atomic_file::replace_with_spare;
 use gridkv_storage::directory::TOPOLOGY;
 
 use super::calls::call;
@@ -132,7 +133,7 @@ impl SharedCatalog {
             let state = self.lock();
             let (bytes, count) = (state.catalog.encode_users(), state.change_count);
             drop(state);
-            write_durably(&file, &bytes)?;
+            replace_with_spare(&file, &bytes)?;
             self.lock().durable_count = count;
         }
         Ok(())

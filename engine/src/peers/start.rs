@@ -19,6 +19,7 @@ use gridkv_core::dispatch;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::Durability;
+use gridkv_storage::atomic_file::replace_with_spare;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::disk::is_out_of_space;
 use xxhash_rust::xxh3::xxh3_64;
@@ -349,7 +350,7 @@ fn read_losses(directory: &Path) -> std::io::Result<u64> {
 /// Durably increments the number of data losses and returns it.
 fn record_loss(directory: &Path) -> std::io::Result<u64> {
     let losses = read_losses(directory)? + 1;
-    state_writer::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
+    replace_with_spare(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
     Ok(losses)
 }
 

@@ -11,12 +11,13 @@
 //!
 //! A cluster key file has the same format as a node key file and can be stored anywhere.
 
-use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{DirBuilder, File};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use gridkv_cluster::identity::{Certificate, Identity, KEY_BYTES, hex};
+use gridkv_storage::atomic_file::{Access, AtomicFile, FileError, parent_of, sync_parent};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 const KEY_FILE: &str = "identity.key";
@@ -69,6 +70,10 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Iden
     move |source| IdentityError::Io { action, path: path.to_owned(), source }
 }
 
+fn file_error(FileError { action, path, source }: FileError) -> IdentityError {
+    IdentityError::Io { action, path, source }
+}
+
 /// Returns the path of the secret key in a data directory.
 pub fn key_path(directory: &Path) -> PathBuf {
     directory.join(KEY_FILE)
@@ -114,19 +119,12 @@ pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
     let identity = Identity::from_secret(random_secret()?);
     create_private_dir(parent_of(path))?;
     let text = format!("{}\n", hex::encode(identity.secret()));
-    let temporary = write_temporary(path, &text, SECRET_MODE)?;
-    // Unlike a rename, a link does not replace an existing file.
-    let linked = std::fs::hard_link(&temporary, path);
-    let removed = std::fs::remove_file(&temporary);
-    match linked {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            return Err(IdentityError::Exists { path: path.to_owned() });
+    match write_temporary(path, &text, SECRET_MODE).map_err(file_error)?.commit_new() {
+        Err(error) if error.source.kind() == ErrorKind::AlreadyExists => {
+            Err(IdentityError::Exists { path: path.to_owned() })
         }
-        linked => linked.map_err(io_error("create", path))?,
+        committed => committed.map(|()| identity).map_err(file_error),
     }
-    removed.map_err(io_error("remove", &temporary))?;
-    sync_directory(parent_of(path))?;
-    Ok(identity)
 }
 
 /// Loads the certificate of a data directory, if it has one.
@@ -139,9 +137,8 @@ pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, Identit
 /// Writes a certificate to a data directory, replacing any existing one.
 pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<(), IdentityError> {
     let path = certificate_path(directory);
-    let temporary = write_temporary(&path, &format!("{certificate}\n"), PUBLIC_MODE)?;
-    std::fs::rename(&temporary, &path).map_err(io_error("create", &path))?;
-    sync_directory(directory)
+    let written = write_temporary(&path, &format!("{certificate}\n"), PUBLIC_MODE);
+    written.and_then(AtomicFile::commit).map_err(file_error)
 }
 
 /// Reads the first KiB of a file of shared cluster secrets. Fails unless it is an existing regular
@@ -171,29 +168,10 @@ fn read_optional(path: &Path) -> Result<Option<String>, IdentityError> {
     }
 }
 
-/// Writes `text` to a temporary file next to `path`, syncs it, and returns its path.
-fn write_temporary(path: &Path, text: &str, mode: u32) -> Result<PathBuf, IdentityError> {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.tmp", std::process::id()));
-    let temporary = path.with_file_name(name);
-    let create_file =
-        || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
-    let mut file = match create_file() {
-        // Left behind by an earlier process with the same process ID.
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            std::fs::remove_file(&temporary).map_err(io_error("remove", &temporary))?;
-            create_file()
-        }
-        result => result,
-    }
-    .map_err(io_error("create", &temporary))?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    if let Err(error) = written {
-        // Report the write error, not a cleanup failure.
-        let _ = std::fs::remove_file(&temporary);
-        return Err(io_error("write", &temporary)(error));
-    }
-    Ok(temporary)
+/// Writes `text` to a temporary file next to `path`.
+fn write_temporary(path: &Path, text: &str, mode: u32) -> Result<AtomicFile, FileError> {
+    let suffix = format!(".{}.tmp", std::process::id());
+    AtomicFile::create(path, &suffix, Access::Mode(mode))?.write(text.as_bytes())
 }
 
 fn create_private_dir(path: &Path) -> Result<(), IdentityError> {
@@ -202,18 +180,7 @@ fn create_private_dir(path: &Path) -> Result<(), IdentityError> {
     }
     let result = DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path);
     result.map_err(io_error("create", path))?;
-    sync_directory(parent_of(path))
-}
-
-fn parent_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    }
-}
-
-fn sync_directory(path: &Path) -> Result<(), IdentityError> {
-    File::open(path).and_then(|it| it.sync_all()).map_err(io_error("sync", path))
+    sync_parent(path).map_err(file_error)
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 //! survive a restart.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use gridkv_storage::atomic_file::{Access, replace};
 use toml_edit::{DocumentMut, Value};
 
 /// The options changed since startup, with their values as text.
@@ -32,16 +32,9 @@ impl ConfigOverrides {
             *new.decor_mut() = old.decor().clone();
             *item = toml_edit::Item::Value(new);
         }
-        let temporary = file.with_extension("new");
-        let write = || {
-            // Copy first to inherit the old file's permissions, because it may contain a password.
-            std::fs::copy(file, &temporary)?;
-            std::fs::write(&temporary, document.to_string())?;
-            File::open(&temporary)?.sync_all()?;
-            std::fs::rename(&temporary, file)?;
-            File::open(file.with_file_name("."))?.sync_all()
-        };
-        write().map_err(|error| error_text(&error))
+        // Keep the permissions of the old file, because it may contain a password.
+        replace(file, ".new", Access::Inherited, document.to_string().as_bytes())
+            .map_err(|error| error_text(&error.source))
     }
 }
 

@@ -43,6 +43,7 @@ use std::time::SystemTime;
 use gridkv_cluster::TokenKey;
 use rustix::rand::{GetRandomFlags, getrandom};
 
+use crate::atomic_file::{Access, parent_of, replace};
 use crate::disk::BLOCK_BYTES;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
@@ -361,9 +362,8 @@ impl Directory {
         let created_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
         let manifest = Manifest::new(settings, Self::format_id(id), created_ms);
-        write_durably(&path.join(MANIFEST_TMP), manifest.to_text().as_bytes())?;
-        rename(&path.join(MANIFEST_TMP), &path.join(MANIFEST))?;
-        sync_directory(path)?;
+        replace(&path.join(MANIFEST), ".tmp", Access::Default, manifest.to_text().as_bytes())
+            .map_err(|error| io(error.action, &error.path)(error.source))?;
         Ok(Self { path: path.to_owned(), manifest, is_new: true, _lock: Some(lock) })
     }
 }
@@ -398,13 +398,6 @@ fn create_directory(path: &Path) -> Result<(), DirectoryError> {
         }
     }
     Ok(())
-}
-
-fn parent_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    }
 }
 
 fn ensure_not_snapshot(path: &Path) -> Result<(), DirectoryError> {

@@ -12,6 +12,7 @@ use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::member::Input;
 use gridkv_cluster::topology::Change;
 use gridkv_core::error::Error;
+use gridkv_storage::atomic_file::replace_with_spare;
 
 use crate::api::handle::Handle;
 use crate::peers::control::state_writer;
@@ -40,7 +41,7 @@ fn persist_key(directory: &Path, key: PublicKey) -> io::Result<()> {
         keys.push(key);
     }
     let text: String = keys.iter().map(|key| format!("{key}\n")).collect();
-    state_writer::write_durably(&directory.join(REVOKED_KEYS_FILE), text.as_bytes())
+    replace_with_spare(&directory.join(REVOKED_KEYS_FILE), text.as_bytes())
 }
 
 /// Permanently bans a key on this node. Blocks while the ban is written to disk.

@@ -1,9 +1,6 @@
 //! Persists the node's Paxos state for the topology on a separate thread, because a sync takes
 //! milliseconds and the control core also serves clients.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -11,15 +8,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
+use gridkv_storage::atomic_file::replace_with_spare;
 
 use crate::peers::control;
 use crate::runtime::node::Node;
 
 /// Retry interval while the disk is full or failing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Space preallocated for the next version of the file.
-const SPARE_BYTES: u64 = 64 << 10;
 
 // The values of `StateWriter::state`.
 const IDLE: u8 = 0;
@@ -51,7 +46,7 @@ impl StateWriter {
         }
         let Some((sender, _)) = &self.thread else {
             // If the thread could not be started, write synchronously on the core.
-            let result = write_durably(&self.file, &bytes).inspect_err(
+            let result = replace_with_spare(&self.file, &bytes).inspect_err(
                 |error| tracing::error!(%error, "cannot persist the topology; stopping"),
             );
             return self.state.store(if result.is_ok() { DONE } else { FAILED }, Ordering::Release);
@@ -104,7 +99,7 @@ fn spawn_writer(
 fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
     while let Ok(bytes) = requests.recv() {
         let mut has_logged = false;
-        while let Err(error) = write_durably(file, &bytes) {
+        while let Err(error) = replace_with_spare(file, &bytes) {
             if !std::mem::replace(&mut has_logged, true) {
                 tracing::error!(
                     file = %file.display(), %error,
@@ -122,40 +117,5 @@ fn run_writer(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node:
         // If the mailbox is full, the control core is about to run anyway and polls the state
         // itself.
         control::try_post(&node, crate::peers::host::PeerHost::poll_state_writer);
-    }
-}
-
-/// Replaces a file atomically: after a crash it has either its old or its new contents.
-///
-/// The previous version is kept as a spare file with preallocated space and is overwritten next
-/// time, so the write usually succeeds even on a full disk.
-pub(crate) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let spare = file.with_extension("tmp");
-    let mut output =
-        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&spare)?;
-    output.write_all(bytes)?;
-    output.set_len(bytes.len() as u64)?;
-    // If preallocation fails, a later version may run out of space.
-    let _ = fallocate(&output, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES);
-    output.sync_all()?;
-    if renameat_with(CWD, &spare, CWD, file, RenameFlags::EXCHANGE).is_err() {
-        // There is no previous version, or the file system does not support `RENAME_EXCHANGE`.
-        std::fs::rename(&spare, file)?;
-    }
-    File::open(file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_has_its_last_version() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("topology");
-        for text in ["first", "second, and longer", "3"] {
-            write_durably(&file, text.as_bytes()).unwrap();
-            assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
-        }
     }
 }

@@ -10,9 +10,6 @@ mod cluster;
 mod fuzz;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{OpenOptions, Permissions};
-use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -20,6 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
 use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
 use gridkv_core::commands::text;
+use gridkv_storage::atomic_file::{Access, replace};
 
 pub(crate) use self::acl_log::AclLog;
 pub(crate) use self::cluster::Change;
@@ -168,22 +166,9 @@ impl Users {
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
         let text: String = lines.collect();
-        let temporary = file.with_extension("new");
-        // Write and rename, so that a concurrent reader sees either the complete old file or the
-        // complete new one.
-        let write = || {
-            // Keep the permissions of the old file, because it contains password digests.
-            let mode = std::fs::metadata(file).map_or(0o600, |old| old.permissions().mode());
-            let mut options = OpenOptions::new();
-            options.write(true).create(true).truncate(true).mode(0o600);
-            let mut output = options.open(&temporary)?;
-            output.set_permissions(Permissions::from_mode(mode))?;
-            output.write_all(text.as_bytes())?;
-            output.sync_all()?;
-            std::fs::rename(&temporary, file)?;
-            std::fs::File::open(file.with_file_name("."))?.sync_all()
-        };
-        write().map_err(|error| format!("cannot write {}: {error}", file.display()))
+        // Keep the permissions of the old file, because it contains password digests.
+        replace(file, ".new", Access::Inherited, text.as_bytes())
+            .map_err(|error| format!("cannot write {}: {}", file.display(), error.source))
     }
 
     fn file(&self) -> Result<&Path, String> {

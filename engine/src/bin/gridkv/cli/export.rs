@@ -3,11 +3,13 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::path::Path;
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
 use gridkv_cluster::hash::Fields;
 use gridkv_core::rdb::{Entries, Value};
+use gridkv_storage::atomic_file::{Access, AtomicFile, FileError};
 
 use super::admin::node_flag;
 use super::target::open;
@@ -47,25 +49,22 @@ struct Totals {
 }
 
 fn export(file: &str, address: &str) -> Result<Totals, String> {
-    // Write to a temporary file, so that an existing file is replaced only by a complete one.
-    let temp_path = format!("{file}.part");
-    let exported = download(&temp_path, address).and_then(|()| {
-        let totals = verify(&temp_path).map_err(|error| format!("{temp_path}: {error}"))?;
-        std::fs::rename(&temp_path, file).map_err(|error| format!("{file}: {error}"))?;
-        Ok(totals)
-    });
-    if exported.is_err() {
-        // The temporary file may not have been created.
-        let _ = std::fs::remove_file(&temp_path);
-    }
-    exported
+    let file_error = |error: FileError| format!("{}: {}", error.path.display(), error.source);
+    // An existing file is replaced only by a complete one.
+    let output =
+        AtomicFile::create(Path::new(file), ".part", Access::Default).map_err(file_error)?;
+    download(&output, address)?;
+    let temp_path = output.temporary_path();
+    let totals = verify(temp_path).map_err(|error| format!("{}: {error}", temp_path.display()))?;
+    output.commit().map_err(file_error)?;
+    Ok(totals)
 }
 
-/// Streams a dump from the node into the file at `temp_path`.
-fn download(temp_path: &str, address: &str) -> Result<(), String> {
+/// Streams a dump from the node into `output`.
+fn download(output: &AtomicFile, address: &str) -> Result<(), String> {
     let mut stream = open(address)?;
     let read_error = |error: io::Error| format!("{address}: {error}");
-    let file_error = |error: io::Error| format!("{temp_path}: {error}");
+    let file_error = |error: io::Error| format!("{}: {error}", output.temporary_path().display());
     stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(read_error)?;
     let mut input = BufReader::with_capacity(CHUNK_BYTES, stream);
     let mut line = Vec::new();
@@ -83,7 +82,7 @@ fn download(temp_path: &str, address: &str) -> Result<(), String> {
         let reply = String::from_utf8_lossy(line);
         format!("{address} refused the export: {}", reply.trim_start_matches('-'))
     })?;
-    let mut file = BufWriter::new(File::create(temp_path).map_err(file_error)?);
+    let mut file = BufWriter::new(output.file());
     // Hold back the last bytes, because they may be the EOF marker.
     let mut pending = Vec::new();
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -97,12 +96,11 @@ fn download(temp_path: &str, address: &str) -> Result<(), String> {
         file.write_all(&pending[..writable_len]).map_err(file_error)?;
         pending.drain(..writable_len);
     }
-    let file = file.into_inner().map_err(|error| file_error(error.into_error()))?;
-    file.sync_all().map_err(file_error)
+    file.flush().map_err(file_error)
 }
 
 /// Reads a dump back, which verifies its format and checksum.
-fn verify(path: &str) -> io::Result<Totals> {
+fn verify(path: &Path) -> io::Result<Totals> {
     let file = File::open(path)?;
     let mut totals = Totals { key_count: 0, bytes: file.metadata()?.len(), expiring_count: 0 };
     for entry in Entries::new(BufReader::with_capacity(CHUNK_BYTES, file))? {
