@@ -26,7 +26,6 @@ use gridkv_storage::atomic_file::replace_with_spare;
 use gridkv_storage::directory::TOPOLOGY;
 
 use super::calls::call;
-use super::control::state_writer::write_durably;
 use super::host::PeerHost;
 use super::start::ClusterNode;
 use crate::api::handle::Handle;

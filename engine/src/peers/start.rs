@@ -26,7 +26,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::auth::{revoked_keys, trust};
 use super::control::seeds::{Seeds, resolve};
-use super::control::state_writer;
 use super::control::{Control, ControlSetup};
 use super::link::links::{Links, random_bytes};
 use super::link::transport::PeerTransport;

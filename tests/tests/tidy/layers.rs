@@ -31,7 +31,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "changes contract memory registry",
             "table",
             "backend directory",
-            "arena cpu disk lfu sync_log",
+            "arena atomic_file cpu disk lfu sync_log",
         ],
     ),
     ("net", &["transport", "free_address ring tls"]),

@@ -15,7 +15,6 @@ use gridkv_core::error::Error;
 use gridkv_storage::atomic_file::replace_with_spare;
 
 use crate::api::handle::Handle;
-use crate::peers::control::state_writer;
 use crate::peers::control::{Control, ControlContext};
 use crate::peers::host::PeerHost;
 

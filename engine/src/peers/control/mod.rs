@@ -7,7 +7,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod seeds;
-pub(crate) mod state_writer;
+mod state_writer;
 mod topology_log;
 
 use std::collections::{BTreeMap, BTreeSet};
