@@ -8,21 +8,16 @@
 //! ```
 //!
 //! - [`replicas`]: executes the outputs of [`gridkv_core::dispatch`]
-//! - [`links`], [`link`], [`frame_queue`], [`traffic`]: peer connections and their frames
-//! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures;
-//!   [`link_metrics`]: statistics per member
-//! - [`acceptor`]: incoming connections until they have authenticated
-//! - [`control`]: membership and failure detection; [`seeds`]: peer discovery; [`state_writer`]:
-//!   persists Paxos promises before they are sent
+//! - [`link`]: peer connections and their frames
+//! - [`control`]: membership, failure detection and changes of the topology
+//! - [`auth`]: which nodes may connect
+//! - [`status`]: the state of the cluster for operators, its events and its traces
 //! - [`pubsub`]: published messages, and invalidations for client-side caches
 //! - [`redis_view`]: the cluster as presented to Redis clients
-//! - [`changes`]: topology changes requested by operators; [`ban`]: banned keys
 //! - [`catalog`]: the users and scripts of the cluster
-//! - [`spans`]: exports traced operations to the log and to OpenTelemetry
-//! - [`calls`]: other RPCs between nodes; [`reports`]: status reports from members
-//! - [`operations`], [`scan`], [`backup`], [`repair`], [`status`]: cluster-wide operations
-//! - [`start`], [`identity_files`], [`trust`]: startup and credentials
-//! - [`topology_log`]: human-readable descriptions of topology changes
+//! - [`calls`]: other RPCs between nodes
+//! - [`operations`], [`scan`], [`backup`], [`repair`]: cluster-wide operations
+//! - [`start`]: builds all of these from the configuration
 //!
 //! # Invariants
 //!
