@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a container image from a compiled binary:
 #
-#   cargo build --profile dist && engine/dist/image.sh target/dist/gridkv
+#   cargo build --profile dist --package gridkv && engine/dist/image.sh target/dist/gridkv
 #   podman run --security-opt seccomp=engine/dist/seccomp.json --env GRIDKV_PASSWORD=secret -p 7379:7379 gridkv
 #
 # For cluster-aware clients, add `--env GRIDKV_ANNOUNCE=HOST:7379 -p 14500-14531:14500-14531` (two ports per core).

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a Debian package from a compiled binary:
 #
-#   cargo build --profile dist && engine/dist/package.sh target/dist/gridkv DIR
+#   cargo build --profile dist --package gridkv && engine/dist/package.sh target/dist/gridkv DIR
 #
 # Writes the package to DIR and prints its path. Requires dpkg-deb, which every Debian system has.
 set -euo pipefail

@@ -51,12 +51,12 @@ packages() {
 }
 
 guarantees() {
-    cargo build --locked --profile dist
+    cargo build --locked --profile dist --package gridkv
     python3 tests/by_hand/guarantees "$target/dist/gridkv" --jobs "$(nproc)" ${PREVIOUS:+--previous "$PREVIOUS"}
 }
 
 files() {
-    cargo build --locked --profile dist
+    cargo build --locked --profile dist --package gridkv
     engine/dist/package.sh "$target/dist/gridkv" "$out"
     # Use the Docker image format, because the OCI format has no health check.
     rm -f "$out/gridkv-$version.image.tar"
@@ -65,7 +65,7 @@ files() {
     # cargo-cyclonedx writes a file next to the manifest of each package.
     cargo cyclonedx --format json --spec-version 1.5 --override-filename sbom.cdx --manifest-path engine/Cargo.toml
     # Remove the dependencies that only the workspace's tests enable. Keep build dependencies, which include Luau's sources.
-    cargo tree --locked --edges normal,build --prefix none | awk '{ print $1 " " $2 }' |
+    cargo tree --locked --package gridkv --edges normal,build --prefix none | awk '{ print $1 " " $2 }' |
         jq --slurp --raw-input --slurpfile sbom engine/sbom.cdx.json 'split("\n") as $built | $sbom[0]
             | .components |= map(select(.name + " v" + .version | IN($built[])))
             | [.metadata.component, .components[] | ."bom-ref"] as $kept
