@@ -81,4 +81,4 @@ page = HERE / "RESULTS.md"
 between_marks = r"(?s)(?<=<!-- measured: begin -->\n).*(?=<!-- measured: end -->)"
 page.write_text(re.sub(between_marks, lambda _: summary(parts, host, date, peers), page.read_text()))
 for name, colours in COLOURS.items():
-    (HERE / f"beside-valkey-{name}.svg").write_text(draw(colours, date, peers[0], inverses))
+    (HERE / f"vs-valkey-{name}.svg").write_text(draw(colours, date, peers[0], inverses))

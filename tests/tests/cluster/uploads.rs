@@ -1,5 +1,5 @@
 //! Snapshot upload through an external command, and restores from the remote store. S3 is covered
-//! by `tests/by_hand/s3.sh`.
+//! by `tests/blackbox/operations/s3.sh`.
 
 use std::path::{Path, PathBuf};
 

@@ -11,7 +11,7 @@ fn files_of(place: &str, name: &str) -> [String; 5] {
     let package = if package == "sim" { "tests/sim" } else { package };
     [
         format!("tests/tests/{path}.rs"),
-        format!("tests/by_hand/{path}.py"),
+        format!("tests/blackbox/{path}.py"),
         format!("{package}/src/{file}.rs"),
         format!("{package}/src/{file}/mod.rs"),
         // Each simulator property has its own file.

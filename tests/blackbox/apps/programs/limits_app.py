@@ -2,12 +2,12 @@
 
 from limits import parse, storage, strategies
 
-import tally
+import job_log
 
-store, limit = storage.storage_from_string(tally.URL), parse(f"{tally.JOBS // 4}/year")
+store, limit = storage.storage_from_string(job_log.URL), parse(f"{job_log.JOBS // 4}/year")
 for name, strategy in strategies.STRATEGIES.items():
     limiter = strategy(store)
-    assert sum(limiter.hit(limit, name) for _ in range(tally.JOBS)) == limit.amount, name
+    assert sum(limiter.hit(limit, name) for _ in range(job_log.JOBS)) == limit.amount, name
     assert limiter.get_window_stats(limit, name).remaining == 0, name
     limiter.clear(limit, name)
     assert limiter.hit(limit, name), name

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks `gridkv import` against a real Redis or Valkey server.
 
-    tests/by_hand/import.py GRIDKV SERVER [--commands 50000] [--seed N]
+    tests/blackbox/compatibility/import_files.py GRIDKV SERVER [--commands 50000] [--seed N]
 
 Runs a mixed workload on the server: all data types, three databases, transactions, scripts, expiries that pass during
 the run, and a log rewrite in the middle. Then imports the dump and the appendonlydir, each into a new node with the

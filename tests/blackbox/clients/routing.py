@@ -1,7 +1,7 @@
 """Shows that unmodified cluster clients reach the owning core, and follow restarts and joins.
 
     cargo test --workspace --test cluster clients     # installs the libraries
-    target/clients/python/bin/python tests/clients/routing.py target/debug/gridkv-tested [CLIENT ...]
+    target/clients/python/bin/python tests/blackbox/clients/routing.py target/debug/gridkv-tested [CLIENT ...]
 
 Each client reads from a standalone node and from three nodes, all with two cores. It keeps reading during a rolling
 restart and a join. After each stage, the script prints and checks:

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks that the Debian package installs on a fresh Debian, serves, keeps its data in an upgrade, and can be removed:
 #
-#   tests/by_hand/package.sh GRIDKV     # the binary; run as root after `apt-get install debootstrap redis-tools`
+#   tests/blackbox/operations/package.sh GRIDKV     # the binary; run as root after `apt-get install debootstrap redis-tools`
 #
 # The chroot has no systemd, so the script starts the node the way its unit would, and checks the unit itself with
 # systemd-analyze.

@@ -1,6 +1,6 @@
 """Shows that unmodified Sentinel clients find another node when theirs is partitioned or killed.
 
-    python3 tests/clients/sentinel/run.py GRIDKV BUILD_DIRECTORY [CLIENT ...]
+    python3 tests/blackbox/clients/sentinel.py GRIDKV BUILD_DIRECTORY [CLIENT ...]
 
 Needs root and iproute2. Installs the libraries into BUILD_DIRECTORY with pip, npm and gem, except that go-redis must be
 in GOPATH and Jedis in CLASSPATH. Each client increments a counter and prints its value. Each of three nodes is

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests snapshots in an S3-compatible store: upload, verification, retention, and restore with and without a plan.
 #
-#   cargo build --features s3 && tests/by_hand/s3.sh target/debug/gridkv
+#   cargo build --features s3 && tests/blackbox/operations/s3.sh target/debug/gridkv
 #
 # Needs `rclone`, `redis-cli`, `curl`, and SeaweedFS's `weed`, which acts as the store and verifies signatures.
 set -euo pipefail

@@ -25,7 +25,7 @@ def work(i):
 
 
 def run_worker(*arguments):
-    """Starts `python -m ARGUMENTS`, and checks that it runs every job once. programs.py stops the worker."""
+    """Starts `python -m ARGUMENTS`, and checks that it runs every job once. The suite stops the worker."""
     RAN.touch()
     worker = subprocess.Popen([sys.executable, "-m", *arguments])
     while len(ran := RAN.read_text().split()) < JOBS:

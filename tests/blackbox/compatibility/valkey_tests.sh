@@ -2,7 +2,7 @@
 # Runs Valkey's own tests of strings, counters, bits, expiry, keys, the protocol, transactions, hashes, pub/sub,
 # scripts, tracking and collections against a node, and lists the failures. Those in valkey.skipped are skipped.
 #
-#   VALKEY=CHECKOUT tests/by_hand/valkey.sh [SUITE...]
+#   VALKEY=CHECKOUT tests/blackbox/compatibility/valkey_tests.sh [SUITE...]
 #
 # CHECKOUT is a clone of Valkey's repository. Needs tclsh and, for 9.1, Valkey's binaries in VALKEY_BIN_DIR.
 # unit/tracking needs CORES=1: it expects an invalidation before the reply to any later request of another connection.
@@ -37,7 +37,7 @@ sed -i '1s/ external:skip//' "$place/tests/unit/pubsubshard.tcl"
 # Scripts run as EVAL only, not as functions, and under one of the two names of the API.
 sed -i -E 's/^foreach is_eval .*/foreach is_eval {1} {/; s/^(foreach script_compatibility_api) .*/\1 {redis} {/' \
     "$place/tests/unit/scripting.tcl"
-grep -v '^#\|^$' tests/by_hand/valkey.skipped >"$place/skipped"
+grep -v '^#\|^$' tests/blackbox/compatibility/valkey.skipped >"$place/skipped"
 "${GRIDKV:-${CARGO_TARGET_DIR:-target}/release/gridkv}" --listen "127.0.0.1:$port" --admin off --storage memory \
     --debug-commands true --log error ${CORES:+--cores "$CORES"} &
 node=$!
@@ -73,7 +73,7 @@ for suite in "${suites[@]}"; do
         continue
     fi
     while read -r name; do
-        if grep -qxF "$name" tests/by_hand/valkey.skipped; then
+        if grep -qxF "$name" tests/blackbox/compatibility/valkey.skipped; then
             skipped=$((skipped + 1))
             continue
         fi

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks a node's metrics and the bundled alerts and dashboard with Debian's Prometheus.
 
-    tests/by_hand/monitoring.py GRIDKV      # the binary; first run `apt-get install prometheus redis-tools`
+    tests/blackbox/operations/monitoring.py GRIDKV      # the binary; first run `apt-get install prometheus redis-tools`
 
 Starts a node and a Prometheus that scrapes it, generates some load, and runs each query of engine/dist/grafana.json.
 """

@@ -4,9 +4,9 @@ from django.conf import settings
 from django.core.cache import cache
 from redis import Redis
 
-import tally
+import job_log
 
-backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": tally.URL, "KEY_PREFIX": tally.TAG}
+backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": job_log.URL, "KEY_PREFIX": job_log.TAG}
 # The timeout allows for a debug build on a busy machine.
 settings.configure(CACHES={"default": backend | {"OPTIONS": {"socket_timeout": 120}}})
 
@@ -15,7 +15,7 @@ for revision in range(2):
     assert cache.set_many(pages) == []
     assert cache.get_many(pages) == pages
 
-store = Redis.from_url(tally.URL, socket_timeout=120)
+store = Redis.from_url(job_log.URL, socket_timeout=120)
 assert all(store.ttl(cache.make_key(key)) > 0 for key in pages)
 cache.delete_many(pages)
 assert cache.get_many(pages) == {}

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures each node's disk and network I/O when a cluster is restored from a single directory, and with a plan.
 
-    tests/by_hand/restore.py GRIDKV [NODES [KEYS [SHARDS]]]      # 5 nodes, 100,000 keys of 1,000 bytes, 4 shards
+    tests/blackbox/operations/restore.py GRIDKV [NODES [KEYS [SHARDS]]]      # 5 nodes, 100,000 keys of 1,000 bytes, 4 shards
 
 Prints counts, not times. Disk bytes are counted by the kernel's block layer, so TMPDIR must be on a disk.
 """

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
 
-    tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record] [--cluster PORT] [--storage NAME]
+    tests/blackbox/compatibility/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record] [--cluster PORT] [--storage NAME]
                                   [--database N]
 
 Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is

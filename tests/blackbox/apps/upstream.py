@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the test suite of BullMQ, RQ or kombu against GridKV or Valkey.
 
-    tests/apps/suites.py bullmq|rq|kombu node|cluster|valkey [ARGUMENT...]
+    tests/blackbox/apps/suites.py bullmq|rq|kombu node|cluster|valkey [ARGUMENT...]
 
 The arguments go to vitest or pytest. GRIDKV is the binary (by default the release build), and BULLMQ is a Git checkout
 of BullMQ. The other suites come from their source distributions. The suites expect port 6379, so they run in a network

@@ -1,0 +1,17 @@
+"""RQ: scheduled jobs, retries and dependencies."""
+
+from datetime import timedelta
+
+from redis import Redis
+from rq import Queue, Retry
+
+import job_log
+
+queue = Queue(connection=Redis.from_url(job_log.URL))
+job = None
+for i in range(job_log.JOBS):
+    if job_log.delayed(i):
+        job = queue.enqueue_in(timedelta(seconds=1), job_log.work, i)
+    else:
+        job = queue.enqueue(job_log.work, i, retry=Retry(max=1), depends_on=job if i % 10 == 5 else None)
+job_log.run_worker("rq.cli", "worker", "--url", job_log.URL, "--with-scheduler")
