@@ -1,11 +1,12 @@
-# Increments a counter through Sentinel discovery. See run.py.
-require "redis-client"
+# Increments a counter through Sentinel discovery. See ../sentinel.py.
+require "redis"
 
 $stdout.sync = true
-store = RedisClient.sentinel(name: "mymaster", sentinels: ARGV.map { |address| "redis://#{address}" }).new_client
+sentinels = ARGV.map { |address| address.split(":") }.map { |host, port| { host: host, port: Integer(port) } }
+store = Redis.new(url: "redis://mymaster", sentinels: sentinels, role: :master)
 loop do
   sleep 0.05
-  puts store.call("INCR", "ruby")
-rescue RedisClient::Error => error
+  puts store.incr("ruby")
+rescue Redis::BaseError => error
   warn error
 end
