@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Runs a short program for each library (with_*) in these setups:
+"""Runs a short program for each library (programs/*_app.*) in these setups:
 
   node      one node with two cores, database 0
   database  three nodes behind HAProxy, with a numbered database for each library
@@ -9,47 +8,33 @@
   valkey    Valkey, to check the programs themselves
 
 All nodes are durable. A node is killed as soon as the first key exists, and stays down. The clients use another one.
-
-The exit status is 1 if a program failed, and otherwise 77 if a library could not be installed or is missing.
 """
 
 import argparse
 import concurrent.futures
-import contextlib
 import os
-import shutil
-import subprocess
 import sys
 import time
 
-from harness import HERE, PYTHON, Testbed, call, install, leader, until
+from harness import BLACKBOX, CORES, Cluster, Failure, until
 
-INTERPRETERS = {".py": PYTHON, ".js": "node", ".rb": "ruby"}
-PROGRAMS = {path.stem.removeprefix("with_"): path for path in sorted(HERE.glob("with_*"))}
+SOURCES = BLACKBOX / "apps/programs"
+PROGRAMS = {path.stem.removesuffix("_app"): path for path in sorted(SOURCES.glob("*_app.*"))}
 # In a cluster, these libraries use a numbered database.
 UNTAGGED = ("rq", "sidekiq")
-# These allow for a debug build on a busy machine.
-TIMEOUTS = ("--request-timeout", "30s", "--script-timeout", "10s")
-# The status that Automake and Meson use for a skipped test.
-SKIPPED = 77
 
 
-def serve(testbed, setup, binary):
+def serve(cluster, setup):
     """Starts the servers, and returns the one that clients connect to, and the one to kill, if any."""
     if setup == "valkey":
-        return testbed.valkey(), None
-    if setup == "node":
-        return testbed.node(binary, "--cores", min(2, len(os.sched_getaffinity(0))), *TIMEOUTS), None
-    nodes = testbed.cluster(binary, "--cores", 1, *TIMEOUTS, *(["--database-0", "single"] if setup == "single" else []))
+        return cluster.valkey(), None
+    options = dict(node=dict(cores=CORES), single=dict(database_0="single")).get(setup, {})
+    nodes = cluster.start(**options, request_timeout="30s")  # Allows for a debug build on a busy machine.
     if setup in ("single", "sharded"):
-        victim = leader(nodes, "db0")  # The hash tag of database 0, if it is one slot.
+        victim = cluster.replicas("db0")[0]  # The hash tag of database 0, if it is one slot.
         return next(node for node in nodes if node is not victim), victim
-    if setup == "database":
-        if shutil.which("haproxy"):
-            # A slow health check must not disconnect the clients.
-            return testbed.haproxy(nodes, "fall 1000"), None
-        print("no haproxy: the clients connect to a node")
-    return nodes[0], None
+    # A slow health check must not disconnect the clients.
+    return cluster.haproxy("fall 1000") if setup == "database" else nodes[0], None
 
 
 def applies(setup, name):
@@ -58,31 +43,30 @@ def applies(setup, name):
 
 def run_setup(setup, names, options):
     """Returns whether all programs pass."""
-    with concurrent.futures.ThreadPoolExecutor(3) as pool, Testbed() as testbed:
-        server, victim = serve(testbed, setup, options.binary)
-        runs = [pool.submit(passes, testbed, server, setup, name, options.jobs) for name in names]
+    size = 1 if setup == "node" else 3
+    with concurrent.futures.ThreadPoolExecutor(3) as pool, Cluster(options.binary, size, "file") as cluster:
+        server, victim = serve(cluster, setup)
+        runs = [pool.submit(passes, cluster, server, setup, name, options.jobs) for name in names]
+        cluster.callback(pool.shutdown, wait=False, cancel_futures=True)
         if victim:
-            has_keys = lambda: not call(server.host, server.port, "DBSIZE").startswith(":0")
-            until(lambda: has_keys() or any(run.done() for run in runs), "the first key")
+            until(lambda: server.client.must("DBSIZE") or any(run.done() for run in runs), "the first key")
             victim.kill()
-            print(f"{setup:9} killed a node, with {sum(not run.done() for run in runs)} programs to finish", flush=True)
+            print(f"{setup:9} killed a node, with {sum(not run.done() for run in runs)} programs to finish")
         return all([run.result() for run in runs])
 
 
-def passes(testbed, server, setup, name, jobs):
+def passes(cluster, server, setup, name, jobs):
     database = 1 + list(PROGRAMS).index(name) if setup == "database" else 0
-    variables = dict(REDIS_URL=f"redis://{server.host}:{server.port}/{database}", JOBS=str(jobs), PYTHONPATH=str(HERE))
+    variables = dict(REDIS_URL=f"redis://{server.endpoint}/{database}", JOBS=str(jobs), PYTHONPATH=str(SOURCES))
     variables |= dict(TAG=f"{{{name}}}" if setup == "tag" else "")
-    path, directory, started = PROGRAMS[name], testbed.directory / name, time.monotonic()
+    directory, started, outcome = cluster.directory / name, time.monotonic(), "ok"
     directory.mkdir()
-    program = testbed.start(name, INTERPRETERS[path.suffix], path, cwd=directory, env=os.environ | variables)
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        program.child.wait(180)
-    program.kill()
-    status = program.child.returncode
-    outcome = f"FAILED with status {status}\n{program.log.read_text()[-2000:]}" if status else "ok"
-    print(f"{setup:9} {name:9} {time.monotonic() - started:3.0f} s  {outcome}", flush=True)
-    return status == 0
+    try:
+        cluster.program(name, PROGRAMS[name], cwd=directory, env=os.environ | variables).expect_success(180)
+    except Failure as failure:
+        outcome = f"FAILED: {failure}"
+    print(f"{setup:9} {name:9} {time.monotonic() - started:3.0f} s  {outcome}")
+    return outcome == "ok"
 
 
 def main():
@@ -93,22 +77,8 @@ def main():
     parser.add_argument("--libraries", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     parser.add_argument("--jobs", type=int, default=200)
     options = parser.parse_args()
-    try:
-        install()
-    except (OSError, subprocess.CalledProcessError) as error:
-        print(f"the libraries are NOT tested: {error}")
-        return SKIPPED
-    status = 0
-    if "sidekiq" in options.libraries and subprocess.run("ruby -rsidekiq -e0", shell=True, capture_output=True).returncode:
-        print("Sidekiq is NOT tested: install ruby-sidekiq")
-        options.libraries.remove("sidekiq")
-        status = SKIPPED
-    results = []
-    for setup in options.setups:
-        if names := [name for name in options.libraries if applies(setup, name)]:
-            results.append(run_setup(setup, names, options))
-    return status if all(results) else 1
+    selected = {setup: [name for name in options.libraries if applies(setup, name)] for setup in options.setups}
+    return not all([run_setup(setup, names, options) for setup, names in selected.items() if names])
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+sys.exit(main())

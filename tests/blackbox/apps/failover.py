@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Counts the acknowledged BullMQ and RQ jobs that are lost in a fault, and the pauses. Needs root and iproute2.
+"""Counts the acknowledged BullMQ and RQ jobs that are lost in a fault, and the pauses.
 
 The store is three GridKV nodes, or a Valkey primary and replica with three Sentinels, all with default settings.
 Each host is a network namespace. The victim is the leader of the queues' slot, or the primary.
@@ -15,46 +14,41 @@ acknowledged, never ran, and is not queued at the end. A pause is the longest ti
 """
 
 import argparse
-import re
 import sys
 import time
 
-from harness import HERE, HOSTS, PORT, PYTHON, Testbed, call, install, isolate, until
+from harness import BLACKBOX, UNTUNED, Cluster, until
 
-CLIENTS = dict(bullmq=("node", HERE / "failover_bullmq.js"), rq=(PYTHON, HERE / "failover_rq.py"))
+CLIENTS = dict(bullmq="failover_bullmq.js", rq="failover_rq.py")
 FAULTS = ["kill", "restart", "partition", "all"]
 
 
-def start_gridkv(testbed, options):
+def start_gridkv(cluster, hosts, options):
     """Returns all servers, of which the first is the victim, and those that the clients are given."""
-    nodes = testbed.cluster(options.store, hosts=HOSTS)
-    ask = lambda line: call(nodes[0].host, nodes[0].port, line)
-    slot = int(ask("CLUSTER KEYSLOT db1").split()[0][1:])  # The hash tag of database 1.
-    until(lambda: "fail?" not in ask("CLUSTER NODES"), "the slot map")
-    ranges = re.findall(r":(\d+)\n:(\d+)\n\*\d+\n\$\d+\n(\S+)", ask("CLUSTER SLOTS"))
-    leader = next(host for first, last, host in ranges if int(first) <= slot <= int(last))
-    nodes.sort(key=lambda node: node.host != leader)
+    cluster.start(hosts=hosts, **UNTUNED | dict(pinned="false"))
+    nodes = cluster.replicas("db1")  # The hash tag of database 1.
     if options.through == "haproxy":
-        return nodes, [testbed.haproxy(nodes)]
+        return nodes, [cluster.haproxy()]
     return nodes, nodes if options.through == "sentinel" else nodes[1:2]
 
 
-def start_valkey(testbed, _):
-    servers = [testbed.valkey(host=HOSTS[0]), testbed.valkey("--replicaof", HOSTS[0], PORT, host=HOSTS[1])]
-    until(lambda: "state=online" in call(HOSTS[0], PORT, "INFO replication"), "the replica")
-    for port in range(PORT + 1, PORT + 4):
-        (config := testbed.directory / f"{port}.conf").write_text(f"sentinel monitor mymaster {HOSTS[0]} {PORT} 2\n")
-        servers.append(testbed.valkey(config, "--sentinel", host=HOSTS[2], port=port))
+def start_valkey(cluster, hosts, _):
+    primary = cluster.valkey(host=hosts[0])
+    servers = [primary, cluster.valkey("--replicaof", primary.host, primary.port, host=hosts[1])]
+    until(lambda: "state=online" in primary.client.must("INFO", "replication"), "the replica")
+    for i in range(3):
+        (config := cluster.directory / f"{i}.conf").write_text(f"sentinel monitor mymaster {primary.host} {primary.port} 2\n")
+        servers.append(cluster.valkey(config, "--sentinel", host=hosts[2]))
     return servers, servers[2:]
 
 
 class Library:
     """The producer and the worker of one library."""
 
-    def __init__(self, testbed, name, entries):
-        self.name, self.directory, self.exit_count = name, testbed.directory, 0
-        addresses = [f"{entry.host}:{entry.port}" for entry in entries]
-        self.start = lambda role: testbed.start(f"{name}-{role}", *CLIENTS[name], role, *addresses, cwd=self.directory)
+    def __init__(self, cluster, name, entries):
+        self.name, self.directory, self.exit_count = name, cluster.directory, 0
+        path, addresses = BLACKBOX / "apps/programs" / CLIENTS[name], [entry.endpoint for entry in entries]
+        self.start = lambda role: cluster.program(f"{name}-{role}", path, role, *addresses)
         self.producer, self.worker = self.start("add"), self.start("work")
 
     def events(self, kind):
@@ -63,7 +57,7 @@ class Library:
         return [(int(i), float(at)) for i, at in map(str.split, path.read_text().splitlines())]
 
     def supervise(self):
-        if self.worker.child.poll() is not None:
+        if not self.worker.running:
             self.exit_count += 1
             self.worker.start()
 
@@ -74,7 +68,7 @@ class Library:
     def report(self, fault, start):
         self.producer.kill()
         self.worker.kill()
-        assert self.start("list").child.wait(120) == 0
+        self.start("list").expect_success()
         added, ran, stored = map(self.events, ("added", "ran", "stored"))
         lost = dict(added).keys() - dict(ran + stored).keys()
         pause = lambda events: max(b - a for (_, a), (_, b) in zip(events, events[1:]) if b > start)
@@ -87,26 +81,25 @@ class Library:
         return len(lost)
 
 
-def count_lost(testbed, fault, options):
+def count_lost(cluster, fault, options):
     def wait(seconds):
         end = time.time() + seconds
         until(lambda: all([library.has_run_since(end - 5) for library in libraries]) and time.time() > end, "jobs to run")
 
-    testbed.create_hosts()
-    servers, entries = (start_valkey if options.store == "valkey" else start_gridkv)(testbed, options)
-    libraries = [Library(testbed, name, entries) for name in CLIENTS]
+    servers, entries = (start_valkey if options.valkey else start_gridkv)(cluster, cluster.create_hosts(), options)
+    libraries = [Library(cluster, name, entries) for name in CLIENTS]
     wait(10)
     start, victim = time.time(), servers[0].host
     if fault == "partition":
-        with testbed.partition(victim):
+        with cluster.partition(victim):
             until(lambda: [library.supervise() for library in libraries] and time.time() > start + 60, "the end")
     else:
         victims = servers if fault == "all" else servers[:1]
         for server in victims:
-            server.child.kill()
+            server.process.kill()
         time.sleep(1)
         for server in victims if fault != "kill" else []:
-            server.child.wait()
+            server.process.wait()
             server.start()
     # Sentinel needs up to 20 seconds to demote a primary that has returned.
     wait(30 if fault == "partition" else 10)
@@ -115,18 +108,17 @@ def count_lost(testbed, fault, options):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("store", help="the path of a gridkv binary, or `valkey`")
+    parser.add_argument("binary")
+    parser.add_argument("--valkey", action="store_true", help="measure Valkey instead of GridKV")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
     routes = ["survivor", "haproxy", "sentinel"]
     parser.add_argument("--through", choices=routes, default=routes[0], help="how the clients reach GridKV")
     parser.add_argument("--rounds", type=int, default=1)
     options = parser.parse_args()
-    install()
-    isolate()
     lost = 0
     for fault in options.faults * options.rounds:
-        with Testbed() as testbed:
-            lost += count_lost(testbed, fault, options)
+        with Cluster(options.binary, 3, "file") as cluster:
+            lost += count_lost(cluster, fault, options)
     return lost > 0
 
 

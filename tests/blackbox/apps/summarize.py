@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Updates the failover tables and chart of the READMEs from results/*.txt, which hold the output of failover.py."""
 
 import argparse
@@ -6,8 +5,9 @@ import re
 from collections import defaultdict
 from statistics import median_low
 
-from harness import HERE
+from harness import BLACKBOX, REPOSITORY, expect_none
 
+HERE = BLACKBOX / "apps"
 FAULTS = dict(
     kill="leader killed",
     restart="leader killed and restarted",
@@ -75,23 +75,29 @@ def chart(results, colours):
     yield "</svg>\n"
 
 
-def replace(path, before, old, new):
-    text, count = re.subn(f"({before}){old}", lambda match: match[1] + new, path.read_text("utf-8"))
+def replace(files, path, before, old, new):
+    text, count = re.subn(f"({before}){old}", lambda match: match[1] + new, files.get(path) or path.read_text("utf-8"))
     assert count == 1, f"{path} has {count} matches of {before}"
-    path.write_text(text, "utf-8")
+    files[path] = text
 
 
 def main():
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    results = read()
-    replace(HERE / "README.md", r"\| fault \| library .*\n.*\n", r"(\|.*\n)*", "".join(table_rows(results)))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", help="not used")
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file is out of date")
+    options, results, files = parser.parse_args(), read(), {}
+    replace(files, HERE / "README.md", r"\| fault \| library .*\n.*\n", r"(\|.*\n)*", "".join(table_rows(results)))
     # Each row is identified by the label of its link.
     for fault, metric in ("partition", "lost"), ("kill", "pause"):
         cells = [PANELS[metric][1].format(median_low(results[store, fault, "bullmq", metric])) for store in STORES]
-        for path in HERE.parents[1].glob("README*.md"):
-            replace(path, rf"\]\[{metric}\][^|]*\| ", r"[^|]*\| [\d.]+( s)?", " | ".join(cells))
+        for path in REPOSITORY.glob("README*.md"):
+            replace(files, path, rf"\]\[{metric}\][^|]*\| ", r"[^|]*\| [\d.]+( s)?", " | ".join(cells))
     for name, colours in COLOURS.items():
-        (HERE / f"results/failover-{name}.svg").write_text("\n".join(chart(results, colours)))
+        files[HERE / f"results/failover-{name}.svg"] = "\n".join(chart(results, colours))
+    if options.check:
+        return expect_none((path for path, text in files.items() if path.read_text("utf-8") != text), "files are out of date")
+    for path, text in files.items():
+        path.write_text(text, "utf-8")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures BullMQ's jobs per second, and the CPU time of all servers per job, for GridKV and Valkey in alternate rounds.
 
   memory   one in-memory node; Valkey without persistence
@@ -10,25 +9,18 @@ One process adds and runs the jobs. Successive rounds connect to successive Grid
 
 import argparse
 import statistics
-import subprocess
 import time
 
-from harness import HERE, LOCAL, PORT, Testbed, call, install, run, until
+from harness import BLACKBOX, UNTUNED, Cluster, until
 
 
-def serve(testbed, setup, *gridkv):
-    port = PORT + 20
-    if setup == "memory":
-        node = testbed.node(*gridkv, "--storage", "memory")
-        return dict(gridkv=[node], valkey=[testbed.valkey("--save", "", port=port)])
-    durable = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-    valkey = [testbed.valkey(*durable, port=port)]
-    if setup == "disk":
-        return dict(gridkv=[testbed.node(*gridkv)], valkey=valkey)
-    valkey += [testbed.valkey(*durable, "--replicaof", LOCAL, port, port=port + i) for i in (1, 2)]
-    nodes = testbed.cluster(*gridkv)
-    until(lambda: call(LOCAL, port, "INFO replication").count("state=online") == 2, "Valkey's replicas")
-    return dict(gridkv=nodes, valkey=valkey)
+def serve(cluster, setup, cores):
+    nodes = cluster.start(**UNTUNED | dict(cores=cores, pinned="false"))
+    settings = ["--save", ""] + ([] if setup == "memory" else ["--appendonly", "yes", "--appendfsync", "always"])
+    primary = cluster.valkey(*settings)
+    replicas = [cluster.valkey(*settings, "--replicaof", primary.host, primary.port) for _ in nodes[1:]]
+    until(lambda: primary.client.must("INFO", "replication").count("state=online") == len(replicas), "Valkey's replicas")
+    return dict(gridkv=nodes, valkey=[primary, *replicas])
 
 
 def settled_cpu_seconds(servers):
@@ -44,7 +36,8 @@ def measure(servers, entry, options):
     """Returns jobs per second, and microseconds of server CPU time per job."""
     before = sum(server.cpu_seconds() for server in servers)
     load = [entry.port, options.database, options.jobs, options.concurrency]
-    seconds = float(run("node", HERE / "throughput.js", *load, stdout=subprocess.PIPE).stdout)
+    program = entry.cluster.program("load", BLACKBOX / "apps/programs/throughput_bullmq.js", *load)
+    seconds = float(program.expect_success(1800).split()[-1])
     return options.jobs / seconds, (settled_cpu_seconds(servers) - before) * 1e6 / options.jobs
 
 
@@ -55,10 +48,10 @@ def main():
     for name, default in dict(rounds=5, jobs=10000, concurrency=50, cores=1, database=1).items():
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     options = parser.parse_args()
-    install()
     ratios = []
-    with Testbed() as testbed:
-        stores = serve(testbed, options.setup, options.binary, "--cores", options.cores)
+    size, storage = dict(memory=(1, "memory"), disk=(1, "file"), durable=(3, "file"))[options.setup]
+    with Cluster(options.binary, size, storage) as cluster:
+        stores = serve(cluster, options.setup, options.cores)
         for i in range(options.rounds):
             results = {}
             for name, servers in sorted(stores.items(), reverse=bool(i % 2)):

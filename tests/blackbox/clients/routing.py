@@ -1,8 +1,5 @@
 """Shows that unmodified cluster clients reach the owning core, and follow restarts and joins.
 
-    cargo test --workspace --test cluster clients     # installs the libraries
-    target/clients/python/bin/python tests/blackbox/clients/routing.py target/debug/gridkv-tested [CLIENT ...]
-
 Each client reads from a standalone node and from three nodes, all with two cores. It keeps reading during a rolling
 restart and a join. After each stage, the script prints and checks:
 
@@ -11,41 +8,37 @@ restart and a join. After each stage, the script prints and checks:
 - the share of reads that were redirected first, which must be below 1% within 40 s (except for redis-cli)
 - whether a scan returns each key once
 
-It also prints the number of failed reads, which must be 0 unless a node was stopped. The result depends on wall-clock
-time, so CI does not run it. Needs `redis-cli` in PATH, and the ports 8400 to 8499.
+It also prints the number of failed reads, which must be 0 unless a node was stopped.
 """
 
+import argparse
 import json
-import shutil
+import re
 import subprocess
 import sys
-import tempfile
 import time
-import urllib.request
-from contextlib import ExitStack, suppress
 from itertools import cycle
-from pathlib import Path
 
 import glide_sync as glide
 import redis
 import valkey
 from redis.crc import key_slot
 
-HOST, PORT = "127.0.0.1", 8400
+from harness import BLACKBOX, Cluster, until
+
 KEYS = sorted(f"key:{number}" for number in range(1200))
-PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 
 
-def python_client(cluster, stack):
-    store = stack.enter_context(cluster(host=HOST, port=PORT, decode_responses=True))
+def python_client(kind, seed):
+    store = seed.cluster.enter_context(kind(host=seed.host, port=seed.port, decode_responses=True))
     return store.get, lambda: store.scan_iter(count=500)
 
 
-def glide_client(stack):
+def glide_client(seed):
     glide.Logger.set_logger_config(glide.LogLevel.OFF)
-    options = glide.GlideClusterClientConfiguration([glide.NodeAddress(HOST, PORT)], request_timeout=5000)
+    options = glide.GlideClusterClientConfiguration([glide.NodeAddress(seed.host, seed.port)], request_timeout=5000)
     store = glide.GlideClusterClient.create(options)
-    stack.callback(store.close)
+    seed.cluster.callback(store.close)
 
     def scan():
         cursor = glide.ClusterScanCursor()
@@ -56,9 +49,9 @@ def glide_client(stack):
     return lambda key: store.get(key).decode(), scan
 
 
-def node_client(library, stack):
-    script = shutil.copy(Path(__file__).parent / "node/routing.mjs", Path(sys.prefix).parent / "node")
-    process = stack.enter_context(subprocess.Popen(["node", script, library, str(PORT)], **PIPES))
+def node_client(library, seed):
+    pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    process = seed.cluster.program(library, BLACKBOX / "clients/programs/routing.mjs", library, seed.port, **pipes).process
 
     def call(*request):
         print(json.dumps(request), file=process.stdin, flush=True)
@@ -67,77 +60,50 @@ def node_client(library, stack):
     return lambda key: call("get", key), lambda: call("scan")
 
 
-def cli_client(_stack):
+def cli_client(seed):
     """redis-cli keeps no slot map, and only follows redirects. It starts at a core port, and fails while that is down."""
 
     def run(port, *arguments):
         return subprocess.run(["redis-cli", "-c", "-p", str(port), *arguments], capture_output=True, text=True).stdout
 
     def scan():
-        return [key for port in {ports[0] for *_, ports in slot_map()} for key in run(port, "--scan").split()]
+        return [key for port in {ports[0] for *_, ports in slot_map(seed)} for key in run(port, "--scan").split()]
 
-    return lambda key: run(PORT + 4, "GET", key).strip(), scan
+    return lambda key: run(seed.port + 4, "GET", key).strip(), scan
 
 
 CLIENTS = {
-    "redis-py": lambda stack: python_client(redis.RedisCluster, stack),
-    "valkey-py": lambda stack: python_client(valkey.ValkeyCluster, stack),
+    "redis-py": lambda seed: python_client(redis.RedisCluster, seed),
+    "valkey-py": lambda seed: python_client(valkey.ValkeyCluster, seed),
     "valkey-glide": glide_client,
-    "ioredis": lambda stack: node_client("ioredis", stack),
-    "node-redis": lambda stack: node_client("node-redis", stack),
-    "node-redis-replicas": lambda stack: node_client("node-redis-replicas", stack),
+    "ioredis": lambda seed: node_client("ioredis", seed),
+    "node-redis": lambda seed: node_client("node-redis", seed),
+    "node-redis-replicas": lambda seed: node_client("node-redis-replicas", seed),
     "redis-cli": cli_client,
 }
 
 
-def slot_map():
-    ranges = redis.Redis(HOST, PORT).execute_command("CLUSTER", "SLOTS")
-    return [(first, last, [node[1] for node in nodes]) for first, last, *nodes in ranges]
+def slot_map(node):
+    return [(first, last, [it[1] for it in replicas]) for first, last, *replicas in node.client.must("CLUSTER", "SLOTS")]
 
 
-class Node:
-    """A node with ten ports: the main, admin and cluster ports, and the core ports from the fifth on."""
-
-    def __init__(self, number, is_member, stack):
-        self.port = port = PORT + 10 * number
-        options = f"--listen {HOST}:{port} --admin {HOST}:{port + 1} --core-ports {port + 4} --cores 2 --log error"
-        options += f" --segment 1MiB --data {stack.enter_context(tempfile.TemporaryDirectory())}"
-        if is_member:
-            options += f" --cluster {HOST}:{port + 2} --request-timeout 3s"
-            options += f" --join {HOST}:{PORT + 2}" if number else " --bootstrap true"
-        self.command, self.client = [sys.argv[1], *options.split()], redis.Redis(HOST, port)
-        self.start()
-        stack.callback(self.stop)
-
-    def start(self):
-        self.process = subprocess.Popen(self.command)
-
-    def stop(self):
-        self.process.terminate()
-        self.process.wait()
-
-    def is_healthy(self, node_count):
-        assert self.process.poll() is None, "a node has exited"
-        with suppress(OSError):
-            urllib.request.urlopen(f"http://{HOST}:{self.port + 1}/readyz")
-            status = json.load(urllib.request.urlopen(f"http://{HOST}:{self.port + 1}/status"))
-            alive = sum(member["state"] == "alive" for member in status["members"])
-            return node_count == 1 or (status["moving"], status["standing"], alive) == (0, "serving", node_count)
+def with_core_ports(node):
+    """Gives a node core ports that stay the same after a restart."""
+    node.options["core_ports"] = node.port + 4
+    return node
 
 
 class Run:
     """One client against one set of nodes."""
 
-    def __init__(self, name, node_count, stack):
-        self.name, self.errors, self.keys = name, [], cycle(KEYS)
-        self.nodes = [Node(number, node_count > 1, stack) for number in range(node_count)]
-        while not self.is_healthy():
-            time.sleep(0.1)
-        self.nodes[0].client.mset({key: key for key in KEYS})
-        self.get, self.scan = CLIENTS[name](stack)
-
-    def is_healthy(self):
-        return all(node.is_healthy(len(self.nodes)) for node in self.nodes)
+    def __init__(self, name, cluster):
+        self.name, self.errors, self.keys, self.is_healthy = name, [], cycle(KEYS), cluster.is_settled
+        for node in cluster.create(cores=2, request_timeout="3s"):
+            with_core_ports(node)
+        cluster.start()
+        self.nodes = cluster.nodes
+        self.nodes[0].client.must("MSET", *(word for key in KEYS for word in (key, key)))
+        self.get, self.scan = CLIENTS[name](self.nodes[0])
 
     def read(self, count):
         keys = [next(self.keys) for _ in range(count)]
@@ -149,9 +115,7 @@ class Run:
         return keys
 
     def read_until(self, condition):
-        while not condition():
-            self.read(1)
-            time.sleep(0.01)
+        until(lambda: condition() or not self.read(30), "the end of a stage")
 
     def restart(self, node):
         """Keeps the node down long enough for the client to adopt a slot map without it."""
@@ -164,20 +128,21 @@ class Run:
     def measure(self):
         """Returns whether the load is even, the reads per node, and the local and the redirected share of them."""
         for node in self.nodes:
-            node.client.config_resetstat()
-        keys, ranges, expected = self.read(200 if self.name == "redis-cli" else 600), slot_map(), [0] * len(self.nodes)
+            node.client.must("CONFIG", "RESETSTAT")
+        keys, ranges, expected = self.read(200 if self.name == "redis-cli" else 600), slot_map(self.nodes[0]), [0] * len(self.nodes)
         uses_replicas = self.name.endswith("replicas")
         for slot in (key_slot(key.encode()) for key in keys):
             ports = next(ports for first, last, ports in ranges if first <= slot <= last)[: None if uses_replicas else 1]
             for port in ports:
-                expected[(port - PORT) // 10] += 1 / len(ports)
-        reports = [node.client.info("all") for node in self.nodes]
-        served = [report.get("cmdstat_get", {}).get("calls", 0) for report in reports]
+                expected[next(i for i, node in enumerate(self.nodes) if 0 <= port - node.port < 8)] += 1 / len(ports)
+        reports = [node.client.must("INFO", "all") for node in self.nodes]
+        counts = lambda prefix: [sum(map(int, re.findall(rf"^{prefix}(\d+)", report, re.M))) for report in reports]
+        served = counts("cmdstat_get:calls=")
         # A client chooses among replicas at random.
         tolerance = 0.2 if uses_replicas else 0.02
         is_even = all(abs(count - share) < tolerance * share for count, share in zip(served, expected))
-        forwarded = sum(report["forwarded_requests"] for report in reports)
-        moved = sum(report.get("errorstat_MOVED", {}).get("count", 0) for report in reports)
+        assert all("forwarded_requests:" in report for report in reports)
+        forwarded, moved = sum(counts("forwarded_requests:")), sum(counts("errorstat_MOVED:count="))
         return is_even, served, 1 - forwarded / len(keys), moved / len(keys)
 
     def check(self, stage, allows_errors=False):
@@ -203,16 +168,19 @@ class Run:
         return is_ok
 
 
-results = []
-for name in sys.argv[2:] or CLIENTS:
-    with ExitStack() as stack:
-        results.append(Run(name, 1, stack).check("one node"))
-    with ExitStack() as stack:
-        run = Run(name, 3, stack)
+parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+parser.add_argument("binary")
+parser.add_argument("--only", nargs="+", choices=CLIENTS, default=list(CLIENTS))
+options, results = parser.parse_args(), []
+for name in options.only:
+    with Cluster(options.binary, 1, "file") as cluster:
+        results.append(Run(name, cluster).check("one node"))
+    with Cluster(options.binary, 3, "file") as cluster:
+        run = Run(name, cluster)
         results.append(run.check("three nodes"))
         for node in run.nodes:
             run.restart(node)
         results.append(run.check("rolling restart", allows_errors=True))
-        run.nodes.append(Node(3, True, stack))
+        with_core_ports(cluster.add()).start()
         results.append(run.check("join"))
 sys.exit(not all(results))

@@ -1,34 +1,22 @@
 """Shows that unmodified Sentinel clients find another node when theirs is partitioned or killed.
 
-    python3 tests/blackbox/clients/sentinel.py GRIDKV BUILD_DIRECTORY [CLIENT ...]
-
-Needs root and iproute2. Installs the libraries into BUILD_DIRECTORY with pip, npm and gem, except that go-redis must be
-in GOPATH and Jedis in CLASSPATH. Each client increments a counter and prints its value. Each of three nodes is
-partitioned in turn, and then killed. A fault lasts until all clients have recovered, and the script prints their longest
-pauses. It depends on wall-clock time, so CI does not run it.
+Each client increments a counter and prints its value. Each of three nodes is partitioned in turn, and then killed. A
+fault lasts until all clients have recovered, and the script prints their longest pauses.
 """
 
+import argparse
 import contextlib
-import os
-import shutil
 import subprocess
-import sys
 import threading
 import time
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "apps"))
-from harness import HOSTS, Testbed, isolate, settled, until
+from harness import BLACKBOX, Cluster, until
 
-PIP = "pip install -q --upgrade --target py redis==8.2.1"
-NPM = "npm install --silent --prefix . ioredis@6.2.0 redis@6.4.0"
 CLIENTS = {
-    "redis-py": (PIP, "env PYTHONPATH=py python3 count.py"),
-    "ioredis": (NPM, "node count.mjs ioredis"),
-    "node-redis": (NPM, "node count.mjs redis"),
-    "redis-client": ("ruby -rredis-client -e1 || gem install -q -N -i gems redis-client", "env GEM_HOME=gems ruby count.rb"),
-    "go-redis": ("GO111MODULE=off go build count.go", "./count"),
-    "jedis": ("javac Count.java", "java Count.java"),
+    "redis-py": ["sentinel.py"],
+    "ioredis": ["sentinel.mjs", "ioredis"],
+    "node-redis": ["sentinel.mjs", "redis"],
+    "redis-rb": ["sentinel.rb"],
 }
 
 
@@ -39,7 +27,7 @@ def killed(node):
     node.start()
 
 
-def measure(testbed, binary, build, names):
+def measure(cluster, names):
     successes = {name: [0] for name in names}
 
     def record(name, lines):
@@ -51,34 +39,26 @@ def measure(testbed, binary, build, names):
         for name, times in successes.items():
             until(lambda: times[-1] > since, name)
 
-    testbed.create_hosts()
-    nodes = testbed.cluster(binary, "--cores", 1, "--segment", "1MiB", hosts=HOSTS)
+    nodes = cluster.start(hosts=cluster.create_hosts())
     for name in names:
-        command = CLIENTS[name][1].split() + [f"{node.host}:{node.port}" for node in nodes]
-        with (testbed.directory / f"{name}.log").open("w") as log:
-            client = subprocess.Popen(command, cwd=build, stdout=subprocess.PIPE, stderr=log)
-        testbed.callback(client.kill)
-        threading.Thread(target=record, args=(name, client.stdout), daemon=True).start()
+        file, *arguments = CLIENTS[name] + [node.endpoint for node in nodes]
+        client = cluster.program(name, BLACKBOX / "clients/programs" / file, *arguments, stdout=subprocess.PIPE)
+        threading.Thread(target=record, args=(name, client.process.stdout), daemon=True).start()
     wait_for_progress()
-    for fault, inject in ("partition", lambda node: testbed.partition(node.host)), ("kill", killed):
+    for fault, inject in ("partition", lambda node: cluster.partition(node.host)), ("kill", killed):
         begin = time.monotonic()
         for node in nodes:
             with inject(node):
                 wait_for_progress()
-            until(lambda: all(map(settled, nodes)), "the node to return")
+            cluster.settle()
         for name, times in successes.items():
             pause = max(b - a for a, b in zip(times, times[1:]) if b > begin)
-            print(f"{fault:9} {name:12} longest pause {pause:.1f} s", flush=True)
+            print(f"{fault:9} {name:12} longest pause {pause:.1f} s")
 
 
-def main(binary, build, *names):
-    if "ISOLATED" not in os.environ:
-        shutil.copytree(Path(__file__).parent, build, dirs_exist_ok=True)
-        for install in {CLIENTS[name][0] for name in names or CLIENTS}:
-            subprocess.run(install, shell=True, cwd=build, check=True)
-    isolate()
-    with Testbed() as testbed:
-        measure(testbed, binary, build, names or CLIENTS)
-
-
-main(*sys.argv[1:])
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("binary")
+parser.add_argument("--only", nargs="+", choices=CLIENTS, default=list(CLIENTS))
+options = parser.parse_args()
+with Cluster(options.binary, 3, "file") as cluster:
+    measure(cluster, options.only)

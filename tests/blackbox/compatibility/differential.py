@@ -1,13 +1,9 @@
-#!/usr/bin/env python3
 """Sends random commands with random arguments to GridKV and to Valkey 9.1, and compares the replies.
-
-    tests/blackbox/compatibility/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record] [--cluster PORT] [--storage NAME]
-                                  [--database N]
 
 Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is
 shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
 
-Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes that use the ports from PORT.
+Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 
 Scripts are compared in three ways. The fixed scripts in engine/core/src/scripts/lua/cases.txt run first; --record writes
@@ -17,24 +13,17 @@ some cases send each command from a script, with either protocol of redis.setres
 
 import argparse
 import collections
-import contextlib
 import math
-import os
-import pathlib
 import random
 import re
 import shlex
-import socket
-import subprocess
 import sys
-import tempfile
 import time
 
 import collection_cases
+from harness import REPOSITORY, UNTUNED, Cluster, Error, failed, until
 
-SCRIPT_CASES = pathlib.Path(__file__).resolve().parents[2] / "engine/core/src/scripts/lua/cases.txt"
-# Valkey sorts strings by locale.
-ENVIRONMENT = {**os.environ, "LC_ALL": "C"}
+SCRIPT_CASES = REPOSITORY / "engine/core/src/scripts/lua/cases.txt"
 TAG = "{tag}"
 KEYS = ["a", "b", "c", "{a}d", ""]
 # The values that replace each lower-case placeholder in FORMS.
@@ -126,10 +115,6 @@ FORMS = f"""
 """.strip().splitlines()
 
 
-class Error(str):
-    """An error reply."""
-
-
 Difference = collections.namedtuple("Difference", "words ours theirs before valkey")
 
 
@@ -175,7 +160,7 @@ def repeats_option(words):
     return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
 
 
-IS_DEBUG_BUILD = any("/debug/" in argument for argument in sys.argv[1:2])
+IS_DEBUG_BUILD = not any(re.search("/(release|dist)/", argument) for argument in sys.argv[1:2])
 # The intended differences: each reason, with a predicate that recognizes it.
 KNOWN = {
     "Both reject the arguments, but report different mistakes or use different wording.": (
@@ -335,22 +320,11 @@ def as_script(words, protocol, is_cluster=False):
     return ["EVAL", script, str(len(keys)), *keys, *words]
 
 
-class Server:
-    """A server process and a connection to it."""
+class Store:
+    """A connection to one of the two servers."""
 
-    def __init__(self, stack, command):
-        place = stack.enter_context(tempfile.TemporaryDirectory())
-        path, self.is_cluster, self.database = f"{place}/socket", "--cluster" in command, "0"
-        process = subprocess.Popen([word.format(path) for word in command], stdout=subprocess.DEVNULL, env=ENVIRONMENT)
-        stack.callback(process.wait)
-        stack.callback(process.kill)
-        self.socket = stack.enter_context(socket.socket(socket.AF_UNIX))
-        while self.socket.connect_ex(path):
-            if process.poll() is not None:
-                sys.exit(f"{command[0]} does not start")
-            time.sleep(0.05)
-        self.socket.settimeout(60)
-        self.replies = self.socket.makefile("rb")
+    def __init__(self, server, database, is_cluster=False):
+        self.client, self.database, self.is_cluster = server.connect(exact=True), str(database), is_cluster
 
     def run(self, case, protocol):
         """Runs a case. `protocol` is the connection's RESP version. With a second digit, scripts send the commands
@@ -361,34 +335,7 @@ class Server:
         for words in case:
             batches[-1].append(words)
             batches += [[]] if re.match("B[LRZ]|XREAD", words[0]) else []
-        return [reply for batch in batches for reply in self.send(batch, self.reply)][4:]
-
-    def send(self, commands, read):
-        requests = (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words) for words in commands)
-        self.socket.sendall("".join(requests).encode("latin-1"))
-        return [read() for _ in commands]
-
-    def raw_reply(self):
-        line = self.replies.readline()
-        count = int(line[1:]) if line[0] in b"$=*~%" else -1
-        if line[0] in b"$=" and count >= 0:
-            return line + self.replies.read(count + 2)
-        return line + b"".join(self.raw_reply() for _ in range(count * (2 if line[0] in b"%" else 1)))
-
-    def reply(self):
-        line = self.replies.readline().decode("latin-1")[:-2]
-        kind, rest = line[0], line[1:]
-        if kind == "$" and rest != "-1":
-            return self.replies.read(int(rest) + 2)[:-2]
-        if kind == "=":
-            return (kind, self.replies.read(int(rest) + 2))
-        if kind == "~":
-            return {self.reply() for _ in range(int(rest))}
-        if kind == "*" and rest != "-1":
-            return [self.reply() for _ in range(int(rest))]
-        if kind == "%":
-            return {self.reply(): self.reply() for _ in range(int(rest))}
-        return Error(rest) if kind == "-" else int(rest) if kind == ":" else line
+        return [reply for batch in batches for reply in self.client.exchange(batch)][4:]
 
 
 def are_same(words, ours, theirs, seconds):
@@ -467,7 +414,7 @@ def fixed_script_replies(server, line):
         setup = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], ["SELECT", server.database]]
         setup += [["SET", "text", "text"], ["HSET", "hash", "a", "1"]]
         call = ["EVAL", line.removeprefix("~ "), "3", "none", "text", "hash", "0"]
-        raw = server.send([*setup, call], server.raw_reply)[-1]
+        raw = server.client.exchange([*setup, call], raw=True)[-1]
         if raw.startswith(b"-"):
             raw = b"-" if line.startswith("~ ") else raw.removesuffix(b"\r\n").partition(b" script: ")[0]
         shown = "".join(chr(it) if 32 <= it < 127 else f"\\x{it:02x}" for it in raw.replace(b"\r\n", b"|"))
@@ -492,27 +439,20 @@ def compare_fixed_scripts(servers, records, counts):
         sys.exit("\n".join(differences) + f"\n{len(differences)} of {counts['fixed scripts compared']} scripts differ")
 
 
-def start(stack, options):
-    ours = [options.gridkv, *"--listen unix:{} --data {}.data --admin off --log error --storage".split(), options.storage]
-    theirs = [options.valkey, "--save", "", *"--unixsocket {} --port 0 --hz 500 --proto-max-bulk-len 16mb".split()]
-    if not options.cluster:
-        return [Server(stack, ours), Server(stack, theirs)]
-    addresses = [f"127.0.0.1:{options.cluster + index}" for index in range(3)]
-    for index, address in enumerate(addresses):
-        node = Server(stack, [*ours, "--cores", "1", "--cluster", address, *["--join", addresses[0]] * (index > 0)])
-    while any(type(it) is Error for it in node.send([["INCR", TAG], ["DBSIZE"]], node.reply)):
-        time.sleep(0.2)
-    return [node, Server(stack, theirs)]
+def start(cluster, options):
+    node = cluster.start(**UNTUNED | (dict(cores=1, pinned="false") if options.cluster else {}))[-1]
+    until(lambda: not any(map(failed, node.client.pipeline([["INCR", TAG], ["DBSIZE"]]))), "all slots to be served")
+    valkey = cluster.valkey("--save", "", "--hz", 500, "--proto-max-bulk-len", "16mb")
+    return [Store(node, options.database, options.cluster), Store(valkey, options.database)]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("gridkv")
-    parser.add_argument("valkey")
+    parser.add_argument("binary")
     parser.add_argument("--seconds", type=float, default=3600)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     parser.add_argument("--record", action="store_true")
-    parser.add_argument("--cluster", type=int)
+    parser.add_argument("--cluster", action="store_true")
     parser.add_argument("--storage", default="memory")
     parser.add_argument("--database", type=int, default=0)
     options = parser.parse_args()
@@ -520,10 +460,8 @@ def main():
         FORMS.extend(["MOVE key (0|1|16)", "COPY key key DB 1 [REPLACE]"])
     counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
-    with contextlib.ExitStack() as stack:
-        servers = start(stack, options)
-        for server in servers:
-            server.database = str(options.database)
+    with Cluster(options.binary, 3 if options.cluster else 1, options.storage) as cluster:
+        servers = start(cluster, options)
         if not options.cluster:
             compare_fixed_scripts(servers, options.record, counts)
         end = time.monotonic() + options.seconds

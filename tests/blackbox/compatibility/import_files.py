@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Checks `gridkv import` against a real Redis or Valkey server.
-
-    tests/blackbox/compatibility/import_files.py GRIDKV SERVER [--commands 50000] [--seed N]
 
 Runs a mixed workload on the server: all data types, three databases, transactions, scripts, expiries that pass during
 the run, and a log rewrite in the middle. Then imports the dump and the appendonlydir, each into a new node with the
@@ -11,17 +8,15 @@ missing without being named. Runs once with each format of the base file. Exits 
 """
 
 import argparse
-import contextlib
 import random
 import re
 import shutil
-import socket
 import subprocess
 import sys
-import tempfile
 import time
 
 import collection_cases
+from harness import UNTUNED, Cluster, until
 
 # `(a|b)` is one of the alternatives, `[a|b]` one or none. Lower-case placeholders are replaced; see `fill`. Commands
 # that the server does not know, or that find a key of the wrong type, fail and are not logged.
@@ -79,45 +74,14 @@ SCRIPT = "redis.pcall('SETNX', KEYS[1], 7) redis.pcall('INCR', KEYS[1]) redis.pc
 SHORT_MILLIS_MAX = 40
 
 
-class Error(str):
-    """An error reply."""
+class Store:
+    """A connection to the source or to GridKV."""
 
-
-class Server:
-    """A server process and a connection to it."""
-
-    def __init__(self, stack, command, port):
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-        stack.callback(self.kill)
-        while True:
-            with contextlib.suppress(ConnectionError):
-                self.socket = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
-                self.replies = self.socket.makefile("rb")
-                if self.call("PING") == "PONG":
-                    return
-            if self.process.poll() is not None:
-                sys.exit(f"{command[0]} did not start")
-            time.sleep(0.05)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
+    def __init__(self, server):
+        self.client = server.connect(exact=True)
 
     def call(self, *words):
-        words = [word if type(word) is bytes else str(word).encode() for word in words]
-        self.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words))
-        return self.reply()
-
-    def reply(self):
-        line = self.replies.readline().decode("latin-1")
-        kind, rest = line[:1], line[1:-2]
-        if kind in ("$", "*") and rest == "-1":
-            return None
-        if kind == "$":
-            return self.replies.read(int(rest) + 2)[:-2]
-        if kind == "*":
-            return [self.reply() for _ in range(int(rest))]
-        return Error(rest) if kind == "-" else int(rest) if kind == ":" else rest
+        return self.client.exchange([words])[0]
 
     def keys(self):
         """Selects each database and yields its keys, each after its name in the report of an import."""
@@ -130,7 +94,7 @@ class Server:
         """Returns the type and expiry of each key, and its value if GridKV supports the type."""
         found = {}
         for name, key in self.keys():
-            kind, value = self.call("TYPE", key), None
+            kind, value = self.call("TYPE", key)[1:], None
             if kind == "string":
                 value = self.call("GET", key)
                 # The bytes of equal HyperLogLogs can differ.
@@ -168,7 +132,7 @@ def run_workload(server, rng, count, key_count):
             "millis": lambda: millis,
             "at": lambda: int(time.time() * 1000) + millis,
             "script": lambda: SCRIPT,
-            "payload": lambda: server.call("DUMP", key) or b"",
+            "payload": lambda: payload if type(payload := server.call("DUMP", key)) is bytes else b"",
         }
         return choices.get(word, lambda: word)()
 
@@ -193,22 +157,15 @@ def run_workload(server, rng, count, key_count):
     server.call("SELECT", 0)
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
-def check_import(gridkv, path, expected, port):
+def check_import(cluster, path, expected):
     """Returns the differences after an import, SIGKILL and a restart."""
-    with contextlib.ExitStack() as stack:
-        data = stack.enter_context(tempfile.TemporaryDirectory())
-        start = [gridkv, "--data", f"{data}/data", "--listen", f"127.0.0.1:{port}", "--admin", "off", "--log", "error"]
-        node = Server(stack, start, port)
-        ended = subprocess.run([gridkv, "import", path, "--to", f"127.0.0.1:{port}"], capture_output=True)
-        node.kill()
-        found = Server(stack, start, port).contents()
+    node = cluster.standalone(**UNTUNED).start().ready()
+    ended = subprocess.run([cluster.binary, "import", path, "--to", node.endpoint], capture_output=True)
+    node.kill()
+    found = Store(node.start().ready()).contents()
+    node.kill()
     skipped = dict(re.findall(rb'^skipped key (".*?"[^:]*): (.*)$', ended.stderr, re.MULTILINE))
-    print(f"  {path.rpartition('/')[2]}: status {ended.returncode}; {ended.stdout.decode().strip()}")
+    print(f"  {path.name}: status {ended.returncode}; {ended.stdout.decode().strip()}")
     problems = [] if ended.returncode == int(bool(skipped)) else [f"wrong status: {ended.stderr[-300:]}"]
     for key in sorted({*expected, *found}):
         theirs, ours = expected.get(key), found.get(key)
@@ -223,41 +180,39 @@ def check_import(gridkv, path, expected, port):
 
 
 def check_server(options, rng, has_preamble):
-    with contextlib.ExitStack() as stack:
-        place, port = stack.enter_context(tempfile.TemporaryDirectory()), options.port or free_port()
+    with Cluster(options.binary, storage="file") as cluster:
         settings = ["--save", "", "--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--aof-timestamp-enabled", "yes"]
         settings += ["--aof-use-rdb-preamble", "yes" if has_preamble else "no"]
-        command = [options.server, "--port", str(port), "--dir", place, *settings]
-        server = Server(stack, command, port)
+        source = cluster.valkey(*settings, binary=options.server)
+        server, copy = Store(source), cluster.directory / "appendonlydir"
         # The second half of the workload uses only half of the keys, so that the others come from the base file alone.
         key_count = max(options.commands // 20, 2)
         run_workload(server, rng, options.commands // 2, key_count)
         server.call("BGREWRITEAOF")
         run_workload(server, rng, options.commands // 2, key_count // 2)
-        while re.search(rb"aof_rewrite_(in_progress|scheduled):1", server.call("INFO", "persistence")):
-            time.sleep(0.05)
+        is_rewriting = lambda: re.search(rb"aof_rewrite_(in_progress|scheduled):1", server.call("INFO", "persistence"))
+        until(lambda: not is_rewriting(), "the log rewrite")
         time.sleep(2 * SHORT_MILLIS_MAX / 1000)
         # Complete the files before reading the keys, because reading logs the deletion of expired keys.
         server.call("WAITAOF", 1, 0, 0)
         server.call("SAVE")
-        shutil.copytree(f"{place}/appendonlydir", f"{place}/copy/appendonlydir")
+        shutil.copytree(source.data / "appendonlydir", copy)
         expected = server.contents()
-        server.kill()
+        source.kill()
         # The server does not log a consumer that a read or claim creates without delivering to it, so its own replay
         # is the reference for the streams of the log.
-        server = Server(stack, command, port)
+        server = Store(source.start().ready())
         streams = {name: it for name, it in server.contents().items() if it[0] == "stream"}
-        server.kill()
-        paths = {f"{place}/dump.rdb": expected, f"{place}/copy/appendonlydir": expected | streams}
-        return [problem for path, keys in paths.items() for problem in check_import(options.gridkv, path, keys, port)]
+        source.kill()
+        paths = {source.data / "dump.rdb": expected, copy: expected | streams}
+        return [problem for path, keys in paths.items() for problem in check_import(cluster, path, keys)]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("gridkv")
-    parser.add_argument("server")
+    parser.add_argument("binary")
+    parser.add_argument("--server", default="valkey-server")
     parser.add_argument("--commands", type=int, default=50_000)
-    parser.add_argument("--port", type=int, help="default: a free one")
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     options = parser.parse_args()
     rng, problems = random.Random(options.seed), []

@@ -1,29 +1,26 @@
 """Black-box checks of engine/docs/GUARANTEES.md, with real server processes.
 
-A check knows only its promise, which its docstring quotes, and the user documentation. The checks use the loopback
-ports 23000 to 24999. Some need libfaketime, e2fsprogs or the right to mount file systems. The exit status is 1
-if a check failed, and otherwise 77 if one could not run.
+A check knows only its promise, which its docstring quotes, and the user documentation. Some checks need
+libfaketime, e2fsprogs or the right to mount file systems.
 """
 
 import argparse
 import collections
 import functools
 import multiprocessing
+import os
 import re
-import shutil
 import signal
 import sys
-import tempfile
 import time
 import traceback
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-
 # These modules register checks.
-import limits, disks, writes, several_keys, reads, deletions, clusters, messages, backups  # noqa: E401, E402, F401
-from client import Failure, Skip, expect, expect_none  # noqa: E402
-from harness import CHECKS, REPOSITORY, Cluster, check  # noqa: E402
+import limits, disks, writes, multi_key, reads, deletions, clusters, pubsub, backups  # noqa: E401, F401
+from harness import REPOSITORY, Cluster, Failure, expect, expect_none
+from harness.cluster import terminate
+from registry import CHECKS, check
 
 # No client of a server can observe these promises. The tests that they name use the public API of the library.
 EMBEDDED = [
@@ -31,16 +28,12 @@ EMBEDDED = [
     "A handle reads its own enqueued writes, and applies those of a key in order.",
     "A dropped keyspace is empty immediately, and the space of its keys is reclaimed.",
 ]
-# The status that Automake and Meson use for a skipped test.
-SKIPPED = 77
 
 
 @check(nodes=[0])
 def every_promise_is_quoted(_):
     """Each promise in GUARANTEES.md appears verbatim in the docstring of a check, or is about the embedded API."""
     document = REPOSITORY / "engine/docs/GUARANTEES.md"
-    if not document.exists():
-        raise Skip("GUARANTEES.md not found; set GRIDKV_REPOSITORY")
     quoted = " ".join(" ".join(function.__doc__.split()) for function, *_ in CHECKS)
     text = re.sub(r" \(\[details]\[.*?]\)", "", document.read_text())
     promises = re.findall(r"^\| (.+?) \| `", re.sub(r"\[([^]]*)]\[.*?]", r"\1", text), re.M)  # Without links.
@@ -58,26 +51,15 @@ def label(function, size, storage, variant):
 
 def run(arguments, function, size, storage, variant):
     """Runs one check, and returns its verdict and a comment. The server logs of a failed check are kept."""
-    directory = Path(tempfile.mkdtemp(prefix="gridkv-guarantees-"))
-    cluster, verdict = Cluster(arguments.binary, arguments.previous, directory, size, storage), None
     try:
-        verdict, comment = "passed", function(cluster, **variant) or ""
-    except Skip as reason:
-        verdict, comment = "skipped", str(reason)
+        with Cluster(arguments.binary, size, storage) as cluster:
+            cluster.previous = arguments.previous
+            return "passed", function(cluster, **variant) or ""
     except Failure as failure:
-        verdict, comment = "failed", str(failure)
+        return "failed", str(failure)
     except Exception as error:
         frame = traceback.extract_tb(error.__traceback__)[1]
-        verdict, comment = "failed", f"{error!r} at {Path(frame.filename).name}:{frame.lineno}"
-    finally:
-        cluster.close()
-        for path in directory.iterdir():
-            if verdict != "failed" or path.suffix != ".log":
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
-    if any(directory.iterdir()):
-        return verdict, f"{comment} (logs: {directory})"
-    directory.rmdir()
-    return verdict, comment
+        return "failed", f"{error!r} at {Path(frame.filename).name}:{frame.lineno}"
 
 
 def report(arguments, entry):
@@ -96,19 +78,12 @@ def first_variants(entries):
     return list(chosen.values())
 
 
-def terminate(*_):
-    """Unwinds, so that servers are killed and disks unmounted. A second signal must not interrupt that."""
-    for number in signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, lambda *_: None)
-    sys.exit(143)
-
-
 def main():
     parser = argparse.ArgumentParser(prog="guarantees", description=__doc__)
-    parser.add_argument("binary", nargs="?", type=lambda path: Path(path).resolve(), help="the gridkv binary")
+    parser.add_argument("binary")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="checks whose module.name contains one of these")
     parser.add_argument("--nodes", type=int, choices=(3, 5), help="leave out clusters of the other size")
-    parser.add_argument("--previous", type=Path, metavar="BINARY", help="the release (after 0.2.0) to upgrade from")
+    parser.add_argument("--previous", type=os.path.abspath, metavar="BINARY", help="the release (after 0.2.0) to upgrade from")
     parser.add_argument("--quick", action="store_true", help="run every check, but only in its first variant")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run N checks at a time")
     parser.add_argument("--list", action="store_true", help="print the checks and their promises")
@@ -125,8 +100,6 @@ def main():
         for function in dict.fromkeys(function for function, *_ in selected):
             print(f"{function.__module__}.{function.__name__}:", *function.__doc__.split("\n\n")[0].split())
         return 0
-    if not arguments.binary or not arguments.binary.is_file():
-        parser.error("the path of a gridkv binary is required")
     for number in signal.SIGINT, signal.SIGTERM:
         signal.signal(number, terminate)
     selected, totals = first_variants(selected) if arguments.quick else selected, collections.Counter()
@@ -136,8 +109,8 @@ def main():
             print(line, flush=True)
         pool.close()
         pool.join()
-    print(f"{totals['passed']} passed, {totals['failed']} failed, {totals['skipped']} skipped")
-    return 1 if totals["failed"] else SKIPPED if totals["skipped"] else 0
+    print(f"{totals['passed']} passed, {totals['failed']} failed")
+    return totals["failed"] > 0
 
 
 sys.exit(main())

@@ -4,8 +4,8 @@ import itertools
 import re
 import shutil
 
-from client import Load, expect, until
-from harness import check
+from harness import Load, expect, until
+from registry import check
 
 # A --snapshot-to command. The file `mode` in its directory makes uploads fail or corrupts them.
 UPLOADER = """#!/bin/sh

@@ -6,8 +6,8 @@ import struct
 import tarfile
 import time
 
-from client import DEADLINE, Load, Skip, at, expect, expect_none, failed, refused, unknown, until
-from harness import MIXED, PATIENT, PORTS, REPOSITORY, check
+from harness import DEADLINE, PATIENT, PORTS, REPOSITORY, Load, at, expect, expect_none, failed, refused, unknown, until
+from registry import MIXED, check
 
 RELEASED = dict(string="second", expiring="later", counter="5", flushed=None, deleted=None, expired=None)  # In each archive.
 PREAMBLE = struct.Struct("<6sH4xH2x")  # The first bytes between nodes, with the newest and oldest protocol version.
@@ -290,8 +290,7 @@ def first_release_is_upgraded_offline(cluster):
 def released_data_is_readable(cluster):
     """Data written by a release can be read by all later releases."""
     archives = sorted((REPOSITORY / "tests/releases").glob("*.tar.gz"))
-    if not archives:
-        raise Skip("tests/releases not found; set GRIDKV_REPOSITORY")
+    expect(archives, "tests/releases has no archive")
     for archive in archives:
         with tarfile.open(archive) as files:
             files.extractall(directory := cluster.directory / archive.stem)

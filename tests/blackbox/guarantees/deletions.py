@@ -6,8 +6,8 @@ import itertools
 import shutil
 import time
 
-from client import Load, at, expect, expect_none, refused, unknown, until
-from harness import MIXED, check
+from harness import Load, at, expect, expect_none, refused, unknown, until
+from registry import MIXED, check
 
 
 def tombstones(cluster):

@@ -6,8 +6,8 @@ import json
 import subprocess
 import time
 
-from client import Load, Skip, expect, expect_none, failed, refused, until
-from harness import PATIENT, check
+from harness import PATIENT, Load, expect, expect_none, failed, refused, until
+from registry import check
 
 # Not even SIGKILL ends a process that waits for a frozen file system. This script thaws it when its input is closed,
 # which also happens if the check is killed.
@@ -18,8 +18,7 @@ FREEZE = """trap '' HUP INT TERM PIPE; fsfreeze --freeze "$0" || exit; echo; rea
 def frozen(disk):
     pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with subprocess.Popen(["sh", "-c", FREEZE, disk], start_new_session=True, **pipes) as script:
-        if not script.stdout.readline():
-            raise Skip("cannot freeze a file system")
+        expect(script.stdout.readline(), "cannot freeze a file system")
         yield
 
 

@@ -4,8 +4,8 @@ import re
 import subprocess
 import time
 
-from client import DEADLINE, Load, expect, expect_none, failed, refused, until
-from harness import PATIENT, check
+from harness import DEADLINE, PATIENT, Load, expect, expect_none, failed, refused, until
+from registry import check
 
 BOTH = ["file", "memory"]
 FULL = re.compile(r"full\b|max.?memory|^OOM", re.I)

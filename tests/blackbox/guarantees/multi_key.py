@@ -4,8 +4,8 @@ import itertools
 import random
 import re
 
-from client import Load, encode, expect, expect_none, failed, refused, unknown, until
-from harness import CORES, PATIENT, check
+from harness import CORES, PATIENT, Load, encode_all, expect, expect_none, failed, refused, unknown, until
+from registry import check
 
 
 @check(nodes=[1, 3], storage=["file"])
@@ -24,7 +24,7 @@ def accepted_transaction_completes(cluster):
             body = [("INCR", key) for key in groups[-1]]
             if number % 3 != 2:
                 body.insert(random.randrange(len(body)), ("DBSIZE",))
-            data += (last := encode([("MULTI",), *body, ("EXEC",)]))
+            data += (last := encode_all([("MULTI",), *body, ("EXEC",)]))
         if random.random() < 0.3:
             data = data[: -random.randint(1, len(last))]
             unsent += groups.pop()

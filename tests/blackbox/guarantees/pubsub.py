@@ -4,8 +4,8 @@ import collections
 import random
 import time
 
-from client import Load, at, expect, expect_none, failed, refused, until
-from harness import check
+from harness import Load, at, expect, expect_none, failed, refused, until
+from registry import check
 
 
 def subscribe(node, *command):

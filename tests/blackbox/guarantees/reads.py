@@ -6,8 +6,8 @@ import math
 import random
 import time
 
-from client import DEADLINE, Load, at, expect, expect_none, failed, refused, unknown, until
-from harness import MIXED, check
+from harness import DEADLINE, Load, at, expect, expect_none, failed, refused, unknown, until
+from registry import MIXED, check
 
 Operation = collections.namedtuple("Operation", "is_write value start end")
 

@@ -9,8 +9,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from client import Load, expect, expect_none, failed, refused, unknown, until
-from harness import CORES, MIXED, PATIENT, check
+from harness import CORES, PATIENT, Load, expect, expect_none, failed, refused, unknown, until
+from registry import MIXED, check
 
 EXT4_IOC_SHUTDOWN, EXT4_NO_LOG_FLUSH = 0x8004587D, 2
 

@@ -1,38 +1,11 @@
-"""The client side of the harness: assertions, polling, a RESP2 client and background load."""
+"""A RESP client and background load."""
 
 import socket
 import struct
 import threading
 import time
 
-DEADLINE = 120  # Seconds. Only a server that is stuck reaches it.
-
-
-class Failure(Exception):
-    """A promise does not hold, or the check could not reach the state that it tests."""
-
-
-class Skip(Exception):
-    """The check cannot run here."""
-
-
-def expect(condition, message):
-    if not condition:
-        raise Failure(message)
-
-
-def expect_none(violations, what):
-    violations = list(violations)
-    expect(not violations, f"{len(violations)} {what}, such as {str(violations[:2])[:300]}")
-
-
-def until(condition, what, deadline=DEADLINE):
-    """Polls until `condition` returns a true value, and returns that value."""
-    end, pause = time.monotonic() + deadline, 0.01
-    while not (result := condition()):
-        expect(time.monotonic() < end, f"waited {deadline} s for {what}")
-        time.sleep(pause := min(0.3, pause * 1.3))
-    return result
+from .checks import DEADLINE, Failure, expect, until
 
 
 class Error(str):
@@ -56,16 +29,37 @@ def at(level, *command):
     return ("GRIDKV", "WITH", level, *command)
 
 
-def encode(commands):
-    text = (f"*{len(words)}\r\n" + "".join(f"${len(str(w))}\r\n{w}\r\n" for w in words) for words in commands)
-    return "".join(text).encode("latin-1")
+def bulk(word):
+    word = word if isinstance(word, bytes) else str(word).encode("latin-1")
+    return b"$%d\r\n%s\r\n" % (len(word), word)
+
+
+def encode(*words):
+    return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
+
+
+def encode_all(commands):
+    return b"".join(encode(*words) for words in commands)
+
+
+def expect_bytes(connection, reply):
+    """Reads an encoded reply from a plain socket."""
+    while reply:
+        found = connection.recv(len(reply))
+        if not found or not reply.startswith(found):
+            raise Failure(f"expected {reply[:80]}, found {found[:80]}")
+        reply = reply[len(found) :]
 
 
 class Client:
-    """One connection, opened on demand. Errors are returned as values."""
+    """One connection, opened on demand. Errors are returned as values.
 
-    def __init__(self, node):
-        self.node, self.socket, self.reader = node, None, None
+    Strings are decoded as Latin-1, and a null is None. If `exact` is set, different replies stay different: a bulk
+    string is `bytes`, and any other scalar but an integer or an error is its line, such as "+OK" or "$-1".
+    """
+
+    def __init__(self, node, exact=False):
+        self.node, self.exact, self.socket, self.reader = node, exact, None, None
 
     def close(self):
         connection, self.socket = self.socket, None  # After a failure, the harness and a worker may both close it.
@@ -79,26 +73,46 @@ class Client:
 
     def send(self, commands):
         if not self.socket:
-            self.socket = socket.create_connection(("127.0.0.1", self.node.port), DEADLINE)
+            self.socket = socket.create_connection((self.node.host, self.node.port), DEADLINE)
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.reader = self.socket.makefile("rb")
-        self.socket.sendall(encode(commands))
+        self.socket.sendall(encode_all(commands))
+
+    def read_part(self):
+        """Returns the first line of a reply, the data if it is a string, and the number of nested replies."""
+        line = self.reader.readline()
+        if not line.endswith(b"\r\n"):
+            raise ConnectionError("closed by the server")
+        count = int(line[1:]) if line[0] in b"$=*~%" else -1
+        if count < 0 or line[0] not in b"$=":
+            return line, b"", count * (2 if line[0] in b"%" else 1)
+        if len(data := self.reader.read(count + 2)) < count + 2:
+            raise ConnectionError("closed by the server")
+        return line, data, 0
+
+    def read_raw(self):
+        line, data, count = self.read_part()
+        return line + data + b"".join(self.read_raw() for _ in range(count))
 
     def read(self):
-        line = self.reader.readline().decode("latin-1")
-        if not line.endswith("\r\n"):
-            raise ConnectionError("closed by the server")
-        kind, rest = line[0], line[1:-2]
-        if kind in "+-:":
-            return {"+": str, "-": Error, ":": int}[kind](rest)
-        if int(rest) < 0:
-            return None
-        if kind == "*":
-            return [self.read() for _ in range(int(rest))]
-        data = self.reader.read(int(rest) + 2)
-        if len(data) < int(rest) + 2:
-            raise ConnectionError("closed by the server")
-        return data[:-2].decode("latin-1")
+        line, data, count = self.read_part()
+        kind, rest = chr(line[0]), line[1:-2].decode("latin-1")
+        if kind in "-:":
+            return Error(rest) if kind == "-" else int(rest)
+        if data:
+            return (kind, data) if kind == "=" else data[:-2] if self.exact else data[:-2].decode("latin-1")
+        if count >= 0:
+            items = [self.read() for _ in range(count)]
+            return items if kind == "*" else set(items) if kind == "~" else dict(zip(items[::2], items[1::2]))
+        if self.exact:
+            return kind + rest
+        expect(kind in "+$*", f"{line} is not RESP2")
+        return rest if kind == "+" else None
+
+    def exchange(self, commands, raw=False):
+        """Like `pipeline`, but raises an exception if the connection breaks."""
+        self.send(commands)
+        return [self.read_raw() if raw else self.read() for _ in commands]
 
     def pipeline(self, commands):
         commands, replies = list(commands), []

@@ -1,194 +1,131 @@
-"""The server side of the harness: the registry of checks, `gridkv` processes, clusters and faults."""
+"""Clusters, the programs and servers around them, and faults."""
 
-import glob
-import http.client
+import contextlib
 import itertools
 import os
 import random
-import re
 import shutil
 import signal
-import socket
 import subprocess
+import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
 
-from client import DEADLINE, Client, Failure, Skip, expect_none, failed, until
+from .checks import DEADLINE, expect, expect_none, until
+from .client import failed
+from .paths import BUILD, PYTHON, REPOSITORY
+from .servers import LOCAL, PATIENT, Node, Process, Server
 
-REPOSITORY = Path(os.environ.get("GRIDKV_REPOSITORY") or Path(__file__).resolve().parent / "../../..")
 SKEW = (0.2, -0.2, 0, 0.1, -0.1)  # Clock offsets in seconds; the default --max-clock-drift is 0.5.
-CORES = min(2, len(os.sched_getaffinity(0)))
-MIXED = {3: "file", 5: "memory"}  # Covers both sizes and both backends in two runs.
-# For checks that allow no error: a busy machine must not cause timeouts.
-PATIENT = dict(request_timeout="30s", peer_timeout="30s")
-CHECKS = []
+INTERPRETERS = {".py": [PYTHON], ".js": ["node"], ".mjs": ["node"], ".rb": ["ruby"], ".php": ["php"], ".sh": ["sh"]}
+INTERPRETERS[".go"] = ["env", "GO111MODULE=off", "GOPATH=/usr/share/gocode", f"GOCACHE={BUILD}/go", "go", "run"]
 
 
-def ports():
-    """Yields the first of three ports, from a block that this process has claimed by binding its lowest port."""
-    for first in range(23000, 25000, 100):
-        try:
-            claim = socket.create_server(("127.0.0.1", first))
-        except OSError:
-            continue
-        with claim:
-            yield from itertools.cycle(range(first + 1, first + 100, 3))
-    raise Skip("no block of ports is free")
+def terminate(*_):
+    """Unwinds, so that servers are killed and disks unmounted. A second signal must not interrupt that."""
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda *_: None)
+    sys.exit(143)
 
 
-PORTS = ports()
+class Cluster(contextlib.ExitStack):
+    """Owns everything that one test starts or mounts. A cluster of size 1 is a standalone node.
 
-
-def check(nodes=(3, 5), storage=("memory",), **variants):
-    """Registers a check for each combination of cluster size, backend and `variants` (its keyword arguments).
-
-    `storage` is a list of backends, or a dictionary with one backend for each size.
+    Its directory is created in `parent`, and removed at the end of the `with` block. The logs are kept after an
+    exception, or if KEEP is set.
     """
 
-    def register(function):
-        for size in nodes:
-            backends = [storage[size]] if isinstance(storage, dict) else storage
-            for backend, *values in itertools.product(backends, *variants.values()):
-                CHECKS.append((function, size, backend, dict(zip(variants, values))))
-        return function
+    def __init__(self, binary, size=1, storage="memory", parent=None):
+        super().__init__()
+        if threading.current_thread() is threading.main_thread():
+            for number in signal.SIGINT, signal.SIGTERM:
+                signal.signal(number, terminate)
+        self.binary, self.size, self.storage = Path(binary).resolve(), size, storage
+        self.directory = Path(tempfile.mkdtemp(prefix="gridkv-blackbox-", dir=parent)).resolve()
+        self.nodes, self.processes, self.mounts, self.options = [], [], [], {}
+        self.prefixes = {}  # By host: the words that run a command on that host.
+        self.names = (f"n{number}" for number in itertools.count(1))
+        self.push(self._clean_up)
 
-    return register
-
-
-def flags(options):
-    return [word for name, value in options.items() for word in ("--" + name.replace("_", "-"), str(value))]
-
-
-class Node:
-    """One server process. Keyword options are command-line flags."""
-
-    def __init__(self, cluster, name, clock=0, **options):
-        self.cluster, self.name, self.clock, self.options = cluster, name, clock, options
-        self.binary, self.port, self.process, self.paused = cluster.binary, next(PORTS), None, False
-        self.data, self.log = cluster.directory / name, cluster.directory / f"{name}.log"
-        self.clients = {}
-
-    def __repr__(self):
-        return self.name
-
-    @property
-    def client(self):
-        """The calling thread's connection to this process."""
-        key = (threading.current_thread(), self.process.pid)
-        return self.clients.get(key) or self.clients.setdefault(key, Client(self))
-
-    def connect(self):
-        return self.clients.setdefault(object(), Client(self))
-
-    @property
-    def address(self):
-        return f"127.0.0.1:{self.port + 2}"
-
-    @property
-    def running(self):
-        return self.process is not None and self.process.poll() is None
-
-    def start(self, **once):
-        options = dict(data=self.data, listen=f"127.0.0.1:{self.port}", admin=f"127.0.0.1:{self.port + 1}")
-        options |= dict(cores=1, core_ports=0, pinned="false", segment="1MiB", storage=self.cluster.storage)
-        options |= dict(script_timeout="10s")  # Allows for a debug build on a busy machine.
-        if self in self.cluster.nodes and self.cluster.size > 1:
-            seeds = ",".join(node.address for node in self.cluster.nodes if node is not self)
-            options |= dict(node_id=self.name, cluster=self.address) | ({} if "bootstrap" in once else {"join": seeds})
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("GRIDKV_")}
-        if self.clock:
-            libraries = glob.glob("/usr/lib*/*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib*/faketime/*MT.so.1")
-            if not libraries:
-                raise Skip("clock skew needs libfaketime")
-            environment |= dict(LD_PRELOAD=libraries[0], FAKETIME=f"{self.clock:+}", FAKETIME_DONT_FAKE_MONOTONIC="1")
-            environment |= dict(FAKETIME_FORCE_MONOTONIC_FIX="0", FAKETIME_DISABLE_SHM="1")
-        with self.log.open("ab") as log:
-            command = [self.binary, *flags(options | self.options | once)]
-            self.process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        return self
-
-    def kill(self, how=signal.SIGKILL):
-        if self.running:
-            self.process.send_signal(how)
-            self.process.wait(DEADLINE)
-        self.paused = False
-
-    def stop(self):
-        self.kill(signal.SIGTERM)
-
-    def pause(self):
-        self.paused = True
-        self.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)
-
-    def resume(self):
-        self.process.send_signal(signal.SIGCONT)
-        self.paused = False
-
-    def http(self, path):
-        connection = http.client.HTTPConnection("127.0.0.1", self.port + 1, timeout=DEADLINE)
-        try:
-            connection.request("GET", path)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-        except TimeoutError:
-            if shutil.which("gdb"):
-                with self.log.open("ab") as log:
-                    command = ["gdb", "--batch", "--pid", str(self.process.pid), "-ex", "thread apply all backtrace"]
-                    subprocess.run(command, stdout=log, stderr=log, timeout=DEADLINE)
-            raise Failure(f"{self} did not answer {path} in {DEADLINE} s") from None
-        except (OSError, http.client.HTTPException) as error:
-            return 0, str(error)
-        finally:
-            connection.close()
-
-    def metrics(self):
-        return {name: float(value) for name, value in re.findall(r"^gridkv_(\w+) (\S+)", self.http("/metrics")[1], re.M)}
-
-    def metric(self, name):
-        return self.metrics().get(name)
-
-    def answers(self, path="/readyz"):
-        if not self.running:
-            raise Failure(f"{self} has exited: {self.log.read_text()[-300:]}")
-        return self.http(path)[0] == 200
-
-    def ready(self):
-        try:
-            until(self.answers, f"{self} to be ready")
-        except Failure as failure:
-            raise Failure(f"{failure}; /readyz: {self.http('/readyz')}") from None
-        return self
-
-    def cli(self, *arguments):
-        return self.cluster.cli(*arguments, "--node", f"127.0.0.1:{self.port}")
-
-    def placement(self):
-        """The ranges of CLUSTER SLOTS as (first slot, last slot, replicas)."""
-        until(lambda: "fail?" not in self.client.must("CLUSTER", "NODES"), "the ports of all members")
-        # CLUSTER SLOTS has core ports. The first 16 digits of an ID identify the node, and CLUSTER NODES has its address.
-        ranges = self.client.must("CLUSTER", "SLOTS")
-        by_port = {node.port + 2: node for node in self.cluster.nodes}
-        by_id = {name: by_port[int(port)] for name, port in re.findall(r"(\w{16})\w{24} \S+@(\d+)", self.client.must("CLUSTER", "NODES"))}
-        return [(first, last, [by_id[replica[2][:16]] for replica in replicas]) for first, last, *replicas in ranges]
-
-
-class Cluster:
-    """Everything that one run of a check starts or mounts. A cluster of size 1 is a standalone node."""
-
-    def __init__(self, binary, previous, directory, size, storage):
-        self.binary, self.previous, self.directory, self.size, self.storage = binary, previous, directory, size, storage
-        self.nodes, self.created, self.mounts, self.options = [], [], [], {}
-
-    def close(self):
-        for node in self.created:
-            node.kill()
-        for node in self.created:
-            for client in list(node.clients.values()):
+    def _clean_up(self, exception, *_):
+        for process in self.processes:
+            process.kill()
+        for server in (process for process in self.processes if isinstance(process, Server)):
+            for client in list(server.clients.values()):
                 client.close()
         for mount in self.mounts:
             subprocess.run(["umount", "--lazy", mount], capture_output=True)
+        for path in self.directory.iterdir():
+            if path.suffix != ".log" or not (exception or "KEEP" in os.environ):
+                shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+        if any(self.directory.iterdir()):
+            print("logs:", self.directory, file=sys.stderr, flush=True)
+        else:
+            self.directory.rmdir()
+
+    def spawn(self, name, *command, **settings):
+        """Starts a command in a process group of its own, so that its children are killed with it."""
+        return Process(self, name, command, start_new_session=True, **settings).start()
+
+    def program(self, name, path, *arguments, **settings):
+        """Starts a source file with its interpreter and the installed libraries."""
+        if path.suffix in (".js", ".mjs"):
+            # Node.js looks for packages next to the source file.
+            with contextlib.suppress(FileExistsError):
+                (self.directory / "node_modules").symlink_to(BUILD / "node/node_modules")
+            path = shutil.copy(path, self.directory / f"{name}{path.suffix}")
+        return self.spawn(name, *INTERPRETERS[path.suffix], path, *arguments, **settings)
+
+    def valkey(self, *options, binary="valkey-server", host=LOCAL, port=None):
+        """Starts Valkey or Redis in a directory of its own, and waits until it replies."""
+        server = Server(self, f"valkey-{next(self.names)}", host, port)
+        server.data.mkdir()
+        binary = os.path.abspath(shutil.which(binary) or binary)
+        server.command = [*self.prefixes.get(host, ()), binary, *options, "--bind", host, "--port", server.port]
+        server.command += ["--protected-mode", "no"]
+        server.settings = dict(cwd=server.data, env=os.environ | {"LC_ALL": "C"})  # It sorts strings by locale.
+        return server.start().ready()
+
+    def haproxy(self, options=""):
+        """Starts HAProxy with the distributed configuration file, the nodes' addresses, and extra server `options`."""
+        proxy = Server(self, "haproxy")
+        text = (REPOSITORY / "engine/dist/haproxy.cfg").read_text().replace(":6379", f":{proxy.port}")
+        for i, node in enumerate(self.nodes, 1):
+            text = text.replace(f"10.0.0.{i}:7379", f"{node.endpoint} port {node.port + 1} {options}")
+        (config := self.directory / "haproxy.cfg").write_text(text)
+        proxy.command = ["haproxy", "-db", "-f", config]
+        return proxy.start().ready()
+
+    def ip(self, line, host=None):
+        subprocess.run([*self.prefixes.get(host, ()), "ip", *line.split()], check=True)
+
+    def create_hosts(self):
+        """Creates three network namespaces and returns their addresses. Only an `isolated` suite may call this."""
+        self.ip("link add switch up type bridge")
+        self.callback(self.ip, "link del switch")
+        self.ip("addr add 10.77.0.100/24 dev switch")
+        for i in 1, 2, 3:
+            pid = self.spawn(host := f"10.77.0.{i}", "unshare", "--net", "sleep", "infinity").process.pid
+            until(lambda: os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net"), "a namespace")
+            self.prefixes[host] = ["nsenter", "--net", "--target", str(pid)]
+            self.ip(f"link add port{i} up master switch type veth peer name eth0 netns {pid}")
+            self.callback(self.ip, f"link del port{i}")
+            for line in f"addr add {host}/24 dev eth0", "link set eth0 up", "link set lo up":
+                self.ip(line, host)
+        return list(self.prefixes)
+
+    @contextlib.contextmanager
+    def partition(self, victim):
+        """Separates one host from the others. The clients still reach all hosts."""
+        links = [(a, b) for a in self.prefixes for b in self.prefixes if (a == victim) != (b == victim)]
+        # Packets to a wrong hardware address are dropped silently.
+        for a, b in links:
+            self.ip(f"neigh replace {b} lladdr 02:00:00:00:00:99 nud permanent dev eth0", a)
+        yield
+        for a, b in links:
+            self.ip(f"neigh del {b} dev eth0", a)
 
     def cli(self, *arguments):
         """Runs a subcommand, and returns its exit status and output."""
@@ -199,8 +136,7 @@ class Cluster:
     def mount(self, path, *arguments):
         path.mkdir(exist_ok=True)
         result = subprocess.run(["mount", *arguments, path], capture_output=True, text=True)
-        if result.returncode:
-            raise Skip(f"cannot mount a file system: {result.stderr.strip()}")
+        expect(result.returncode == 0, f"cannot mount a file system: {result.stderr.strip()}")
         self.mounts.append(path)
 
     def mount_image(self, node, size="128M"):
@@ -212,17 +148,16 @@ class Cluster:
 
     def standalone(self, **options):
         """Creates a node outside the cluster, without starting it."""
-        self.created.append(Node(self, f"n{len(self.created) + 1}", **options))
-        return self.created[-1]
+        return Node(self, next(self.names), **options)
 
     def add(self, **options):
         """Creates a member, without starting it."""
         self.nodes.append(self.standalone(**self.options | options))
         return self.nodes[-1]
 
-    def create(self, skew=False, **options):
+    def create(self, skew=False, hosts=None, **options):
         self.options = {name: value for name, value in options.items() if self.size > 1 or name not in PATIENT}
-        return [self.add(clock=SKEW[i] if skew else 0) for i in range(self.size)]
+        return [self.add(clock=SKEW[i] if skew else 0, host=hosts[i] if hosts else LOCAL) for i in range(self.size)]
 
     def start(self, **options):
         """Forms the cluster (from the nodes of `create`, if that was called) and returns its nodes."""
@@ -236,25 +171,25 @@ class Cluster:
             until(lambda: first.metric("cluster_clock_skew_ms") > 300, "the clock offsets to show in the metrics")
         return list(self.nodes)
 
-    def settle(self):
-        """Waits until all members are ready, see each other, and no slot is migrating."""
+    def is_settled(self):
+        """Whether all members are ready, see each other, and no slot is migrating."""
         wanted = dict(cluster_members_alive=len(self.nodes), cluster_moving_slots=0, cluster_lacking=0)
+        epochs = []
+        for node in self.nodes if self.size > 1 else []:
+            node.expect_running()
+            if not wanted.items() <= (metrics := node.metrics()).items():
+                return False
+            epochs.append(metrics["cluster_epoch"])
+        # The epoch keeps increasing during tombstone garbage collection.
+        return all(epoch >= epochs[0] for epoch in epochs) and all(node.answers() for node in self.nodes)
+
+    def settle(self):
         for node in self.nodes:
             node.ready()
-
-        def is_settled():
-            epochs = []
-            for node in self.nodes:
-                if not wanted.items() <= (metrics := node.metrics()).items():
-                    return False
-                epochs.append(metrics["cluster_epoch"])
-            # The epoch keeps increasing during tombstone garbage collection.
-            return min(epochs) == epochs[0] and all(node.answers() for node in self.nodes)
-
         if self.size > 1:
             while moving := self.nodes[0].metric("cluster_moving_slots"):
                 until(lambda: self.nodes[0].metric("cluster_moving_slots") != moving, f"{moving:.0f} slots to migrate")
-            until(is_settled, "the cluster to settle")
+            until(self.is_settled, "the cluster to settle")
 
     def revive(self):
         """Resumes or restarts every member, and waits for the cluster to settle."""
@@ -306,10 +241,14 @@ class Cluster:
         """The calling thread's connection to a random live member."""
         return random.choice(self.live() or self.nodes).client
 
+    def replicas(self, key):
+        """The replicas of a key's slot. The first is its preferred leader."""
+        slot = self.any().must("CLUSTER", "KEYSLOT", key)
+        return next(nodes for first, last, nodes in self.nodes[0].placement() if first <= slot <= last)
+
     def tag(self):
         """Returns a hash tag and the replicas of the keys that have it."""
-        slot = self.any().must("CLUSTER", "KEYSLOT", "{tag}")
-        return "{tag}", next(nodes for first, last, nodes in self.nodes[0].placement() if first <= slot <= last)
+        return "{tag}", self.replicas("{tag}")
 
     def differing(self, keys):
         """The keys whose replicas differ. At level `one`, a node reads its own replica if it has one."""

@@ -1,115 +1,80 @@
-#!/usr/bin/env python3
 """Measures each node's disk and network I/O when a cluster is restored from a single directory, and with a plan.
 
-    tests/blackbox/operations/restore.py GRIDKV [NODES [KEYS [SHARDS]]]      # 5 nodes, 100,000 keys of 1,000 bytes, 4 shards
-
-Prints counts, not times. Disk bytes are counted by the kernel's block layer, so TMPDIR must be on a disk.
+Checks every key afterwards. Values have 1,000 bytes. Prints counts, not times. Disk bytes are counted by the kernel's
+block layer, so TMPDIR must be on a disk.
 """
-import json
-import os
-import pathlib
+
+import argparse
 import re
-import socket
-import subprocess
-import sys
-import tempfile
-import time
-import urllib.request
+import resource
+from pathlib import Path
 
-PROGRAM = sys.argv[1]
-NODES, KEYS, SHARDS = [int(it) for it in sys.argv[2:]] + [5, 100_000, 4][len(sys.argv) - 2:]
-CLIENTS, ADMIN, CLUSTER = 17400, 17500, 17600
-running = []
+from harness import Cluster, expect
 
 
-def tool(*words):
+def run(cluster, *words):
     """Runs a subcommand. Returns its output and the bytes that it read from and wrote to disk."""
-    child = subprocess.Popen([PROGRAM, *map(str, words)], stdout=subprocess.PIPE, text=True)
-    said = child.stdout.read()
-    _, status, used = os.wait4(child.pid, 0)
-    assert status == 0, words
-    return said, used.ru_inblock * 512, used.ru_oublock * 512
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    status, output = cluster.cli(*words)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    expect(status == 0, f"{words} exited with status {status}: {output}")
+    return output, (after.ru_inblock - before.ru_inblock) * 512, (after.ru_oublock - before.ru_oublock) * 512
 
 
-def page(node, path):
-    return urllib.request.urlopen(f"http://127.0.0.1:{ADMIN + node}{path}", timeout=30).read().decode()
+def replace_nodes(cluster):
+    cluster.kill(cluster.nodes)
+    cluster.nodes = []
+    return cluster.create(shards=options.shards, cache="8MiB", request_timeout="30s")
 
 
-def metric(node, name):
-    return int(float(re.search(rf"^gridkv_{name} (\S+)", page(node, "/metrics"), re.M)[1]))
+def each_key(node, request, expected):
+    for first in range(0, options.keys, 500):
+        keys = range(first, min(first + 500, options.keys))
+        expect(node.client.pipeline(map(request, keys)) == list(map(expected, keys)), f"wrong replies from key {first}")
 
 
-def is_whole(node):
-    try:
-        status = json.loads(page(node, "/status"))
-        alive = [it for it in status["members"] if it["state"] == "alive" and it["node"]]
-        return len(alive) == NODES and status["moving"] == 0 and page(node, "/readyz")
-    except OSError:
-        return False
-
-
-def start(place):
-    for node in range(NODES):
-        words = ["--data", place / f"n{node}", "--node-id", f"n{node}", "--cores", 1, "--shards", SHARDS,
-                 "--segment", "1MiB", "--cache", "8MiB", "--request-timeout", "30s",
-                 "--listen", f"127.0.0.1:{CLIENTS + node}", "--admin", f"127.0.0.1:{ADMIN + node}",
-                 "--cluster", f"127.0.0.1:{CLUSTER + node}"] + ["--join", f"127.0.0.1:{CLUSTER}"] * (node > 0)
-        running.append(subprocess.Popen([PROGRAM, *map(str, words)], stderr=subprocess.DEVNULL))
-    while not all(is_whole(node) for node in range(NODES)):
-        assert all(it.poll() is None for it in running), "a node has ended"
-        time.sleep(0.2)
-
-
-def stop():
-    while running:
-        node = running.pop()
-        node.kill()
-        node.wait()
-
-
-def each_key(request, expected):
-    with socket.create_connection(("127.0.0.1", CLIENTS)) as client, client.makefile("rb") as replies:
-        for first in range(0, KEYS, 500):
-            keys = range(first, min(first + 500, KEYS))
-            client.sendall(b"".join(map(request, keys)))
-            wanted = b"".join(map(expected, keys))
-            assert replies.read(len(wanted)) == wanted, f"keys from {first}"
-
-
-def report(title, place, restores):
-    start(place)
+def report(title, cluster, restores):
+    cluster.settle()
     print(f"\n{title}\n      restore: records read  keys written  MB read  MB written"
           "  then the node: MB read  MB written  MB sent  MB received")
-    for node, process in enumerate(running):
-        said, read, written = restores.get(node, ("restored 0 keys; read 0 records", 0, 0))
-        keys, records = re.search(r"restored (\d+) keys.* read (\d+) records", said).groups()
-        disk = dict(line.split(": ") for line in pathlib.Path(f"/proc/{process.pid}/io").read_text().splitlines())
-        links = [metric(node, f"cluster_link_bytes_{way}_total") / 1e6 for way in ("out", "in")]
-        print(f"n{node:<3}{records:>23}{keys:>14}{read / 1e6:9.1f}{written / 1e6:12.1f}"
+    for node in cluster.nodes:
+        output, read, written = restores.get(node, ("restored 0 keys; read 0 records", 0, 0))
+        keys, records = re.search(r"restored (\d+) keys.* read (\d+) records", output).groups()
+        disk = dict(line.split(": ") for line in Path(f"/proc/{node.process.pid}/io").read_text().splitlines())
+        links = [node.metric(f"cluster_link_bytes_{way}_total") / 1e6 for way in ("out", "in")]
+        print(f"{node.name:4}{records:>23}{keys:>14}{read / 1e6:9.1f}{written / 1e6:12.1f}"
               f"{int(disk['read_bytes']) / 1e6:24.1f}{int(disk['write_bytes']) / 1e6:12.1f}"
               f"{links[0]:9.2f}{links[1]:13.2f}")
-    print("epoch", json.loads(page(0, "/status"))["epoch"], flush=True)
-    each_key(lambda key: b"GET key:%d\r\n" % key, lambda key: b"$1000\r\n%01000d\r\n" % key)
-    stop()
+    print(f"epoch {cluster.nodes[0].metric('cluster_epoch'):.0f}")
+    each_key(cluster.nodes[0], lambda key: ("GET", f"key:{key}"), lambda key: f"{key:01000}")
 
 
-def main(place):
-    start(place / "old")
-    each_key(lambda key: b"SET key:%d %01000d\r\n" % (key, key), lambda key: b"+OK\r\n")
-    taken = tool("snapshot", "all", "--cluster", "--admin", f"127.0.0.1:{ADMIN}")[0]
-    sources = [word for line in taken.splitlines() for word in ("--from", line.split()[1])]
-    stop()
-    report("through one directory", place / "one", {0: tool("restore", *sources, "--data", place / "one/n0")})
-    keys = [tool("keygen", place / f"key{node}")[0].split()[2] for node in range(NODES)]
-    (place / "members").write_text("".join(f"n{at} 127.0.0.1:{CLUSTER + at} {key}\n" for at, key in enumerate(keys)))
-    tool("plan", *sources, "--members", place / "members", "--out", place / "plan")
-    report("by a plan", place / "all", {
-        node: tool("restore", *sources, "--plan", place / "plan", "--identity", place / f"key{node}",
-                   "--data", place / f"all/n{node}") for node in range(NODES)})
+def main(cluster):
+    first, *_ = replace_nodes(cluster)
+    cluster.start()
+    each_key(first, lambda key: ("SET", f"key:{key}", f"{key:01000}"), lambda _: "OK")
+    run(cluster, "snapshot", "all", "--cluster", "--node", first.endpoint)
+    sources = [word for node in cluster.nodes for word in ("--from", node.data / "snapshots/all")]
+
+    first, *_ = replace_nodes(cluster)
+    restores = {first: run(cluster, "restore", *sources, "--data", first.data)}
+    cluster.start()
+    report("through one directory", cluster, restores)
+
+    nodes, members, plan = replace_nodes(cluster), cluster.directory / "members", cluster.directory / "plan"
+    keys = [re.search(r"\b[0-9a-f]{64}\b", run(cluster, "keygen", f"{node.data}-identity")[0])[0] for node in nodes]
+    members.write_text("".join(f"{node} {node.address} {key}\n" for node, key in zip(nodes, keys)))
+    run(cluster, "plan", *sources, "--members", members, "--out", plan)
+    restore = ["restore", *sources, "--plan", plan]
+    restores = {node: run(cluster, *restore, "--identity", f"{node.data}-identity", "--data", node.data) for node in nodes}
+    cluster.revive()
+    report("by a plan", cluster, restores)
 
 
-with tempfile.TemporaryDirectory() as directory:
-    try:
-        main(pathlib.Path(directory))
-    finally:
-        stop()
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("binary")
+for name, default in dict(nodes=5, keys=100_000, shards=4).items():
+    parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
+options = parser.parse_args()
+with Cluster(options.binary, options.nodes, "file") as cluster:
+    main(cluster)

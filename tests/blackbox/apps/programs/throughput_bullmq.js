@@ -1,4 +1,4 @@
-// The load of throughput.py: throughput.js PORT DATABASE JOBS CONCURRENCY. Prints the elapsed seconds.
+// The load of throughput.py: throughput_bullmq.js PORT DATABASE JOBS CONCURRENCY. Prints the elapsed seconds.
 const { Queue, Worker } = require('bullmq');
 
 const [port, db, jobs, concurrency] = process.argv.slice(2).map(Number);

@@ -1,4 +1,4 @@
-// Increments a counter through Sentinel discovery. See run.py.
+// Increments a counter through Sentinel discovery. See ../sentinel.py.
 import { setTimeout } from "node:timers/promises";
 import Redis from "ioredis";
 import { createSentinel } from "redis";

@@ -1,4 +1,4 @@
-"""Increments a counter through Sentinel discovery. See run.py."""
+"""Increments a counter through Sentinel discovery. See ../sentinel.py."""
 
 import sys
 import time
