@@ -4,61 +4,38 @@
 
 Both get the same Zipfian requests from a cache-aside client, which writes each key that it misses. The first half is
 the warm-up. The single node has the memory of one copy of the cluster's data: 3 * --memory / --replicas. Tombstones may
-exceed the limit, so the peak memory is printed too. Exits with 1 if the ratio is below 0.97. Needs redis-py.
+exceed the limit, so the peak memory is printed too. Exits with 1 if the ratio is below 0.97.
 """
 
 import argparse
 import random
-import re
-import subprocess
 import sys
-import tempfile
 import time
-import urllib.request
-from contextlib import ExitStack, suppress
 
-import redis
+from harness import Cluster, expect_none, failed
 
-DEFAULTS = dict(eviction="lfu", replicas=3, memory=8 << 20, keys=80_000, value=1_000, requests=200_000, seed=1, port=8600)
+DEFAULTS = dict(eviction="lfu", replicas=3, memory=8 << 20, keys=80_000, value=1_000, requests=200_000, seed=1)
 PIPELINE = 50
 
 
-def get(node, path):
-    with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{options.port + 6 + node}/{path}") as reply:
-        return reply.read().decode()
-    return ""
-
-
-def start(stack, count, memory):
-    data, port = stack.enter_context(tempfile.TemporaryDirectory()), options.port
-    for node in range(count):
-        line = f"--storage cache --max-memory {memory} --eviction {options.eviction} --cores 1 --pinned false"
-        line += f" --listen 127.0.0.1:{port + node} --admin 127.0.0.1:{port + 6 + node} --core-ports off --log error"
-        if count > 1:
-            line += f" --cluster 127.0.0.1:{port + 3 + node} --data {data}/{node} --replicas {options.replicas}"
-            line += " --request-timeout 5s " + (f"--join 127.0.0.1:{port + 3}" if node else "--bootstrap true")
-        stack.callback(stack.enter_context(subprocess.Popen([options.binary, *line.split()])).kill)
-    deadline = time.monotonic() + 60
-    while not all(get(node, "readyz") for node in range(count)):
-        assert time.monotonic() < deadline, "the nodes do not become ready"
-        time.sleep(0.2)
-    return [redis.Redis(port=port + node).pipeline(transaction=False) for node in range(count)]
+def pipeline(node, commands):
+    replies = node.client.pipeline(commands)
+    expect_none(filter(failed, replies), "requests failed")
+    return replies
 
 
 def measure(count, memory):
-    with ExitStack() as stack:
-        clients, hits, peak, began = start(stack, count, memory), [], 0, time.monotonic()
+    with Cluster(options.binary, count, "cache") as cluster:
+        settings = dict(max_memory=memory, eviction=options.eviction, request_timeout="5s")
+        nodes = cluster.start(**settings, replicas=options.replicas if count > 1 else None)
+        hits, peak, began = [], 0, time.monotonic()
         for step, first in enumerate(range(0, len(trace), PIPELINE)):
-            client, keys = clients[step % count], trace[first : first + PIPELINE]
-            for key in keys:
-                client.get(key)
-            for key, value in zip(keys, client.execute()):
-                hits.append(value is not None)
-                if value is None:
-                    client.set(key, bytes(options.value))
-            client.execute()
+            node, keys = nodes[step % count], trace[first : first + PIPELINE]
+            values = pipeline(node, (("GET", key) for key in keys))
+            hits += [value is not None for value in values]
+            pipeline(node, (("SET", key, bytes(options.value)) for key, value in zip(keys, values) if value is None))
             if step % 100 == 0:
-                peak = max(peak, int(re.search(r"^gridkv_store_memory_bytes (\d+)", get(step % count, "metrics"), re.M)[1]))
+                peak = max(peak, node.metric("store_memory_bytes"))
         measured, rate = hits[len(hits) // 2 :], len(hits) / (time.monotonic() - began)
         hit_rate = sum(measured) / len(measured)
         print(f"{count} node(s): hit rate {hit_rate:.4f}, peak memory {peak / memory:.2f} of the limit, {rate:.0f} reads/s")

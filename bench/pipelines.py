@@ -4,41 +4,13 @@
 CPU time and log syncs are sums over the nodes, and medians of five rounds. Ratios refer to the first row of each pair.
 With new keys, most commands other than a plain SET first elect a leader for their slot.
 """
-import contextlib
-import socket
 import sys
-import tempfile
 import time
-import urllib.request
 from statistics import median
 
-from harness import Server, encode, gridkv
+from harness import Cluster, encode_all
 
 ROUNDS = 5
-
-
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return "%s:%d" % free.getsockname()
-
-
-def metric(node, name):
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{node.admin}/metrics") as page:
-        return float(page.read().decode().split(f"\ngridkv_{name} ")[1].split()[0])
-
-
-def start_cluster(stack, binary, directory):
-    nodes, seed = [], free_address()
-    for name in "abc":
-        admin, member = free_address(), ["--cluster", free_address(), "--join", seed] if nodes else ["--cluster", seed]
-        options = ["--cores", "1", "--core-ports", "0", "--pinned", "false", "--request-timeout", "30s"]
-        command = gridkv(binary, "--node-id", name, "--data", f"{directory}/{name}", *member, *options, admin=admin)
-        nodes.append(stack.enter_context(Server(command)))
-        nodes[-1].admin = admin
-    settled = {"cluster_members_alive": 3, "cluster_moving_slots": 0, "cluster_lacking": 0}
-    while any(metric(node, name) != value for node in nodes for name, value in settled.items()):
-        time.sleep(0.1)
-    return nodes
 
 
 def workloads(prefix):
@@ -58,18 +30,18 @@ def workloads(prefix):
 
 def measure(nodes, commands):
     """Returns the CPU time in ms, the number of log syncs, and the time until the last reply in ms."""
-    request = b"".join(encode(*command) for command in [*commands, ("ECHO", "end")])
-    with nodes[0].connect() as connection, connection.makefile("rb") as replies:
-        syncs = sum(metric(node, "log_syncs_total") for node in nodes)
-        cpu_us, start = sum(node.cpu_us() for node in nodes), time.monotonic()
+    request = encode_all([*commands, ("ECHO", "end")])
+    with nodes[0].socket() as connection, connection.makefile("rb") as replies:
+        syncs = sum(node.metric("log_syncs_total") for node in nodes)
+        cpu_seconds, start = sum(node.cpu_seconds() for node in nodes), time.monotonic()
         connection.sendall(request)
         while (line := replies.readline()) != b"end\r\n":
             if not line or line.startswith(b"-"):
                 sys.exit(f"unexpected reply: {line}")
         elapsed = time.monotonic() - start
     time.sleep(0.1)  # The third replica finishes after the reply.
-    cpu_us = sum(node.cpu_us() for node in nodes) - cpu_us
-    return cpu_us / 1e3, sum(metric(node, "log_syncs_total") for node in nodes) - syncs, elapsed * 1e3
+    cpu_seconds = sum(node.cpu_seconds() for node in nodes) - cpu_seconds
+    return cpu_seconds * 1e3, sum(node.metric("log_syncs_total") for node in nodes) - syncs, elapsed * 1e3
 
 
 def compare(nodes, name, forms):
@@ -86,8 +58,8 @@ def compare(nodes, name, forms):
 
 
 parent, binary = sys.argv[1:] if len(sys.argv) == 3 else sys.exit(__doc__)
-with tempfile.TemporaryDirectory(dir=parent) as directory, contextlib.ExitStack() as stack:
-    nodes = start_cluster(stack, binary, directory)
+with Cluster(binary, 3, "file", parent) as cluster:
+    nodes = cluster.start(request_timeout="30s", segment=None, script_timeout=None)
     print(" " * 42, *(f"{title:>18}" for title in ("CPU time, ms", "log syncs", "elapsed, ms")))
     for name, forms in workloads("").items():
         compare(nodes, name, list(forms))

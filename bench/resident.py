@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Peak resident set of a node at its memory limit, for workloads whose value sizes grow or shift.
 
-    bench/resident.py GRIDKV [WORKLOAD...] [-- OPTION...]
+    bench/resident.py GRIDKV [WORKLOAD...] [-- --OPTION VALUE...]
 
 Each workload runs against a fresh node with `--max-memory 128MiB --eviction lru` on one core; the options replace these. The
 ratio is (peak - idle) / limit, where peak is VmHWM. Set LIMIT_MIB for another limit.
@@ -9,10 +9,9 @@ ratio is (peak - idle) / limit, where peak is VmHWM. Set LIMIT_MIB for another l
 import os
 import random
 import sys
-import tempfile
 import time
 
-from harness import MIB, Server, encode, gridkv
+from harness import MIB, UNTUNED, Cluster, encode
 
 LIMIT = int(os.environ.get("LIMIT_MIB", 128)) * MIB
 BYTES = b"v" * (4 * MIB)
@@ -58,10 +57,12 @@ def send(connection, replies, requests):
             batch, size = [], 0
 
 
-def measure(binary, name, options):
+def measure(binary, name, flags):
     random.seed(1)
-    command = gridkv(binary, "--max-memory", str(LIMIT), *options)
-    with tempfile.TemporaryDirectory() as directory, Server(command, directory) as server, server.connect() as connection:
+    options = {flag.removeprefix("--").replace("-", "_"): value for flag, value in zip(flags[::2], flags[1::2])}
+    with Cluster(binary, storage="file") as cluster:
+        (server,) = cluster.start(**UNTUNED | dict(max_memory=LIMIT) | options)
+        connection = cluster.enter_context(server.socket())
         time.sleep(1)
         idle, replies = server.memory("VmRSS"), connection.makefile("rb")
         send(connection, replies, WORKLOADS[name]())
@@ -70,11 +71,11 @@ def measure(binary, name, options):
         used = int(replies.read(int(replies.readline()[1:])).split(b"used_memory:")[1].split()[0])
         peak = server.memory("VmHWM")
         sizes = " | ".join(f"{it / MIB:.0f}" for it in (idle, peak, server.memory("VmRSS"), used))
-        print(f"| {name} | {sizes} | {(peak - idle) / LIMIT:.2f} | {server.cpu_us() / 1e6:.1f} |", flush=True)
+        print(f"| {name} | {sizes} | {(peak - idle) / LIMIT:.2f} | {server.cpu_seconds():.1f} |", flush=True)
 
 
 words = sys.argv[2:] + ([] if "--" in sys.argv else "-- --storage memory --cores 1 --eviction lru".split())
-binary = os.path.abspath(sys.argv[1]) if sys.argv[1:] else sys.exit(__doc__)
+binary = sys.argv[1] if sys.argv[1:] else sys.exit(__doc__)
 print("| workload | idle, MiB | peak | at rest | `used_memory` | ratio | CPU, s |\n|---|---:|---:|---:|---:|---:|---:|")
 for workload in words[:words.index("--")] or WORKLOADS:
     measure(binary, workload, words[words.index("--") + 1:])

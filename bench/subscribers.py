@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 
-from harness import MIB, Server, encode, gridkv
+from harness import MIB, UNTUNED, Cluster, encode
 
 SCRIPT = b"return redis.call('PUBLISH', 'busy', string.rep('x', 1000000))"
 # Subscribers, their subscription, the bytes that each reads per 10 ms, the flooding request, and its count.
@@ -25,7 +25,7 @@ SCENARIOS = {
 
 
 def subscribe(server, request):
-    connection = server.connect()
+    connection = server.socket()
     connection.sendall(encode(*request.split()))
     connection.recv(1_000)
     return connection
@@ -47,7 +47,7 @@ def read(connections, step, done):
 
 
 def flood(server, request, count, done):
-    connection = server.connect()
+    connection = server.socket()
     threading.Thread(target=connection.sendall, args=(encode(*request) * count,), daemon=True).start()
     replies = connection.makefile("rb")
     for _ in range(count):
@@ -58,7 +58,7 @@ def flood(server, request, count, done):
 
 def longest_delay(server, done):
     """In milliseconds, or a note."""
-    subscriber, publisher, longest = subscribe(server, b"SUBSCRIBE quiet"), server.connect(), 0
+    subscriber, publisher, longest = subscribe(server, b"SUBSCRIBE quiet"), server.socket(), 0
     subscriber.settimeout(20)
     while not done.wait(0.005):
         start = time.monotonic()
@@ -79,16 +79,16 @@ def measure(server, name):
     idle = server.memory("VmRSS")
     threading.Thread(target=read, args=(subscribers, step, done), daemon=True).start()
     threading.Timer(0.2, flood, (server, request, request_count, done)).start()
-    delay, client = longest_delay(server, done), server.connect()
+    delay, client = longest_delay(server, done), server.socket()
     done.set()
     client.sendall(encode("PUBSUB", "NUMSUB", "busy") if subscription.startswith(b"S") else encode("PUBLISH", "busy", "m"))
     left, growth = int(client.recv(1_000).split(b":")[-1]), (server.memory("VmHWM") - idle) / MIB
-    print(f"| {name} | {delay} | {left} of {count} | {growth:,.0f} | {server.cpu_us() / 1e6:.1f} |", flush=True)
+    print(f"| {name} | {delay} | {left} of {count} | {growth:,.0f} | {server.cpu_seconds():.1f} |", flush=True)
 
 
 binary = sys.argv[1] if sys.argv[1:] else sys.exit(__doc__)
 threading.excepthook = lambda _: None  # Stopping the node makes the threads of a scenario fail.
 print("| scenario | longest delay, ms | still subscribed | peak above idle, MiB | CPU, s |\n|---|---:|---:|---:|---:|")
 for scenario in sys.argv[2:] or SCENARIOS:
-    with Server(gridkv(binary, "--storage", "memory", "--cores", "1")) as node:
-        measure(node, scenario)
+    with Cluster(binary) as cluster:
+        measure(cluster.start(**UNTUNED | dict(cores=1))[0], scenario)

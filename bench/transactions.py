@@ -9,11 +9,10 @@ in parentheses. Large transactions are then timed.
 import hashlib
 import os
 import sys
-import tempfile
 import time
 from statistics import median
 
-from harness import Server, bulk, encode, expect, gridkv, peer
+from harness import UNTUNED, Cluster, bulk, encode, expect_bytes
 
 ROUNDS, SECONDS, KEY_COUNT = 5, 0.5, 20_000
 RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
@@ -56,66 +55,68 @@ WORKLOADS = {
 }
 
 
-class TimedServer(Server):
-    def milliseconds(self, exchange):
-        with self.connect() as connection:
-            began = time.monotonic()
-            connection.sendall(exchange[0])
-            expect(connection, exchange[1])
-            return (time.monotonic() - began) * 1e3
-
-    def load(self):
-        self.milliseconds(pipeline([(encode("SET", f"key:{n}", VALUE), OK) for n in range(KEY_COUNT)]))
-        self.milliseconds(pipeline([(encode("SCRIPT", "LOAD", it), bulk(digest(it))) for it in (RELEASE, LIMIT)]))
-
-    def cost(self, exchanges, connection_count):
-        connections = [self.connect() for _ in range(connection_count)]
-        done, before, end = 0, self.cpu_us(), time.monotonic() + SECONDS
-        while time.monotonic() < end:
-            for at, connection in enumerate(connections, done):
-                connection.sendall(exchanges[at % len(exchanges)][0])
-            for at, connection in enumerate(connections, done):
-                expect(connection, exchanges[at % len(exchanges)][1])
-            done += connection_count
-        return (self.cpu_us() - before) / done
+def milliseconds(server, exchange):
+    with server.socket() as connection:
+        began = time.monotonic()
+        connection.sendall(exchange[0])
+        expect_bytes(connection, exchange[1])
+        return (time.monotonic() - began) * 1e3
 
 
-def compare(node, peer_command):
-    memory = node + ["--storage", "memory", "--cpus"]
-    with TimedServer(peer_command) as other, TimedServer(memory + ["0"]) as one, TimedServer(memory + ["0,1"]) as two:
-        servers, cpus = (other, one, two), os.sched_getaffinity(0)
+def load(server):
+    milliseconds(server, pipeline([(encode("SET", f"key:{n}", VALUE), OK) for n in range(KEY_COUNT)]))
+    milliseconds(server, pipeline([(encode("SCRIPT", "LOAD", it), bulk(digest(it))) for it in (RELEASE, LIMIT)]))
+
+
+def cost(server, exchanges, connection_count):
+    connections = [server.socket() for _ in range(connection_count)]
+    done, before, end = 0, server.cpu_seconds(), time.monotonic() + SECONDS
+    while time.monotonic() < end:
+        for at, connection in enumerate(connections, done):
+            connection.sendall(exchanges[at % len(exchanges)][0])
+        for at, connection in enumerate(connections, done):
+            expect_bytes(connection, exchanges[at % len(exchanges)][1])
+        done += connection_count
+    return (server.cpu_seconds() - before) * 1e6 / done
+
+
+def compare(binary, peer_binary):
+    with Cluster(binary) as cluster:
+        one, two = (cluster.standalone(**UNTUNED, cpus=cpus).start().ready() for cpus in ("0", "0,1"))
+        cpus = os.sched_getaffinity(0)
+        os.sched_setaffinity(0, {0})  # The peer inherits it.
+        servers = cluster.valkey("--save", "", binary=peer_binary), one, two
         os.sched_setaffinity(0, {1})
         for server in servers:
-            server.load()
+            load(server)
         print("| | connections | peer | one core | two cores |\n|---|---:|---:|---:|---:|")
         for name, make in WORKLOADS.items():
             exchanges = [make(number) for number in range(2_000)]
             for count in (1, 50):
-                rounds = [[server.cost(exchanges, count) for server in servers] for _ in range(ROUNDS)]
+                rounds = [[cost(server, exchanges, count) for server in servers] for _ in range(ROUNDS)]
                 costs = [median(column) for column in zip(*rounds)]
                 ours = [f"{costs[at]:.1f} ({median(it[at] / it[0] for it in rounds):.2f})" for at in (1, 2)]
                 print(f"| {name} | {count} | {costs[0]:.1f} | {' | '.join(ours)} |", flush=True)
         for count in (1_000, 4_000, 16_000):
             scripts = multi([evalsha(LIMIT, f"rate:{n}", 60_000, 10**9) for n in range(count)])
-            print(f"MULTI of {count} scripts, two cores: {median(two.milliseconds(scripts) for _ in range(ROUNDS)):.0f} ms")
+            print(f"MULTI of {count} scripts, two cores: {median(milliseconds(two, scripts) for _ in range(ROUNDS)):.0f} ms")
         os.sched_setaffinity(0, cpus)
 
 
 def read_from_disk(node):
-    with TimedServer(node) as server:
-        server.load()
+    load(node)
     gets, times = [(encode("GET", f"key:{n}"), bulk(VALUE)) for n in range(0, KEY_COUNT, 10)], {pipeline: [], multi: []}
     for _ in range(ROUNDS):
         for shape, taken in times.items():
             # No record is in memory after a restart.
-            with TimedServer(node) as server:
-                taken.append(server.milliseconds(shape(gets)))
+            node.stop()
+            taken.append(milliseconds(node.start().ready(), shape(gets)))
     print(f"{len(gets)} GETs from disk:", ", ".join(f"{it.__name__} {median(times[it]):.0f} ms" for it in times))
 
 
 directory, binary, peer_binary = sys.argv[1:] if len(sys.argv) == 4 else sys.exit(__doc__)
-compare(gridkv(binary), peer(peer_binary))
-for cores in "12":
-    with tempfile.TemporaryDirectory(dir=directory) as data:
+compare(binary, peer_binary)
+for cores in 1, 2:
+    with Cluster(binary, storage="file", parent=directory) as cluster:
         print(f"--cores {cores}:", end=" ")
-        read_from_disk(gridkv(binary, "--data", data, "--cores", cores))
+        read_from_disk(*cluster.start(**UNTUNED | dict(cores=cores)))
