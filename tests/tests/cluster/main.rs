@@ -12,7 +12,6 @@ mod basics;
 mod blocking;
 mod catalog;
 mod changes;
-mod clients;
 mod core_ports;
 mod cross_slot;
 mod embedded;

@@ -1,4 +1,4 @@
-//! Discovery by clients of Redis Sentinel. `tests/blackbox/clients/sentinel.py` uses real libraries.
+//! Discovery by clients of Redis Sentinel. The black-box suite `sentinel` uses real libraries.
 
 use gridkv_tests::client::{ReadEnd, flatten, items};
 use gridkv_tests::cluster::{Cluster, Member, Spec};

@@ -1,4 +1,4 @@
-"""Tests client-side caching in redis-py and valkey-glide while another client writes. Usage: near_caches.py HOST PORT
+"""Tests client-side caching in redis-py and valkey-glide while another client writes. Usage: client_cache.py HOST PORT
 
 Prints "ready" after the initial checks. The caller then kills or partitions a node, and the script continues until it
 reads a line. Finally it prints the longest time that a cache was stale. `WRITER=HOST:PORT` writes through another node.
@@ -63,4 +63,4 @@ while not ended.is_set() or number < 12:
     except redis.RedisError:
         pass
     number += 1
-print(f"{number} rounds, stale for at most {longest:.3f} s\nwell")
+print(f"{number} rounds, stale for at most {longest:.3f} s\npassed")

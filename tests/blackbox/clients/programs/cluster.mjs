@@ -103,5 +103,5 @@ for (let round = 0; !hasEnded || round < 1; round++) {
     }
   }
 }
-console.log("well");
+console.log("passed");
 process.exit(0);

@@ -67,4 +67,4 @@ while not ended.is_set() or rounds < 1:
             store.set(key, str(rounds))
             assert store.get(key) in (str(rounds), str(rounds).encode())
     rounds += 1
-print("well")
+print("passed")

@@ -1,4 +1,4 @@
-// Tests typical uses of redigo. Usage: uses PORT
+// Tests typical uses of redigo. Usage: smoke PORT
 package main
 
 import (
@@ -33,7 +33,7 @@ func main() {
 	numbers, err := redis.Int64s(store.Do("EXEC"))
 	same(numbers, err, []int64{1, 5})
 
-// The source of a script is sent only if the server has not cached it yet.
+	// The source of a script is sent only if the server has not cached it yet.
 	limit := redis.NewScript(1, `
 		local count = redis.call('INCR', KEYS[1])
 		if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end
@@ -45,5 +45,5 @@ func main() {
 	parts, err := redis.Values(store.Do("SCAN", 0, "MATCH", "v*", "COUNT", 1000))
 	keys, err := redis.Strings(parts[1], err)
 	same(keys, err, []string{"visits"})
-	fmt.Println("well")
+	fmt.Println("passed")
 }

@@ -1,4 +1,4 @@
-// Tests typical uses of common JavaScript libraries. Usage: uses.mjs PORT
+// Tests typical uses of common JavaScript libraries. Usage: smoke.mjs PORT
 
 import assert from "node:assert/strict";
 import { Redis } from "ioredis";
@@ -62,4 +62,4 @@ await ioredis();
 await keysThatChange();
 await nodeRedis(2);
 await nodeRedis(3);
-console.log("well");
+console.log("passed");

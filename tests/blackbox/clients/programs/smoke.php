@@ -1,5 +1,5 @@
 <?php
-// Tests typical uses of phpredis. Usage: uses.php PORT
+// Tests typical uses of phpredis. Usage: smoke.php PORT
 
 function same($found, $expected) {
     if ($found !== $expected) {
@@ -37,4 +37,4 @@ while ($keys = $store->scan($cursor)) {
 }
 sort($seen);
 same($seen, ['a', 'b', 'n', 'page']);
-echo "well\n";
+echo "passed\n";

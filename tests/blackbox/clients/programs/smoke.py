@@ -1,4 +1,4 @@
-"""Tests typical uses of common Python libraries. Usage: uses.py PORT"""
+"""Tests typical uses of common Python libraries. Usage: smoke.py PORT"""
 
 import sys
 import threading
@@ -171,4 +171,4 @@ django_redis()
 celery_results()
 spring_session()
 dotnet_cache()
-print("well")
+print("passed")

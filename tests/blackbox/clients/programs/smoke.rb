@@ -1,4 +1,4 @@
-# Tests typical uses of redis-rb. Usage: uses.rb PORT
+# Tests typical uses of redis-rb. Usage: smoke.rb PORT
 
 require "redis"
 
@@ -33,4 +33,4 @@ end
 threads.each(&:join)
 same store.get("n"), "102"
 same store.scan_each(match: "*").to_a, ["n"]
-puts "well"
+puts "passed"
