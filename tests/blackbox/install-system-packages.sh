@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Installs the programs that a test tier needs, including those of the Rust tests. Run it as root on Debian or Ubuntu:
+#
+#   tests/blackbox/install-system-packages.sh [full|nightly] PREFIX
+#
+# Packages from conda-forge go into PREFIX, which needs micromamba. Append PREFIX/bin to PATH afterwards. Do not prepend
+# it: Valkey installs a redis-server that would hide Debian's. The nightly tier includes the packages of the full tier.
+set -euo pipefail
+[ $# != 1 ] || set -- full "$1"
+if [[ $# != 2 || ! $1 =~ ^(full|nightly)$ || $2 =~ ^(full|nightly)$ ]]; then
+    echo "usage: $0 [full|nightly] PREFIX" >&2
+    exit 2
+fi
+command -v micromamba >/dev/null || { echo "$0: micromamba is not in PATH" >&2; exit 1; }
+
+# Client libraries, and the servers that the tests compare with or connect through.
+debian=(golang-github-gomodule-redigo-dev golang-go php-cli php-redis python3-venv ruby ruby-redis ruby-sidekiq)
+debian+=(haproxy redis-server redis-tools)
+# Fault injection.
+debian+=(e2fsprogs iproute2 libfaketime mount util-linux)
+conda=(actionlint=1.7.12 typos=1.47.0 valkey-server=9.1)
+# Hosted CI images have their own builds of these, and Ubuntu's chromium is a snap.
+command -v chromium >/dev/null || debian+=(chromium)
+command -v npm >/dev/null || conda+=(nodejs=22)
+if [ "$1" = nightly ]; then
+    debian+=(buildah curl debian-archive-keyring debootstrap git jq procps systemd tcl)
+    conda+=(cargo-deny=0.19.0 prometheus=2.34.0 rclone=1.73.3 seaweedfs=4.18)
+fi
+
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq </dev/null
+apt-get install -qq --no-install-recommends --no-upgrade "${debian[@]}" </dev/null
+action=create
+[ ! -d "$2/conda-meta" ] || action=install
+micromamba "$action" --yes --quiet --prefix "$(realpath -m "$2")" --override-channels --channel conda-forge "${conda[@]}" </dev/null
