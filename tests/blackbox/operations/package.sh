@@ -1,19 +1,17 @@
 #!/usr/bin/env bash
-# Checks that the Debian package installs on a fresh Debian, serves, keeps its data in an upgrade, and can be removed:
-#
-#   tests/blackbox/operations/package.sh GRIDKV     # the binary; run as root after `apt-get install debootstrap redis-tools`
+# Checks that the Debian package installs on a fresh Debian, serves, keeps its data in an upgrade, and can be removed.
 #
 # The chroot has no systemd, so the script starts the node the way its unit would, and checks the unit itself with
 # systemd-analyze.
 set -euo pipefail
 program=$(realpath "${1:?the gridkv binary}")
-dist=$(cd "$(dirname "$0")/../../engine/dist" && pwd)
+dist=$(cd "$(dirname "$0")/../../../engine/dist" && pwd)
 place=$(mktemp -d)
 node=
 end() {
     [ -z "$node" ] || kill "$node" 2>/dev/null || true
     umount "$place"/debian/{proc,dev,sys} 2>/dev/null || true
-    rm -rf "$place"
+    rm -rf --one-file-system "$place"
 }
 trap end EXIT
 say() { echo "--- $*"; }
@@ -30,7 +28,8 @@ start() {
     in_debian setpriv --reuid gridkv --regid gridkv --clear-groups --inh-caps=-all --no-new-privs \
         /usr/bin/gridkv --config /etc/gridkv/gridkv.toml >"$place/node.log" 2>&1 &
     node=$!
-    for _ in $(seq 100); do
+    for _ in $(seq 1200); do
+        kill -0 $node || break
         in_debian /usr/bin/gridkv status >/dev/null 2>&1 && return
         sleep 0.1
     done
@@ -64,11 +63,12 @@ stop
 
 say "remove"
 in_debian dpkg --remove gridkv
-test ! -e "$place/debian/usr/bin/gridkv" && test -d "$place/debian/var/lib/gridkv"
+test ! -e "$place/debian/usr/bin/gridkv"
+test -d "$place/debian/var/lib/gridkv"
 in_debian dpkg --purge gridkv
 
 say "the unit"
 install_version 0.1.1 >/dev/null
 systemd-analyze verify --root="$place/debian" --man=no gridkv.service 2>&1 | grep gridkv || true
 systemd-analyze security --offline=true --threshold=30 "$dist/gridkv.service" | tail -1
-say "all is well"
+say "all checks passed"

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
 # Tests snapshots in an S3-compatible store: upload, verification, retention, and restore with and without a plan.
 #
-#   cargo build --features s3 && tests/blackbox/operations/s3.sh target/debug/gridkv
-#
+# The binary needs the feature s3. The ports are fixed, so the suite runs in a network namespace.
 # Needs `rclone`, `redis-cli`, `curl`, and SeaweedFS's `weed`, which acts as the store and verifies signatures.
 set -euo pipefail
 gridkv=$(realpath "${1:?the gridkv binary, built with the feature s3}")
-dist=$(cd "$(dirname "$0")/../../engine/dist" && pwd)
+dist=$(cd "$(dirname "$0")/../../../engine/dist" && pwd)
 place=$(mktemp -d)
 cd "$place"
 trap 'kill -9 $(jobs -p) 2>/dev/null; wait 2>/dev/null; rm -rf "$place"' EXIT
@@ -52,7 +51,7 @@ echo "a wrong key is reported without being revealed"
 at=s3://backups/some/where
 AWS_SECRET_ACCESS_KEY=wrong-secret node 1 alone --snapshot-to $at
 eventually ready 1
-fill 1 first && take auto-1
+fill 1 first; take auto-1
 eventually has 1 'upload_failing 1'
 grep -m1 SignatureDoesNotMatch alone.log
 if grep -e wrong-secret -e trial-access alone.log; then exit 1; fi
@@ -62,11 +61,11 @@ echo "the next run uploads it, and a larger one; two are kept"
 node 1 alone --snapshot-to $at --snapshot-to-keep 2 --snapshot-to-timeout 20s
 eventually lists $at auto-1
 for n in $(seq 8); do head -c 15000000 /dev/urandom | redis-cli -p 17701 -x SET "large:$n" >/dev/null; done
-fill 1 second && take auto-2 && eventually lists $at 'auto-1 auto-2'
+fill 1 second; take auto-2; eventually lists $at 'auto-1 auto-2'
 
 echo "a stalled store delays no client, and loses no snapshot"
 kill -STOP $store
-fill 1 third && take auto-3
+fill 1 third; take auto-3
 eventually has 1 'upload_failing 1'
 holds 1 third
 kill -CONT $store
@@ -92,10 +91,10 @@ member 1 old --bootstrap --snapshot-to $at
 member 2 old --join 127.0.0.1:17721 --snapshot-to $at
 member 3 old --join 127.0.0.1:17721 --snapshot-to "command:$dist/to-rclone.sh s3:backups/cluster"
 settled() { [ "$("$gridkv" status --node 127.0.0.1:17701 | grep -c 'alive.*100.0%')" = 3 ]; }
-eventually settled && eventually ready 2 && eventually ready 3
-fill 1 shared && take nightly --cluster
+eventually settled; eventually ready 2; eventually ready 3
+fill 1 shared; take nightly --cluster
 eventually lists $at nightly
-eventually has 3 'uploads_waiting 0' && has 3 'upload_failures_total 0'
+eventually has 3 'uploads_waiting 0'; has 3 'upload_failures_total 0'
 stop
 for n in 1 2 3 4; do
     echo "new$n 127.0.0.1:1772$n $("$gridkv" keygen "key$n" | sed -n 's/public key //p')"

@@ -1,0 +1,68 @@
+"""Runs each script in bench/ briefly, so that none breaks unnoticed. The measured values do not matter.
+
+The scripts that update tables and charts run on copies. Needs gridkv-bench in the directory of the gridkv binary.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from harness import REPOSITORY, Cluster, expect
+
+BENCH = REPOSITORY / "bench"
+
+
+def run(*command, **variables):
+    print("$", *command)
+    subprocess.run(list(map(str, command)), check=True, env=os.environ | variables)
+
+
+def script(name, *arguments, **variables):
+    run(sys.executable, BENCH / f"{name}.py", *arguments, **variables)
+
+
+def slots():
+    with Cluster(binary, 3) as cluster:
+        node = cluster.start()[0]
+        node.placement()  # Waits until the slot map is complete.
+        script("slots", node.host, node.port)
+
+
+def summarize():
+    values = dict(gridkv=binary, redis="valkey-server", pairs=2, duration="100ms")
+    values |= dict.fromkeys(["keys", "durable_keys", "cluster_keys"], 1000)
+    settings = [f"--set={name}={value}" for name, value in values.items()]
+    report, sections = directory / "report.md", ["memory", "durable", "replicated"]
+    run(generator, "scenario", BENCH / "scenarios/peers.toml", *sections, *settings, "--markdown", report)
+    for name in "summarize.py", "RESULTS.md":
+        shutil.copy(BENCH / name, directory)
+    run(sys.executable, directory / "summarize.py", report)
+    expect((directory / "RESULTS.md").read_text() != (BENCH / "RESULTS.md").read_text(), "RESULTS.md was not updated")
+
+
+RUNS = dict(
+    calibrate=lambda: script("calibrate", generator, "accuracy"),
+    cluster_hit_rate=lambda: script("cluster_hit_rate", binary),
+    fan_out=lambda: script("fan_out", binary, "valkey-server"),
+    pipelines=lambda: script("pipelines", directory, binary),
+    resident=lambda: script("resident", binary, LIMIT_MIB="16"),
+    slots=slots,
+    subscribers=lambda: script("subscribers", binary, "scripts"),
+    summarize=summarize,
+    transactions=lambda: script("transactions", directory, binary, "valkey-server"),
+)
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("binary", type=Path)
+parser.add_argument("--only", nargs="+", choices=RUNS, default=list(RUNS))
+options = parser.parse_args()
+binary, generator = options.binary, options.binary.with_name("gridkv-bench")
+expect(generator.exists(), f"{generator} is missing")
+expect({path.stem for path in BENCH.glob("*.py")} == set(RUNS), "RUNS does not match the scripts in bench/")
+with Cluster(binary) as owner:
+    directory = owner.directory
+    for name in options.only:
+        RUNS[name]()

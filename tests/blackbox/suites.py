@@ -1,0 +1,69 @@
+"""The suites and their tiers. Two suites run at a time, in this order, so the longest comes first."""
+
+from typing import NamedTuple
+
+from harness.dependencies import install_node, install_release_tools, install_upstream_tests, install_valkey_tests
+
+
+class Suite(NamedTuple):
+    tier: str
+    name: str
+    summary: str
+    script: str  # Its first argument is the binary.
+    runs: list = [""]  # The other arguments of each run.
+    needs: list = []  # Requirements (see harness/dependencies.py), and functions that install something.
+    isolated: bool = False  # Runs in a network namespace of its own, where every port is free.
+    exclusive: bool = False  # Runs alone, because it needs all CPUs or involves the timers of other programs.
+
+
+VALKEY, MOUNT = "valkey-server 9.1", "the right to mount file systems"
+FAULTS = ["libfaketime", "mkfs.ext4", "fsfreeze", "loop devices", MOUNT]
+NODE = ["node", "npm", install_node]
+APPS = [*NODE, "Sidekiq", "haproxy"]
+
+SUITES = [
+    Suite("full", "guarantees", "each promise of GUARANTEES.md, in its first variant", "guarantees",
+          ["--quick --jobs 3"], FAULTS),
+    Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
+    Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
+          ["--seconds 120 --seed 1"], [VALKEY]),
+    Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
+          needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
+    Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
+          ["--check"]),
+
+    Suite("nightly", "guarantees-all", "each promise of GUARANTEES.md, in all variants", "guarantees",
+          ["--jobs 3"], FAULTS, exclusive=True),
+    Suite("nightly", "differential-random", "new seeds, also on disk and on a cluster", "compatibility/differential.py",
+          [f"--seconds 180 {setup}" for setup in
+           ("", "--storage file", "--storage lsm", "--database 1", "--cluster", "--cluster --database 1")], [VALKEY]),
+    Suite("nightly", "apps-long", "the apps with more jobs, and on Valkey as a control", "apps",
+          ["--jobs 200", "--setups valkey"], [*APPS, VALKEY]),
+    Suite("nightly", "import", "`gridkv import` of Valkey's dump and append-only files", "compatibility/import_files.py",
+          needs=[VALKEY]),
+    Suite("nightly", "restore", "the restore of a cluster, with and without a plan", "operations/restore.py",
+          ["--keys 20000"]),
+    Suite("nightly", "monitoring", "the metrics, alerts and dashboard, with Prometheus", "operations/monitoring.py",
+          needs=["prometheus", "promtool", "redis-benchmark"]),
+    Suite("nightly", "s3", "snapshots in an S3-compatible store", "operations/s3.sh",
+          needs=["weed", "rclone", "redis-cli", "curl"], isolated=True),
+    Suite("nightly", "package", "the Debian package on a fresh system", "operations/package.sh",
+          needs=["debootstrap", "dpkg-deb", "strip", "pkill", "redis-cli", "systemd-analyze", MOUNT]),
+    Suite("nightly", "valkey-tests", "Valkey's own tests", "compatibility/valkey_tests.sh",
+          ["", "unit/tracking"], ["git", "tclsh", VALKEY, install_valkey_tests], isolated=True, exclusive=True),
+    Suite("nightly", "upstream", "the tests of kombu and RQ", "apps/upstream.py",
+          ["kombu node", "kombu cluster", "rq node"], [install_upstream_tests], isolated=True, exclusive=True),
+    Suite("nightly", "routing", "cluster clients reach the owning core and follow changes", "clients/routing.py",
+          needs=[*NODE, "redis-cli"], exclusive=True),
+    Suite("nightly", "sentinel", "Sentinel clients leave a partitioned or killed node", "clients/sentinel.py",
+          needs=[*NODE, "redis-rb", "nsenter"], isolated=True, exclusive=True),
+    Suite("nightly", "failover", "no job is lost in a fault", "apps/failover.py",
+          ["", "--through haproxy --faults kill", "--through sentinel --faults kill"],
+          [*NODE, "haproxy", "nsenter"], isolated=True, exclusive=True),
+    Suite("nightly", "throughput", "BullMQ's throughput, compared with Valkey", "apps/throughput.py",
+          [f"{setup} --rounds 1 --jobs 1000" for setup in ("memory", "disk", "durable")], [*NODE, VALKEY], exclusive=True),
+    Suite("nightly", "bench", "a short run of each measurement and report script", "bench_scripts.py",
+          needs=[VALKEY, "valkey-cli", "two CPUs, numbered 0 and 1"], exclusive=True),
+    Suite("nightly", "release", "the checks and artifacts of engine/dist/release.sh", "operations/release.sh",
+          needs=["cargo", "cargo-deny", "git", "jq", "dpkg-deb", "buildah", install_release_tools], exclusive=True),
+]
