@@ -23,8 +23,8 @@ conda=(actionlint=1.7.12 typos=1.47.0 valkey-server=9.1)
 command -v chromium >/dev/null || debian+=(chromium)
 command -v npm >/dev/null || conda+=(nodejs=22)
 if [ "$1" = nightly ]; then
-    debian+=(buildah curl debian-archive-keyring debootstrap git jq procps systemd tcl)
-    conda+=(cargo-deny=0.19.0 prometheus=2.34.0 rclone=1.73.3 seaweedfs=4.18)
+    debian+=(buildah curl debian-archive-keyring debootstrap git jq procps prometheus systemd tcl)
+    conda+=(cargo-deny=0.19.0 rclone=1.73.3 seaweedfs=4.18)
 fi
 
 export DEBIAN_FRONTEND=noninteractive
