@@ -56,7 +56,7 @@ SUITES = [
     Suite("nightly", "routing", "cluster clients reach the owning core and follow changes", "clients/routing.py",
           needs=[*NODE, "redis-cli"], exclusive=True),
     Suite("nightly", "sentinel", "Sentinel clients leave a partitioned or killed node", "clients/sentinel.py",
-          needs=[*NODE, "redis-rb", "nsenter"], isolated=True, exclusive=True),
+          needs=[*NODE, "nsenter"], isolated=True, exclusive=True),
     Suite("nightly", "failover", "no job is lost in a fault", "apps/failover.py",
           ["", "--through haproxy --faults kill", "--through sentinel --faults kill"],
           [*NODE, "haproxy", "nsenter"], isolated=True, exclusive=True),

@@ -16,7 +16,6 @@ CLIENTS = {
     "redis-py": ["sentinel.py"],
     "ioredis": ["sentinel.mjs", "ioredis"],
     "node-redis": ["sentinel.mjs", "redis"],
-    "redis-rb": ["sentinel.rb"],
 }
 
 
