@@ -25,12 +25,8 @@ const WEIGHT: u16 = 128;
 /// The cost of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// Time until all nodes know each other and no slot is migrating.
-    pub time: Duration,
     /// Average number of messages sent per node.
     pub message_count: u64,
-    /// Average number of bytes sent per node.
-    pub byte_count: u64,
     /// Number of topologies decided.
     pub epoch_count: u64,
 }
@@ -114,9 +110,9 @@ pub(super) fn with_members(
 /// Runs `trigger`, and waits until there are `count` members.
 fn measure_step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Cost {
     let epoch = |world: &World| world.epochs().into_values().max().unwrap_or(0);
-    let kinds = ["datagrams", "control messages", "frames", "bytes sent"];
+    let kinds = ["datagrams", "control messages", "frames"];
     let sent = |world: &World| kinds.map(|it| world.report.sum(it));
-    let (started, before, first_epoch) = (world.now, sent(world), epoch(world));
+    let (before, first_epoch) = (sent(world), epoch(world));
     trigger(world);
     let is_done = |world: &World| {
         let newest = epoch(world);
@@ -133,9 +129,7 @@ fn measure_step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World
     let after = sent(world);
     let difference = |at: usize| (after[at] - before[at]) / count as u64;
     Cost {
-        time: world.now.saturating_since(started),
         message_count: (0..3).map(difference).sum(),
-        byte_count: difference(3),
         // Epochs of earlier steps do not count.
         epoch_count: if first_epoch == 0 { 0 } else { epoch(world) - first_epoch },
     }

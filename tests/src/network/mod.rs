@@ -7,14 +7,13 @@
 //!
 //! Each node runs on a *host*: a network namespace with two devices. Clients use the veth device,
 //! which is never impaired. All traffic between nodes goes through the TUN device and a relay in
-//! this process. [`costs`] measures requests on this network.
+//! this process.
 //!
 //! # Why a packet relay
 //!
 //! Many kernels are built without netem. A stream proxy would not work: it acknowledges data that
 //! it has not delivered, so TCP never sees a loss, and it cannot carry QUIC.
 
-pub mod costs;
 mod link;
 mod relay;
 

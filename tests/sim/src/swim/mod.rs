@@ -23,7 +23,7 @@ use gridkv_cluster::swim::{Config, Input, LocalNode, Member, State, Stats, Swim,
 use gridkv_cluster::{Instant, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub use self::measure::{Detections, FalsePositives, Join, detections, false_positives, join};
+pub use self::measure::{Join, join};
 
 /// Wall-clock milliseconds at the start of every simulation.
 const WALL_START: u64 = 1_700_000_000_000;
