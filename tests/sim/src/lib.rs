@@ -32,7 +32,6 @@
 //! | `transfers` | transactions over one hash tag |
 //! | `clients`, `history` | client operations and their results |
 //! | `linear` | the linearizability checker |
-//! | `edn` | exports histories for external checkers |
 //! | `phases` | the phases of a run |
 //! | `epilogue` | the final phase, long after the last fault |
 //! | `trace`, [`report`] | the event log and the event counters of a run |
@@ -46,7 +45,6 @@ mod collections;
 #[cfg(test)]
 mod cuts;
 mod driver;
-mod edn;
 mod effect;
 mod epilogue;
 mod event;
@@ -131,14 +129,6 @@ pub struct Failure {
 /// the command that reproduces it, and keeps that run's event log.
 pub fn run(seed: u64) -> Result<RunSummary, Failure> {
     run_reduced(seed, &Reduction::default())
-}
-
-/// Runs a seed and returns the name and EDN history of each key that was only written at level
-/// linearizable. See `edn.rs` for the format. Panics if a property is violated.
-pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
-    let mut world = World::new(reduction.options(seed), None);
-    world.run();
-    world.histories()
 }
 
 /// Like [`run`], but applies a reduction to the run.

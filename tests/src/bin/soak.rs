@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv_tests::process::{eprint_line, interrupt_flag, print_line};
 use gridkv_tests::soak::{Options, fault_names, run};
 
@@ -43,8 +43,6 @@ fn command() -> Command {
     let node =
         option("node", "OPTIONS", "extra node options, such as '--transport quic --storage lsm'");
     let out = option("out", "DIR", "keep logs and samples in DIR, even if the run passes");
-    let histories =
-        Arg::new("histories").long("histories").action(ArgAction::SetTrue).requires("out");
     Command::new("soak")
         .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
         .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Unavailable faults are reported as skipped.")
@@ -57,7 +55,6 @@ fn command() -> Command {
         .arg(faults.value_parser(fault_names()))
         .arg(node.allow_hyphen_values(true).value_parser(parse_pairs))
         .arg(out.value_parser(value_parser!(PathBuf)))
-        .arg(histories.help("record client histories in DIR, for tests/by_hand/judge.sh"))
 }
 
 fn parse_positive(text: &str) -> Result<f64, &'static str> {
@@ -90,6 +87,5 @@ fn options(matches: &ArgMatches, out: PathBuf) -> Options {
         faults,
         node_options: matches.get_one("node").cloned().unwrap_or_default(),
         out,
-        has_histories: matches.get_flag("histories"),
     }
 }

@@ -11,7 +11,6 @@
 //! |---|---|
 //! | `writer`, `listener` | the clients, which check each reply against a `model` |
 //! | `queues` | producers and blocking consumers, which account for each job |
-//! | `history` | optional clients that record histories for a linearizability checker |
 //! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
 //! | `disconnects`, `full_disks` | the faults that have clients of their own |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
@@ -29,7 +28,6 @@ mod disk;
 mod faults;
 mod full_disks;
 mod growth;
-mod history;
 mod listener;
 mod model;
 mod monitor;
@@ -49,7 +47,6 @@ use fastrand::Rng;
 use rustix::process::Signal;
 
 use self::faults::{FAULTS, Fault, Injector};
-use self::history::Histories;
 use self::listener::Listener;
 use self::monitor::Monitor;
 use self::queues::Queue;
@@ -63,7 +60,6 @@ use crate::cluster::failover::FailoverClient;
 const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
 const LISTENER_COUNT: u16 = 2;
-const HISTORY_CLIENT_COUNT: usize = 4;
 /// The number of consumers of each queue.
 const CONSUMER_COUNT: usize = 2;
 const PRODUCER_PAUSE: Duration = Duration::from_millis(100);
@@ -89,8 +85,6 @@ pub struct Options {
     pub node_options: Vec<(String, String)>,
     /// The directory for node logs and samples.
     pub out: PathBuf,
-    /// Whether to record histories in `out`, for `tests/by_hand/judge.sh`.
-    pub has_histories: bool,
 }
 
 /// Returns the names of all faults.
@@ -150,9 +144,8 @@ pub fn run(
         queue: Vec::new(),
         outages: BTreeMap::new(),
     };
-    let histories = options.has_histories.then(|| Histories::new(options.out.clone()));
     while started_at.elapsed() < options.duration {
-        soak.run_period(&mut writers, &mut listeners, histories.as_ref())?;
+        soak.run_period(&mut writers, &mut listeners)?;
         soak.check_all(&mut writers)?;
     }
     soak.kill_all()?;
@@ -189,7 +182,6 @@ impl Soak<'_> {
         &mut self,
         writers: &mut [Writer],
         listeners: &mut [Listener],
-        histories: Option<&Histories>,
     ) -> Result<(), String> {
         let (monitor, options) = (self.monitor, self.options);
         let deadline =
@@ -228,17 +220,6 @@ impl Soak<'_> {
                     let pause = if number == 0 { PRODUCER_PAUSE } else { options.pause };
                     scope.spawn(move || supervise(monitor, || repeat(pause, &mut step)));
                 }
-            }
-            for (number, histories) in
-                histories.iter().cycle().take(HISTORY_CLIENT_COUNT).enumerate()
-            {
-                let mut caller =
-                    FailoverClient::new(self.testbed.endpoints(number), Some("linearizable"));
-                scope.spawn(move || {
-                    supervise(monitor, || {
-                        repeat(options.pause, &mut || histories.step(monitor, &mut caller))
-                    });
-                });
             }
             supervise(monitor, || self.run_rounds(deadline));
             monitor.state().is_stopping = true;

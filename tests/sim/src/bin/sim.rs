@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -13,8 +12,8 @@ use clap::Parser;
 use gridkv_sim::report::Report;
 use gridkv_sim::shrink::{Reduction, failure_kind};
 use gridkv_sim::{
-    Failure, RunSummary, assert_coverage, eprint_line, histories, parse_seed, run, run_reduced,
-    schedules, standalone,
+    Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, run_reduced, schedules,
+    standalone,
 };
 
 #[global_allocator]
@@ -58,9 +57,6 @@ struct Cli {
     /// With --seed: reduce the number of clients to N.
     #[arg(long, value_name = "N", requires = "seed")]
     clients: Option<usize>,
-    /// With --seed: write the histories to files for external checkers.
-    #[arg(long, value_name = "DIR", requires = "seed")]
-    histories: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -78,9 +74,6 @@ fn main() -> ExitCode {
             key_count: cli.keys,
             client_count: cli.clients,
         };
-        if let Some(directory) = &cli.histories {
-            return write_histories(directory, seed, &reduction);
-        }
         eprint_line(&format!("{:#?}", reduction.options(seed)));
         return print_result(run_reduced(seed, &reduction));
     }
@@ -116,18 +109,6 @@ fn main() -> ExitCode {
 fn print_result(result: Result<RunSummary, Failure>) -> ExitCode {
     let Ok(RunSummary { report, hash }) = result else { return ExitCode::FAILURE };
     print_line(&format!("{report}\nhash {hash:#x}"));
-    ExitCode::SUCCESS
-}
-
-/// Writes the history of each linearizable key to a file.
-fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCode {
-    for (key, text) in histories(seed, reduction) {
-        let file = directory.join(format!("{seed:x}-{key}.edn"));
-        if let Err(error) = std::fs::write(&file, text) {
-            eprint_line(&format!("{}: {error}", file.display()));
-            return ExitCode::FAILURE;
-        }
-    }
     ExitCode::SUCCESS
 }
 

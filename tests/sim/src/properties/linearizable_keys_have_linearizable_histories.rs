@@ -49,7 +49,7 @@ pub(super) fn check(world: &mut World) {
 }
 
 /// Returns all flushes as operations on one key.
-pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
+fn flushes(world: &World, key: usize) -> Vec<Operation> {
     let flush = |applied: AppliedFlush| {
         let is_certain = applied.replied_at.is_some()
             && !world.may_outlive_flush(key, applied.epoch, applied.started_at);

@@ -39,7 +39,6 @@ pub mod version_identifies_one_value;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Version};
 
-pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
 pub(super) use self::replicas_converge_after_healing::replicas_match_before_reads;
 pub(super) use self::replicas_keep_acknowledged_writes::{
