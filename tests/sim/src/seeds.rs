@@ -1,5 +1,8 @@
-//! Runs the simulator as a test, with regression seeds and fixed seeds. CI also runs new seeds,
-//! derived from the commit, for a limited time.
+//! Runs the simulator as a test. By default it uses fixed seeds only. `SIM_SECONDS` adds new seeds,
+//! which start at `SIM_FIRST_SEED` or at a number derived from the commit.
+//!
+//! A seed produces different events whenever the simulator changes, so a bug that a seed finds
+//! needs a unit test or a scripted case.
 //!
 //! ```text
 //! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   replays one run
@@ -13,29 +16,29 @@ use std::time::{Duration, Instant};
 use crate::report::Report;
 use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, standalone};
 
-/// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
-/// the simulator changes, so each bug also has a unit test next to the affected state machine.
-const REGRESSION_SEEDS: [(u64, &str); 8] = [
-    (0x8bfc_f381_afb7_f608, "a checker expected a sole member to know that its clock was wrong"),
-    (0x1_3a4b, "a read at `one` ignored the open batch of a sole replica"),
-    (0xd3c6_261e_8811_80f0, "a write above a snapshot's cut displaced part of a batch below it"),
-    (0x49d, "a node never repeated an unanswered request for a newer topology"),
-    (0x23c35670, "a node whose disk was full during a flush never served again"),
-    (0x7cd47, "a node that had issued far-future versions never completed anti-entropy"),
-    (0x817d6, "a restore resurrected flushed keys from a member that had missed the flush"),
-    (0x83933, "joining nodes requested the first topology from its owner's old address"),
-];
-
 /// Number of seeds that run every time.
-const FIXED_COUNT: u64 = 40;
+const FIXED_COUNT: u64 = 48;
+const STANDALONE_COUNT: u64 = 250;
 const SCHEDULE_COUNT: u64 = 500;
 /// A node with a fast clock creates a collection through another leader, just before a flush.
 const FAST_ORIGIN_SEED: u64 = 0x252;
 /// A root expires between the reads and the writes of a forwarded closure.
 const EXPIRED_READ_SEED: u64 = 0x1841;
 
+fn env_number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(parse_seed(&text).unwrap_or_else(|error| panic!("{name}={text}: {error}")))
+}
+
 fn replay_seed() -> Option<u64> {
-    std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
+    env_number("SEED")
+}
+
+/// Returns the first new seed and the time for new seeds, if the environment asks for any.
+fn new_seeds() -> Option<(u64, Duration)> {
+    let seconds = env_number("SIM_SECONDS").filter(|seconds| *seconds > 0)?;
+    let first = env_number("SIM_FIRST_SEED").unwrap_or_else(|| commit_number() << 4);
+    Some((first, Duration::from_secs(seconds)))
 }
 
 /// Runs seeds on all CPUs until they are exhausted or one fails.
@@ -89,16 +92,16 @@ fn guarantees_hold_under_all_faults() {
         eprint_line(&format!("{}", summary.report));
         return;
     }
-    let regressions = REGRESSION_SEEDS.iter().map(|(seed, _)| *seed);
-    let (mut report, mut count) = run_all(run, regressions.chain(0..FIXED_COUNT));
-    let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(0);
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    let first = commit_number() << 4;
-    let fresh = (first..).take_while(move |_| Instant::now() < deadline);
-    let (fresh_report, fresh_count) = run_all(run, fresh);
-    report.merge(&fresh_report);
-    count += fresh_count;
-    eprint_line(&format!("{count} seeds, {fresh_count} of them from {first:#x} on\n{report}"));
+    let (mut report, mut count) = run_all(run, 0..FIXED_COUNT);
+    if let Some((first, duration)) = new_seeds() {
+        let deadline = Instant::now() + duration;
+        let seeds = (first..).take_while(move |_| Instant::now() < deadline);
+        let (new_report, new_count) = run_all(run, seeds);
+        eprint_line(&format!("{new_count} new seeds from {first:#x} on"));
+        report.merge(&new_report);
+        count += new_count;
+    }
+    eprint_line(&format!("{count} seeds\n{report}"));
     assert_coverage(&report, count);
 }
 
@@ -132,8 +135,8 @@ fn standalone_node_upholds_its_guarantees() {
     if replay_seed().is_some() {
         return;
     }
-    let (report, count) =
-        run_all(standalone::run, (0..200).chain((commit_number() << 4..).take(50)));
+    let new = new_seeds().into_iter().flat_map(|(first, _)| (first..).take(50));
+    let (report, count) = run_all(standalone::run, (0..STANDALONE_COUNT).chain(new));
     standalone::assert_coverage(&report, count);
     for seed in 0..5 {
         assert_eq!(standalone::run(seed).unwrap(), standalone::run(seed).unwrap(), "seed {seed}");

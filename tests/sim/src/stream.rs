@@ -1,7 +1,7 @@
 //! Independent random streams. Each part of the simulation draws from its own stream derived from
 //! the seed, so adding a draw to one part does not change the others.
 //!
-//! A stream's name is part of its seed, so renaming a stream invalidates the regression seeds.
+//! A stream's name is part of its seed, so renaming a stream changes the events of every seed.
 
 use fastrand::Rng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
