@@ -8,14 +8,14 @@
 //! and timing; that state stays bounded; that a request gets at most one reply; and that every
 //! message sent can be decoded by its receiver.
 //!
-//! `cargo test` runs each test for a few seconds, on its corpus (`__fuzz__` next to the file) and
-//! on random inputs. `tests/fuzz.sh` runs them coverage-guided for any duration and extends the
-//! corpus. A failure is reported as its input bytes. Turn it into a regression test before fixing
-//! it.
+//! [`gridkv_fuzz`] supplies the inputs. A failure is reported as its input bytes. Turn it into a
+//! regression test before fixing it.
 
 mod replication;
 
 use std::time::Duration;
+
+pub(crate) use gridkv_fuzz::Corpus;
 
 /// Draws decisions from a byte string. Once the bytes are exhausted, every choice takes its first
 /// option.
@@ -104,17 +104,12 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Runs a fuzz test on its corpus and on `$cases` random inputs of at most `$len_max` bytes.
-///
-/// This is a macro because the corpus is named after the enclosing function.
+/// Like [`gridkv_fuzz::run`], for a test that draws from a [`Source`].
 macro_rules! run {
-    ($cases:expr, $len_max:expr, $test:expr) => {{
+    ($corpus:expr, $case_count:expr, $len_max:expr, $test:expr) => {{
         let test: &(dyn Fn(&mut crate::fuzz::Source<'_>) + std::panic::RefUnwindSafe) = &$test;
-        let engine = bolero::check!().with_iterations($cases).with_max_len($len_max);
-        // All tests share one closure type, so that the fuzzing engine is compiled once.
-        let run_case: &(dyn Fn(&[u8]) + std::panic::RefUnwindSafe) =
-            &|bytes| test(&mut crate::fuzz::Source::new(bytes));
-        engine.for_each(run_case);
+        let property = |bytes: &[u8]| test(&mut crate::fuzz::Source::new(bytes));
+        gridkv_fuzz::run!($corpus, $case_count, $len_max, property);
     }};
 }
 pub(crate) use run;

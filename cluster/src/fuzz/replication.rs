@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 
-use super::Source;
+use super::{Corpus, Source};
 use crate::model::hlc::HybridClock;
 use crate::model::mutation::{self, Draft, Mutation};
 use crate::model::time::{Instant, Now, WallTime};
@@ -361,12 +361,12 @@ impl Harness {
 
 #[test]
 fn fuzz_replica_answers_arbitrary_requests() {
-    super::run!(2_000, 1_500, run_arbitrary_requests);
+    super::run!(Corpus::None, 2_000, 1_500, run_arbitrary_requests);
 }
 
 #[test]
 fn fuzz_coordinator_operations_end_once() {
-    super::run!(2_000, 1_500, |source| {
+    super::run!(Corpus::None, 2_000, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);

@@ -2,7 +2,7 @@
 
 use super::trust::Mode;
 use super::*;
-use crate::fuzz::{self, Source};
+use crate::fuzz::{self, Corpus, Source};
 use crate::model::time::WallTime;
 
 const TARGET: u16 = 3;
@@ -112,18 +112,18 @@ fn deliver_datagrams(source: &mut Source<'_>) {
 
 #[test]
 fn fuzz_handshake_admits_no_untrusted_peer() {
-    fuzz::run!(150, 200, run_handshakes);
+    fuzz::run!(Corpus::Required, 150, 200, run_handshakes);
 }
 
 #[test]
 fn fuzz_datagrams_are_trusted_and_taken_once() {
-    fuzz::run!(150, 200, deliver_datagrams);
+    fuzz::run!(Corpus::Required, 150, 200, deliver_datagrams);
 }
 
 #[test]
 fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
     let valid = Refusal::Untrusted(identity(2).public());
-    fuzz::run!(2_000, 200, |source| {
+    fuzz::run!(Corpus::Required, 2_000, 200, |source| {
         let mut bytes = valid.encode().unwrap_or_default();
         source.maybe_corrupt(&mut bytes);
         let _ = Refusal::decode(&bytes);

@@ -2,7 +2,7 @@
 //! messages between them.
 
 use super::*;
-use crate::fuzz::{self, Source};
+use crate::fuzz::{self, Corpus, Source};
 use crate::model::time::WallTime;
 use crate::swim::fuzz::{address, arbitrary_packet, new_swim};
 use crate::topology::consensus::fuzz::{
@@ -119,7 +119,7 @@ impl Harness {
 
 #[test]
 fn fuzz_member_survives_arbitrary_input() {
-    fuzz::run!(1_500, 1_500, |source| {
+    fuzz::run!(Corpus::None, 1_500, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);

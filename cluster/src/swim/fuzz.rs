@@ -3,7 +3,7 @@
 use super::packet;
 use super::roster::LiveDigest;
 use super::*;
-use crate::fuzz::{self, Source};
+use crate::fuzz::{self, Corpus, Source};
 
 const CLUSTER: u64 = 1;
 const DATAGRAM_BYTES_MAX: usize = Config::lan().datagram_bytes_max;
@@ -107,12 +107,12 @@ fn run_arbitrary_inputs(source: &mut Source<'_>) {
 
 #[test]
 fn fuzz_swim_survives_arbitrary_input() {
-    fuzz::run!(2_000, 1_500, run_arbitrary_inputs);
+    fuzz::run!(Corpus::None, 2_000, 1_500, run_arbitrary_inputs);
 }
 
 #[test]
 fn fuzz_arbitrary_bytes_are_a_packet_or_none() {
-    fuzz::run!(4_000, 400, |source| {
+    fuzz::run!(Corpus::Required, 4_000, 400, |source| {
         let bytes = source.bytes(400);
         if let Some(packet) = packet::parse(&bytes) {
             let mut writer = Writer::new(&packet.header, packet.body, usize::MAX);

@@ -6,7 +6,7 @@ use super::codec::Packed;
 use super::frame::FrameReader;
 use super::message::{self, Message};
 use super::{body, preamble};
-use crate::fuzz::{self, Source};
+use crate::fuzz::{self, Corpus, Source};
 use crate::leader;
 use crate::model::mutation::{self, Mutation};
 
@@ -60,13 +60,15 @@ fn run_decoders(bytes: &[u8]) {
 
 #[test]
 fn fuzz_arbitrary_bytes_are_a_message_or_none() {
-    fuzz::run!(4_000, 400, |source: &mut Source<'_>| run_decoders(&source.bytes(400)));
+    fuzz::run!(Corpus::Required, 4_000, 400, |source: &mut Source<'_>| run_decoders(
+        &source.bytes(400)
+    ));
 }
 
 #[test]
 fn fuzz_damaged_messages_are_read_or_refused() {
     let samples = samples();
-    fuzz::run!(4_000, 60, |source: &mut Source<'_>| {
+    fuzz::run!(Corpus::Required, 4_000, 60, |source: &mut Source<'_>| {
         let mut bytes = source.pick(&samples);
         while !source.is_empty() {
             source.maybe_corrupt(&mut bytes);

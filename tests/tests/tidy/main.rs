@@ -11,7 +11,7 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 10] = [
+const PACKAGES: [&str; 11] = [
     "bench",
     "cluster",
     "engine",
@@ -19,6 +19,7 @@ const PACKAGES: [&str; 10] = [
     "net",
     "storage",
     "tests",
+    "tests/fuzz",
     "tests/model",
     "tests/sim",
     "tests/xtask",
@@ -122,6 +123,7 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 #[test]
 fn packages_depend_only_downwards() {
     let allowed = BTreeMap::from([
+        ("gridkv-fuzz", vec![]),
         ("gridkv-cluster", vec![]),
         ("gridkv-model", vec![]),
         ("gridkv-xtask", vec![]),
@@ -148,7 +150,9 @@ fn packages_depend_only_downwards() {
         for kind in kinds {
             let Some(table) = manifest.get(kind).and_then(toml::Value::as_table) else { continue };
             for dependency in table.keys().filter(|it| it.starts_with("gridkv") && *it != name) {
-                assert!(allowed[name].contains(&dependency.as_str()), "{name} uses {dependency}");
+                let is_test_support = kind == "dev-dependencies" && dependency == "gridkv-fuzz";
+                let is_allowed = is_test_support || allowed[name].contains(&dependency.as_str());
+                assert!(is_allowed, "{name} uses {dependency}");
             }
         }
         seen.insert(name.to_owned());

@@ -5,7 +5,7 @@ use std::num::NonZeroU8;
 
 use super::acceptor::Vote;
 use super::*;
-use crate::fuzz::{self, Source};
+use crate::fuzz::{self, Corpus, Source};
 use crate::topology::slots::Backfill;
 use crate::topology::tests::member as valid_member;
 
@@ -338,7 +338,7 @@ impl Harness {
 
 #[test]
 fn fuzz_consensus_survives_arbitrary_input() {
-    fuzz::run!(2_000, 1_500, |source| {
+    fuzz::run!(Corpus::None, 2_000, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);
@@ -348,7 +348,7 @@ fn fuzz_consensus_survives_arbitrary_input() {
 
 #[test]
 fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
-    fuzz::run!(4_000, 600, |source| {
+    fuzz::run!(Corpus::None, 4_000, 600, |source| {
         let bytes = source.bytes(600);
         let read = [
             Request::decode(&bytes).is_ok(),
@@ -363,7 +363,7 @@ fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
 
 #[test]
 fn fuzz_damaged_topology_file_never_panics() {
-    fuzz::run!(2_000, 400, |source| {
+    fuzz::run!(Corpus::None, 2_000, 400, |source| {
         let known = Observed::default();
         let vote = Vote {
             promised: known.ballot(source),

@@ -9,7 +9,7 @@ mod supervisor;
 // The binary's tests are built together with the library's fuzz targets, so they must link the
 // fuzzing engine.
 #[cfg(test)]
-use bolero as _;
+use gridkv_fuzz as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::sync::Arc;

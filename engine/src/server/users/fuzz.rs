@@ -1,5 +1,7 @@
 //! Coverage-guided fuzzing of the ACL file parser; see `tests/fuzz.sh`.
 
+use gridkv_fuzz::Corpus;
+
 use super::Users;
 
 /// An ACL file is either rejected or yields users that survive a save and reload unchanged.
@@ -7,7 +9,7 @@ use super::Users;
 fn fuzz_files_of_users_are_refused_or_kept() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("users.acl");
-    bolero::check!().with_iterations(2_000).for_each(|bytes: &[u8]| {
+    gridkv_fuzz::run!(Corpus::None, 2_000, 300, |bytes: &[u8]| {
         std::fs::write(&file, [b"user ", bytes].concat()).unwrap();
         let Ok(users) = Users::new("", Some(&file)) else { return };
         let snapshot =
