@@ -7,6 +7,7 @@
 //! | run the `gridkv` binary | [`program::Program`] |
 //! | create or restore a data directory | [`data`] |
 //! | talk to a node at the byte level | [`client::Client`] |
+//! | check replies against the possible values of keys | [`key_model`] |
 //! | kill a node repeatedly | [`durability`] |
 //! | run a cluster of processes and inject faults | [`cluster`] |
 //! | delay, drop and partition traffic between nodes | [`network`] |
@@ -37,6 +38,7 @@ pub mod flood;
 pub mod fragile;
 pub mod full;
 pub mod gated;
+pub mod key_model;
 pub mod model;
 pub mod network;
 pub mod node;

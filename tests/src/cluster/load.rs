@@ -12,9 +12,9 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::failover::{CallOutcome, FailoverClient};
-use super::key_model::{KeyModel, WriteOutcome};
 use super::member::{Endpoint, Member};
 use crate::client::{Client, ok};
+use crate::key_model::{KeyModel, WriteOutcome};
 
 /// Pause after a failed request.
 const RETRY_DELAY: Duration = Duration::from_millis(5);

@@ -4,14 +4,12 @@
 //! |---|---|
 //! | start, kill and pause nodes | [`Cluster`], [`Member`] |
 //! | write and read during faults | [`load`] |
-//! | check the value of a key | [`key_model`] |
 //! | send requests to any reachable node | [`failover`] |
 //!
 //! Each node has its own loopback IP address and not just its own port, as if the nodes ran on
 //! separate machines.
 
 pub mod failover;
-pub mod key_model;
 pub mod load;
 pub mod member;
 

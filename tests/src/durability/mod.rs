@@ -2,7 +2,6 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`write_id`] | values that identify their write and reveal whether they are intact |
 //! | [`ledger`] | the values that each key of one client may have |
 //! | [`write_op`] | random writes |
 //! | [`writer`] | a client that writes until it is disconnected |
@@ -20,6 +19,5 @@
 
 pub mod ledger;
 pub mod rounds;
-pub mod write_id;
 pub mod write_op;
 pub mod writer;

@@ -9,9 +9,9 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::ledger::Ledger;
-use super::write_id::WriteId;
 use super::write_op::{key_name, random_write};
 use crate::client::{Client, encode};
+use crate::key_model::write_id::WriteId;
 
 /// Maximum number of requests in a pipeline.
 const PIPELINE_LEN_MAX: usize = 32;

@@ -9,7 +9,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `writer`, `listener` | the clients, which check each reply against a `model` |
+//! | `writer`, `listener` | the clients, which check each reply against a [`crate::key_model`] |
 //! | `queues` | producers and blocking consumers, which account for each job |
 //! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
 //! | `disconnects`, `full_disks` | the faults that have clients of their own |
@@ -22,14 +22,12 @@
 
 mod certificate;
 mod clock;
-mod collections;
 mod disconnects;
 mod disk;
 mod faults;
 mod full_disks;
 mod growth;
 mod listener;
-mod model;
 mod monitor;
 mod queues;
 mod samples;

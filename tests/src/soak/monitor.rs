@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 
 use super::WRITER_COUNT;
-use super::model::SharedCounter;
 use crate::client::encode;
 use crate::cluster::failover::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
+use crate::key_model::register::SharedCounter;
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.

@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::collections::{Action, Kind};
-use super::model::{Op, Register, Request};
 use super::monitor::Monitor;
 use crate::client::{bulk, encode, ok, text};
 use crate::cluster::Endpoint;
 use crate::cluster::failover::{CallOutcome, FailoverClient, connect};
-use crate::cluster::key_model::{KeyModel, WriteOutcome};
+use crate::key_model::collections::{Action, Kind};
+use crate::key_model::register::{Op, Register, Request};
+use crate::key_model::{KeyModel, WriteOutcome};
 
 const QUORUM_KEY_COUNT: usize = 150;
 /// The first `book:*` keys are written only once.

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use gridkv_core::resp::Value;
 
-use super::write_id::WriteId;
 use super::write_op::{KeyLayout, WriteOp, key_name};
 use crate::client::{encode, ok};
+use crate::key_model::write_id::WriteId;
 
 /// Maximum difference between the node's clock and the test's, including rounding.
 const CLOCK_SLACK: Duration = Duration::from_millis(200);

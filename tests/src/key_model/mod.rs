@@ -13,9 +13,13 @@
 //! write, because such reads never go back in time. Quorum reads can go back in time, because a
 //! later read may query a replica that an earlier one did not.
 
+pub(crate) mod collections;
+pub(crate) mod register;
+pub mod write_id;
+
 use gridkv_core::resp::Value;
 
-use crate::durability::write_id::WriteId;
+use self::write_id::WriteId;
 
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

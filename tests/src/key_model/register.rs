@@ -32,7 +32,7 @@ return replies";
 
 /// One command on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Op {
+pub(crate) enum Op {
     Get,
     GetSet(String),
     SetIfAbsent(String),
@@ -54,7 +54,7 @@ pub(super) enum Op {
 
 /// Commands that take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Request {
+pub(crate) enum Request {
     Single(Op),
     Transaction(Vec<Op>),
     Script(Vec<Op>),
@@ -101,7 +101,7 @@ impl Request {
     }
 
     /// Returns the commands to send. The reply to the last one is the reply to the request.
-    pub(super) fn commands(&self, key: &str) -> Vec<Vec<String>> {
+    pub(crate) fn commands(&self, key: &str) -> Vec<Vec<String>> {
         match self {
             Self::Single(op) => vec![op.args(key)],
             Self::Transaction(ops) => {
@@ -224,7 +224,7 @@ impl Content {
 
 /// The possible contents of a key. Each one comes after those that it was derived from.
 #[derive(Clone, Debug)]
-pub(super) struct Register(Vec<Content>);
+pub(crate) struct Register(Vec<Content>);
 
 impl Default for Register {
     fn default() -> Self {
@@ -234,14 +234,14 @@ impl Default for Register {
 
 impl Register {
     /// Records a request with an unknown outcome.
-    pub(super) fn record_unknown(&mut self, request: &Request) {
+    pub(crate) fn record_unknown(&mut self, request: &Request) {
         let changed = |old: &Content| Some(old.execute(request).0).filter(|new| new != old);
         let successors: Vec<Content> = self.0.iter().filter_map(changed).collect();
         self.0.extend(successors);
     }
 
     /// Checks the reply to a linearizable request, and narrows the possible contents accordingly.
-    pub(super) fn check_reply(&mut self, request: &Request, reply: &Value) -> Result<(), String> {
+    pub(crate) fn check_reply(&mut self, request: &Request, reply: &Value) -> Result<(), String> {
         let reply = &request.normalize(reply.clone());
         let outcomes: Vec<_> = self.0.iter().map(|old| (old, old.execute(request))).collect();
         let matching = || outcomes.iter().filter(|(_, (_, expected))| expected == reply);
@@ -262,7 +262,7 @@ impl Register {
     }
 
     /// Returns true if some possible content agrees with `exists`.
-    pub(super) fn allows(&self, exists: bool) -> bool {
+    pub(crate) fn allows(&self, exists: bool) -> bool {
         self.0.iter().any(|content| content.exists() == exists)
     }
 }
@@ -282,7 +282,7 @@ fn abbreviate(reply: &Value) -> String {
 
 /// A counter that several clients increment concurrently.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SharedCounter {
+pub(crate) struct SharedCounter {
     /// Number of increments that were started and not rejected.
     started_count: i64,
     acked_count: i64,
@@ -292,17 +292,17 @@ pub(super) struct SharedCounter {
 
 impl SharedCounter {
     /// Records an increment before it is sent. Returns the value that its reply must exceed.
-    pub(super) fn begin(&mut self) -> i64 {
+    pub(crate) fn begin(&mut self) -> i64 {
         self.started_count += 1;
         self.floor()
     }
 
-    pub(super) fn on_rejected(&mut self) {
+    pub(crate) fn on_rejected(&mut self) {
         self.started_count -= 1;
     }
 
     /// Checks the reply to an increment. `floor` is the value returned by [`SharedCounter::begin`].
-    pub(super) fn check_reply(&mut self, floor: i64, reply: i64) -> Result<(), String> {
+    pub(crate) fn check_reply(&mut self, floor: i64, reply: i64) -> Result<(), String> {
         if reply <= floor || reply > self.started_count || !self.replies.insert(reply) {
             let max = self.started_count;
             return Err(format!("INCR gives {reply}, not a new number above {floor}, up to {max}"));
@@ -315,7 +315,7 @@ impl SharedCounter {
     }
 
     /// Checks the counter's value while no client is incrementing it.
-    pub(super) fn check(&self, value: i64) -> Result<(), String> {
+    pub(crate) fn check(&self, value: i64) -> Result<(), String> {
         let range = self.floor()..=self.started_count;
         range.contains(&value).then_some(()).ok_or_else(|| format!("{value} is not in {range:?}"))
     }

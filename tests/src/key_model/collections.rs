@@ -11,10 +11,10 @@ use crate::client::bulk;
 const STREAM_LEN_MAX: usize = 100;
 
 /// A score or a stream ID (zero in lists and sets), and a text.
-pub(super) type Element = (u64, String);
+pub(crate) type Element = (u64, String);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     List,
     Set,
     SortedSet,
@@ -23,7 +23,7 @@ pub(super) enum Kind {
 
 /// One command on a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     ReadAll,
     Count,
     /// Adds elements. A stream takes exactly one.
@@ -35,7 +35,7 @@ pub(super) enum Action {
 }
 
 impl Kind {
-    pub(super) fn of_family(family: &str) -> Option<Self> {
+    pub(crate) fn of_family(family: &str) -> Option<Self> {
         match family {
             "lists" => Some(Self::List),
             "sets" => Some(Self::Set),
@@ -46,7 +46,7 @@ impl Kind {
     }
 
     /// Returns a random command. `serial` must increase with each call.
-    pub(super) fn random_action(self, rng: &mut Rng, serial: u64) -> Action {
+    pub(crate) fn random_action(self, rng: &mut Rng, serial: u64) -> Action {
         let text = |rng: &mut Rng| {
             let number = rng.usize(..400);
             format!("{number}{}", ".".repeat(if number < 10 { 1_500 } else { number }))
@@ -65,7 +65,7 @@ impl Kind {
     }
 
     /// Returns the command, with its arguments separated by spaces.
-    pub(super) fn command_line(self, action: &Action, key: &str) -> String {
+    pub(crate) fn command_line(self, action: &Action, key: &str) -> String {
         let choose = |names: [&'static str; 4]| names[self as usize];
         match action {
             Action::ReadAll => {
@@ -91,7 +91,7 @@ impl Kind {
     }
 
     /// Applies a command, and returns the expected reply. The members of a set are sorted.
-    pub(super) fn apply(self, action: &Action, elements: &mut Vec<Element>) -> Value {
+    pub(crate) fn apply(self, action: &Action, elements: &mut Vec<Element>) -> Value {
         let old_len = elements.len();
         let count = match (self, action) {
             (_, Action::ReadAll) => return self.reply(elements),
