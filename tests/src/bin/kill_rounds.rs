@@ -71,10 +71,11 @@ fn options(matches: &ArgMatches) -> Options {
 }
 
 fn format_summary(summary: &Summary) -> String {
-    let Summary { round_count, kill_count, acknowledged_count, verified, recovery_max } = summary;
+    let Summary { round_count, kill_count, acknowledged_count, unanswered_count, .. } = summary;
     format!(
         "{round_count} rounds, {kill_count} kills: {acknowledged_count} writes acknowledged, none \
-         lost; {} unacknowledged ({} kept), none torn; {} keys verified; longest start {recovery_max:.1?}",
-        verified.pending_count, verified.applied_count, verified.key_count,
+         lost; {unanswered_count} unacknowledged, none torn; {} keys verified; longest \
+         start {:.1?}",
+        summary.verified_count, summary.recovery_max,
     )
 }

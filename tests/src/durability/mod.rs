@@ -2,9 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`ledger`] | the values that each key of one client may have |
-//! | [`write_op`] | random writes |
-//! | [`writer`] | a client that writes until it is disconnected |
+//! | `writer` | a client that writes until it is disconnected |
 //! | [`rounds`] | repeated cycles of load, kill, restart and verification on one directory |
 //!
 //! # Checked properties
@@ -17,7 +15,5 @@
 //! `kill -9` leaves the kernel and its page cache intact, so these tests do not show that a write
 //! was synced before it was acknowledged. The simulated disk in `storage` covers that.
 
-pub mod ledger;
 pub mod rounds;
-pub mod write_op;
-pub mod writer;
+mod writer;

@@ -10,15 +10,12 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 use rustix::process::Signal;
 
-use super::ledger::{CheckReport, Ledger, Span};
-use super::write_op::{KeyLayout, key_name};
-use super::writer::{Load, Observation, WriterReport, run_writer};
+use super::writer::{Load, Observation, Writer};
 use crate::DEADLINE;
 use crate::client::{self, Client, encode};
+use crate::key_model::{Consistency, KeyModel, Request, Span};
 use crate::program::{Program, command};
 
-/// The keys of each client.
-const KEYS: KeyLayout = KeyLayout { text_count: 400, counter_count: 40 };
 /// Time from the start of a load until the node is killed, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..800;
 /// Number of keys read per `MGET`.
@@ -62,9 +59,11 @@ pub struct Summary {
     /// Number of processes that were killed.
     pub kill_count: u32,
     /// Number of acknowledged writes.
-    pub acknowledged_count: usize,
-    /// The results of checking all keys.
-    pub verified: CheckReport,
+    pub acknowledged_count: u64,
+    /// Number of writes without a reply.
+    pub unanswered_count: usize,
+    /// Number of keys that were read after a restart.
+    pub verified_count: usize,
     /// The longest time from a start to the first reply.
     pub recovery_max: Duration,
 }
@@ -84,8 +83,7 @@ pub fn run(options: &Options, report: &mut dyn FnMut(&str)) -> Result<Summary, S
     let mut run = Runner {
         options,
         rng: Rng::with_seed(options.seed),
-        started_at: Instant::now(),
-        ledgers: (0..options.client_count).map(|client| Ledger::new(client, KEYS)).collect(),
+        writers: (0..options.client_count).map(Writer::new).collect(),
         recovery_time: Duration::ZERO,
         summary: Summary::default(),
     };
@@ -107,8 +105,7 @@ pub fn run(options: &Options, report: &mut dyn FnMut(&str)) -> Result<Summary, S
 struct Runner<'a> {
     options: &'a Options,
     rng: Rng,
-    started_at: Instant,
-    ledgers: Vec<Ledger>,
+    writers: Vec<Writer>,
     /// The duration of the last recovery.
     recovery_time: Duration,
     summary: Summary,
@@ -159,8 +156,10 @@ impl Runner<'_> {
             _ => StopMode::Kill,
         };
         let load_time = Duration::from_millis(self.rng.u64(LOAD_MILLIS));
-        let acknowledged_count = self.load(program, stop_mode, load_time)?;
+        let observations = self.load(program, stop_mode, load_time)?;
         let status = program.wait();
+        let unanswered_count: usize =
+            self.writers.iter_mut().map(|it| it.record_unanswered(&observations)).sum();
         if stop_mode == StopMode::Terminate && !status.success() {
             return Err(format!("graceful shutdown exited with {status}"));
         }
@@ -178,38 +177,39 @@ impl Runner<'_> {
         };
         let (restarted, reported_count) = self.start()?;
         *program = restarted;
-        let verified = self.verify(program)?;
-        check_count(reported_count, &verified)?;
+        let verified_count = self.verify(program, reported_count)?;
+        let total: u64 = self.writers.iter().map(|it| it.keys.applied_count).sum();
+        let acknowledged_count = total - self.summary.acknowledged_count;
         self.summary.round_count += 1;
-        self.summary.acknowledged_count += acknowledged_count;
-        self.summary.verified.add(&verified);
+        self.summary.acknowledged_count = total;
+        self.summary.unanswered_count += unanswered_count;
+        self.summary.verified_count += verified_count;
         Ok(format!(
-            "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, {} not \
-             ({} kept); answered {:.1?} after its start; {} keys verified",
-            verified.pending_count, verified.applied_count, self.recovery_time, verified.key_count,
+            "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, \
+             {unanswered_count} not; answered {:.1?} after its start; {verified_count} keys \
+             verified",
+            self.recovery_time,
         ))
     }
 
     /// Runs the writers for `load_time`, stops the node, and waits until all are disconnected.
-    /// Returns the number of acknowledged writes.
     fn load(
         &mut self,
         program: &Program,
         stop_mode: StopMode,
         load_time: Duration,
-    ) -> Result<usize, String> {
+    ) -> Result<Vec<Observation>, String> {
         let load = Load {
             address: program.address,
             client_count: self.options.client_count,
-            started_at: self.started_at,
             is_stopping: AtomicBool::new(false),
         };
         let rng = &mut self.rng;
-        let outcomes: Vec<Result<WriterReport, String>> = std::thread::scope(|scope| {
+        let outcomes: Result<Vec<_>, String> = std::thread::scope(|scope| {
             let mut threads = Vec::new();
-            for ledger in &mut self.ledgers {
+            for writer in &mut self.writers {
                 let (load, rng) = (&load, rng.fork());
-                threads.push(scope.spawn(move || run_writer(load, ledger, rng)));
+                threads.push(scope.spawn(move || writer.run(load, rng)));
             }
             std::thread::sleep(load_time);
             load.is_stopping.store(true, Ordering::Release);
@@ -218,29 +218,22 @@ impl Runner<'_> {
             let panicked = || Err("a writer panicked; see the output above".to_owned());
             threads.into_iter().map(|it| it.join().unwrap_or_else(|_| panicked())).collect()
         });
-        let now = self.started_at.elapsed();
-        let mut acknowledged_count = 0;
-        for outcome in outcomes {
-            let report = outcome?;
-            acknowledged_count += report.acknowledged_count;
-            for Observation { key, write } in report.observations {
-                self.ledgers[usize::from(write.client)].on_observed(key, write.sequence, now);
-            }
-        }
-        Ok(acknowledged_count)
+        Ok(outcomes?.concat())
     }
 
-    /// Verifies every key of every client.
-    fn verify(&mut self, program: &Program) -> Result<CheckReport, String> {
-        let mut verified = CheckReport::default();
+    /// Verifies every key of every client, and the node's key count. Returns the number of keys.
+    fn verify(&mut self, program: &Program, reported_count: u64) -> Result<usize, String> {
         let connection = Client::try_connect(program.address);
         let mut connection = connection.map_err(|error| format!("cannot connect: {error}"))?;
-        for ledger in &mut self.ledgers {
-            let from = self.started_at.elapsed();
-            let values = read_all(&mut connection, ledger)?;
-            verified.add(&ledger.verify(&values, Span { from, to: self.started_at.elapsed() })?);
+        self.writers.iter_mut().try_for_each(|it| verify_keys(&mut connection, &mut it.keys))?;
+        // The count was taken before the keys were read, so keys may have expired in between.
+        let registers = || self.writers.iter().flat_map(|it| &it.keys.registers);
+        let min = registers().filter(|it| it.is_persistent()).count() as u64;
+        let max = registers().filter(|it| it.may_be_counted()).count() as u64;
+        if !(min..=max).contains(&reported_count) {
+            return Err(format!("DBSIZE is {reported_count}, but there are {min} to {max} keys"));
         }
-        Ok(verified)
+        Ok(registers().count())
     }
 }
 
@@ -254,26 +247,22 @@ impl std::fmt::Display for StopMode {
     }
 }
 
-fn read_all(connection: &mut Client, ledger: &Ledger) -> Result<Vec<Option<Vec<u8>>>, String> {
-    let keys: Vec<usize> = (0..ledger.keys().count()).collect();
-    let mut values = Vec::with_capacity(keys.len());
+fn verify_keys(connection: &mut Client, model: &mut KeyModel) -> Result<(), String> {
+    let keys: Vec<usize> = (0..model.registers.len()).collect();
     for batch in keys.chunks(BATCH_LEN) {
         let mut args = vec![b"MGET".to_vec()];
-        args.extend(batch.iter().map(|&key| key_name(ledger.client(), key)));
-        match request(connection, &args)? {
-            Value::Array(found) if found.len() == batch.len() => {
-                for value in found {
-                    values.push(match value {
-                        Value::Null => None,
-                        Value::Bulk(bytes) => Some(bytes),
-                        other => return Err(format!("MGET was answered with {other:?}")),
-                    });
-                }
-            }
+        args.extend(batch.iter().map(|&key| model.key_name(key).into_bytes()));
+        let sent_at = Instant::now();
+        let values = match request(connection, &args)? {
+            Value::Array(values) if values.len() == batch.len() => values,
             other => return Err(format!("MGET was answered with {other:?}")),
+        };
+        let span = Span::since(sent_at);
+        for (&key, value) in batch.iter().zip(&values) {
+            model.check_reply(key, &Request::GET, value, span, Consistency::Standalone)?;
         }
     }
-    Ok(values)
+    Ok(())
 }
 
 fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
@@ -282,16 +271,6 @@ fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
     sent.map_err(|error| format!("{} cannot be sent: {error}", name()))?;
     let reply = connection.try_reply_bytes();
     reply.map(|it| client::value(&it)).map_err(|end| format!("{}: {end:?}", name()))
-}
-
-/// Checks the node's key count. The count was taken before the keys were read, so keys may have
-/// expired in between. Expired keys are counted until they are collected.
-fn check_count(reported_count: u64, verified: &CheckReport) -> Result<(), String> {
-    let (min, max) = (verified.persistent_count as u64, verified.db_size_max as u64);
-    if (min..=max).contains(&reported_count) {
-        return Ok(());
-    }
-    Err(format!("DBSIZE is {reported_count}, but there are {min} to {max} keys"))
 }
 
 /// Appends the tail of the node's log to an error message.

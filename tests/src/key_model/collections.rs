@@ -1,4 +1,4 @@
-//! The soak test's model of lists, sets, sorted sets and streams.
+//! The model of lists, sets, sorted sets and streams.
 //!
 //! Collections grow to hundreds of elements before they are deleted, so that they span many pages.
 //! Some elements are too long to be stored in a page.

@@ -12,18 +12,18 @@ use fastrand::Rng;
 
 /// The identity of a write, which is embedded in its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriteId {
+pub(crate) struct WriteId {
     /// The client's ID.
-    pub client: u16,
+    pub(crate) client: u16,
     /// The write's sequence number within its client.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// Number of bytes after the header.
-    pub filler_len: usize,
+    pub(crate) filler_len: usize,
 }
 
 impl WriteId {
     /// Returns the value for this write.
-    pub fn value(&self) -> Vec<u8> {
+    pub(crate) fn value(&self) -> Vec<u8> {
         let head = format!("{}:{}:{}:", self.client, self.sequence, self.filler_len);
         let head_len = head.len();
         let mut value = head.into_bytes();
@@ -32,7 +32,7 @@ impl WriteId {
         value
     }
 
-    fn parse_header(value: &[u8]) -> Option<Self> {
+    pub(super) fn parse_header(value: &[u8]) -> Option<Self> {
         let mut parts = value.split(|&byte| byte == b':');
         let mut field = || std::str::from_utf8(parts.next()?).ok();
         let (client, sequence) = (field()?.parse().ok()?, field()?.parse().ok()?);
@@ -44,7 +44,7 @@ impl WriteId {
     /// # Errors
     ///
     /// Returns a description of the problem if the value is incomplete or invalid.
-    pub fn parse(value: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(value: &[u8]) -> Result<Self, String> {
         let prefix = value[..value.len().min(40)].escape_ascii();
         // The length check keeps a damaged header from causing a huge allocation below.
         let Some(id) = Self::parse_header(value).filter(|it| it.filler_len <= value.len()) else {

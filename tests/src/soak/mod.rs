@@ -51,9 +51,9 @@ use self::queues::Queue;
 use self::samples::Samples;
 use self::testbed::Testbed;
 use self::writer::{Reader, Writer, scan_all};
-use crate::client::text;
 use crate::cluster::Endpoint;
 use crate::cluster::failover::FailoverClient;
+use crate::key_model::Consistency;
 
 const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
@@ -368,11 +368,12 @@ fn check_counters_and_scan(
     node: &Endpoint,
     writers: &[Writer],
 ) -> Result<(), String> {
-    let counters = monitor.state().counters.clone();
     let mut reader = Reader::new(monitor, node, "linearizable");
-    for (index, counter) in counters.iter().enumerate() {
-        let name = format!("shared:{index}");
-        reader.check(&["GET", &name], |it| counter.check(text(it).parse().unwrap_or(0)))?;
+    let counter_count = monitor.state().counters.len();
+    for index in 0..counter_count {
+        reader.check(&["GET", &format!("shared:{index}")], |reply| {
+            monitor.state().counters[index].check_read(reply, Consistency::Linearizable)
+        })?;
     }
     let mut caller = FailoverClient::new(vec![node.clone()], None);
     // Retry until the short-lived keys have expired.

@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 use super::WRITER_COUNT;
 use crate::client::encode;
 use crate::cluster::failover::{CallOutcome, FailoverClient, NO_CONNECTION, NO_REPLY};
-use crate::key_model::register::SharedCounter;
+use crate::key_model::Counter;
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.
@@ -32,7 +32,7 @@ pub(super) struct State {
     /// Set while a disk has failed. Its node then rejects writes, and may stop a core.
     pub(super) has_failed_disk: bool,
     pub(super) failure: Option<String>,
-    pub(super) counters: [SharedCounter; 3],
+    pub(super) counters: [Counter; 3],
     /// Numbers of successful requests and received messages, by command family.
     pub(super) succeeded: BTreeMap<&'static str, u64>,
     /// Numbers of failed requests, by error code.

@@ -1,11 +1,11 @@
 //! A soak client that sends all command families and checks every reply.
 //!
-//! | keys | level | checked by |
-//! |---|---|---|
-//! | `book:*`: strings that are set and deleted, or written once | `quorum` | a [`KeyModel`] |
-//! | `model:*`: all types, also in `MULTI` and scripts | `linearizable` | one [`Register`] each |
-//! | `shared:*`: counters shared by all clients | `quorum` | the monitor |
-//! | `brief:*`: unique keys that expire or are deleted | `linearizable` | the clock |
+//! | keys | level |
+//! |---|---|
+//! | `book:*`: strings that are set and deleted, or written once | `quorum` |
+//! | `model:*`: all types, also in `MULTI` and scripts | `linearizable` |
+//! | `shared:*`: counters shared by all clients | `quorum` |
+//! | `brief:*`: unique keys that expire or are deleted | `linearizable` |
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,12 +14,10 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 
 use super::monitor::Monitor;
-use crate::client::{bulk, encode, ok, text};
+use crate::client::{encode, text};
 use crate::cluster::Endpoint;
 use crate::cluster::failover::{CallOutcome, FailoverClient, connect};
-use crate::key_model::collections::{Action, Kind};
-use crate::key_model::register::{Op, Register, Request};
-use crate::key_model::{KeyModel, WriteOutcome};
+use crate::key_model::{Action, Consistency, KeyModel, Kind, Op, Request, Span, Ttl, WriteId};
 
 const QUORUM_KEY_COUNT: usize = 150;
 /// The first `book:*` keys are written only once.
@@ -32,7 +30,7 @@ const FAMILIES: [&str; 8] =
 /// A generous bound on the clock difference between serving nodes. At `quorum`, a write may lose to
 /// an earlier write within this margin, and a key may expire this much early or late.
 const CLOCK_MARGIN: Duration = Duration::from_millis(1_500);
-const SHORT_TTL: Duration = Duration::from_secs(4);
+const SHORT_TTL: Ttl = Ttl { duration: Duration::from_secs(4), margin: CLOCK_MARGIN };
 
 /// A client and its models of its keys.
 #[derive(Debug)]
@@ -40,14 +38,12 @@ pub(super) struct Writer {
     number: u16,
     rng: Rng,
     endpoints: Vec<Endpoint>,
-    quorum: FailoverClient,
-    linearizable: FailoverClient,
-    key_model: KeyModel,
-    cooldowns: Vec<Cooldown>,
-    keys: Vec<(Register, Cooldown)>,
+    quorum: Keys,
+    linearizable: Keys,
     /// The write-once keys written so far, each with the round of its write.
     write_once: Vec<(usize, u64)>,
-    expiring: VecDeque<ExpiringKey>,
+    /// The short-lived keys, each with the time by which it must have expired.
+    expiring: VecDeque<(KeyModel, Instant)>,
     /// A counter that makes values, names and messages unique.
     serial: u64,
 }
@@ -72,24 +68,53 @@ impl Cooldown {
     }
 }
 
+/// The keys and the connection of one consistency level.
 #[derive(Debug)]
-struct ExpiringKey {
-    name: String,
-    earliest_expiry: Instant,
-    latest_expiry: Instant,
+struct Keys {
+    caller: FailoverClient,
+    consistency: Consistency,
+    model: KeyModel,
+    cooldowns: Vec<Cooldown>,
+}
+
+impl Keys {
+    fn new(caller: FailoverClient, consistency: Consistency, model: KeyModel) -> Self {
+        let cooldowns = vec![Cooldown::default(); model.registers.len()];
+        Self { caller, consistency, model, cooldowns }
+    }
+
+    /// Sends a request and checks its outcome. Returns true if it succeeded.
+    fn call(
+        &mut self,
+        monitor: &Monitor,
+        family: &'static str,
+        key: usize,
+        request: &Request,
+    ) -> Result<bool, String> {
+        let send = |commands: &[_]| monitor.request(&mut self.caller, family, commands);
+        let outcome = self.model.call(key, request, self.consistency, send)?;
+        if matches!(outcome, CallOutcome::Unknown(_)) && !request.is_read() {
+            self.cooldowns[key] = Cooldown::after_unknown_outcome(monitor);
+        }
+        Ok(matches!(outcome, CallOutcome::Value(_)))
+    }
 }
 
 impl Writer {
     pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
+        let caller = |level| FailoverClient::new(endpoints.clone(), level);
+        let strings = KeyModel::new("book", number, QUORUM_KEY_COUNT);
+        let all_types = KeyModel::new("model", number, MODEL_KEY_COUNT);
         Self {
             number,
             rng,
-            quorum: FailoverClient::new(endpoints.clone(), None),
-            linearizable: FailoverClient::new(endpoints.clone(), Some("linearizable")),
+            quorum: Keys::new(caller(None), Consistency::Quorum, strings),
+            linearizable: Keys::new(
+                caller(Some("linearizable")),
+                Consistency::Linearizable,
+                all_types,
+            ),
             endpoints,
-            key_model: KeyModel::new(number, QUORUM_KEY_COUNT),
-            cooldowns: vec![Cooldown::default(); QUORUM_KEY_COUNT],
-            keys: vec![Default::default(); MODEL_KEY_COUNT],
             write_once: Vec::new(),
             expiring: VecDeque::new(),
             serial: 0,
@@ -111,8 +136,8 @@ impl Writer {
                 Ok(())
             }
             _ => {
-                self.quorum.fail_over();
-                self.linearizable.fail_over();
+                self.quorum.caller.fail_over();
+                self.linearizable.caller.fail_over();
                 Ok(())
             }
         }
@@ -120,52 +145,31 @@ impl Writer {
 
     /// Reads a key and then writes it. The read ensures that the write cannot mask a lost one.
     fn step_quorum(&mut self, monitor: &Monitor) -> Result<(), String> {
-        let key = self.rng.usize(..QUORUM_KEY_COUNT);
-        let name = self.key_model.key_name(key);
-        let read = monitor.request(&mut self.quorum, "strings", &[vec!["GET", &name]])?;
-        let CallOutcome::Value(found) = read else { return Ok(()) };
-        self.key_model.check_get(key, &found, false)?;
-        if !self.cooldowns[key].has_elapsed(monitor) {
+        let (keys, key) = (&mut self.quorum, self.rng.usize(..QUORUM_KEY_COUNT));
+        if !keys.call(monitor, "strings", key, &Request::GET)?
+            || !keys.cooldowns[key].has_elapsed(monitor)
+        {
             return Ok(());
         }
         let is_write_once = key < WRITE_ONCE_KEY_COUNT;
         let len_max = if self.rng.u8(..30) == 0 { 60_000 } else { 2_000 };
-        let is_deletion = !is_write_once && self.rng.u8(..4) == 0;
-        let (write, value) = self.key_model.start_write(is_deletion, self.rng.usize(..len_max));
-        let args: Vec<&[u8]> = match &value {
-            Some(value) => vec![b"SET", name.as_bytes(), value],
-            None => vec![b"DEL", name.as_bytes()],
+        let op = if !is_write_once && self.rng.u8(..4) == 0 {
+            Op::Delete
+        } else {
+            keys.model.unique_set(self.rng.usize(..len_max), None)
         };
-        let write_outcome = match monitor.request(&mut self.quorum, "strings", &[args])? {
-            // A delete that finds nothing is treated as a read.
-            CallOutcome::Value(Value::Integer(0)) => return self.key_model.check(key, None, false),
-            CallOutcome::Value(reply) if reply == ok() || reply == Value::Integer(1) => {
-                WriteOutcome::Applied
-            }
-            CallOutcome::Value(other) => return Err(format!("{name}: a write returned {other:?}")),
-            CallOutcome::Refused(_) => WriteOutcome::Refused,
-            CallOutcome::Unknown(_) => WriteOutcome::Unknown,
-        };
-        self.key_model.finish_write(key, write, write_outcome);
-        self.cooldowns[key] = match write_outcome {
-            WriteOutcome::Applied if is_write_once => {
-                self.write_once.push((key, monitor.round()));
-                Cooldown { deadline: None, round: u64::MAX }
-            }
-            WriteOutcome::Unknown => Cooldown::after_unknown_outcome(monitor),
-            _ => Cooldown { deadline: Some(Instant::now() + CLOCK_MARGIN), round: 0 },
-        };
+        if keys.call(monitor, "strings", key, &Request::Single(op))? && is_write_once {
+            self.write_once.push((key, monitor.round()));
+            keys.cooldowns[key].round = u64::MAX;
+        }
+        keys.cooldowns[key].deadline = Some(Instant::now() + CLOCK_MARGIN);
         Ok(())
-    }
-
-    fn model_name(&self, key: usize) -> String {
-        format!("model:{}:{key}", self.number)
     }
 
     fn step_linearizable(&mut self, monitor: &Monitor) -> Result<(), String> {
         let key = self.rng.usize(..MODEL_KEY_COUNT);
-        let (name, family) = (self.model_name(key), FAMILIES[key % FAMILIES.len()]);
-        let may_write = self.keys[key].1.has_elapsed(monitor);
+        let family = FAMILIES[key % FAMILIES.len()];
+        let may_write = self.linearizable.cooldowns[key].has_elapsed(monitor);
         let (family, request) = match self.rng.u8(..10) {
             kind if kind < 2 || !may_write => (family, full_read(key)),
             2 => (
@@ -175,17 +179,8 @@ impl Writer {
             3 => ("scripts", Request::Script((0..3).map(|_| self.random_op(family)).collect())),
             _ => (family, Request::Single(self.random_op(family))),
         };
-        let (model, cooldown) = &mut self.keys[key];
-        match monitor.request(&mut self.linearizable, family, &request.commands(&name))? {
-            CallOutcome::Value(reply) => {
-                monitor.record_served(self.number);
-                model.check_reply(&request, &reply).map_err(|error| format!("{name}: {error}"))?;
-            }
-            CallOutcome::Unknown(_) if request != full_read(key) => {
-                model.record_unknown(&request);
-                *cooldown = Cooldown::after_unknown_outcome(monitor);
-            }
-            CallOutcome::Refused(_) | CallOutcome::Unknown(_) => {}
+        if self.linearizable.call(monitor, family, key, &request)? {
+            monitor.record_served(self.number);
         }
         Ok(())
     }
@@ -223,57 +218,35 @@ impl Writer {
         let index = self.rng.usize(..monitor.state().counters.len());
         let name = format!("shared:{index}");
         let floor = monitor.state().counters[index].begin();
-        match monitor.request(&mut self.quorum, "shared counters", &[vec!["INCR", &name]])? {
-            CallOutcome::Value(Value::Integer(reply)) => {
-                let checked = monitor.state().counters[index].check_reply(floor, reply);
-                return checked.map_err(|error| format!("{name}: {error}"));
-            }
-            CallOutcome::Value(other) => return Err(format!("{name}: INCR returned {other:?}")),
-            CallOutcome::Refused(_) => monitor.state().counters[index].on_rejected(),
-            CallOutcome::Unknown(_) => {}
-        }
-        Ok(())
+        let commands = [vec!["INCR", &name]];
+        let outcome = monitor.request(&mut self.quorum.caller, "shared counters", &commands)?;
+        let checked = monitor.state().counters[index].finish(floor, &outcome);
+        checked.map_err(|error| format!("{name}: {error}"))
     }
 
     /// Reads, deletes or creates a short-lived key. Reads cover both expired and live keys. Most
     /// keys are never accessed again.
     fn step_expiring(&mut self, monitor: &Monitor) -> Result<(), String> {
-        let sent_at = Instant::now();
         let kind = self.rng.u8(..6);
         let key = match kind {
             0 | 1 => self.expiring.pop_back(),
-            2 if self.expiring.front().is_some_and(|it| it.latest_expiry < sent_at) => {
+            2 if self.expiring.front().is_some_and(|(_, expiry)| *expiry < Instant::now()) => {
                 self.expiring.pop_front()
             }
             _ => None,
         };
-        let Some(ExpiringKey { name, earliest_expiry, latest_expiry }) = key else {
-            return self.create_expiring(monitor);
+        let mut call = |model: &mut KeyModel, op| {
+            let send = |all: &[_]| monitor.request(&mut self.linearizable.caller, "expiry", all);
+            model.call(0, &Request::Single(op), Consistency::Linearizable, send)
         };
-        let args = vec![if kind == 0 { "GETDEL" } else { "GET" }, &name];
-        match monitor.request(&mut self.linearizable, "expiry", &[args])? {
-            CallOutcome::Value(Value::Null) if Instant::now() < earliest_expiry => {
-                Err(format!("{name} expired too early"))
-            }
-            CallOutcome::Value(found) if found != Value::Null && latest_expiry < sent_at => {
-                Err(format!("{name} still exists {:?} after its expiry", sent_at - latest_expiry))
-            }
-            CallOutcome::Value(found) if found != Value::Null && found != bulk(&name) => {
-                Err(format!("{name} holds {found:?}"))
-            }
-            _ => Ok(()),
+        if let Some((mut model, _)) = key {
+            return call(&mut model, if kind == 0 { Op::GetDelete } else { Op::Get }).map(drop);
         }
-    }
-
-    fn create_expiring(&mut self, monitor: &Monitor) -> Result<(), String> {
-        let name = format!("brief:{}:{}", self.number, self.serial);
-        let ttl = SHORT_TTL.as_millis().to_string();
-        let sent_at = Instant::now();
-        let args = vec!["SET", &name, &name, "PX", &ttl];
-        if monitor.request(&mut self.linearizable, "expiry", &[args])? == CallOutcome::Value(ok()) {
-            let earliest_expiry = sent_at + SHORT_TTL - CLOCK_MARGIN;
-            let latest_expiry = Instant::now() + SHORT_TTL + CLOCK_MARGIN;
-            self.expiring.push_back(ExpiringKey { name, earliest_expiry, latest_expiry });
+        let mut model = KeyModel::new(&format!("brief:{}", self.serial), self.number, 1);
+        let id = WriteId { client: self.number, sequence: self.serial, filler_len: 0 };
+        if let CallOutcome::Value(_) = call(&mut model, Op::Set(id, Some(SHORT_TTL)))? {
+            let latest_expiry = Instant::now() + SHORT_TTL.duration + SHORT_TTL.margin;
+            self.expiring.push_back((model, latest_expiry));
         }
         if self.expiring.len() > 200 {
             self.expiring.pop_front();
@@ -284,18 +257,19 @@ impl Writer {
     /// Publishes a message. Order is only guaranteed per connection, so each message identifies its
     /// connection.
     fn publish(&mut self, monitor: &Monitor) -> Result<(), String> {
-        let message =
-            format!("{} {} {}", self.number, self.quorum.connection_number(), self.serial);
-        monitor.request(&mut self.quorum, "pub/sub", &[vec!["PUBLISH", "news", &message]]).map(drop)
+        let caller = &mut self.quorum.caller;
+        let message = format!("{} {} {}", self.number, caller.connection_number(), self.serial);
+        monitor.request(caller, "pub/sub", &[vec!["PUBLISH", "news", &message]]).map(drop)
     }
 
     /// Checks that a completed scan returns every key that existed throughout it.
     fn scan(&mut self, monitor: &Monitor) -> Result<(), String> {
         let (pattern, round) = (format!("book:{}:*", self.number), monitor.round());
-        let request = |args: &[&str]| monitor.request(&mut self.quorum, "scans", &[args.to_vec()]);
+        let caller = &mut self.quorum.caller;
+        let request = |args: &[&str]| monitor.request(caller, "scans", &[args.to_vec()]);
         let Some(scanned) = scan_all(&pattern, request)? else { return Ok(()) };
         let write_once = self.write_once.iter().filter(|(_, written_in)| *written_in < round);
-        let mut names = write_once.map(|(key, _)| self.key_model.key_name(*key));
+        let mut names = write_once.map(|(key, _)| self.quorum.model.key_name(*key));
         names.find(|it| !scanned.contains(it)).map_or(Ok(()), |it| Err(format!("SCAN misses {it}")))
     }
 
@@ -304,7 +278,7 @@ impl Writer {
     fn abandon_connection(&mut self) {
         let endpoint = &self.endpoints[self.rng.usize(..self.endpoints.len())];
         let Some(connection) = connect(endpoint) else { return };
-        let name = self.model_name(0);
+        let name = self.linearizable.model.key_name(0);
         let mut bytes = encode(&["SCAN", "0", "COUNT", "5"]);
         bytes.extend(encode(&["WATCH", &name]));
         bytes.extend(encode(&["MULTI"]));
@@ -323,18 +297,11 @@ impl Writer {
     ) -> Result<usize, String> {
         for level in ["linearizable", "quorum", "one"] {
             let mut reader = Reader::new(monitor, node, level);
-            let is_authoritative = level == "linearizable";
             for key in 0..QUORUM_KEY_COUNT {
-                let name = self.key_model.key_name(key);
-                reader.check(&["GET", &name], |it| {
-                    self.key_model.check_get(key, it, is_authoritative)
-                })?;
+                reader.check_key(&mut self.quorum.model, key, &Request::GET)?;
             }
             for key in 0..MODEL_KEY_COUNT {
-                let (request, name) = (full_read(key), self.model_name(key));
-                let mut copy = self.keys[key].0.clone();
-                let model = if is_authoritative { &mut self.keys[key].0 } else { &mut copy };
-                reader.check(&request.commands(&name)[0], |it| model.check_reply(&request, it))?;
+                reader.check_key(&mut self.linearizable.model, key, &full_read(key))?;
             }
         }
         Ok(QUORUM_KEY_COUNT + MODEL_KEY_COUNT)
@@ -342,16 +309,19 @@ impl Writer {
 
     /// Checks which of the client's keys a scan returned, and removes them from `scanned`.
     pub(super) fn check_scanned(&self, scanned: &mut BTreeSet<String>) -> Result<(), String> {
-        let mut check = |name: String, allows: &dyn Fn(bool) -> bool| {
-            let is_scanned = scanned.remove(&name);
-            let verb = if is_scanned { "shows" } else { "misses" };
-            allows(is_scanned).then_some(()).ok_or_else(|| format!("SCAN {verb} {name}"))
-        };
-        for key in 0..QUORUM_KEY_COUNT {
-            check(self.key_model.key_name(key), &|it| self.key_model.allows(key, it))?;
+        for model in [&self.quorum.model, &self.linearizable.model] {
+            for (key, register) in model.registers.iter().enumerate() {
+                let name = model.key_name(key);
+                let is_scanned = scanned.remove(&name);
+                if !register.allows(is_scanned) {
+                    return Err(format!(
+                        "SCAN {} {name}",
+                        if is_scanned { "shows" } else { "misses" }
+                    ));
+                }
+            }
         }
-        let mut keys = self.keys.iter().enumerate();
-        keys.try_for_each(|(key, (model, _))| check(self.model_name(key), &|it| model.allows(it)))
+        Ok(())
     }
 }
 
@@ -368,14 +338,26 @@ impl<'a> Reader<'a> {
         Self { monitor, caller: FailoverClient::new(vec![node.clone()], Some(level)), level }
     }
 
+    fn check_key(
+        &mut self,
+        model: &mut KeyModel,
+        key: usize,
+        read: &Request,
+    ) -> Result<(), String> {
+        let (consistency, started_at) = (Consistency::of_level(self.level), Instant::now());
+        self.check(&read.commands(&model.key_name(key))[0], |reply| {
+            model.check_reply(key, read, reply, Span::since(started_at), consistency)
+        })
+    }
+
     /// Retries a read until it gets a reply, and checks that reply. Level `one` reads the node's
     /// own replica, which is given time to catch up.
-    pub(super) fn check<T: AsRef<str> + AsRef<[u8]>>(
+    pub(super) fn check<T: AsRef<[u8]>>(
         &mut self,
         args: &[T],
         mut verify: impl FnMut(&Value) -> Result<(), String>,
     ) -> Result<(), String> {
-        let what = format!("{} at {}", AsRef::<str>::as_ref(&args[1]), self.level);
+        let what = format!("{} at {}", args[1].as_ref().escape_ascii(), self.level);
         let verdict = self.monitor.wait_for(&what, || match self.caller.call(args) {
             CallOutcome::Value(reply) if self.level == "one" => verify(&reply).map(Ok),
             CallOutcome::Value(reply) => Ok(verify(&reply)),

@@ -35,5 +35,5 @@ fn acknowledged_writes_survive_kills_on_lsm() {
 #[test]
 fn harness_detects_a_volatile_store() {
     let failure = three_rounds(vec!["--storage".to_owned(), "memory".to_owned()]).unwrap_err();
-    assert_contains(&failure, &["holds nothing, but", "was acknowledged"]);
+    assert_contains(&failure, &["returned nothing instead of"]);
 }
