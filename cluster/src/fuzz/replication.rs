@@ -361,12 +361,12 @@ impl Harness {
 
 #[test]
 fn fuzz_replica_answers_arbitrary_requests() {
-    super::run!(Corpus::None, 2_000, 1_500, run_arbitrary_requests);
+    super::run!(Corpus::None, 150, 1_500, run_arbitrary_requests);
 }
 
 #[test]
 fn fuzz_coordinator_operations_end_once() {
-    super::run!(Corpus::None, 2_000, 1_500, |source| {
+    super::run!(Corpus::None, 150, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);

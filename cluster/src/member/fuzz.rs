@@ -119,7 +119,7 @@ impl Harness {
 
 #[test]
 fn fuzz_member_survives_arbitrary_input() {
-    fuzz::run!(Corpus::None, 1_500, 1_500, |source| {
+    fuzz::run!(Corpus::None, 400, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);

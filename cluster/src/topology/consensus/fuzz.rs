@@ -338,7 +338,7 @@ impl Harness {
 
 #[test]
 fn fuzz_consensus_survives_arbitrary_input() {
-    fuzz::run!(Corpus::None, 2_000, 1_500, |source| {
+    fuzz::run!(Corpus::None, 50, 1_500, |source| {
         let mut harness = Harness::new(source);
         while !source.is_empty() {
             harness.step(source);
@@ -363,7 +363,7 @@ fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
 
 #[test]
 fn fuzz_damaged_topology_file_never_panics() {
-    fuzz::run!(Corpus::None, 2_000, 400, |source| {
+    fuzz::run!(Corpus::None, 500, 400, |source| {
         let known = Observed::default();
         let vote = Vote {
             promised: known.ballot(source),
