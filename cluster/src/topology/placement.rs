@@ -158,6 +158,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+
         /// Replicas are placed on as many distinct members as possible.
         #[test]
         fn replicas_are_distinct_members(

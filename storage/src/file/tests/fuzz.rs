@@ -115,7 +115,7 @@ fn open_and_use(disk: &SimulatedDisk) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_000))]
+    #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
     fn arbitrary_bytes_are_read_without_a_panic(

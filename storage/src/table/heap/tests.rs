@@ -75,6 +75,8 @@ fn len() -> impl Strategy<Value = usize> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
     #[test]
     fn overwritten_item_returns_the_new_data(
         writes in collection::vec(

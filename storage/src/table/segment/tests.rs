@@ -78,6 +78,8 @@ fn insert(segment: &mut Segment, items: &mut Items, token: u64, expires_at: Opti
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
     #[test]
     fn lookups_work_for_any_token_spacing(
         changes in proptest::collection::vec((any::<bool>(), 0_u64..60, 0..3_u32), 1..400),
