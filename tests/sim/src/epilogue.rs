@@ -11,9 +11,9 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 
-use super::history::{KeyClass, OpKind};
 use super::properties;
 use super::world::World;
+use crate::workloads::history::{KeyClass, OpKind};
 
 /// Time limit for slot migration.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);

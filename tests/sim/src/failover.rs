@@ -6,13 +6,13 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_storage::{Durability, Eviction};
 
-use crate::clients::token_of_key;
-use crate::driver::Call;
-use crate::effect::Frame;
-use crate::history::{OpKind, OpOutcome, Operation};
-use crate::network::REQUESTS;
 use crate::options::{Backend, Options};
+use crate::workloads::clients::token_of_key;
+use crate::workloads::history::{OpKind, OpOutcome, Operation};
 use crate::world::World;
+use crate::world::driver::Call;
+use crate::world::effect::Frame;
+use crate::world::network::REQUESTS;
 
 /// An even number, so that the counter is a string.
 const COUNTER: usize = 0;

@@ -38,50 +38,26 @@
 
 #![forbid(unsafe_code)]
 
-mod backup;
-mod bit_rot;
-mod clients;
-mod collections;
-#[cfg(test)]
-mod cuts;
-mod driver;
-mod effect;
 mod epilogue;
-mod event;
 #[cfg(test)]
 mod failover;
-mod history;
-mod idle;
-mod injector;
-mod lifecycle;
+mod faults;
 mod linear;
-mod loss_tracker;
-mod mail;
 mod majority;
-mod membership;
-mod network;
 pub mod options;
+#[cfg(test)]
+mod partitions;
 mod phases;
-mod process;
 pub mod properties;
 pub mod report;
-mod requests;
-mod rollback;
 pub mod scale;
-mod scans;
 pub mod schedules;
-mod scheduling;
 #[cfg(test)]
 mod seeds;
-mod shared_reads;
 pub mod shrink;
 pub mod standalone;
-mod store;
-mod stream;
 pub mod swim;
-mod timed_faults;
-mod trace;
-mod transfers;
+mod workloads;
 mod world;
 
 use std::io::Write;

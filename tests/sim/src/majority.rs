@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use gridkv_cluster::quorum::{Level, ReplicaState};
 
-use super::history::OpKind;
-use super::membership::Departure;
 use super::world::World;
+use crate::faults::membership::Departure;
+use crate::workloads::history::OpKind;
 
 /// Maximum number of attempts for each operation.
 const ATTEMPT_COUNT_MAX: usize = 20;

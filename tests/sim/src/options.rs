@@ -8,8 +8,8 @@ use fastrand::Rng;
 use gridkv_cluster::quorum::Level;
 use gridkv_storage::Durability;
 
-pub use super::mail::Options as Mail;
-use super::stream::stream;
+pub use crate::world::mail::Options as Mail;
+use crate::world::stream::stream;
 
 /// The storage backend of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The phases of a run, from cluster formation to the final checks.
 
-use crate::driver::Call;
+use crate::world::driver::Call;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::placement::Placement;
 
-use super::clients::key_name;
-use super::event::Event;
-use super::history::{OpKind, OpOutcome, Operation};
-use super::process::Process;
 use super::properties;
 use super::world::World;
+use crate::workloads::clients::key_name;
+use crate::workloads::history::{OpKind, OpOutcome, Operation};
+use crate::world::event::Event;
+use crate::world::process::Process;
 
 /// Time limit for the cluster to form.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(15);

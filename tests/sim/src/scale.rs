@@ -8,10 +8,10 @@ use gridkv_cluster::NodeId;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_cluster::topology::{Change, Member, Topology, consensus};
 
-use super::event::Event;
-use super::network::new_member;
 use super::options::{Backend, Options};
 use super::world::World;
+use crate::world::event::Event;
+use crate::world::network::new_member;
 
 /// Time limit of each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);

@@ -100,7 +100,7 @@ impl fmt::Display for Reduction {
             write!(f, " --without {}", names.join(","))?;
         }
         let counts = [
-            ("trouble-ms", self.fault_duration_ms),
+            ("fault-ms", self.fault_duration_ms),
             ("keys", self.key_count.map(|it| it as u64)),
             ("clients", self.client_count.map(|it| it as u64)),
         ];
@@ -193,7 +193,7 @@ mod tests {
     fn reduction_formats_as_command_line() {
         let without = Reduction::parse_features("flush,weak").unwrap();
         let reduction = Reduction { without, fault_duration_ms: Some(70), ..Reduction::default() };
-        assert_eq!(reduction.to_string(), " --without flush,weak --trouble-ms 70");
+        assert_eq!(reduction.to_string(), " --without flush,weak --fault-ms 70");
         assert!(Reduction::parse_features("rain").is_err());
     }
 }

@@ -49,7 +49,7 @@ struct Cli {
     #[arg(value_parser = Reduction::parse_features)]
     without: Option<BTreeSet<&'static str>>,
     /// With --seed: shorten the fault phase to N ms.
-    #[arg(long = "trouble-ms", value_name = "N", requires = "seed")]
+    #[arg(long = "fault-ms", value_name = "N", requires = "seed")]
     fault_duration_ms: Option<u64>,
     /// With --seed: reduce the number of keys to N.
     #[arg(long, value_name = "N", requires = "seed")]

@@ -20,8 +20,8 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, WallTime};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::history::{KeyState, OpKind, OpOutcome, Operation, abbreviate_value};
 use super::world::WALL_START;
+use crate::workloads::history::{KeyState, OpKind, OpOutcome, Operation, abbreviate_value};
 
 /// Maximum number of states per search. A limit 15 times higher would decide one more history in
 /// 200, but would reduce the number of seeds run by a quarter.

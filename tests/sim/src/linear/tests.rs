@@ -2,7 +2,7 @@ use gridkv_cluster::Version;
 use gridkv_cluster::quorum::Level;
 
 use super::*;
-use crate::history::OldValue;
+use crate::workloads::history::OldValue;
 
 /// Returns an acknowledged operation.
 fn operation(kind: OpKind, value: &str, from: u64, to: u64) -> Operation {

@@ -4,7 +4,7 @@
 use gridkv_cluster::Version;
 
 use super::{flush_cutoff, must_survive, newest_collected, operations_on};
-use crate::clients::key_name;
+use crate::workloads::clients::key_name;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -2,8 +2,8 @@
 //! one. It contains nothing written after the backup completed.
 
 use super::{completed_before, flush_cutoff, majority, may_delete, must_survive, operations_on};
-use crate::clients::key_name;
-use crate::history::{OpOutcome, Operation, wall_at};
+use crate::workloads::clients::key_name;
+use crate::workloads::history::{OpOutcome, Operation, wall_at};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -2,7 +2,7 @@
 //! found a value.
 
 use super::later_writes_win;
-use crate::history::OpKind;
+use crate::workloads::history::OpKind;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::topology::Epoch;
 
 use super::{completed_before, majority, operations_on};
-use crate::history::OpOutcome;
+use crate::workloads::history::OpOutcome;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -5,7 +5,7 @@ use gridkv_cluster::Instant;
 
 use super::monitor::AppliedFlush;
 use super::{completed_before, majority, must_survive, operations_on};
-use crate::history::{KeyClass, OpKind, OpOutcome, parse_counter};
+use crate::workloads::history::{KeyClass, OpKind, OpOutcome, parse_counter};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

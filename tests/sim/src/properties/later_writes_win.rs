@@ -7,7 +7,7 @@
 use gridkv_cluster::quorum::Level;
 
 use super::{completed_before, must_intersect, must_survive, operations_on, quorum_weight};
-use crate::history::{OpKind, OpOutcome, Operation};
+use crate::workloads::history::{OpKind, OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -7,8 +7,8 @@ use gridkv_cluster::quorum::Level;
 
 use super::monitor::AppliedFlush;
 use super::{majority, must_survive, operations_on};
-use crate::history::{KeyClass, OpKind, OpOutcome, Operation};
 use crate::linear::{self, Verdict};
+use crate::workloads::history::{KeyClass, OpKind, OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

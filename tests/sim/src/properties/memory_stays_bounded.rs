@@ -1,7 +1,7 @@
 //! The data that a process holds stays within its limits, and little remains once the clients stop.
 
-use crate::process::OP_COUNT_MAX;
 use crate::world::World;
+use crate::world::process::OP_COUNT_MAX;
 
 /// Limit on parked messages and on held replies: as many as all coordinators can have in flight.
 const HELD_MAX: usize = 20_000;

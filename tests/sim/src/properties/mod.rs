@@ -45,9 +45,9 @@ pub(super) use self::replicas_keep_acknowledged_writes::{
     replicas_keep_acknowledged_writes, replicas_keep_their_votes,
 };
 pub(super) use self::tombstones_are_collected::tombstones_are_collected;
-use super::clients::token_of_key;
-use super::history::{OpKind, OpOutcome, Operation};
 use super::world::World;
+use crate::workloads::clients::token_of_key;
+use crate::workloads::history::{OpKind, OpOutcome, Operation};
 
 /// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
 pub(super) fn check_health(world: &World) -> Result<(), String> {

@@ -10,10 +10,10 @@ use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{Instant, NodeId, Version};
 
 use super::tap::Tap;
-use crate::clients::token_of_key;
-use crate::event::Event;
-use crate::history::Operation;
-use crate::process::Usage;
+use crate::workloads::clients::token_of_key;
+use crate::workloads::history::Operation;
+use crate::world::event::Event;
+use crate::world::process::Usage;
 use crate::world::{World, node_of};
 
 /// The observations so far.

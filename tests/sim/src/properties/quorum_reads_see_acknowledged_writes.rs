@@ -6,7 +6,7 @@ use gridkv_cluster::Version;
 use super::{
     flush_cutoff, must_intersect, must_survive, newest_collected, operations_on, quorum_weight,
 };
-use crate::history::{OpOutcome, Operation};
+use crate::workloads::history::{OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

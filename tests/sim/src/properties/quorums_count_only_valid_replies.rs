@@ -8,8 +8,8 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::message::PeerRequestKind;
 
 use super::tap::TappedRequest;
-use crate::clients::token_of_key;
-use crate::history::{OpKind, OpOutcome};
+use crate::workloads::clients::token_of_key;
+use crate::workloads::history::{OpKind, OpOutcome};
 use crate::world::World;
 
 /// Checks an operation that has just completed on a coordinator whose topology has this `epoch`.

@@ -1,7 +1,7 @@
 //! A peer that rejects a catch-up write is still tracked as lagging, so the write is sent again.
 
 use super::tap::TappedRequest;
-use crate::clients::token_of_key;
+use crate::workloads::clients::token_of_key;
 use crate::world::{World, node_of};
 
 pub(super) fn check(world: &mut World, coordinator: usize, repair: &TappedRequest) {

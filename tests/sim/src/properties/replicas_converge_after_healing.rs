@@ -8,8 +8,8 @@ use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_storage::Accepted;
 
-use crate::clients::key_name;
-use crate::history::{Value, abbreviate_value};
+use crate::workloads::clients::key_name;
+use crate::workloads::history::{Value, abbreviate_value};
 use crate::world::World;
 
 /// Checks the replicas after each key has been read from all of them.

@@ -4,7 +4,7 @@
 use gridkv_cluster::ShardRange;
 use gridkv_storage::Storage;
 
-use crate::clients::{key_name, token_of_key};
+use crate::workloads::clients::{key_name, token_of_key};
 use crate::world::World;
 
 /// Checks a node's stores immediately after they were opened.

@@ -2,9 +2,9 @@
 //! before the scan started and that cannot have been removed before the scan completed.
 
 use super::{completed_before, flush_cutoff, majority, may_delete, must_survive, operations_on};
-use crate::clients::key_name;
-use crate::history::Operation;
-use crate::scans::Scan;
+use crate::workloads::clients::key_name;
+use crate::workloads::history::Operation;
+use crate::workloads::scans::Scan;
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

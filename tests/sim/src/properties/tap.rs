@@ -13,9 +13,9 @@ use gridkv_cluster::wire::message::{
 use gridkv_cluster::{Instant, Mutation, Slot, Version};
 
 use super::{recovering_members_do_not_vote, rejected_repairs_are_retried};
-use crate::clients::key_index;
-use crate::network::ConnectionId;
+use crate::workloads::clients::key_index;
 use crate::world::World;
+use crate::world::network::ConnectionId;
 
 /// A request for a key, and the state of the replica when the request arrived.
 #[derive(Clone, Copy, Debug)]
@@ -93,7 +93,7 @@ impl World {
 
     fn tap_envelope(&mut self, conn: ConnectionId, bytes: &[u8]) {
         use leader::Message::{Accept, Accepted, Confirm, Forward, Opened, Prepare, Promised};
-        for (slot, id, message) in crate::trace::envelope_entries(bytes) {
+        for (slot, id, message) in crate::world::trace::envelope_entries(bytes) {
             if matches!(message, Forward(_) | Confirm { .. } | Accept { .. }) {
                 self.monitor.tap.leader_requests.insert((conn.initiator.node, slot), self.now);
             }
@@ -163,7 +163,7 @@ impl World {
                 recovering_members_do_not_vote::check(
                     self,
                     &tapped,
-                    crate::clients::token_of_key(tapped.key),
+                    crate::workloads::clients::token_of_key(tapped.key),
                 );
             }
             ReplyKind::Refused { .. }

@@ -6,7 +6,7 @@ use gridkv_cluster::{Instant, Version};
 use gridkv_core::collections::is_intact;
 
 use super::{flush_cutoff, majority};
-use crate::transfers::{ACCOUNT_COUNT, Audit, account, parse_balance};
+use crate::workloads::transfers::{ACCOUNT_COUNT, Audit, account, parse_balance};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {
@@ -25,7 +25,7 @@ pub(super) fn check(world: &mut World) {
     for backup in &world.backups.completed {
         let restored = backup.restore();
         let read = |key: &[u8]| restored.get(key).map(|(_, value)| value.clone());
-        let root = read(&crate::collections::KEY).filter(|value| value != b"plain");
+        let root = read(&crate::workloads::collections::KEY).filter(|value| value != b"plain");
         // A root that has outlasted a flush lacks pages until the sweep deletes it.
         let is_checked = flush_cutoff(world) == Version::ZERO;
         assert!(root.is_none_or(|it| !is_checked || is_intact(&it, read)), "a backup is torn");

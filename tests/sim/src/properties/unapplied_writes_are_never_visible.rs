@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::operations_on;
-use crate::history::{OpOutcome, Operation};
+use crate::workloads::history::{OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

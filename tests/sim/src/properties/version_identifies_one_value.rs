@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{OpKind, OpOutcome};
+use crate::workloads::history::{OpKind, OpOutcome};
 use crate::world::World;
 
 pub(super) fn check(world: &mut World) {

@@ -9,10 +9,10 @@ use gridkv_cluster::{Instant, Now};
 use gridkv_core::error::Outcome;
 use gridkv_storage::Eviction;
 
-use crate::driver::{Call, CallResult, Core};
-use crate::effect::Completion;
 use crate::properties::evicted_values_stay_evicted::{Action, Request};
-use crate::stream::stream;
+use crate::world::driver::{Call, CallResult, Core};
+use crate::world::effect::Completion;
+use crate::world::stream::stream;
 
 /// The seeds that run this workload.
 pub(crate) const SEEDS: Range<u64> = 1 << 32..2 << 32;

@@ -22,13 +22,15 @@ use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::cache;
 use super::workload::Workload;
-use crate::driver::{Call, Core, Effect};
-use crate::effect::Completion;
-use crate::history::wall_at;
-use crate::network::{REPLIES, REQUESTS, first_address, new_member};
 use crate::options::{Backend, Options};
-use crate::stream::stream;
-use crate::{TOKEN_SECRET, collections, eprint_line, scale, store, trace};
+use crate::workloads::collections;
+use crate::workloads::history::wall_at;
+use crate::world::driver::{Call, Core, Effect};
+use crate::world::effect::Completion;
+use crate::world::network::{REPLIES, REQUESTS, first_address, new_member};
+use crate::world::stream::stream;
+use crate::world::{store, trace};
+use crate::{TOKEN_SECRET, eprint_line, scale};
 
 /// Small, because a node issues no versions for twice this time after a restart.
 const DRIFT_MAX: Duration = Duration::from_millis(40);

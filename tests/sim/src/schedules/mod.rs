@@ -20,11 +20,11 @@ use gridkv_cluster::probe;
 use self::cluster::Cluster;
 use crate::properties::evicted_values_stay_evicted;
 use crate::report::Report;
-use crate::stream::stream;
+use crate::world::stream::stream;
 use crate::{Failure, RunSummary, eprint_line, panic_message};
 
 const STEP_COUNT: usize = 1_500;
-/// One in this many seeds runs the workload of [`crate::collections`] instead, with flushes.
+/// One in this many seeds runs the workload of [`crate::workloads::collections`] instead, with flushes.
 const COLLECTION_PERIOD: u64 = 5;
 /// One in this many seeds runs a [job queue](queue) instead.
 const QUEUE_PERIOD: u64 = 10;

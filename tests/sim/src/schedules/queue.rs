@@ -16,9 +16,9 @@ use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::waiters::{Interest, Ticket, Waiter};
 use gridkv_core::resp::Protocol;
 
-use crate::driver::Core;
 use crate::report::Report;
-use crate::stream::stream;
+use crate::world::driver::Core;
+use crate::world::stream::stream;
 
 /// The tags of the queue's requests. That of a push is also the ID of its element.
 pub(super) const TAGS: std::ops::Range<u64> = 1 << 30..1 << 31;

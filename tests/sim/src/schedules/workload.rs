@@ -2,7 +2,7 @@
 //!
 //! Appends of unique IDs make a value reveal the order of its writes (Kingsbury and Alvaro, "Elle",
 //! VLDB 2020). One untagged key also receives plain writes, one at a time, so that its first ID only
-//! increases. The slot also holds the accounts of [`crate::transfers`].
+//! increases. The slot also holds the accounts of [`crate::workloads::transfers`].
 
 use fastrand::Rng;
 use gridkv_cluster::Instant;
@@ -11,11 +11,11 @@ use gridkv_core::error::Outcome;
 
 use super::cache::{self, Cache};
 use super::queue::{self, Queue};
-use crate::driver::{Call, CallResult, Core};
-use crate::effect::Completion;
 use crate::report::Report;
-use crate::stream::stream;
-use crate::transfers::{Bank, FIRST_TAG, account};
+use crate::workloads::transfers::{Bank, FIRST_TAG, account};
+use crate::world::driver::{Call, CallResult, Core};
+use crate::world::effect::Completion;
+use crate::world::stream::stream;
 
 const KEYS: [&[u8]; 4] = [b"bank", b"{bank}a", b"{bank}b", b"{bank}c"];
 const UNTAGGED: usize = 0;

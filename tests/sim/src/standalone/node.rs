@@ -22,9 +22,9 @@ use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tomb
 
 use super::history::History;
 use crate::report::Report;
-use crate::shared_reads::SharedReads;
-use crate::store;
-use crate::stream::stream;
+use crate::workloads::shared_reads::SharedReads;
+use crate::world::store;
+use crate::world::stream::stream;
 
 /// Simulated time between two event loop iterations.
 const TICK: Duration = Duration::from_micros(100);

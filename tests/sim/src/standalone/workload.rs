@@ -16,8 +16,9 @@ use gridkv_storage::file::{RestoreWindow, read_copies};
 
 use super::connection::Connection;
 use super::history::{Action, List, Outcome};
-use crate::backup::copy_files;
-use crate::{store, token_of};
+use crate::token_of;
+use crate::workloads::backup::copy_files;
+use crate::world::store;
 
 /// Number of operations per client.
 const OPERATION_COUNT: usize = 25;

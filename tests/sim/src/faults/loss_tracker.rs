@@ -12,7 +12,7 @@ use gridkv_cluster::{Instant, NodeId};
 use gridkv_storage::Durability;
 use gridkv_storage::disk::SimulatedDisk;
 
-use super::world::World;
+use crate::world::World;
 
 /// The loss of a node's store, or of the tail of its WAL.
 #[derive(Clone, Copy, Debug)]
@@ -27,14 +27,14 @@ struct Loss {
 
 /// The losses of a run.
 #[derive(Default)]
-pub(super) struct LossTracker {
+pub(crate) struct LossTracker {
     losses: Vec<Loss>,
 }
 
 impl LossTracker {
     /// Records that a member lost data. Non-members are ignored, because they have acknowledged
     /// nothing.
-    pub(super) fn record_loss(&mut self, at: Instant, node: usize, node_id: Option<NodeId>) {
+    pub(crate) fn record_loss(&mut self, at: Instant, node: usize, node_id: Option<NodeId>) {
         let Some(node_id) = node_id else { return };
         let is_same =
             |it: &Loss| it.node == node && it.node_id == node_id && it.recovered_at.is_none();
@@ -58,18 +58,18 @@ impl LossTracker {
 
     /// Returns the members with unrecovered losses, and their nodes. A node that replaces a lost
     /// member may have a loss of its own.
-    pub(super) fn unrecovered(&self) -> impl Iterator<Item = (usize, NodeId)> {
+    pub(crate) fn unrecovered(&self) -> impl Iterator<Item = (usize, NodeId)> {
         self.losses.iter().filter(|it| it.recovered_at.is_none()).map(|it| (it.node, it.node_id))
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.losses.len()
     }
 
     /// Returns the maximum number of machines whose selected members were missing data
     /// simultaneously, from `since` on. Two members on one machine count once: one replaces the
     /// other, so they are never in the same replica set.
-    pub(super) fn max_simultaneous(
+    pub(crate) fn max_simultaneous(
         &self,
         since: Instant,
         is_selected: impl Fn(NodeId) -> bool,
@@ -88,7 +88,7 @@ impl LossTracker {
 
 impl World {
     /// Returns the number of replicas that a slot can lose and still have a majority.
-    pub(super) fn tolerated_losses(&self) -> usize {
+    pub(crate) fn tolerated_losses(&self) -> usize {
         usize::from(self.options.replica_count.saturating_sub(1)) / 2
     }
 
@@ -105,7 +105,7 @@ impl World {
     }
 
     /// Returns `true` if a fault may destroy the node's data now.
-    pub(super) fn may_lose_data(&self, node: usize) -> bool {
+    pub(crate) fn may_lose_data(&self, node: usize) -> bool {
         let host = &self.nodes[node];
         let node_id = host.process.as_ref().and_then(|process| process.node_id()).or(host.node_id);
         let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != node_id;
@@ -142,12 +142,12 @@ impl World {
     }
 
     /// Returns `true` if a fault may stop the node's process now.
-    pub(super) fn may_stop(&self, node: usize) -> bool {
+    pub(crate) fn may_stop(&self, node: usize) -> bool {
         !self.is_volatile(node) || self.may_lose_data(node)
     }
 
     /// Marks the node's loss as healed if the node has recovered its data.
-    pub(super) fn check_recovery(&mut self, node: usize) {
+    pub(crate) fn check_recovery(&mut self, node: usize) {
         if self.departure.is_some_and(|it| it.is_removed_alive(node)) {
             return;
         }

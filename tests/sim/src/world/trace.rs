@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 64 << 20;
 
 /// The events of one run.
 #[derive(Debug)]
-pub(super) struct Trace {
+pub(crate) struct Trace {
     hash: u64,
     file: Option<BufWriter<File>>,
     bytes_left: usize,
@@ -23,7 +23,7 @@ pub(super) struct Trace {
 
 impl Trace {
     /// Creates a trace. It always computes the hash, and also writes a log if `path` is given.
-    pub(super) fn new(path: Option<&Path>) -> Self {
+    pub(crate) fn new(path: Option<&Path>) -> Self {
         let file = path.and_then(|path| {
             std::fs::create_dir_all(path.parent()?).ok()?;
             File::create(path).ok().map(BufWriter::new)
@@ -32,13 +32,13 @@ impl Trace {
     }
 
     /// Adds an event to the hash, as its kind (unique per call site), its node, and a detail.
-    pub(super) fn record(&mut self, now: Instant, [kind, node, detail]: [u64; 3]) {
+    pub(crate) fn record(&mut self, now: Instant, [kind, node, detail]: [u64; 3]) {
         let words = [now.as_nanos(), kind, node, detail].map(u64::to_le_bytes);
         self.hash = xxh3_64_with_seed(words.as_flattened(), self.hash);
     }
 
     /// Writes a description of an event to the log, if logging is enabled.
-    pub(super) fn log(&mut self, now: Instant, describe: impl FnOnce() -> String) {
+    pub(crate) fn log(&mut self, now: Instant, describe: impl FnOnce() -> String) {
         if self.bytes_left == 0 {
             return;
         }
@@ -51,13 +51,13 @@ impl Trace {
     }
 
     /// Returns a hash of all events so far.
-    pub(super) const fn hash(&self) -> u64 {
+    pub(crate) const fn hash(&self) -> u64 {
         self.hash
     }
 }
 
 /// Describes the replication messages of a frame, one per line.
-pub(super) fn describe_messages(body: &[u8]) -> String {
+pub(crate) fn describe_messages(body: &[u8]) -> String {
     let mut lines = Vec::new();
     for message in message::read(body).flatten() {
         let (header, is_envelope, record) = match message {
@@ -79,7 +79,7 @@ pub(super) fn describe_messages(body: &[u8]) -> String {
 }
 
 /// Iterates over the messages for slot leaders in an envelope.
-pub(super) fn envelope_entries(
+pub(crate) fn envelope_entries(
     mut bytes: &[u8],
 ) -> impl Iterator<Item = (Slot, u64, leader::Message<'_>)> {
     std::iter::from_fn(move || {

@@ -8,16 +8,16 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, ValueType, Version, WallTime};
 use gridkv_core::error::Outcome;
 
-use crate::driver::CallResult;
-use crate::effect::Completion;
 use crate::world::WALL_START;
+use crate::world::driver::CallResult;
+use crate::world::effect::Completion;
 
 /// Length of a hash field name.
 const FIELD_BYTES: usize = 100;
 
 /// The kinds of operations that clients run on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyClass {
+pub(crate) enum KeyClass {
     /// Any operations at any level.
     Mixed,
     /// Writes at level linearizable, and reads at any level.
@@ -28,13 +28,13 @@ pub(super) enum KeyClass {
 
 impl KeyClass {
     /// Returns `true` if all writes to the key go through consensus.
-    pub(super) const fn uses_consensus(self) -> bool {
+    pub(crate) const fn uses_consensus(self) -> bool {
         matches!(self, Self::Register | Self::Counter)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum OpKind {
+pub(crate) enum OpKind {
     Read,
     Write,
     Delete,
@@ -54,18 +54,18 @@ impl OpKind {
 }
 
 /// The value of a key, or `None` if the key does not exist.
-pub(super) type Value = Option<Vec<u8>>;
+pub(crate) type Value = Option<Vec<u8>>;
 
 /// The value of a key, and its expiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct KeyState {
-    pub(super) value: Value,
-    pub(super) expires_at: Option<WallTime>,
+pub(crate) struct KeyState {
+    pub(crate) value: Value,
+    pub(crate) expires_at: Option<WallTime>,
 }
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum OpOutcome {
+pub(crate) enum OpOutcome {
     /// No result yet. There will never be one if the node has died.
     Pending,
     Found(Option<(Version, Value)>),
@@ -78,7 +78,7 @@ pub(super) enum OpOutcome {
 
 /// Information about the old value that the reply to a read-modify-write reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum OldValue {
+pub(crate) enum OldValue {
     Exactly(Value),
     /// The length of the old value. 0 may also mean that the key did not exist.
     Length(usize),
@@ -88,7 +88,7 @@ pub(super) enum OldValue {
 
 impl OldValue {
     /// Returns `true` if `value` is consistent with this information.
-    pub(super) fn is_consistent(&self, value: &Value) -> bool {
+    pub(crate) fn is_consistent(&self, value: &Value) -> bool {
         match self {
             Self::Exactly(before) => before == value,
             Self::Length(count) => value.as_ref().map_or(0, Vec::len) == *count,
@@ -97,7 +97,7 @@ impl OldValue {
     }
 
     /// Returns the complete old value, if it is known.
-    pub(super) fn exactly(&self) -> Option<&Value> {
+    pub(crate) fn exactly(&self) -> Option<&Value> {
         match self {
             Self::Exactly(before) => Some(before),
             Self::Length(_) | Self::AnyValue => None,
@@ -106,11 +106,11 @@ impl OldValue {
 }
 
 /// Returns the wall time that an accurate clock shows at `time`.
-pub(super) fn wall_at(time: Instant) -> WallTime {
+pub(crate) fn wall_at(time: Instant) -> WallTime {
     WallTime::from_millis(WALL_START) + time.saturating_since(Instant::ZERO)
 }
 
-pub(super) fn abbreviate_value(value: &[u8]) -> String {
+pub(crate) fn abbreviate_value(value: &[u8]) -> String {
     String::from_utf8_lossy(&value[..value.len().min(40)]).replace("xxxx", "")
 }
 
@@ -141,29 +141,29 @@ impl fmt::Debug for Operation {
 
 /// A client operation in the history, with its outcome.
 #[derive(Clone)]
-pub(super) struct Operation {
-    pub(super) client: usize,
-    pub(super) node: usize,
-    pub(super) key: usize,
-    pub(super) kind: OpKind,
-    pub(super) level: Level,
+pub(crate) struct Operation {
+    pub(crate) client: usize,
+    pub(crate) node: usize,
+    pub(crate) key: usize,
+    pub(crate) kind: OpKind,
+    pub(crate) level: Level,
     /// Number of replicas that the operation waits for.
-    pub(super) quorum: usize,
+    pub(crate) quorum: usize,
     /// The value to write, append or set.
-    pub(super) value: Vec<u8>,
+    pub(crate) value: Vec<u8>,
     /// The expected value of a compare-and-set.
-    pub(super) expected: Value,
-    pub(super) expires_at: Option<WallTime>,
-    pub(super) invoked_at: Instant,
-    pub(super) completed_at: Option<Instant>,
+    pub(crate) expected: Value,
+    pub(crate) expires_at: Option<WallTime>,
+    pub(crate) invoked_at: Instant,
+    pub(crate) completed_at: Option<Instant>,
     /// The old value, as far as the reply to a read-modify-write reveals it.
-    pub(super) old_value: Option<OldValue>,
-    pub(super) outcome: OpOutcome,
+    pub(crate) old_value: Option<OldValue>,
+    pub(crate) outcome: OpOutcome,
 }
 
 impl Operation {
     /// Returns the value after the operation, or `None` if the operation changes nothing.
-    pub(super) fn apply(&self, before: &Value) -> Option<Value> {
+    pub(crate) fn apply(&self, before: &Value) -> Option<Value> {
         match self.kind {
             OpKind::Read => None,
             OpKind::Write => Some(Some(self.value.clone())),
@@ -183,7 +183,7 @@ impl Operation {
     }
 
     /// Returns the value and expiry after the operation, or `None` if it changes nothing.
-    pub(super) fn apply_to(&self, before: &KeyState) -> Option<KeyState> {
+    pub(crate) fn apply_to(&self, before: &KeyState) -> Option<KeyState> {
         let value = self.apply(&before.value)?;
         // Appends and increments keep the expiry; other writes set their own.
         let keeps_expiry = matches!(self.kind, OpKind::Append | OpKind::Increment);
@@ -193,17 +193,17 @@ impl Operation {
     }
 
     /// Returns `true` if the written value has expired at the given true time.
-    pub(super) fn may_expire_by(&self, time: Instant) -> bool {
+    pub(crate) fn may_expire_by(&self, time: Instant) -> bool {
         self.expires_at.is_some_and(|at| at <= wall_at(time))
     }
 
     /// Returns `true` if the operation may have modified the key.
-    pub(super) fn may_have_written(&self) -> bool {
+    pub(crate) fn may_have_written(&self) -> bool {
         self.kind != OpKind::Read && self.outcome != OpOutcome::NotApplied
     }
 
     /// Returns the version of an acknowledged operation that modified the key.
-    pub(super) fn written_version(&self) -> Option<Version> {
+    pub(crate) fn written_version(&self) -> Option<Version> {
         let OpOutcome::Acknowledged(version) = self.outcome else { return None };
         version.filter(|_| self.has_changed())
     }
@@ -215,17 +215,17 @@ impl Operation {
     }
 
     /// Returns `true` if the operation definitely modified the key.
-    pub(super) fn has_written(&self) -> bool {
+    pub(crate) fn has_written(&self) -> bool {
         matches!(self.outcome, OpOutcome::Acknowledged(_)) && self.has_changed()
     }
 
     /// Returns `true` if the operation read a value that its reply does not contain.
-    pub(super) fn has_partial_observation(&self) -> bool {
+    pub(crate) fn has_partial_observation(&self) -> bool {
         self.old_value.as_ref().is_some_and(|before| before.exactly().is_none())
     }
 
     /// Returns the command arguments for a read-modify-write.
-    pub(super) fn args(&self, key: &[u8]) -> Vec<Vec<u8>> {
+    pub(crate) fn args(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let field = vec![b'a' + (self.client % 8) as u8; FIELD_BYTES];
         let args: Vec<&[u8]> = match (self.kind, &self.expected) {
             (OpKind::Increment, _) if self.is_on_hash() => vec![b"HINCRBY", key, &field, b"1"],
@@ -282,7 +282,7 @@ impl Operation {
     }
 
     /// Returns `true` for a write whose outcome is unknown.
-    pub(super) fn is_uncertain(&self) -> bool {
+    pub(crate) fn is_uncertain(&self) -> bool {
         self.kind != OpKind::Read && matches!(self.outcome, OpOutcome::Pending | OpOutcome::Unknown)
     }
 }
@@ -290,7 +290,7 @@ impl Operation {
 /// Converts a stored value to the form that the properties check. In a hash, each client increments
 /// its own field and the result is the sum of all fields, so dropping another client's field shows
 /// up as a lost increment.
-pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
+pub(crate) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
     if value_type != ValueType::Hash {
         return value.to_vec();
     }
@@ -299,23 +299,23 @@ pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
 }
 
 /// Parses a counter. Garbage becomes a value that no run can reach, so that the checks fail.
-pub(super) fn parse_counter(text: &[u8]) -> u64 {
+pub(crate) fn parse_counter(text: &[u8]) -> u64 {
     std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX / 2)
 }
 
 /// The history of all operations, including those in flight.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    pub(super) operations: Vec<Operation>,
+pub(crate) struct History {
+    pub(crate) operations: Vec<Operation>,
     /// Indices of the operations in flight.
-    pub(super) pending: BTreeSet<usize>,
+    pub(crate) pending: BTreeSet<usize>,
     /// Number of retries of each operation.
     pub(super) retries: BTreeMap<usize, u8>,
 }
 
 impl History {
     /// Completes an operation. Returns its index if a client is waiting for it.
-    pub(super) fn complete(&mut self, tag: u64, at: Instant, result: Completion) -> Option<usize> {
+    pub(crate) fn complete(&mut self, tag: u64, at: Instant, result: Completion) -> Option<usize> {
         let index = usize::try_from(tag).expect("an index");
         if !self.pending.remove(&index) {
             return None;
@@ -355,7 +355,7 @@ impl History {
 
     /// Abandons all in-flight operations of a dead node, leaving them without a result. Returns
     /// their clients.
-    pub(super) fn abandon(&mut self, node: usize) -> Vec<usize> {
+    pub(crate) fn abandon(&mut self, node: usize) -> Vec<usize> {
         let abandoned = self.pending.extract_if(.., |index| self.operations[*index].node == node);
         abandoned.map(|index| self.operations[index].client).collect()
     }

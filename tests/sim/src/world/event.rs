@@ -1,18 +1,18 @@
 //! Events in the simulated world.
 
-use super::injector::{Fault, Heal};
 use super::network::ConnectionId;
+use crate::faults::injector::{Fault, Heal};
 
 /// A consensus message, or a state exchange of the membership protocol.
 #[derive(Debug)]
-pub(super) enum Control {
+pub(crate) enum Control {
     Exchange(Vec<u8>),
     Request(Vec<u8>),
     Response(Vec<u8>),
 }
 
 #[derive(Debug)]
-pub(super) enum Event {
+pub(crate) enum Event {
     Wake {
         node: usize,
     },
@@ -73,7 +73,7 @@ pub(super) enum Event {
 
 impl Event {
     /// Returns the node that the event is addressed to.
-    pub(super) fn node(&self) -> Option<usize> {
+    pub(crate) fn node(&self) -> Option<usize> {
         match *self {
             Self::Wake { node } | Self::Persisted { node, .. } | Self::WriteLate(node) => {
                 Some(node)

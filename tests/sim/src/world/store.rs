@@ -9,12 +9,12 @@ use gridkv_storage::{Durability, Eviction, Options, Tombstones};
 
 /// A shard of a node.
 #[derive(Clone, Copy)]
-pub(super) struct Shard {
-    pub(super) index: u16,
+pub(crate) struct Shard {
+    pub(crate) index: u16,
     /// Number of shards of its node.
-    pub(super) count: u16,
+    pub(crate) count: u16,
     /// If set, the store uses the token key of a node that has not joined a cluster yet.
-    pub(super) has_local_key: bool,
+    pub(crate) has_local_key: bool,
 }
 
 /// Token secret of a node that has not joined a cluster yet.
@@ -22,14 +22,14 @@ const LOCAL_SECRET: [u8; TokenKey::BYTES] = [8; TokenKey::BYTES];
 /// Size of a WAL segment, in bytes.
 const SEGMENT_BYTES: u32 = 1 << 17;
 /// Duration of one complete scrub pass.
-pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Wraps a copy of a shard's WAL so that it can be restored.
-pub(super) fn shard_copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
+pub(crate) fn shard_copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
     ShardCopy { disk, setup: setup(1 << 20, Durability::None), options: options(shard, 0) }
 }
 
-pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions {
+pub(crate) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions {
     FileOptions {
         cache_bytes_max,
         durability,
@@ -40,7 +40,7 @@ pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> FileOptions
     }
 }
 
-pub(super) fn options(Shard { index, count, has_local_key }: Shard, seed: u64) -> Options {
+pub(crate) fn options(Shard { index, count, has_local_key }: Shard, seed: u64) -> Options {
     Options {
         token_key: if has_local_key { TokenKey::new(LOCAL_SECRET) } else { crate::token_key() },
         range: ShardRange::new(index, count),

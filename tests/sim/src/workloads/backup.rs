@@ -12,10 +12,10 @@ use gridkv_storage::backend::LogPosition;
 use gridkv_storage::disk::{Disk, Faults, SimulatedDisk};
 use gridkv_storage::file::{RestoreWindow, ShardCopy, read_copies};
 
-use super::event::Event;
-use super::store;
-use super::world::{Node, World};
-use crate::history::logical_value;
+use crate::workloads::history::logical_value;
+use crate::world::event::Event;
+use crate::world::store;
+use crate::world::{Node, World};
 
 /// Time needed for the backup request to reach all nodes.
 const REQUEST_DELAY_MAX: Duration = Duration::from_millis(20);
@@ -26,17 +26,17 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The backups of a run.
 #[derive(Default)]
-pub(super) struct Backups {
+pub(crate) struct Backups {
     in_progress: Option<Backup>,
-    pub(super) completed: Vec<Backup>,
+    pub(crate) completed: Vec<Backup>,
 }
 
 /// A backup of all nodes.
-pub(super) struct Backup {
-    pub(super) started_at: Instant,
-    pub(super) completed_at: Instant,
+pub(crate) struct Backup {
+    pub(crate) started_at: Instant,
+    pub(crate) completed_at: Instant,
     /// Highest write timestamp that the backup includes.
-    pub(super) cut: Timestamp,
+    pub(crate) cut: Timestamp,
     window: RestoreWindow,
     /// The run number of each node's process.
     runs: Vec<u64>,
@@ -60,7 +60,7 @@ enum NodeProgress {
 
 impl Backup {
     /// Returns the records that a restore from all nodes would produce, by key.
-    pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
+    pub(crate) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
         let restored = read_copies(&self.copies, self.window, &mut |mutation| {
             let value = mutation.value.expect("only values are restored");
@@ -81,7 +81,7 @@ impl Backup {
 
 impl World {
     /// Starts a backup of all nodes. Returns `false` if a backup is not currently possible.
-    pub(super) fn start_backup(&mut self) -> bool {
+    pub(crate) fn start_backup(&mut self) -> bool {
         let are_all_healthy = self.nodes.iter().all(|node| {
             let is_member = node.process.as_ref().is_some_and(|it| it.node_id().is_some());
             is_member && !node.is_paused && !node.has_failed_wal && !node.is_corrupted
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Takes a backup of a healthy cluster.
-    pub(super) fn back_up(&mut self) {
+    pub(crate) fn back_up(&mut self) {
         // First wait for any backup that started during the fault phase.
         let is_idle = |world: &Self| world.backups.in_progress.is_none();
         assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "the backup timed out");
@@ -137,7 +137,7 @@ impl World {
 
     /// Advances the backup in progress on every node. Abandons the backup if a node has stopped or
     /// the membership has changed.
-    pub(super) fn advance_backup(&mut self) {
+    pub(crate) fn advance_backup(&mut self) {
         let Some(mut backup) = self.backups.in_progress.take() else { return };
         let is_cluster_unchanged =
             self.nodes.iter().map(|it| it.run).eq(backup.runs.iter().copied())
@@ -226,7 +226,7 @@ impl World {
 }
 
 /// Returns a new disk that contains copies of the named files.
-pub(super) fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDisk {
+pub(crate) fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDisk {
     let copy = SimulatedDisk::new(0, Faults::NONE);
     for (file, _) in disk.files() {
         if names.contains(&file.name()) {

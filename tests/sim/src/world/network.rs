@@ -11,51 +11,51 @@ use gridkv_cluster::wire::VERSION;
 use gridkv_cluster::{Instant, MemberId, WallTime};
 
 use super::effect::Frame;
-use super::options::Network as Options;
 use super::process::Endpoint;
+use crate::options::Network as Options;
 
 /// The lane of a [`Link`] from its initiator to its acceptor.
-pub(super) const REQUESTS: usize = 0;
+pub(crate) const REQUESTS: usize = 0;
 /// The lane in the opposite direction.
-pub(super) const REPLIES: usize = 1;
+pub(crate) const REPLIES: usize = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ConnectionId {
-    pub(super) initiator: Endpoint,
-    pub(super) acceptor: Endpoint,
+pub(crate) struct ConnectionId {
+    pub(crate) initiator: Endpoint,
+    pub(crate) acceptor: Endpoint,
 }
 
 impl ConnectionId {
     /// Returns the sending and the receiving node of a lane.
-    pub(super) const fn direction(self, lane: usize) -> (usize, usize) {
+    pub(crate) const fn direction(self, lane: usize) -> (usize, usize) {
         let (initiator, acceptor) = (self.initiator.node, self.acceptor.node);
         if lane == REQUESTS { (initiator, acceptor) } else { (acceptor, initiator) }
     }
 }
 
-pub(super) struct InFlightFrame {
+pub(crate) struct InFlightFrame {
     pub(super) arrives_at: Instant,
     /// The sender's wall clock time when the frame was sent.
-    pub(super) wall: WallTime,
-    pub(super) frame: Frame,
+    pub(crate) wall: WallTime,
+    pub(crate) frame: Frame,
 }
 
 /// One direction of a connection.
 #[derive(Default)]
-pub(super) struct Lane {
-    pub(super) frames: VecDeque<InFlightFrame>,
+pub(crate) struct Lane {
+    pub(crate) frames: VecDeque<InFlightFrame>,
     last_arrival: Instant,
     /// If set, frames in this direction are dropped.
-    pub(super) is_muted: bool,
+    pub(crate) is_muted: bool,
     /// Set while a delivery event is scheduled for this lane.
     pub(super) is_scheduled: bool,
 }
 
 /// A connection from a coordinator's core to a replica's shard.
-pub(super) struct Link {
-    pub(super) generation: u64,
-    pub(super) is_up: bool,
-    pub(super) lanes: [Lane; 2],
+pub(crate) struct Link {
+    pub(crate) generation: u64,
+    pub(crate) is_up: bool,
+    pub(crate) lanes: [Lane; 2],
 }
 
 impl Default for Link {
@@ -66,7 +66,7 @@ impl Default for Link {
 
 impl Link {
     /// Drops all frames in flight.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.generation += 1;
         self.lanes = [Lane::default(), Lane::default()];
     }
@@ -77,7 +77,7 @@ impl Link {
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of the network: connections, partitions and delays.
-pub(super) struct Network {
+pub(crate) struct Network {
     options: Options,
     rng: Rng,
     /// Number of active faults that block messages, by sender and receiver.
@@ -85,18 +85,18 @@ pub(super) struct Network {
     /// Time at which each direction became blocked.
     cut_at: Vec<Vec<Instant>>,
     /// Additional delay of a node's messages.
-    pub(super) stalls: Vec<Duration>,
+    pub(crate) stalls: Vec<Duration>,
     /// Time until which each node's requests are delayed.
     requests_held_until: Vec<Instant>,
     /// Number of active faults that block each node's incoming and outgoing topology messages.
-    pub(super) control_blocks: Vec<u32>,
-    pub(super) links: BTreeMap<ConnectionId, Link>,
+    pub(crate) control_blocks: Vec<u32>,
+    pub(crate) links: BTreeMap<ConnectionId, Link>,
     last_control_at: BTreeMap<(usize, usize), Instant>,
     pub(super) is_reliable: bool,
 }
 
 impl Network {
-    pub(super) fn new(options: Options, node_count: usize, rng: Rng) -> Self {
+    pub(crate) fn new(options: Options, node_count: usize, rng: Rng) -> Self {
         Self {
             options,
             rng,
@@ -112,13 +112,13 @@ impl Network {
     }
 
     /// Returns the connections whose initiating and accepting nodes satisfy `filter`.
-    pub(super) fn connections(&self, filter: impl Fn(usize, usize) -> bool) -> Vec<ConnectionId> {
+    pub(crate) fn connections(&self, filter: impl Fn(usize, usize) -> bool) -> Vec<ConnectionId> {
         let all = self.links.keys().copied();
         all.filter(|it| filter(it.initiator.node, it.acceptor.node)).collect()
     }
 
     /// Disables or re-enables message loss and corruption. Disabling also heals all partitions.
-    pub(super) fn set_reliable(&mut self, is_reliable: bool) {
+    pub(crate) fn set_reliable(&mut self, is_reliable: bool) {
         self.is_reliable = is_reliable;
         if is_reliable {
             self.stalls.fill(Duration::ZERO);
@@ -128,7 +128,7 @@ impl Network {
     }
 
     /// Adds a fault that blocks messages from one node to another.
-    pub(super) fn cut(&mut self, now: Instant, from: usize, to: usize) {
+    pub(crate) fn cut(&mut self, now: Instant, from: usize, to: usize) {
         if !self.is_cut(from, to) {
             self.cut_at[from][to] = now;
         }
@@ -136,11 +136,11 @@ impl Network {
     }
 
     /// Removes one fault added by `cut`.
-    pub(super) fn heal(&mut self, from: usize, to: usize) {
+    pub(crate) fn heal(&mut self, from: usize, to: usize) {
         self.cuts[from][to] = self.cuts[from][to].saturating_sub(1);
     }
 
-    pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cuts[from][to] > 0
     }
 
@@ -204,7 +204,7 @@ impl Network {
 
     /// Queues a frame on a lane of a connection. Returns its arrival time if the caller must
     /// schedule a delivery event.
-    pub(super) fn send(
+    pub(crate) fn send(
         &mut self,
         now: Instant,
         conn: ConnectionId,
@@ -235,19 +235,19 @@ impl Network {
             < if self.is_reliable { 0 } else { self.options.corruption_per_100k }
     }
 
-    pub(super) fn random_delay(&mut self, max: Duration) -> Duration {
+    pub(crate) fn random_delay(&mut self, max: Duration) -> Duration {
         max * self.rng.u32(0..=1_000) / 1_000
     }
 }
 
 /// Returns the address of a node's first process.
-pub(super) fn first_address(node: usize) -> SocketAddr {
+pub(crate) fn first_address(node: usize) -> SocketAddr {
     let host = node as u32 + 1;
     SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
 }
 
 /// Returns a node's entry for the cluster's member list.
-pub(super) fn new_member(
+pub(crate) fn new_member(
     node: usize,
     (id, address): (MemberId, SocketAddr),
     store: u64,

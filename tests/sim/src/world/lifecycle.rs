@@ -13,16 +13,16 @@ use gridkv_storage::{Durability, MemoryStorage, Storage};
 
 use super::event::Event;
 use super::network::{first_address, new_member};
-use super::options::{Backend, Options};
 use super::process::Process;
-use super::properties::replicas_keep_acknowledged_writes;
 use super::store;
 use super::stream::{derive_seed, stream};
-use super::world::{Node, World};
+use super::{Node, World};
+use crate::options::{Backend, Options};
+use crate::properties::replicas_keep_acknowledged_writes;
 
 impl World {
     /// Starts a process on a node, unless one is already running.
-    pub(super) fn start(&mut self, node: usize) {
+    pub(crate) fn start(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             return;
         }
@@ -132,7 +132,7 @@ impl World {
             bootstrap: if is_first { BootstrapMode::AfterListening } else { BootstrapMode::Never },
             replica_count: options.replica_count,
             acks_min: 0,
-            token_secret: super::TOKEN_SECRET,
+            token_secret: crate::TOKEN_SECRET,
             replaces: host.replaces.clone(),
             drift_max: options.drift_max,
         };
@@ -144,17 +144,17 @@ impl World {
     }
 
     /// Kills a process. Its unsynced writes survive.
-    pub(super) fn kill_process(&mut self, node: usize) {
+    pub(crate) fn kill_process(&mut self, node: usize) {
         self.stop(node, false);
     }
 
     /// Cuts a machine's power. Its unsynced writes may be lost.
-    pub(super) fn crash_machine(&mut self, node: usize) {
+    pub(crate) fn crash_machine(&mut self, node: usize) {
         self.stop(node, true);
     }
 
     /// Stops a process. With `with_machine`, its machine crashes as well.
-    pub(super) fn stop(&mut self, node: usize, with_machine: bool) {
+    pub(crate) fn stop(&mut self, node: usize, with_machine: bool) {
         let host = &mut self.nodes[node];
         let Some(process) = host.process.take() else { return };
         host.node_id = process.node_id().or(host.node_id);
@@ -193,7 +193,7 @@ impl World {
     }
 
     /// Replaces the disks of a stopped node with empty ones.
-    pub(super) fn erase(&mut self, node: usize) {
+    pub(crate) fn erase(&mut self, node: usize) {
         let host = &mut self.nodes[node];
         assert!(host.process.is_none());
         if !host.disks.is_empty() {
@@ -205,7 +205,7 @@ impl World {
     }
 
     /// Replaces a node with a new one that has no cluster state and no data.
-    pub(super) fn replace_node(&mut self, node: usize, replaces: &str) {
+    pub(crate) fn replace_node(&mut self, node: usize, replaces: &str) {
         let host = &mut self.nodes[node];
         assert!(host.process.is_none());
         host.change_store_id();

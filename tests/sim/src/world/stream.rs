@@ -6,11 +6,11 @@
 use fastrand::Rng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub(super) fn stream(seed: u64, name: &str) -> Rng {
+pub(crate) fn stream(seed: u64, name: &str) -> Rng {
     Rng::with_seed(derive_seed(seed, name, 0))
 }
 
 /// Derives the seed of a stream from the run's seed, a name and a number.
-pub(super) fn derive_seed(seed: u64, name: &str, number: u64) -> u64 {
+pub(crate) fn derive_seed(seed: u64, name: &str, number: u64) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), xxh3_64_with_seed(&number.to_le_bytes(), seed))
 }

@@ -6,9 +6,9 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 use gridkv_storage::Eviction;
 
-use super::history::{OpKind, OpOutcome, Operation, wall_at};
 use super::options::{Backend, Options};
 use super::world::World;
+use crate::workloads::history::{OpKind, OpOutcome, Operation, wall_at};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 

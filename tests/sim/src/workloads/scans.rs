@@ -14,22 +14,22 @@ use gridkv_cluster::{Instant, NodeId, Token};
 use gridkv_core::scan::replicated::{Candidate, ReplicatedStep, pending_keys};
 use gridkv_storage::backend::Step;
 
-use super::event::Event;
-use super::stream::stream;
-use super::world::World;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::stream::stream;
 
 /// A scan from the first token to the last.
 #[derive(Debug)]
-pub(super) struct Scan {
-    pub(super) started_at: Instant,
-    pub(super) completed_at: Instant,
-    pub(super) returned: Vec<Candidate>,
+pub(crate) struct Scan {
+    pub(crate) started_at: Instant,
+    pub(crate) completed_at: Instant,
+    pub(crate) returned: Vec<Candidate>,
 }
 
 /// The state of the scanning client.
-pub(super) struct Scans {
+pub(crate) struct Scans {
     rng: Rng,
-    pub(super) completed: Vec<Scan>,
+    pub(crate) completed: Vec<Scan>,
     /// The scan in progress, and the token at which its next step starts.
     in_progress: Option<(Scan, Token)>,
     /// The step in progress, and the node that coordinates it.
@@ -37,7 +37,7 @@ pub(super) struct Scans {
 }
 
 impl Scans {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { rng: stream(seed, "walks"), completed: Vec::new(), in_progress: None, step: None }
     }
 }
@@ -45,7 +45,7 @@ impl Scans {
 impl World {
     /// Starts a step, makes one of its calls, or completes it. A failed step is retried, as a real
     /// client would.
-    pub(super) fn advance_scan(&mut self) {
+    pub(crate) fn advance_scan(&mut self) {
         if !self.clients.is_enabled {
             return;
         }

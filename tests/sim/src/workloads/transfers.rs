@@ -12,30 +12,30 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::Shard;
 
-use crate::collections;
-use crate::driver::{Call, CallResult};
-use crate::effect::Completion;
-use crate::event::Event;
-use crate::stream::stream;
+use crate::workloads::collections;
 use crate::world::World;
+use crate::world::driver::{Call, CallResult};
+use crate::world::effect::Completion;
+use crate::world::event::Event;
+use crate::world::stream::stream;
 
 /// The tags of these calls lie above the indexes of the history.
-pub(super) const FIRST_TAG: u64 = 1 << 40;
-pub(super) const ACCOUNT_COUNT: usize = 6;
+pub(crate) const FIRST_TAG: u64 = 1 << 40;
+pub(crate) const ACCOUNT_COUNT: usize = 6;
 const CALL_COUNT_MAX: u64 = 400;
 
-pub(super) fn account(number: usize) -> Vec<u8> {
+pub(crate) fn account(number: usize) -> Vec<u8> {
     format!("{{bank}}{number}").into_bytes()
 }
 
 /// Garbage becomes a balance that no run can reach.
-pub(super) fn parse_balance(value: Option<&[u8]>) -> i64 {
+pub(crate) fn parse_balance(value: Option<&[u8]>) -> i64 {
     value
         .map_or(0, |it| String::from_utf8_lossy(it).parse().unwrap_or_else(|_| i64::from(i32::MAX)))
 }
 
 /// Moves one unit between two accounts.
-pub(super) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Error> {
+pub(crate) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Error> {
     shard.transaction(|shard| {
         for (key, amount) in accounts.map(account).iter().zip([-1, 1]) {
             if shard.increment(key, amount)? == 0 {
@@ -47,42 +47,42 @@ pub(super) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Er
 }
 
 /// Returns all balances, separated by spaces.
-pub(super) fn audit(shard: &mut Shard) -> Result<Vec<u8>, Error> {
+pub(crate) fn audit(shard: &mut Shard) -> Result<Vec<u8>, Error> {
     let balance = |number| shard.get(&account(number)).map(|it| parse_balance(it).to_string());
     gridkv_core::shards::try_map_all(0..ACCOUNT_COUNT, balance)
         .map(|all| all.join(" ").into_bytes())
 }
 
 /// A transfer that may have taken effect.
-pub(super) struct Transfer {
-    pub(super) accounts: [usize; 2],
-    pub(super) invoked_at: Instant,
-    pub(super) acknowledged_at: Option<Instant>,
+pub(crate) struct Transfer {
+    pub(crate) accounts: [usize; 2],
+    pub(crate) invoked_at: Instant,
+    pub(crate) acknowledged_at: Option<Instant>,
 }
 
 /// The result of an audit.
 #[derive(Debug)]
-pub(super) struct Audit {
-    pub(super) invoked_at: Instant,
-    pub(super) completed_at: Instant,
-    pub(super) balances: Vec<i64>,
+pub(crate) struct Audit {
+    pub(crate) invoked_at: Instant,
+    pub(crate) completed_at: Instant,
+    pub(crate) balances: Vec<i64>,
 }
 
-pub(super) struct Bank {
+pub(crate) struct Bank {
     rng: Rng,
     pause_millis_max: u64,
     call_count: u64,
     pending_audits: BTreeMap<u64, Instant>,
-    pub(super) transfers: BTreeMap<u64, Transfer>,
-    pub(super) audits: Vec<Audit>,
+    pub(crate) transfers: BTreeMap<u64, Transfer>,
+    pub(crate) audits: Vec<Audit>,
     has_collection: bool,
     /// The calls on the collection that succeeded, and those that found it damaged.
-    pub(super) intact_count: u64,
-    pub(super) damaged_count: u64,
+    pub(crate) intact_count: u64,
+    pub(crate) damaged_count: u64,
 }
 
 impl Bank {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, "transfers");
         let pause_millis_max = [30, 100, 400, 2_000][rng.usize(..4)];
         Self {
@@ -98,14 +98,14 @@ impl Bank {
         }
     }
 
-    pub(super) fn draw_call(&mut self) -> Call {
+    pub(crate) fn draw_call(&mut self) -> Call {
         let from = self.rng.usize(..ACCOUNT_COUNT);
         let accounts = [from, (from + self.rng.usize(1..ACCOUNT_COUNT)) % ACCOUNT_COUNT];
         if self.rng.u8(..5) == 0 { Call::Audit } else { Call::Transfer(accounts) }
     }
 
     /// Records the start of a call and returns its tag.
-    pub(super) fn begin(&mut self, now: Instant, call: &Call) -> u64 {
+    pub(crate) fn begin(&mut self, now: Instant, call: &Call) -> u64 {
         let tag = FIRST_TAG + self.call_count;
         self.call_count += 1;
         if let Call::Transfer(accounts) = *call {
@@ -118,7 +118,7 @@ impl Bank {
     }
 
     /// Checks the balances of an audit against the outcomes of the transfers.
-    pub(super) fn check(&self, audit: &Audit) {
+    pub(crate) fn check(&self, audit: &Audit) {
         assert_eq!(audit.balances.iter().sum::<i64>(), 0, "a transfer is torn: {audit:?}");
         let mut ranges = [(0, 0); ACCOUNT_COUNT];
         for transfer in self.transfers.values().filter(|it| it.invoked_at <= audit.completed_at) {
@@ -133,7 +133,7 @@ impl Bank {
         assert!(is_possible, "a transfer is lost or repeated: {audit:?} is not within {ranges:?}");
     }
 
-    pub(super) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
+    pub(crate) fn complete(&mut self, now: Instant, tag: u64, completion: Completion) {
         let Self { transfers, audits, pending_audits, .. } = self;
         match completion {
             Completion::Call(result) if tag == collections::TAG => {
@@ -162,7 +162,7 @@ impl Bank {
 
 impl World {
     /// Starts a transfer or an audit on a random node.
-    pub(super) fn use_bank(&mut self) {
+    pub(crate) fn use_bank(&mut self) {
         if self.clients.is_enabled && self.bank.call_count < CALL_COUNT_MAX {
             let pause = Duration::from_millis(self.bank.rng.u64(..self.bank.pause_millis_max));
             let (node, call) = (self.bank.rng.usize(..self.nodes.len()), self.bank.draw_call());
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    pub(super) fn call_bank(&mut self, node: usize, call: Call) {
+    pub(crate) fn call_bank(&mut self, node: usize, call: Call) {
         if self.nodes[node].is_available() {
             let (now, tag) = (self.node_now(node), self.bank.begin(self.now, &call));
             self.trace.log(self.now, || format!("n{node} begins {tag}: {call:?}"));

@@ -7,6 +7,19 @@
 //! - A paused node receives no events. It receives the accumulated events when it resumes.
 //! - Data in a process's memory is lost when the process stops.
 
+pub(crate) mod driver;
+pub(crate) mod effect;
+pub(crate) mod event;
+mod idle;
+mod lifecycle;
+pub(crate) mod mail;
+pub(crate) mod network;
+pub(crate) mod process;
+mod scheduling;
+pub(crate) mod store;
+pub(crate) mod stream;
+pub(crate) mod trace;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,27 +36,27 @@ use gridkv_cluster::{Instant, MemberId, NodeId, Now};
 use gridkv_storage::disk::{Faults as DiskFaults, SimulatedDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::backup::Backups;
-use super::clients::Clients;
-use super::effect::{Effect, Frame, Route};
-use super::event::{Control, Event};
-use super::history::History;
-use super::injector::{FaultInjector, Heal};
-use super::lifecycle::new_disks;
-use super::loss_tracker::LossTracker;
-use super::membership::Departure;
-use super::network::{
+use self::effect::{Effect, Frame, Route};
+use self::event::{Control, Event};
+use self::lifecycle::new_disks;
+use self::network::{
     ConnectionId, InFlightFrame, Network, REPLIES, REQUESTS, USER_TIMEOUT, first_address,
 };
+use self::process::{Endpoint, Process};
+use self::stream::stream;
+use self::trace::{Trace, describe_messages};
 use super::options::Options;
-use super::process::{Endpoint, Process};
 use super::properties::monitor::Monitor;
 use super::properties::quorums_count_only_valid_replies;
 use super::report::Report;
-use super::stream::stream;
-use super::trace::{Trace, describe_messages};
-use crate::scans::Scans;
-use crate::transfers::{self, Bank};
+use crate::faults::injector::{FaultInjector, Heal};
+use crate::faults::loss_tracker::LossTracker;
+use crate::faults::membership::Departure;
+use crate::workloads::backup::Backups;
+use crate::workloads::clients::Clients;
+use crate::workloads::history::History;
+use crate::workloads::scans::Scans;
+use crate::workloads::transfers::{self, Bank};
 
 /// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
@@ -52,7 +65,7 @@ const BACKLOG_MAX: usize = 200;
 const MILLION: u64 = 1_000_000;
 
 /// A node: the state that outlives its processes.
-pub(super) struct Node {
+pub(crate) struct Node {
     pub(super) process: Option<Process>,
     /// Number of processes started so far.
     pub(super) run: u64,
@@ -136,7 +149,7 @@ pub(super) fn node_of(id: MemberId) -> usize {
 }
 
 /// The whole simulation.
-pub(super) struct World {
+pub(crate) struct World {
     pub(super) options: Options,
     pub(super) now: Instant,
     pub(super) nodes: Vec<Node>,

@@ -33,35 +33,35 @@ use gridkv_core::shards::Layout;
 use gridkv_storage::Storage;
 use rkyv::util::AlignedVec;
 
-use crate::driver::{Call, Core, Effect as CoreEffect};
-use crate::effect::{Completion, Effect, Frame, Route};
-use crate::idle::IdleState;
-use crate::mail::{Envelope, Inboxes, MemberUpdate};
 use crate::options::Options;
 use crate::world::Node;
+use crate::world::driver::{Call, Core, Effect as CoreEffect};
+use crate::world::effect::{Completion, Effect, Frame, Route};
+use crate::world::idle::IdleState;
+use crate::world::mail::{Envelope, Inboxes, MemberUpdate};
 
 /// Maximum number of operations in flight on a core.
-pub(super) const OP_COUNT_MAX: usize = 4_096;
+pub(crate) const OP_COUNT_MAX: usize = 4_096;
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Endpoint {
-    pub(super) node: usize,
+pub(crate) struct Endpoint {
+    pub(crate) node: usize,
     /// The core of an initiator, or the shard of an acceptor.
-    pub(super) index: usize,
+    pub(crate) index: usize,
 }
 
 /// Numbers of items that a process holds, either currently or at their peak.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
-    pub(super) ops: usize,
-    pub(super) parked: usize,
-    pub(super) held_replies: usize,
+pub(crate) struct Usage {
+    pub(crate) ops: usize,
+    pub(crate) parked: usize,
+    pub(crate) held_replies: usize,
 }
 
 impl Usage {
     /// Raises each count to at least that of `other`.
-    pub(super) fn raise_to(&mut self, other: Self) {
+    pub(crate) fn raise_to(&mut self, other: Self) {
         self.ops = self.ops.max(other.ops);
         self.parked = self.parked.max(other.parked);
         self.held_replies = self.held_replies.max(other.held_replies);
@@ -75,8 +75,8 @@ struct PendingSurvey {
     survey: Survey,
 }
 
-pub(super) struct Process {
-    pub(super) member: Member,
+pub(crate) struct Process {
+    pub(crate) member: Member,
     cores: Vec<Core>,
     idle: Vec<IdleState>,
     layout: Layout,
@@ -98,15 +98,15 @@ pub(super) struct Process {
     proposal_count: u64,
     effects: Vec<Effect>,
     updates: VecDeque<MemberUpdate>,
-    pub(super) peak: Usage,
+    pub(crate) peak: Usage,
     /// Set once the node has left the cluster. A real server would exit at this point.
-    pub(super) has_left: bool,
+    pub(crate) has_left: bool,
     /// Set if the stores were opened with their own token key, not yet the cluster's.
     is_joining: bool,
 }
 
 impl Process {
-    pub(super) fn new(
+    pub(crate) fn new(
         options: &Options,
         node: &Node,
         core_count: usize,
@@ -150,97 +150,97 @@ impl Process {
         }
     }
 
-    pub(super) fn replications(&self) -> impl Iterator<Item = &Replication> {
+    pub(crate) fn replications(&self) -> impl Iterator<Item = &Replication> {
         self.cores.iter().map(Core::replication)
     }
 
     /// Returns the installed topology.
-    pub(super) fn topology(&self) -> Option<&Arc<Topology>> {
+    pub(crate) fn topology(&self) -> Option<&Arc<Topology>> {
         self.member.state().map(|state| &state.topology)
     }
 
-    pub(super) fn placement(&self) -> Option<&Arc<Placement>> {
+    pub(crate) fn placement(&self) -> Option<&Arc<Placement>> {
         self.member.state().map(|state| &state.placement)
     }
 
     /// Returns `true` if a change that this node requested is still pending.
-    pub(super) fn has_proposals(&self) -> bool {
+    pub(crate) fn has_proposals(&self) -> bool {
         !self.proposals.is_empty()
     }
 
-    pub(super) fn node_id(&self) -> Option<NodeId> {
+    pub(crate) fn node_id(&self) -> Option<NodeId> {
         self.member.state()?.local
     }
 
-    pub(super) fn considers_alive(&self, id: MemberId) -> bool {
+    pub(crate) fn considers_alive(&self, id: MemberId) -> bool {
         let Some(state) = self.member.state() else { return false };
         state.topology.member(id).is_some_and(|member| state.alive.contains(&member.node()))
     }
 
     /// Describes which members the node considers alive or suspect.
-    pub(super) fn describe_view(&self) -> String {
+    pub(crate) fn describe_view(&self) -> String {
         let Some(state) = self.member.state() else { return "no topology".to_owned() };
         let ClusterState { alive, suspected, replica_state, .. } = state;
         format!("alive {alive:?}, suspected {suspected:?}, {replica_state:?}")
     }
 
     /// Returns the node's replica state, which is `Serving` only if all cores are serving.
-    pub(super) fn replica_state(&self) -> ReplicaState {
+    pub(crate) fn replica_state(&self) -> ReplicaState {
         let mut states = self.replications().map(Replication::replica_state);
         let other = states.find(|replica_state| *replica_state != ReplicaState::Serving);
         other.unwrap_or(ReplicaState::Serving)
     }
 
-    pub(super) fn cluster_state(&self) -> Option<&ClusterState> {
+    pub(crate) fn cluster_state(&self) -> Option<&ClusterState> {
         self.cores[0].state()
     }
 
-    pub(super) fn shard_range(&self, token: Token) -> ShardRange {
+    pub(crate) fn shard_range(&self, token: Token) -> ShardRange {
         let shard_count = self.layout.shard_count;
         ShardRange::new(ShardRange::owner(token, shard_count).0, shard_count)
     }
 
-    pub(super) fn has_failed_wal(&self) -> bool {
+    pub(crate) fn has_failed_wal(&self) -> bool {
         self.cores.iter().any(Core::has_failed)
     }
 
     /// Returns the store of the shard that owns a token.
-    pub(super) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
+    pub(crate) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
         let core = self.cores.iter().position(|core| core.owns(token));
         self.core_mut(core.expect("one core owns the token")).store_mut(token)
     }
 
     /// Returns the index and store of every shard.
-    pub(super) fn stores_mut(&mut self) -> Vec<(u16, &mut dyn Storage)> {
+    pub(crate) fn stores_mut(&mut self) -> Vec<(u16, &mut dyn Storage)> {
         self.idle.iter_mut().for_each(|idle| idle.is_dirty = true);
         self.cores.iter_mut().flat_map(Core::stores_mut).collect()
     }
 
     /// Makes all later writes newer than `cut`.
-    pub(super) fn advance_clock_past(&mut self, cut: Timestamp) {
+    pub(crate) fn advance_clock_past(&mut self, cut: Timestamp) {
         self.cores.iter_mut().for_each(|core| core.advance_clock_past(cut));
     }
 
-    pub(super) fn announce_cut(&mut self, cut: Timestamp) {
+    pub(crate) fn announce_cut(&mut self, cut: Timestamp) {
         self.cores.iter_mut().for_each(|core| core.announce_cut(cut));
     }
 
-    pub(super) fn latest_versions(&self) -> BTreeMap<u16, Version> {
+    pub(crate) fn latest_versions(&self) -> BTreeMap<u16, Version> {
         self.cores.iter().flat_map(Core::latest_versions).collect()
     }
 
     /// Returns the versions that a peer has reported for its shards.
-    pub(super) fn durable_versions_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
+    pub(crate) fn durable_versions_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
         self.replications().flat_map(|it| it.peer_watermarks(peer)).collect()
     }
 
     /// Returns the writes that each peer has missed, according to each core.
-    pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
+    pub(crate) fn lags(&self) -> impl Iterator<Item = (NodeId, PeerLag)> {
         self.replications().flat_map(|it| it.coordinator().lags())
     }
 
     /// Returns `true` if anti-entropy has covered all data with all peers since `at`.
-    pub(super) fn has_compared_since(&self, at: Instant) -> bool {
+    pub(crate) fn has_compared_since(&self, at: Instant) -> bool {
         let is_since = |it: PeerProgress| {
             it.compared_count == it.section_count
                 && it.oldest_compared_at.is_none_or(|since| since >= at)
@@ -248,32 +248,32 @@ impl Process {
         self.replications().flat_map(|it| it.anti_entropy_progress(at).into_values()).all(is_since)
     }
 
-    pub(super) fn start_anti_entropy(&mut self, now: Now) {
+    pub(crate) fn start_anti_entropy(&mut self, now: Now) {
         (0..self.cores.len()).for_each(|core| self.core_mut(core).start_anti_entropy(now.at));
     }
 
-    pub(super) fn anti_entropy_stats(&self) -> Stats {
+    pub(crate) fn anti_entropy_stats(&self) -> Stats {
         let mut stats = Stats::default();
         self.replications().for_each(|it| stats.add(&it.anti_entropy_stats()));
         stats
     }
 
     /// Returns the number of stored tombstones and expired records.
-    pub(super) fn tombstone_count(&self) -> u64 {
+    pub(crate) fn tombstone_count(&self) -> u64 {
         self.cores.iter().map(Core::tombstone_count).sum()
     }
 
     /// See [`Replication::is_settled`].
-    pub(super) fn is_settled(&self, time: Instant) -> bool {
+    pub(crate) fn is_settled(&self, time: Instant) -> bool {
         self.replications().all(|it| it.is_settled(time))
     }
 
     /// Returns the number of commands forwarded to other nodes.
-    pub(super) fn forwarded_count(&self) -> u64 {
+    pub(crate) fn forwarded_count(&self) -> u64 {
         self.replications().map(Replication::forwarded_count).sum()
     }
 
-    pub(super) fn current_usage(&self) -> Usage {
+    pub(crate) fn current_usage(&self) -> Usage {
         let mut usage = Usage::default();
         for core in &self.cores {
             let (parked, held_replies) = core.held_counts();
@@ -286,19 +286,19 @@ impl Process {
 
     /// Starts a client's command on a core. Returns `false` if the core has no capacity for it.
     #[must_use]
-    pub(super) fn request(&mut self, core: usize, tag: u64, args: &[&[u8]], level: Level) -> bool {
+    pub(crate) fn request(&mut self, core: usize, tag: u64, args: &[&[u8]], level: Level) -> bool {
         self.core_mut(core).request(tag, args, level)
     }
 
     /// Starts an API call.
-    pub(super) fn call(&mut self, now: Now, tag: u64, key: Vec<u8>, call: Call, level: Level) {
+    pub(crate) fn call(&mut self, now: Now, tag: u64, key: Vec<u8>, call: Call, level: Level) {
         let token = crate::token_of(&key);
         let core = self.cores.iter().position(|it| it.owns(token)).expect("a core owns the token");
         self.inboxes.post_from_outside(now.at, core, Envelope::Call { tag, key, call, level });
     }
 
     /// Proposes to remove all data.
-    pub(super) fn flush(&mut self, now: Now) {
+    pub(crate) fn flush(&mut self, now: Now) {
         let version = self.core_mut(0).next_version(now);
         let change = Change::Flush { timestamp: version.timestamp.0, node: version.node.0 };
         // The version is unique among this process's flushes, so it can serve as the tag.
@@ -310,7 +310,7 @@ impl Process {
 
     /// Proposes a membership change. Unless `accepts_loss` is set, the change is rejected if it
     /// would lose acknowledged writes.
-    pub(super) fn propose(&mut self, now: Now, change: Change, accepts_loss: bool) {
+    pub(crate) fn propose(&mut self, now: Now, change: Change, accepts_loss: bool) {
         self.proposal_count += 1;
         let tag = Tag(u64::MAX - self.proposal_count);
         self.proposals.insert(tag);
@@ -320,7 +320,7 @@ impl Process {
     }
 
     /// Passes an input to the node's membership state machine.
-    pub(super) fn on_member(&mut self, now: Now, input: member::Input<'_>) {
+    pub(crate) fn on_member(&mut self, now: Now, input: member::Input<'_>) {
         self.drain_member(now);
         self.member.handle(now, input);
         self.drain_member(now);
@@ -482,7 +482,7 @@ impl Process {
     }
 
     /// Runs all work that is due, and returns its effects.
-    pub(super) fn run_iteration(&mut self, now: Now) -> Vec<Effect> {
+    pub(crate) fn run_iteration(&mut self, now: Now) -> Vec<Effect> {
         // Drain the initial outputs of a node that has just started.
         self.drain_member(now);
         if self.member.poll_timeout().is_some_and(|at| at <= now.at) {
@@ -665,14 +665,14 @@ impl Process {
     }
 
     /// Returns when work is next due if no event arrives first. Disk work is not included.
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(crate) fn due_at(&self) -> Option<Instant> {
         let cores = self.idle.iter().filter_map(|idle| idle.due_at);
         let others = [self.member.poll_timeout(), self.inboxes.due_at()];
         cores.chain(others.into_iter().flatten()).min()
     }
 
     /// Returns `true` if no operation or message is pending in this process.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.inboxes.is_empty() && self.cores.iter().all(Core::is_idle)
     }
 }

@@ -12,11 +12,11 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Version, member};
 use gridkv_storage::disk::{Faults, Image, SimulatedDisk};
 
-use super::event::Event;
 use super::injector::Heal;
-use super::process::Process;
-use super::stream::derive_seed;
-use super::world::World;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::process::Process;
+use crate::world::stream::derive_seed;
 
 /// Time allowed for the node and its peers to detect the rollback.
 const DETECTION_TIME: Duration = Duration::from_secs(3);
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A copy of a node's disks.
 #[derive(Debug)]
-pub(super) struct NodeImage {
+pub(crate) struct NodeImage {
     node: usize,
     store: u64,
     /// The run number of each node when the copy was taken.
@@ -39,7 +39,7 @@ pub(super) struct NodeImage {
 }
 
 impl World {
-    pub(super) fn capture_image(&self, node: usize) -> Option<NodeImage> {
+    pub(crate) fn capture_image(&self, node: usize) -> Option<NodeImage> {
         let host = &self.nodes[node];
         // A node that was alone when the copy was taken has no peer to query (seed 0x5a0b99).
         let knows_others = |process: &&Process| {
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Restarts a node with an older copy of its disks.
-    pub(super) fn restore_image(&mut self, copy: NodeImage) {
+    pub(crate) fn restore_image(&mut self, copy: NodeImage) {
         let node = copy.node;
         self.report.count("rollbacks");
         self.kill_process(node);
@@ -117,7 +117,7 @@ impl World {
     }
 
     /// Handles a node's discovery that its store has lost data.
-    pub(super) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
+    pub(crate) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
         let host = &mut self.nodes[node];
         if host.store_id != store {
             // Another core has already reported the loss.

@@ -6,13 +6,13 @@ use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_storage::disk::Faults as DiskFaults;
 
-use super::event::Event;
-use super::network::ConnectionId;
-use super::options::{Faults, MeanInterval, Options};
-use super::process::Process;
 use super::rollback::NodeImage;
-use super::stream::stream;
-use super::world::World;
+use crate::options::{Faults, MeanInterval, Options};
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::network::ConnectionId;
+use crate::world::process::Process;
+use crate::world::stream::stream;
 
 /// Time after which a node with a failed WAL is restarted even if that exceeds the tolerated data
 /// loss.
@@ -21,7 +21,7 @@ const FAILED_WAL_TIMEOUT: Duration = Duration::from_secs(45);
 /// A kind of fault; [`Faults`] describes each. A variant's name seeds its random stream, so
 /// renaming one changes the events of every seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     Crash,
     Erase,
     Bounce,
@@ -96,7 +96,7 @@ impl Fault {
 
 /// The end of a fault.
 #[derive(Debug)]
-pub(super) enum Heal {
+pub(crate) enum Heal {
     Partition(Vec<(usize, usize)>),
     /// Data on a connection went unacknowledged for so long that the kernel drops the connection.
     UserTimeout(ConnectionId, u64),
@@ -119,8 +119,8 @@ pub(super) enum Heal {
 }
 
 /// The state of fault injection.
-pub(super) struct FaultInjector {
-    pub(super) rng: Rng,
+pub(crate) struct FaultInjector {
+    pub(crate) rng: Rng,
     /// One random stream per kind of fault, so that changing one does not affect the others.
     rngs: Vec<Rng>,
     /// The random stream for membership state writes.
@@ -133,7 +133,7 @@ pub(super) struct FaultInjector {
 }
 
 impl FaultInjector {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         let rng = |fault: &Fault| stream(options.seed, &format!("trouble: {fault:?}"));
         let rngs = Fault::ALL.iter().map(rng).collect();
         Self {
@@ -147,11 +147,11 @@ impl FaultInjector {
     }
 
     /// Randomly decides whether a membership state write fails.
-    pub(super) fn persist_fails(&mut self, percent: u8) -> bool {
+    pub(crate) fn persist_fails(&mut self, percent: u8) -> bool {
         self.is_enabled && self.persist_rng.u8(..100) < percent
     }
 
-    pub(super) const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
@@ -165,12 +165,12 @@ impl FaultInjector {
     }
 
     /// Permanently stops fault injection.
-    pub(super) fn disable(&mut self) {
+    pub(crate) fn disable(&mut self) {
         self.is_enabled = false;
         self.fails_after_reply = None;
     }
 
-    pub(super) fn random_delay(&mut self, max_ms: u64) -> Duration {
+    pub(crate) fn random_delay(&mut self, max_ms: u64) -> Duration {
         // Skew the distribution towards short durations.
         let bound = self.rng.u64(1..=max_ms);
         Duration::from_millis(self.rng.u64(1..=bound))
@@ -178,7 +178,7 @@ impl FaultInjector {
 }
 
 impl World {
-    pub(super) fn start_faults(&mut self) {
+    pub(crate) fn start_faults(&mut self) {
         self.injector.is_enabled = true;
         self.network.set_reliable(false);
         for fault in Fault::ALL {
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    pub(super) fn on_fault(&mut self, fault: Fault) {
+    pub(crate) fn on_fault(&mut self, fault: Fault) {
         if !self.injector.is_enabled {
             return;
         }
@@ -305,7 +305,7 @@ impl World {
     }
 
     /// Returns a random duration for a membership state write.
-    pub(super) fn draw_persist_time(&mut self) -> Duration {
+    pub(crate) fn draw_persist_time(&mut self) -> Duration {
         let rng = &mut self.injector.persist_rng;
         let quick = Duration::from_micros(rng.u64(50..3_000));
         if !self.injector.is_enabled || rng.u8(..100) >= self.options.persist_slow_percent {
@@ -316,14 +316,14 @@ impl World {
     }
 
     /// Sometimes starts a node with a wrong clock, which is corrected later.
-    pub(super) fn set_clock_wrong_at_boot(&mut self, node: usize) {
+    pub(crate) fn set_clock_wrong_at_boot(&mut self, node: usize) {
         let has_wild_jumps = self.injector.is_enabled && self.options.faults.wild_jump.is_some();
         if has_wild_jumps && self.injector.rng.u8(..4) == 0 && self.jump_clock_far(node) {
             self.report.count("clocks wrong at boot");
         }
     }
 
-    pub(super) fn schedule_start(&mut self, node: usize, max_ms: u64) {
+    pub(crate) fn schedule_start(&mut self, node: usize, max_ms: u64) {
         let delay = self.injector.random_delay(max_ms);
         self.schedule(delay, Event::Start(node));
     }
@@ -361,7 +361,7 @@ impl World {
     }
 
     /// Partitions the given nodes from all others. Returns the blocked directions.
-    pub(super) fn isolate(&mut self, nodes: &[usize]) -> Vec<(usize, usize)> {
+    pub(crate) fn isolate(&mut self, nodes: &[usize]) -> Vec<(usize, usize)> {
         let others = (0..self.options.node_count).filter(|node| !nodes.contains(node));
         let both_ways = |it| nodes.iter().flat_map(move |one| [(it, *one), (*one, it)]);
         let cuts: Vec<_> = others.flat_map(both_ways).collect();
@@ -372,13 +372,13 @@ impl World {
     }
 
     /// Partitions two nodes from all others for a few seconds.
-    pub(super) fn isolate_pair(&mut self, pair: [usize; 2]) {
+    pub(crate) fn isolate_pair(&mut self, pair: [usize; 2]) {
         let cuts = self.isolate(&pair);
         let delay = Duration::from_secs(1) + self.injector.random_delay(8_000);
         self.schedule(delay, Event::Heal(Heal::Partition(cuts)));
     }
 
-    pub(super) fn heal_partition(&mut self, cuts: &[(usize, usize)]) {
+    pub(crate) fn heal_partition(&mut self, cuts: &[(usize, usize)]) {
         for (from, to) in cuts {
             self.network.heal(*from, *to);
         }
@@ -427,7 +427,7 @@ impl World {
     }
 
     /// Breaks all connections from one node to another.
-    pub(super) fn break_links(&mut self, from: usize, to: usize, detection_max: Duration) {
+    pub(crate) fn break_links(&mut self, from: usize, to: usize, detection_max: Duration) {
         let is_affected = |initiator, acceptor| initiator == from && acceptor == to;
         for conn in self.network.connections(is_affected) {
             self.break_link(conn, detection_max);
@@ -482,7 +482,7 @@ impl World {
     }
 
     /// Schedules a machine restart for a node whose WAL has failed.
-    pub(super) fn on_wal_failure(&mut self, node: usize) {
+    pub(crate) fn on_wal_failure(&mut self, node: usize) {
         self.report.count("WAL failures");
         let delay = self.injector.random_delay(4_000);
         let run = self.nodes[node].run;
@@ -491,7 +491,7 @@ impl World {
         self.schedule(delay, Event::Heal(Heal::FailedWal(node, run)));
     }
 
-    pub(super) fn on_heal(&mut self, heal: Heal) {
+    pub(crate) fn on_heal(&mut self, heal: Heal) {
         match heal {
             // All partitions were already healed when fault injection stopped.
             Heal::Partition(_) | Heal::MissedWrites { .. } if !self.injector.is_enabled => {}
@@ -536,7 +536,7 @@ impl World {
     }
 
     /// Stops fault injection and repairs all of its effects.
-    pub(super) fn stop_faults(&mut self) {
+    pub(crate) fn stop_faults(&mut self) {
         self.injector.disable();
         self.network.set_reliable(true);
         self.resume_delivery();
@@ -546,7 +546,7 @@ impl World {
 
     /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
     /// start.
-    pub(super) fn repair_node(&mut self, node: usize) {
+    pub(crate) fn repair_node(&mut self, node: usize) {
         let max = self.clock_offset_max_ms();
         let host = &mut self.nodes[node];
         host.clock_ppm = 0;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_storage::disk::SimulatedDisk;
 
+use super::World;
 use super::event::Event;
-use super::world::World;
 
 /// Maximum number of consecutive iterations after which work may still be due.
 const OVERDUE_TICKS_MAX: u32 = 200;
@@ -33,7 +33,7 @@ impl World {
     }
 
     /// Runs the work that is due in a process, and executes its effects.
-    pub(super) fn run_iteration(&mut self, node: usize) {
+    pub(crate) fn run_iteration(&mut self, node: usize) {
         let now = self.node_now(node);
         let Some(process) = &mut self.nodes[node].process else { return };
         let mut has_replied = false;

@@ -25,11 +25,11 @@ use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
 use gridkv_storage::{Durability, Storage};
 
-use crate::history::logical_value;
 use crate::options::{Backend, Options};
-use crate::process::OP_COUNT_MAX;
-use crate::shared_reads::SharedReads;
-use crate::transfers;
+use crate::workloads::history::logical_value;
+use crate::workloads::shared_reads::SharedReads;
+use crate::workloads::transfers;
+use crate::world::process::OP_COUNT_MAX;
 
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Number of slots scanned per event loop iteration for values that have expired on every node's
@@ -126,7 +126,7 @@ impl Core {
             replication,
         };
         let mut machine = machine::Core::new(setup);
-        crate::store::shorten_steps(&mut machine, seed);
+        crate::world::store::shorten_steps(&mut machine, seed);
         let shared_reads = SharedReads::open(&mut machine, false);
         Self { machine, shared_reads, completions: Arc::default(), effects: VecDeque::new() }
     }
@@ -431,7 +431,9 @@ impl Job for SimulatedCall {
                 shard.set_with(&self.key, value, &options).map(|_| None)
             }
             Call::Transfer(accounts) => transfers::transfer(shard, *accounts).map(|()| None),
-            Call::Collection(seed) => crate::collections::run(shard, *seed).map(|()| None),
+            Call::Collection(seed) => {
+                crate::workloads::collections::run(shard, *seed).map(|()| None)
+            }
             Call::Audit => transfers::audit(shard).map(Some),
             Call::Delete => shard.delete(&self.key).map(|existed| existed.then(Vec::new)),
         });

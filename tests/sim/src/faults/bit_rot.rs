@@ -3,10 +3,10 @@
 
 use gridkv_storage::disk::{FileId, SimulatedDisk};
 
-use super::clients::key_name;
-use super::store::SCRUB_INTERVAL;
-use super::stream::{derive_seed, stream};
-use super::world::World;
+use crate::workloads::clients::key_name;
+use crate::world::World;
+use crate::world::store::SCRUB_INTERVAL;
+use crate::world::stream::{derive_seed, stream};
 
 /// Maximum number of keys whose records are corrupted.
 const KEYS_MAX: usize = 8;
@@ -16,7 +16,7 @@ const FILES_MAX: u32 = 64;
 impl World {
     /// In some runs, corrupts one node's files while the cluster is healthy. The node's scrub or
     /// its next start detects the corruption, and anti-entropy must repair it.
-    pub(super) fn inject_bit_rot(&mut self) {
+    pub(crate) fn inject_bit_rot(&mut self) {
         let mut rng = stream(self.options.seed, "rot");
         let node = self.corrupted_node().unwrap_or_else(|| rng.usize(..self.nodes.len()));
         let host = &self.nodes[node];
@@ -42,7 +42,7 @@ impl World {
 
     /// Returns `true` if corruption hit records that have no other replica, so that reads of them
     /// fail permanently (seed 0x4db50).
-    pub(super) fn is_sole_replica_corrupt(&self) -> bool {
+    pub(crate) fn is_sole_replica_corrupt(&self) -> bool {
         self.options.replica_count == 1 && self.corrupted_node().is_some()
     }
 

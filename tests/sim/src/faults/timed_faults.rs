@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use gridkv_cluster::quorum::Level;
 
-use super::event::Event;
 use super::injector::Heal;
-use super::network::REPLIES;
-use super::world::World;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::network::REPLIES;
 
 /// Maximum number of power failures per run that target a superseded write.
 const TARGETED_CUTS_MAX: u64 = 3;
@@ -19,7 +19,7 @@ const TARGETED_CUTS_MAX: u64 = 3;
 impl World {
     /// Schedules a power failure after the node's next reply. The node is receiving a write that is
     /// superseded by another write, which may not be durable yet.
-    pub(super) fn arm_power_cut(&mut self, node: usize) {
+    pub(crate) fn arm_power_cut(&mut self, node: usize) {
         let counter = "targeted power cuts";
         if self.nodes[node].has_disk_io()
             && self.options.faults.power_cut.is_some()
@@ -32,7 +32,7 @@ impl World {
 
     /// Triggers a scheduled power failure if the node has replied while a disk write is in flight.
     /// Half of the time, all machines lose power.
-    pub(super) fn fail_after_reply(&mut self, node: usize) {
+    pub(crate) fn fail_after_reply(&mut self, node: usize) {
         let is_target = self.injector.fails_after_reply == Some(node);
         if !is_target || !self.nodes[node].has_disk_io() || self.injector.is_suspended(self.now) {
             return;

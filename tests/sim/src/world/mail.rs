@@ -13,7 +13,7 @@ use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
 use gridkv_core::core_forwarding::Mail;
 
-use crate::driver::Call;
+use crate::world::driver::Call;
 
 /// Options for messages between cores.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +24,7 @@ pub struct Options {
     pub capacity: usize,
 }
 
-pub(super) enum Envelope {
+pub(crate) enum Envelope {
     Mail(Mail),
     /// The current cluster state.
     State(Box<ClusterState>),
@@ -44,7 +44,7 @@ pub(super) enum Envelope {
 }
 
 /// An update from a core for the membership state machine.
-pub(super) enum MemberUpdate {
+pub(crate) enum MemberUpdate {
     /// The core has caught up with its peers.
     CaughtUp { core: usize },
     /// The core has backfilled slots.
@@ -54,7 +54,7 @@ pub(super) enum MemberUpdate {
 }
 
 /// The inboxes of all cores of a node.
-pub(super) struct Inboxes {
+pub(crate) struct Inboxes {
     options: Options,
     rng: Rng,
     /// FIFO queues, indexed by receiver and sender. The last sender index is for items that do not
@@ -63,14 +63,14 @@ pub(super) struct Inboxes {
 }
 
 impl Inboxes {
-    pub(super) fn new(core_count: usize, options: Options, seed: u64) -> Self {
+    pub(crate) fn new(core_count: usize, options: Options, seed: u64) -> Self {
         let inbox = |_| (0..=core_count).map(|_| VecDeque::new()).collect();
         let queues = (0..core_count).map(inbox).collect();
         Self { options, rng: Rng::with_seed(seed ^ 0x6d61_696c), queues }
     }
 
     /// Posts an item regardless of the inbox's capacity.
-    pub(super) fn post(&mut self, now: Instant, from: usize, to: usize, item: Envelope) {
+    pub(crate) fn post(&mut self, now: Instant, from: usize, to: usize, item: Envelope) {
         let delay = self.options.delay_max * self.rng.u32(0..=1_000) / 1_000;
         let queue = &mut self.queues[to][from];
         let latest = queue.back().map_or(Instant::ZERO, |(at, _)| *at);
@@ -98,7 +98,7 @@ impl Inboxes {
     }
 
     /// Returns the next item that has arrived, and its receiver.
-    pub(super) fn poll(&mut self, now: Instant) -> Option<(usize, Envelope)> {
+    pub(crate) fn poll(&mut self, now: Instant) -> Option<(usize, Envelope)> {
         let fronts = self.queues.iter().enumerate().flat_map(|(to, inbox)| {
             let front = move |(from, queue): (usize, &VecDeque<(Instant, Envelope)>)| {
                 Some((queue.front()?.0, to, from))
@@ -111,11 +111,11 @@ impl Inboxes {
     }
 
     /// Returns the arrival time of the next item.
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(crate) fn due_at(&self) -> Option<Instant> {
         self.queues.iter().flatten().filter_map(|queue| queue.front()).map(|(at, _)| *at).min()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queues.iter().flatten().all(VecDeque::is_empty)
     }
 }

@@ -8,8 +8,8 @@ use gridkv_core::commands::slot_transaction::encode;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::transaction::Transaction;
 
-use crate::clients::key_name;
-use crate::history::{OpKind, OpOutcome, Operation};
+use crate::workloads::clients::key_name;
+use crate::workloads::history::{OpKind, OpOutcome, Operation};
 use crate::world::World;
 
 /// Maximum number of retries of one operation.

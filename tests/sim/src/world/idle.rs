@@ -4,13 +4,13 @@ use gridkv_cluster::Instant;
 use gridkv_storage::disk::SimulatedDisk;
 
 /// The conditions under which an idle core has work again.
-pub(super) struct IdleState {
+pub(crate) struct IdleState {
     /// Set if the core has been modified since its last event loop iteration.
     pub(super) is_dirty: bool,
     /// The core's next deadline, if nothing changes before then.
-    pub(super) due_at: Option<Instant>,
+    pub(crate) due_at: Option<Instant>,
     /// The disks of the core's shards. Empty for the memory backend.
-    pub(super) disks: Vec<SimulatedDisk>,
+    pub(crate) disks: Vec<SimulatedDisk>,
 }
 
 impl IdleState {

@@ -12,15 +12,15 @@ use std::time::Duration;
 use gridkv_cluster::topology::{Change, Topology};
 use gridkv_cluster::{MemberId, NodeId};
 
-use super::event::Event;
-use super::process::Process;
-use super::world::World;
+use crate::world::World;
+use crate::world::event::Event;
+use crate::world::process::Process;
 
 /// Interval at which the operator checks the progress of a change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DepartureKind {
+pub(crate) enum DepartureKind {
     /// The member leaves gracefully and transfers its data.
     Leave,
     /// The member leaves, but the operator may cancel the departure.
@@ -41,8 +41,8 @@ pub(super) enum DepartureKind {
 
 /// A departure in progress.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Departure {
-    pub(super) node: usize,
+pub(crate) struct Departure {
+    pub(crate) node: usize,
     id: MemberId,
     node_id: Option<NodeId>,
     kind: DepartureKind,
@@ -71,7 +71,7 @@ impl Departure {
     }
 
     /// Returns the nodes that may lose their membership at any time.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = usize> {
         [Some(self.node), self.mistaken.map(|it| it.node)].into_iter().flatten()
     }
 
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Performs the next step of the current departure.
-    pub(super) fn advance_departure(&mut self) {
+    pub(crate) fn advance_departure(&mut self) {
         let Some(departure) = self.departure else { return };
         let Departure { node, id, kind, epoch_max, .. } = departure;
         if matches!(kind, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
@@ -225,7 +225,7 @@ impl World {
 
     /// Restarts a replacement node as an ordinary joining node. The member is being removed instead
     /// of replaced, and the cluster rejects the replacement of an unknown member (seed 0x7e562).
-    pub(super) fn abandon_replacement(&mut self, id: MemberId) {
+    pub(crate) fn abandon_replacement(&mut self, id: MemberId) {
         let is_replaced = |it: &Departure| it.id == id && it.kind == DepartureKind::Replace;
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
         self.nodes[node].replaces.clear();
@@ -266,7 +266,7 @@ impl World {
     }
 
     /// Requests a change from any member except `except`.
-    pub(super) fn request_change(&mut self, change: Change, except: Option<MemberId>) {
+    pub(crate) fn request_change(&mut self, change: Change, except: Option<MemberId>) {
         let is_candidate = |(at, process): &(usize, &Process)| {
             let is_other = Some(self.member_id(*at)) != except;
             process.node_id().is_some() && !self.nodes[*at].is_paused && is_other

@@ -1,7 +1,7 @@
 //! A collection with pages that clients change, read, expire, delete and overwrite.
 //!
 //! Its metadata is a checksum of its entries, so any read detects a torn change. The key has no
-//! hash tag, which lets plain writes replace it, but shares the slot of [`crate::transfers`].
+//! hash tag, which lets plain writes replace it, but shares the slot of [`crate::workloads::transfers`].
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use gridkv_core::shard::Shard;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The tag of all calls on the collection.
-pub(super) const TAG: u64 = u64::MAX;
+pub(crate) const TAG: u64 = u64::MAX;
 
-pub(super) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub(crate) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut keys = (0..u32::MAX).map(|number| format!("tree-{number}").into_bytes());
     keys.find(|key| Slot::for_key(key) == Slot::for_key(b"bank")).expect("every slot has keys")
 });
 
 /// Runs the operation that `seed` selects.
-pub(super) fn run(shard: &mut Shard, seed: u64) -> Result<(), Error> {
+pub(crate) fn run(shard: &mut Shard, seed: u64) -> Result<(), Error> {
     let (key, rng) = (shard.key(&KEY), &mut Rng::with_seed(seed));
     match rng.u8(..20) {
         0 => shard.delete(&KEY).map(drop),

@@ -7,11 +7,11 @@ use fastrand::Rng;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Token, WallTime};
 
-use crate::driver::Call;
-use crate::event::Event;
-use crate::history::{KeyClass, OpKind, OpOutcome, Operation, Value};
 use crate::options::Options;
-use crate::stream::stream;
+use crate::workloads::history::{KeyClass, OpKind, OpOutcome, Operation, Value};
+use crate::world::driver::Call;
+use crate::world::event::Event;
+use crate::world::stream::stream;
 use crate::world::{WALL_START, World};
 
 /// Maximum number of operations in one run, across all clients. The checkers cannot handle more.
@@ -26,10 +26,10 @@ struct Client {
     last_seen: BTreeMap<usize, Value>,
 }
 
-pub(super) struct Clients {
+pub(crate) struct Clients {
     rng: Rng,
     list: Vec<Client>,
-    pub(super) classes: Vec<KeyClass>,
+    pub(crate) classes: Vec<KeyClass>,
     think_max: Duration,
     value_bytes_max: usize,
     has_expiry: bool,
@@ -37,24 +37,24 @@ pub(super) struct Clients {
     write_percent: u8,
     weak_percent: u8,
     next_value: u64,
-    pub(super) is_enabled: bool,
+    pub(crate) is_enabled: bool,
 }
 
-pub(super) fn key_name(number: usize) -> Vec<u8> {
+pub(crate) fn key_name(number: usize) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
 
 /// Returns the index of a key, or `None` if the bytes are not a client key.
-pub(super) fn key_index(key: &[u8]) -> Option<usize> {
+pub(crate) fn key_index(key: &[u8]) -> Option<usize> {
     std::str::from_utf8(key.strip_prefix(b"key-")?).ok()?.parse().ok()
 }
 
-pub(super) fn token_of_key(number: usize) -> Token {
+pub(crate) fn token_of_key(number: usize) -> Token {
     crate::token_of(&key_name(number))
 }
 
 impl Clients {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         let mut rng = stream(options.seed, "clients");
         let mixed_tenths = if options.is_targeted { 2 } else { 4 };
         let class = |rng: &mut Rng| match rng.u8(..10) {
@@ -84,12 +84,12 @@ impl Clients {
         }
     }
 
-    pub(super) fn think_time(&mut self) -> Duration {
+    pub(crate) fn think_time(&mut self) -> Duration {
         self.think_max * self.rng.u32(0..=1_000) / 1_000
     }
 
     /// Marks a client as idle after its operation.
-    pub(super) fn release(&mut self, client: usize) {
+    pub(crate) fn release(&mut self, client: usize) {
         if let Some(client) = self.list.get_mut(client) {
             client.is_busy = false;
         }
@@ -203,7 +203,7 @@ impl World {
     }
 
     /// Starts all clients and the background scan.
-    pub(super) fn start_clients(&mut self) {
+    pub(crate) fn start_clients(&mut self) {
         self.clients.is_enabled = true;
         self.schedule(Duration::ZERO, Event::Scan);
         self.schedule(Duration::ZERO, Event::Bank);
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// Starts a client's next operation, possibly after moving the client to another node.
-    pub(super) fn on_client(&mut self, client: usize) {
+    pub(crate) fn on_client(&mut self, client: usize) {
         // The final checks do not belong to any client.
         let is_idle = self.clients.list.get(client).is_some_and(|it| !it.is_busy);
         if !self.accepts_operations() || !is_idle {
@@ -243,7 +243,7 @@ impl World {
     }
 
     /// Writes a key through a random node, concurrently with the clients.
-    pub(super) fn write_concurrently(&mut self, key: usize, level: Level) {
+    pub(crate) fn write_concurrently(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].is_available() {
             let write = self.probe_operation(node, key, OpKind::Write, level);
@@ -254,7 +254,7 @@ impl World {
 
     /// Writes keys that no other client uses, at level `One`, so that no other node can repair this
     /// node if it misses them.
-    pub(super) fn write_late(&mut self, node: usize) {
+    pub(crate) fn write_late(&mut self, node: usize) {
         // The first three extra keys are written while the cluster is healthy.
         for key in self.options.key_count + 3..self.options.key_count + 6 {
             if self.nodes[node].process.is_some() {
@@ -266,7 +266,7 @@ impl World {
     }
 
     /// Starts an operation at its node, which must be running.
-    pub(super) fn start_operation(&mut self, mut operation: Operation) -> usize {
+    pub(crate) fn start_operation(&mut self, mut operation: Operation) -> usize {
         let node = operation.node;
         operation.invoked_at = self.now;
         let now = self.node_now(node);
@@ -329,7 +329,7 @@ impl World {
         }
     }
 
-    pub(super) fn read_at_expiry(&mut self, key: usize) {
+    pub(crate) fn read_at_expiry(&mut self, key: usize) {
         let node = self.clients.rng.usize(..self.options.node_count);
         self.read_concurrently(node, key);
     }
@@ -337,7 +337,7 @@ impl World {
     /// Reads a key on every node that considers itself the key's first replica, right after a
     /// client has changed or read it. A regular client of a partitioned node would block in its
     /// first request and never observe a stale value.
-    pub(super) fn read_at_lease_holders(&mut self, key: usize) {
+    pub(crate) fn read_at_lease_holders(&mut self, key: usize) {
         let token = token_of_key(key);
         for node in 0..self.nodes.len() {
             let host = &self.nodes[node];
@@ -357,7 +357,7 @@ impl World {
     }
 
     /// Handles the completion of an operation.
-    pub(super) fn on_completed(&mut self, index: usize) {
+    pub(crate) fn on_completed(&mut self, index: usize) {
         if self.retry(index) {
             return;
         }

@@ -7,29 +7,29 @@ use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{MemberId, Version};
 use gridkv_core::error::Error;
 
-use crate::driver::CallResult;
-use crate::process::Endpoint;
+use crate::world::driver::CallResult;
+use crate::world::process::Endpoint;
 
 /// The connection between a coordinator's core and a replica, at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Route {
+pub(crate) struct Route {
     /// The coordinator's node and core.
-    pub(super) initiator: Endpoint,
+    pub(crate) initiator: Endpoint,
     /// The replica's shard.
-    pub(super) shard: usize,
+    pub(crate) shard: usize,
     /// Distinguishes successive connections between the same endpoints.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
 }
 
 /// Data sent as one unit over a connection.
 #[derive(Debug, Default)]
-pub(super) struct Frame {
+pub(crate) struct Frame {
     /// Requests and replies about keys.
-    pub(super) messages: Vec<u8>,
+    pub(crate) messages: Vec<u8>,
 }
 
 #[derive(Debug)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     Datagram {
         to: SocketAddr,
         bytes: Vec<u8>,
@@ -94,7 +94,7 @@ impl Effect {
 
 /// The result of an operation.
 #[derive(Clone, Debug)]
-pub(super) enum Completion {
+pub(crate) enum Completion {
     Call(Result<CallResult, Error>),
     Command(Result<Vec<u8>, String>),
 }

@@ -1,0 +1,8 @@
+//! The faults that a run injects, and the changes of membership that it makes.
+
+mod bit_rot;
+pub(crate) mod injector;
+pub(crate) mod loss_tracker;
+pub(crate) mod membership;
+mod rollback;
+mod timed_faults;
