@@ -3,7 +3,7 @@
 # of the first build.
 #
 #   bench/features.sh [FEATURE..]    measures these, or all
-#   bench/features.sh --check        verifies the crate counts in engine/docs/embedding.md
+#   bench/features.sh --check        verifies the crate counts in engine/docs/use/embedding.md
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -31,8 +31,8 @@ END
     # The embedding crate itself is not counted.
     crates=$(($(cargo tree --quiet --edges normal --prefix none | awk '{ print $1 }' | sort -u | wc -l) - 1))
     if [ "${1:-}" = --check ]; then
-        grep -q "^| \`$feature\` | $crates |" "$root/engine/docs/embedding.md" || {
-            echo "features: engine/docs/embedding.md should list $crates crates for \`$feature\`" >&2
+        grep -q "^| \`$feature\` | $crates |" "$root/engine/docs/use/embedding.md" || {
+            echo "features: engine/docs/use/embedding.md should list $crates crates for \`$feature\`" >&2
             exit 1
         }
         continue

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the current commit for release and builds the artifacts. It publishes nothing; see engine/docs/releases.md.
+# Checks the current commit for release and builds the artifacts. It publishes nothing; see engine/docs/operate/releases.md.
 #
 #   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages guarantees files
 #
@@ -22,7 +22,7 @@ refuse() {
 
 [ -z "$(git status --porcelain)" ] || refuse "some files are not committed"
 grep -q "^## $version, " engine/CHANGELOG.md || refuse "the changelog has no section for $version"
-grep -q "^| $version |" engine/docs/releases.md || refuse "releases.md has no row for $version"
+grep -q "^| $version |" engine/docs/operate/releases.md || refuse "releases.md has no row for $version"
 [ -f "tests/releases/$version.tar.gz" ] || refuse "tests/releases has no archive of $version"
 COMMIT=$(git rev-parse HEAD)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)

@@ -3,20 +3,20 @@
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
-#[doc = include_str!("../docs/backends.md")]
+#[doc = include_str!("../docs/operate/backends.md")]
 struct Backends;
 
-#[doc = include_str!("../docs/clocks.md")]
+#[doc = include_str!("../docs/internals/clocks.md")]
 struct Clocks;
 
-#[doc = include_str!("../docs/consistency.md")]
+#[doc = include_str!("../docs/use/consistency.md")]
 struct Consistency;
 
-#[doc = include_str!("../docs/embedding.md")]
+#[doc = include_str!("../docs/use/embedding.md")]
 struct Embedding;
 
-#[doc = include_str!("../docs/placement.md")]
+#[doc = include_str!("../docs/internals/placement.md")]
 struct Placement;
 
-#[doc = include_str!("../docs/transports.md")]
+#[doc = include_str!("../docs/operate/transports.md")]
 struct Transports;
