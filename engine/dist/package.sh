@@ -29,7 +29,7 @@ put 644 "$dist/../../LICENSE" usr/share/doc/gridkv/copyright
 mkdir -p "$root"/usr/share/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 "$program" man "$root/usr/share/man/man1"
 gzip -9n "$root"/usr/share/man/man1/*
-install -m 644 "$dist"/../docs/*.md "$root/usr/share/doc/gridkv"
+(cd "$dist/../docs" && find . -name '*.md' -exec install -D -m 644 {} "$root/usr/share/doc/gridkv/{}" \;)
 gzip -9n <"$dist/../CHANGELOG.md" >"$root/usr/share/doc/gridkv/NEWS.gz"
 gzip -9n >"$root/usr/share/doc/gridkv/changelog.gz" <<END
 gridkv ($version) unstable; urgency=medium

@@ -23,7 +23,7 @@ refuse() {
 [ -z "$(git status --porcelain)" ] || refuse "some files are not committed"
 grep -q "^## $version, " engine/CHANGELOG.md || refuse "the changelog has no section for $version"
 grep -q "^| $version |" engine/docs/operate/releases.md || refuse "releases.md has no row for $version"
-[ -f "tests/releases/$version.tar.gz" ] || refuse "tests/releases has no archive of $version"
+[ -f "tests/fixtures/releases/$version.tar.gz" ] || refuse "tests/fixtures/releases has no archive of $version"
 COMMIT=$(git rev-parse HEAD)
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export COMMIT SOURCE_DATE_EPOCH

@@ -4,7 +4,7 @@
 //! | task | use |
 //! |---|---|
 //! | run a node in this process | [`node::Node`] |
-//! | run the `gridkv` binary | [`program::Program`] |
+//! | run the `gridkv` binary | [`server::ServerProcess`] |
 //! | create or restore a data directory | [`data`] |
 //! | talk to a node at the byte level | [`client::Client`] |
 //! | check replies against the possible values of keys | [`key_model`] |
@@ -13,8 +13,8 @@
 //! | delay, drop and partition traffic between nodes | [`network`] |
 //! | run a cluster under all kinds of faults for hours | [`soak`] |
 //! | flood a port with unauthenticated connections | [`flood::Flood`] |
-//! | give a node a disk that only makes progress on request | [`slow::Control`] |
-//! | delay the completions of a real disk | [`gated::Gate`] |
+//! | give a node a disk that only makes progress on request | [`stores::slow::Control`] |
+//! | delay the completions of a real disk | [`stores::gated::Gate`] |
 //! | compare with a real Redis server | [`redis::Redis`] |
 //! | run the same check on a standalone node and on a cluster | [`checks`] |
 //! | parse a table of requests and replies | [`script`] |
@@ -35,22 +35,20 @@ pub mod cluster;
 pub mod data;
 pub mod durability;
 pub mod flood;
-pub mod fragile;
 pub mod full;
-pub mod gated;
 pub mod key_model;
 pub mod model;
 pub mod network;
 pub mod node;
 pub mod pages;
 pub mod process;
-pub mod program;
 pub mod redis;
 pub mod script;
+pub mod server;
 pub mod slot_map;
-pub mod slow;
 pub mod soak;
 pub mod stall;
+pub mod stores;
 
 use std::time::{Duration, Instant};
 

@@ -274,7 +274,7 @@ def first_release_is_upgraded_offline(cluster):
 
     The check plays the old node: it opens a connection with the protocol versions of 0.2.0, which are 12 to 17.
     """
-    with tarfile.open(REPOSITORY / "tests/releases/0.2.0.tar.gz") as files:
+    with tarfile.open(REPOSITORY / "tests/fixtures/releases/0.2.0.tar.gz") as files:
         files.extractall(cluster.directory)
     first, *_ = cluster.create()
     cluster.revive()
@@ -289,8 +289,8 @@ def first_release_is_upgraded_offline(cluster):
 @check(nodes=[1], storage=["file", "lsm"])
 def released_data_is_readable(cluster):
     """Data written by a release can be read by all later releases."""
-    archives = sorted((REPOSITORY / "tests/releases").glob("*.tar.gz"))
-    expect(archives, "tests/releases has no archive")
+    archives = sorted((REPOSITORY / "tests/fixtures/releases").glob("*.tar.gz"))
+    expect(archives, "tests/fixtures/releases has no archive")
     for archive in archives:
         with tarfile.open(archive) as files:
             files.extractall(directory := cluster.directory / archive.stem)

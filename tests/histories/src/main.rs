@@ -1,7 +1,7 @@
 //! Runs transfers on clusters of three and five processes under faults, and checks the history for
 //! linearizability with Porcupine, which shares no code with the simulator's checker.
 //!
-//! Requires root and iproute2. `TESTED_PROGRAM` selects the `gridkv` binary. Pauses and errors are
+//! Requires root and iproute2. `TESTED_SERVER` selects the `gridkv` binary. Pauses and errors are
 //! reported but not judged, because they depend on the machine's load.
 
 use std::hash::{BuildHasher, RandomState};

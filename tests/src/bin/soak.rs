@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     let temp_dir = std::env::temp_dir().join(format!("gridkv-soak-{}", std::process::id()));
     let options = options(&matches, out_dir.unwrap_or_else(|| temp_dir.clone()));
     let (seed, out) = (options.seed, options.out.display());
-    let program = gridkv_tests::program::path().display();
+    let program = gridkv_tests::server::path().display();
     print_line(&format!("{program}, seed {seed}; logs and samples in {out}"));
     let created = std::fs::create_dir_all(&options.out).map_err(|error| format!("{out}: {error}"));
     if let Err(failure) = created.and_then(|()| run(&options, interrupt_flag(), print_line)) {

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::{Spec, free_address};
 use crate::client::Client;
 use crate::data::utf8;
-use crate::program::{self, Program};
+use crate::server::{self, ServerProcess};
 use crate::{eventually, wait_for, wait_for_some};
 
 /// The client address of a node, or `None` while the node is down.
@@ -45,7 +45,7 @@ pub struct Member {
     /// A command that wraps the `gridkv` binary, as a list of arguments. Empty for none.
     pub wrapper: Vec<String>,
     endpoint: Endpoint,
-    program: Option<Program>,
+    program: Option<ServerProcess>,
     /// Number of log lines that have already been searched.
     seen_lines: usize,
 }
@@ -103,15 +103,15 @@ impl Member {
     pub fn launch(&mut self) {
         assert!(self.program.is_none(), "{} is already running", self.name);
         let command = match self.wrapper.split_first() {
-            None => program::command(&[]),
+            None => server::command(&[]),
             Some((first, rest)) => {
                 let mut command = std::process::Command::new(first);
-                command.args(rest).arg(program::path());
+                command.args(rest).arg(server::path());
                 command
             }
         };
         let arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
-        self.program = Some(Program::launch_on(command, self.host, &arguments));
+        self.program = Some(ServerProcess::launch_on(command, self.host, &arguments));
         self.seen_lines = 0;
     }
 
@@ -136,7 +136,7 @@ impl Member {
     }
 
     /// Returns the node's process.
-    pub fn program(&mut self) -> &mut Program {
+    pub fn program(&mut self) -> &mut ServerProcess {
         self.program.as_mut().unwrap_or_else(|| panic!("{} is down", self.name))
     }
 
@@ -296,7 +296,7 @@ pub fn keygen(data: &Path) -> String {
 
 /// Runs `gridkv keygen` and returns the text that follows `label` in its output.
 pub fn keygen_field(arguments: &[&str], label: &str) -> String {
-    let output = program::run_cli(&[&["keygen"], arguments].concat());
+    let output = server::run_cli(&[&["keygen"], arguments].concat());
     let field = output.assert_success().lines().find_map(|line| line.strip_prefix(label));
     field.unwrap_or_else(|| panic!("no {label} in {output:?}")).trim().to_owned()
 }

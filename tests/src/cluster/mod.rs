@@ -20,7 +20,7 @@ use serde_json::Value as Json;
 
 pub use self::member::{Endpoint, Member};
 use crate::client::Client;
-use crate::program::{Finished, run_cli};
+use crate::server::{Finished, run_cli};
 use crate::slot_map::SlotMap;
 use crate::{wait_for, wait_for_some};
 

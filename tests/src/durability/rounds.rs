@@ -14,7 +14,7 @@ use super::writer::{Load, Observation, Writer};
 use crate::DEADLINE;
 use crate::client::{self, Client, encode};
 use crate::key_model::{Consistency, KeyModel, Request, Span};
-use crate::program::{Program, command};
+use crate::server::{ServerProcess, command};
 
 /// Time from the start of a load until the node is killed, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..800;
@@ -113,7 +113,7 @@ struct Runner<'a> {
 
 impl Runner<'_> {
     /// Starts the node and waits until it replies. Returns the process and its key count.
-    fn start(&mut self) -> Result<(Program, u64), String> {
+    fn start(&mut self) -> Result<(ServerProcess, u64), String> {
         let started = Instant::now();
         let mut program = self.launch();
         program.wait_until_ready()?;
@@ -123,7 +123,7 @@ impl Runner<'_> {
         Ok((program, key_count))
     }
 
-    fn launch(&self) -> Program {
+    fn launch(&self) -> ServerProcess {
         let command = match &self.options.program {
             Some(path) => Command::new(path),
             None => command(&[]),
@@ -131,10 +131,10 @@ impl Runner<'_> {
         let mut arguments: Vec<&str> = self.options.arguments.iter().map(String::as_str).collect();
         let data = self.options.data.display().to_string();
         arguments.extend(["--data", &data]);
-        Program::launch(command, &arguments)
+        ServerProcess::launch(command, &arguments)
     }
 
-    fn await_key_count(&self, program: &Program) -> Result<u64, String> {
+    fn await_key_count(&self, program: &ServerProcess) -> Result<u64, String> {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let reply = Client::try_connect(program.address)
@@ -149,7 +149,7 @@ impl Runner<'_> {
     }
 
     /// Runs one round: load, stop, restart, and verification of all keys.
-    fn round(&mut self, program: &mut Program) -> Result<String, String> {
+    fn round(&mut self, program: &mut ServerProcess) -> Result<String, String> {
         let stop_mode = match self.rng.u8(..10) {
             0 => StopMode::Terminate,
             1 | 2 => StopMode::KillTwice,
@@ -195,7 +195,7 @@ impl Runner<'_> {
     /// Runs the writers for `load_time`, stops the node, and waits until all are disconnected.
     fn load(
         &mut self,
-        program: &Program,
+        program: &ServerProcess,
         stop_mode: StopMode,
         load_time: Duration,
     ) -> Result<Vec<Observation>, String> {
@@ -222,7 +222,7 @@ impl Runner<'_> {
     }
 
     /// Verifies every key of every client, and the node's key count. Returns the number of keys.
-    fn verify(&mut self, program: &Program, reported_count: u64) -> Result<usize, String> {
+    fn verify(&mut self, program: &ServerProcess, reported_count: u64) -> Result<usize, String> {
         let connection = Client::try_connect(program.address);
         let mut connection = connection.map_err(|error| format!("cannot connect: {error}"))?;
         self.writers.iter_mut().try_for_each(|it| verify_keys(&mut connection, &mut it.keys))?;
@@ -274,7 +274,7 @@ fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
 }
 
 /// Appends the tail of the node's log to an error message.
-fn with_log(program: &mut Program, text: &str) -> String {
+fn with_log(program: &mut ServerProcess, text: &str) -> String {
     let ended =
         program.try_wait().map_or_else(String::new, |status| format!(" (exited: {status})"));
     program.read_log();

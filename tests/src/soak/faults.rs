@@ -13,7 +13,7 @@ use super::{certificate, disconnects, full_disks};
 use crate::cluster::failover::FailoverClient;
 use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
-use crate::program;
+use crate::server;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
@@ -326,7 +326,7 @@ impl Injector<'_> {
         self.testbed.wait_healthy(self.monitor)?;
         let admin = self.testbed.member(old).program().admin.to_string();
         self.monitor.wait_for("`gridkv leave`", || {
-            let output = program::run_cli(&["leave", "--no-wait", "--admin", &admin]);
+            let output = server::run_cli(&["leave", "--no-wait", "--admin", &admin]);
             output.status.success().then_some(()).ok_or(output.stderr)
         })?;
         self.await_rebalancing(3)?;

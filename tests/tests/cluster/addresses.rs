@@ -1,7 +1,7 @@
 //! Announced addresses and host names for nodes and clients.
 
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 
 #[test]
 fn members_are_found_by_host_names() {

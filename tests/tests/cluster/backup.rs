@@ -5,7 +5,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::program::{Finished, Program, run_cli};
+use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
 pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Finished {
@@ -57,7 +57,7 @@ fn cluster_snapshot_restores_into_one_node() {
     assert!(mixed.stderr.contains("were not taken together"), "{mixed:?}");
     let restored = restore_into(&data, &whole.iter().collect::<Vec<_>>(), &[]);
     assert_contains(restored.assert_success(), &["restored 200 keys"]);
-    let node = Program::on_disk(&data, "--cores 1");
+    let node = ServerProcess::on_disk(&data, "--cores 1");
     let mut client = node.connect();
     for key in 0..300 {
         let expected = match key {
@@ -158,7 +158,7 @@ fn member_snapshot_records_a_concurrent_flush() {
 #[test]
 fn flush_record_is_not_reported_as_damage() {
     let (_root, data) = temp_path("data");
-    let node = Program::on_disk(&data, "--cores 1 --shards 2");
+    let node = ServerProcess::on_disk(&data, "--cores 1 --shards 2");
     let mut client = node.connect();
     for round in 0..2 {
         for key in 0..100 {

@@ -5,7 +5,7 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Member, Spec, alive_count, topology_len};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::{Finished, Program};
+use gridkv_tests::server::{Finished, ServerProcess};
 use gridkv_tests::{seed, wait_for};
 
 /// Number of keys written to the first node before it becomes a cluster.
@@ -94,7 +94,7 @@ fn assert_values(cluster: &mut Cluster, prefix: &str, count: usize) {
 fn standalone_node_grows_into_a_changing_cluster() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd1) };
     let mut cluster = Cluster::new(1, &Spec::file().with("--min-copies 1"));
-    let mut alone = Program::on_disk(&cluster.members[0].data, "--cores 1");
+    let mut alone = ServerProcess::on_disk(&cluster.members[0].data, "--cores 1");
     let writes = (0..OLD_KEY_COUNT).map(|key| format!("SET old:{key} value:{key}"));
     assert_eq!(alone.connect().pipeline(writes), vec![ok(); OLD_KEY_COUNT]);
     assert!(alone.terminate().success());

@@ -11,7 +11,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 
 /// Returns the arguments without the given options and their values.
 fn without(arguments: &[String], options: &[&str]) -> Vec<String> {

@@ -9,7 +9,7 @@ use gridkv_tests::client::Client;
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::utf8;
 use gridkv_tests::process::KillOnDrop;
-use gridkv_tests::program::{self, http_get};
+use gridkv_tests::server::{self, http_get};
 use gridkv_tests::wait_for;
 
 const MANIFEST: &str = include_str!("../../../engine/dist/kubernetes.yaml");
@@ -44,7 +44,7 @@ fn pod(index: usize, addresses: &[IpAddr], root: &Path) -> Command {
         let secret = line.split_once(", valueFrom: {secretKeyRef").map(|it| (it.0, SECRET));
         secret.or_else(|| line.split_once(", value: "))
     });
-    let mut command = Command::new(program::path());
+    let mut command = Command::new(server::path());
     command.env_clear().stdout(Stdio::null());
     for (variable, value) in image.filter_map(|it| it.split_once('=')).chain(container) {
         let mut value = value.trim_matches(['"', '}']).replace("$(POD_NAME)", &name);

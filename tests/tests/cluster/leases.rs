@@ -1,7 +1,7 @@
 //! Linearizable reads under a lease, on real nodes.
 
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{command, run};
+use gridkv_tests::server::{command, run};
 use gridkv_tests::wait_for_some;
 
 /// Reads the key on all nodes until one of them serves it under a lease. Returns that node.

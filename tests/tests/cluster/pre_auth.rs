@@ -12,7 +12,7 @@ use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::cluster::Member;
 use gridkv_tests::flood::Flood;
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
 use gridkv_tests::{DEADLINE, wait_for};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -3,9 +3,9 @@
 use gridkv_tests::client::{bulk, items, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, Shape, with};
-use gridkv_tests::program::{http_get, run_cli};
+use gridkv_tests::server::{http_get, run_cli};
+use gridkv_tests::stores::gated::Gate;
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]

@@ -8,7 +8,7 @@ use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::{temp_path, utf8, wal_files};
 use gridkv_tests::process::run_tool;
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 use gridkv_tests::wait_for;
 
 const KEY_COUNT: usize = 200;

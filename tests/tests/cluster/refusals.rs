@@ -8,7 +8,7 @@ use gridkv_tests::client::bulk;
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::data::utf8;
 use gridkv_tests::process::run_tool;
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]

@@ -1,5 +1,5 @@
 //! Backward compatibility: the current server must read everything that each release wrote.
-//! `tests/releases/VERSION.tar.gz` contains that release's data directories, a snapshot, and
+//! `tests/fixtures/releases/VERSION.tar.gz` contains that release's data directories, a snapshot, and
 //! samples of its inter-node messages.
 //!
 //! A release's archive never changes. To write the archive for the current version, run
@@ -13,7 +13,7 @@ use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::utf8;
-use gridkv_tests::program::{Program, run_cli};
+use gridkv_tests::server::{ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 
 const WRITES: [&str; 12] = [
@@ -98,11 +98,11 @@ fn is_first_release(name: &str) -> bool {
 }
 
 fn releases() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/releases")
 }
 
 fn samples() -> String {
-    std::fs::read_to_string(releases().join("../../cluster/src/wire/samples.txt"))
+    std::fs::read_to_string(releases().join("../../../cluster/src/wire/samples.txt"))
         .expect("the samples are in the repository")
 }
 
@@ -111,9 +111,9 @@ fn run_tool(name: &str, arguments: &[&str]) {
     assert!(status.success(), "{name} {arguments:?}");
 }
 
-fn start(backend: &str, data: &Path) -> Program {
+fn start(backend: &str, data: &Path) -> ServerProcess {
     let options = ["--segment", "1MiB", "--cores", "1", "--shards", "2"];
-    Program::start(&[&["--storage", backend, "--data", utf8(data)], &options[..]].concat())
+    ServerProcess::start(&[&["--storage", backend, "--data", utf8(data)], &options[..]].concat())
 }
 
 fn write(client: &mut Client) {

@@ -7,7 +7,7 @@ use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::program::{Finished, Program, run_cli};
+use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 
 use crate::backup::{snapshot, snapshot_paths};
 
@@ -111,7 +111,7 @@ fn planned_members_restore_their_own_slots() {
 #[test]
 fn member_without_the_plan_is_not_admitted() {
     let (_root, data) = temp_path("old");
-    let old = Program::on_disk(&data, "--cores 1 --segment 1MiB");
+    let old = ServerProcess::on_disk(&data, "--cores 1 --segment 1MiB");
     let mut client = old.connect();
     client.fill(100);
     let path = text(&client.cmd("GRIDKV SNAPSHOT all"));

@@ -4,7 +4,7 @@ use gridkv_tests::client::{bulk, items, ok};
 use gridkv_tests::cluster::load::{Load, Options};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::temp_path;
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 use gridkv_tests::{assert_contains, wait_for};
 use rustix::process::Signal;
 

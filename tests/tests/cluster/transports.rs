@@ -9,7 +9,7 @@ use gridkv_net::transport::{Identity, Options, Registry, Streams};
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::bulk;
 use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::basics::check_cross_node_reads;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
-use gridkv_tests::program::{Finished, Program, run_cli};
+use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 
 use crate::backup::snapshot;
@@ -55,11 +55,13 @@ impl Remote {
     }
 
     /// Starts a standalone node that uploads its snapshots to this store.
-    fn start_node(&self) -> Program {
+    fn start_node(&self) -> ServerProcess {
         let data = self.path("data").display().to_string();
         let options = "--cores 1 --shards 2 --storage file --segment 1MiB --snapshot-to-keep 1";
         let options: Vec<&str> = options.split(' ').collect();
-        Program::start(&[&options[..], &["--data", &data, "--snapshot-to", &self.target]].concat())
+        ServerProcess::start(
+            &[&options[..], &["--data", &data, "--snapshot-to", &self.target]].concat(),
+        )
     }
 
     fn restore(&self, name: &str, into: &str, options: &[&str]) -> Finished {
@@ -69,11 +71,11 @@ impl Remote {
     }
 }
 
-fn has_metric(node: &Program, line: &str) -> bool {
+fn has_metric(node: &ServerProcess, line: &str) -> bool {
     node.http_get("/metrics").1.lines().any(|it| it.strip_prefix("gridkv_snapshot_") == Some(line))
 }
 
-fn health(node: &Program) -> String {
+fn health(node: &ServerProcess) -> String {
     run_cli(&["status", "--admin", &node.admin.to_string()]).stdout
 }
 
@@ -121,7 +123,7 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     assert!(health(&node).starts_with("OK") && has_metric(&node, "uploads_total 1"));
 
     remote.restore("auto-2", "kept", &[]).assert_success();
-    let restored = Program::on_disk(remote.path("kept"), "--cores 1");
+    let restored = ServerProcess::on_disk(remote.path("kept"), "--cores 1");
     assert_eq!(restored.connect().cmd("GET key"), bulk("second"));
 
     assert!(corrupt(&remote.path("store"), b"second"));

@@ -3,8 +3,8 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, simple};
-use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
+use gridkv_tests::stores::gated::Gate;
 use gridkv_tests::wait_for;
 
 use crate::wait_for_replies;

@@ -5,7 +5,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, items, ok, simple, variadic};
 use gridkv_tests::data::{on_disk, reopened, temp_path};
 use gridkv_tests::node::{Node, SHAPES, Shape};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 use crate::{slow_nodes, start_slow};

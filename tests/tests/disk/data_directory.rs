@@ -8,7 +8,7 @@ use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
 use gridkv_tests::full::{self, SmallDisk};
 use gridkv_tests::node::{Node, Shape};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::{assert_contains, wait_for};
 
 /// Returns the error message of a node that fails to open, and checks that it is a single line.
@@ -172,7 +172,7 @@ fn full_disk_is_freed_after_rejected_writes() {
     let (_root, path) = temp_path("disk");
     let disk = SmallDisk::mount(&path);
     disk.resize("16m");
-    let start = || Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
+    let start = || ServerProcess::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
     let mut program = start();
     full::fill_disk(&mut program.connect(), 12_000);
     for round in 0..3 {
@@ -188,7 +188,7 @@ fn full_disk_is_freed_after_rejected_writes() {
 fn full_disk_names_the_snapshots_that_hold_it() {
     let (_root, path) = temp_path("disk");
     let _disk = SmallDisk::mount(&path);
-    let program = Program::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
+    let program = ServerProcess::on_disk(path.join("data"), "--segment 1MiB --cores 1 --shards 1");
     let mut client = program.connect();
     client.cmd_ok("SAVE");
     full::fill_disk(&mut client, 0);
@@ -200,7 +200,7 @@ fn full_disk_names_the_snapshots_that_hold_it() {
 fn orderly_exit_keeps_all_data() {
     let (_root, data) = temp_path("data");
     for (round, uses_command) in [(0, true), (1, false), (2, true)] {
-        let mut program = Program::on_disk(&data, "--segment 1MiB --durability none");
+        let mut program = ServerProcess::on_disk(&data, "--segment 1MiB --durability none");
         let mut client = program.connect();
         assert_eq!(client.cmd("DBSIZE"), Value::Integer(round * 200));
         for number in 0..200 {
@@ -221,11 +221,11 @@ fn server_stores_on_disk_by_default() {
     assert_eq!(config.storage, "file");
     assert_eq!(config.durability, gridkv::Durability::Commit);
     let warning = "storage is memory: all keys are lost when this process exits";
-    let mut volatile = Program::start(&["--storage", "memory"]);
+    let mut volatile = ServerProcess::start(&["--storage", "memory"]);
     volatile.terminate();
     assert!(volatile.lines.iter().any(|line| line.contains(warning)), "{:#?}", volatile.lines);
     let (_root, data) = temp_path("data");
-    let mut durable = Program::on_disk(&data, "");
+    let mut durable = ServerProcess::on_disk(&data, "");
     durable.terminate();
     assert_eq!(durable.count_in_log(&["keys are lost"]), 0, "{:#?}", durable.lines);
 }
@@ -233,7 +233,8 @@ fn server_stores_on_disk_by_default() {
 #[test]
 fn lsm_threads_have_the_normal_priority() {
     let (_root, data) = temp_path("data");
-    let program = Program::start(&["--storage", "lsm", "--data", utf8(&data), "--cores", "1"]);
+    let program =
+        ServerProcess::start(&["--storage", "lsm", "--data", utf8(&data), "--cores", "1"]);
     let nice = |task: &Path| {
         let stat = std::fs::read_to_string(task.join("stat")).ok()?;
         Some(stat.rsplit_once(") ")?.1.split(' ').nth(16)?.to_owned())
@@ -251,7 +252,7 @@ fn lsm_threads_have_the_normal_priority() {
 #[test]
 fn file_backend_evicts_at_the_memory_limit() {
     let (_root, data) = temp_path("data");
-    let program = Program::on_disk(&data, "--cores 2 --max-memory 1MiB --eviction lru");
+    let program = ServerProcess::on_disk(&data, "--cores 2 --max-memory 1MiB --eviction lru");
     full::check_index_eviction(&mut program.connect());
     assert!(program.metric("gridkv_evicted_total") > 3_000);
 }
@@ -269,12 +270,11 @@ fn options_that_a_backend_ignores_are_reported() {
         let check =
             ["config", "--check", "--storage", storage, option, value, "--data", utf8(&data)];
         for arguments in [&check[..], &check[2..]] {
-            gridkv_tests::program::run_cli(arguments)
-                .assert_failure("does not support this option");
+            gridkv_tests::server::run_cli(arguments).assert_failure("does not support this option");
         }
     }
     let mut program =
-        Program::start(&["--storage", "lsm", "--data", utf8(&data), "--sync", "dsync"]);
+        ServerProcess::start(&["--storage", "lsm", "--data", utf8(&data), "--sync", "dsync"]);
     assert_eq!(program.count_in_log(&["the option sync has no effect"]), 1);
     let refusal = program.connect().cmd_error("CONFIG SET maxmemory-policy allkeys-lru");
     assert_contains(&refusal, &["does not support this option"]);

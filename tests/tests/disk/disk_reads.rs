@@ -5,7 +5,7 @@ use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, items, numbered_keys, ok, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 use crate::{slow_nodes, start_slow};

@@ -7,7 +7,7 @@ use gridkv::{
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, items, ok, simple, text, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 use crate::{open_slow, slow_nodes, start_slow, wait_for_replies};

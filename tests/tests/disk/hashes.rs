@@ -3,7 +3,7 @@
 use gridkv_tests::client::Client;
 use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 
 fn assert_hashes(client: &mut Client) {
     let requests =

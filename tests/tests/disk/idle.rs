@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::numbered_keys;
 use gridkv_tests::process::{cpu_ticks, eprint_line};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
 
 /// Duration of the idle measurement.
@@ -25,7 +25,7 @@ const TICKS_MAX: u64 = 30;
 const QUIET_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// Returns the WAL metrics that change whenever a node does any work.
-fn wal_metrics(program: &Program) -> Vec<String> {
+fn wal_metrics(program: &ServerProcess) -> Vec<String> {
     let (_, metrics) = program.http_get("/metrics");
     let names = ["commits_total", "syncs_total", "written_bytes_total", "disk_bytes", "segments"];
     let is_wanted =
@@ -36,7 +36,7 @@ fn wal_metrics(program: &Program) -> Vec<String> {
 }
 
 /// Waits until the WAL metrics of all nodes have been stable for a while.
-fn wait_until_quiet(programs: &[Program]) {
+fn wait_until_quiet(programs: &[ServerProcess]) {
     let all = || programs.iter().flat_map(wal_metrics).collect::<Vec<_>>();
     let (mut seen, mut since) = (all(), Instant::now());
     wait_for("nothing is written any more", || {
@@ -57,7 +57,8 @@ fn idle_node_uses_no_cpu() {
         for idle in ["park", "batch:100us", "spin:50us"] {
             let label = format!("--durability {durability} --idle {idle}");
             let data = root.path().join(format!("{durability} {idle}"));
-            let program = Program::on_disk(data, &format!("--cores 1 --segment 1MiB {label}"));
+            let program =
+                ServerProcess::on_disk(data, &format!("--cores 1 --segment 1MiB {label}"));
             let mut client = program.connect();
             client.set_each(&numbered_keys(100), "value");
             assert_eq!(client.cmd("DEL key:0"), Value::Integer(1));

@@ -15,7 +15,7 @@ use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, encode};
 use gridkv_tests::data::temp_path;
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 
 /// The reply to a write.
 const OK: &[u8] = b"+OK\r\n";
@@ -94,7 +94,7 @@ fn run_writer(client: &mut Client, load: Load, stop: &AtomicBool) -> u64 {
 fn assert_syncs(load: Load) {
     let (_root, data) = temp_path("data");
     let options = format!("--cores 1 --durability interval:{}ms", load.interval.as_millis());
-    let program = Program::on_disk(&data, &options);
+    let program = ServerProcess::on_disk(&data, &options);
     let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
     let (syncs_before, records_before) = (program.metric(syncs), program.metric(records));
     let stop = AtomicBool::new(false);

@@ -20,7 +20,7 @@ mod snapshots;
 use gridkv::Builder;
 use gridkv_tests::client::simple;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 
 /// Opens a node whose disk is driven by the returned control.
 fn open_slow(builder: Builder) -> (Node, Control) {

@@ -5,11 +5,11 @@ use std::path::Path;
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::bulk;
 use gridkv_tests::data::{temp_path, utf8, wal_files};
-use gridkv_tests::program::{Finished, Program, command, run, run_cli};
+use gridkv_tests::server::{Finished, ServerProcess, command, run, run_cli};
 
 /// Starts a disk-backed node in `data`.
-fn start(data: &Path, arguments: &[&str]) -> Program {
-    Program::on_disk(data, &format!("--segment 1MiB --cores 1 {}", arguments.join(" ")))
+fn start(data: &Path, arguments: &[&str]) -> ServerProcess {
+    ServerProcess::on_disk(data, &format!("--segment 1MiB --cores 1 {}", arguments.join(" ")))
 }
 
 /// Fills `data` with 100 keys in three shards.
@@ -80,7 +80,8 @@ fn check_explains_an_unreadable_directory() {
     assert!(error.contains(&format!("in use by process {}", program.id())), "{error}");
 
     let other = root.path().join("lsm");
-    let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
+    let mut program =
+        ServerProcess::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
     program.connect().cmd_ok("SET key value");
     assert!(program.terminate().success());
     assert!(refused(&other).contains("a backend other than"));

@@ -7,20 +7,20 @@ use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::pages::{assert_members, element, fill};
-use gridkv_tests::program::{Program, run_cli};
+use gridkv_tests::server::{ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 use rustix::process::Signal;
 
-fn start(data: &Path, storage: &str) -> (Program, Client) {
+fn start(data: &Path, storage: &str) -> (ServerProcess, Client) {
     let options = "--cores 1 --segment 4MiB --cache 1MiB --max-memory 2MiB --durability commit";
     let arguments =
         ["--storage", storage, "--data", utf8(data)].into_iter().chain(options.split(' '));
-    let program = Program::start(&arguments.collect::<Vec<_>>());
+    let program = ServerProcess::start(&arguments.collect::<Vec<_>>());
     let client = program.connect();
     (program, client)
 }
 
-fn kill(mut program: Program) {
+fn kill(mut program: ServerProcess) {
     program.signal(Signal::KILL);
     program.wait();
 }
@@ -66,7 +66,7 @@ fn moves_between_shards_survive_kills() {
         let start = |more: &str| {
             let options =
                 format!("--storage {storage} --shards 2 --segment 1MiB --durability commit {more}");
-            Program::start(
+            ServerProcess::start(
                 &options.split_whitespace().chain(["--data", utf8(&data)]).collect::<Vec<_>>(),
             )
         };
@@ -141,7 +141,7 @@ fn check_names_a_damaged_collection() {
 #[test]
 fn change_of_a_large_hash_writes_little() {
     let (_root, data) = temp_path("data");
-    let program = Program::on_disk(&data, "--cores 1 --durability commit");
+    let program = ServerProcess::on_disk(&data, "--cores 1 --durability commit");
     let mut client = program.connect();
     fill(&mut client, "HSET h", 0..10_000, 100);
     let before = program.metric("gridkv_log_written_bytes_total");

@@ -2,7 +2,7 @@
 
 use gridkv_tests::client::{numbered_keys, report_field, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
 use gridkv_tests::{assert_contains, wait_for};
 
 use crate::open_slow;

@@ -5,7 +5,7 @@ use gridkv_tests::assert_contains;
 use gridkv_tests::client::text;
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, any_port, builder};
-use gridkv_tests::program::{Program, run_cli};
+use gridkv_tests::server::{ServerProcess, run_cli};
 
 const INVALID_SIZES: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
 const SIZE_ERROR: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
@@ -31,7 +31,8 @@ fn restore_refuses_oversized_segments() {
     let root = tempfile::tempdir().unwrap();
     let (data, to) = (root.path().join("data"), root.path().join("restored"));
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
-    let mut program = Program::start(&["--storage", "file", "--data", data, "--segment", "1MiB"]);
+    let mut program =
+        ServerProcess::start(&["--storage", "file", "--data", data, "--segment", "1MiB"]);
     program.connect().cmd_ok("SET key value");
     let taken = text(&program.connect().cmd("GRIDKV SNAPSHOT one"));
     assert!(taken.ends_with("one"), "{taken}");

@@ -8,7 +8,7 @@ use gridkv::{Blocking, Error, SnapshotError};
 use gridkv_tests::client::{Client, bulk, integer, report_field, simple, text};
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 use gridkv_tests::{assert_contains, wait_for};
 
 /// Number of keys that each writer thread increments round-robin.

@@ -9,9 +9,9 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{
     Client, bulk, encode, encode_line, items, numbered_keys, ok, simple, text, variadic,
 };
-use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
+use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use gridkv_tests::wait_for;
 
 use crate::clients_per_core;
@@ -172,7 +172,7 @@ fn panic_on(node: &Node, key: &str) {
 
 #[test]
 fn panic_stops_only_its_own_core() {
-    let node = Node::open(with(fragile(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
+    let node = Node::open(with(with_panicking_store(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 8);
     for client in &mut clients {
@@ -216,7 +216,7 @@ fn panic_stops_only_its_own_core() {
 /// Clients of a dead core do not count towards the connection limit.
 #[test]
 fn dead_cores_clients_free_the_limit() {
-    let node = Node::open(with(fragile(builder(SHAPES[1])), "max_clients", "4"));
+    let node = Node::open(with(with_panicking_store(builder(SHAPES[1])), "max_clients", "4"));
     let (dead, alive) = (&node.shard_keys(1, 1)[0], &node.shard_keys(0, 1)[0]);
     let mut clients = connect_evenly(&node, 4);
     clients.iter_mut().for_each(|client| client.call_ok(&["SET", alive, "value"]));
@@ -234,7 +234,7 @@ fn dead_cores_clients_free_the_limit() {
 #[test]
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
-        let node = Node::open(fragile(builder(SHAPES[1])));
+        let node = Node::open(with_panicking_store(builder(SHAPES[1])));
         if node.engine().core_count() < 2 {
             return;
         }

@@ -9,7 +9,7 @@ use gridkv::{
     BatchResult, Builder, Condition, Cursor, Engine, Error, Eviction, Expiry, Handle, OpenError,
     Outcome, SetOptions, SetOutcome, Shard,
 };
-use gridkv_tests::fragile::{POISON, fragile};
+use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use gridkv_tests::wait_for;
 
 /// Returns a builder for an engine that creates no files.
@@ -161,7 +161,7 @@ fn scan_returns_each_stable_key_once() {
 
 #[test]
 fn engine_reports_its_health() {
-    let engine = fragile(memory()).cores(1).open().unwrap();
+    let engine = with_panicking_store(memory()).cores(1).open().unwrap();
     let store = engine.handle();
     assert_eq!(store.blocking().wait_ready(), Ok(()));
     assert!(store.blocking().health().unwrap().is_ready());
@@ -288,7 +288,7 @@ fn shutdown_leaves_no_call_waiting() {
 
 #[test]
 fn two_engines_in_one_process_are_independent() {
-    let (one, other) = (open(), fragile(memory()).cores(1).open().unwrap());
+    let (one, other) = (open(), with_panicking_store(memory()).cores(1).open().unwrap());
     let (first, second) = (one.handle().blocking(), other.handle().blocking());
     first.set("key", "first").unwrap();
     second.set("key", "second").unwrap();

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use futures_lite::future::{block_on, poll_once};
 use gridkv::{Error, Expiry, Handle, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 
 use crate::block_core;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, LocalCore, OpenError, Shard};
 use gridkv_tests::client::{Client, bulk};
-use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
+use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::with_small_cache;
@@ -112,7 +112,7 @@ fn local_core_runs_the_services_tasks() {
 
 #[test]
 fn local_cores_panic_spares_the_others() {
-    let mut core = fragile(builder(SHAPES[1])).open_local().unwrap();
+    let mut core = with_panicking_store(builder(SHAPES[1])).open_local().unwrap();
     let (store, key) = (core.engine().handle(), local_key(&core));
     let other = store.clone();
     let caller = std::thread::spawn(move || block_on(other.set(key, POISON)));

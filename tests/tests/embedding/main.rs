@@ -22,7 +22,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use gridkv::{Builder, Handle};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
 
 /// Returns a builder for a two-core node that keeps most of its values only on disk.
 fn with_small_cache(data: &std::path::Path) -> Builder {

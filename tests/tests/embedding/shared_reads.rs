@@ -82,7 +82,8 @@ fn reader_checks_the_expiry_itself() {
 #[test]
 fn every_command_invalidates_the_keys_it_changes() {
     const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
-    let table = include_str!("../../tables/rights.txt").lines().filter(|it| it.contains("@write"));
+    let table =
+        include_str!("../../fixtures/tables/acl.txt").lines().filter(|it| it.contains("@write"));
     let requests = table.filter_map(|line| Some(line.get(5..)?.split_once(" | ")?.0));
     let node = Node::start(SHAPES[2]);
     let (store, mut client) = (node.blocking(), node.connect());

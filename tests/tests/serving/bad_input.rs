@@ -11,8 +11,8 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ReadEnd, bulk, encode, error_text, ok, simple};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::process::eprint_line;
-use gridkv_tests::program::Program;
 use gridkv_tests::seed;
+use gridkv_tests::server::ServerProcess;
 
 /// Sends bytes and returns everything that the node replies before it closes the connection.
 fn reply_before_close(mut client: Client, bytes: &[u8]) -> String {
@@ -160,7 +160,7 @@ fn unauthenticated_client_has_tight_request_limits() {
 
 #[test]
 fn memory_follows_arrived_not_announced_bytes() {
-    let program = Program::start(&["--max-value", "512MiB"]);
+    let program = ServerProcess::start(&["--max-value", "512MiB"]);
     let mut first = program.connect();
     assert_eq!(first.cmd("PING"), simple("PONG"));
     let before = program.resident_bytes();
@@ -188,7 +188,7 @@ fn many_partial_requests_block_no_client() {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let count = usize::try_from(limit.unwrap_or(u64::MAX) / 3).unwrap_or(usize::MAX).min(2_000);
     eprint_line(&format!("{count} half-written requests"));
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let before = program.resident_bytes();
     let mut partial_clients: Vec<Client> = (0..count).map(|_| program.connect()).collect();
     let request = |number: usize| encode(&["SET", &format!("key:{number}"), "value"]);
@@ -241,7 +241,7 @@ fn total_size_of_partial_requests_is_bounded() {
 /// large its previous request was.
 #[test]
 fn long_requests_leave_no_memory_behind() {
-    let program = Program::start(&["--storage", "memory", "--cores", "1"]);
+    let program = ServerProcess::start(&["--storage", "memory", "--cores", "1"]);
     let mut clients: Vec<_> = (0..40).map(|_| program.connect()).collect();
     let value = "v".repeat(8 << 20);
     for client in &mut clients {

@@ -11,17 +11,17 @@ use gridkv_tests::script::{MatchKind, Scenario, Step, parse, render};
 use gridkv_tests::wait_for;
 
 const TABLES: [(&str, &str); 11] = [
-    ("collections.txt", include_str!("../../tables/collections.txt")),
-    ("once.txt", include_str!("../../tables/once.txt")),
-    ("hashes.txt", include_str!("../../tables/hashes.txt")),
-    ("strings.txt", include_str!("../../tables/strings.txt")),
-    ("keys.txt", include_str!("../../tables/keys.txt")),
-    ("connection.txt", include_str!("../../tables/connection.txt")),
-    ("bits.txt", include_str!("../../tables/bits.txt")),
-    ("transactions.txt", include_str!("../../tables/transactions.txt")),
-    ("scripts.txt", include_str!("../../tables/scripts.txt")),
-    ("users.txt", include_str!("../../tables/users.txt")),
-    ("server.txt", include_str!("../../tables/server.txt")),
+    ("collections.txt", include_str!("../../fixtures/tables/collections.txt")),
+    ("once.txt", include_str!("../../fixtures/tables/once.txt")),
+    ("hashes.txt", include_str!("../../fixtures/tables/hashes.txt")),
+    ("strings.txt", include_str!("../../fixtures/tables/strings.txt")),
+    ("keys.txt", include_str!("../../fixtures/tables/keys.txt")),
+    ("connection.txt", include_str!("../../fixtures/tables/connection.txt")),
+    ("bits.txt", include_str!("../../fixtures/tables/bits.txt")),
+    ("transactions.txt", include_str!("../../fixtures/tables/transactions.txt")),
+    ("scripts.txt", include_str!("../../fixtures/tables/scripts.txt")),
+    ("users.txt", include_str!("../../fixtures/tables/users.txt")),
+    ("server.txt", include_str!("../../fixtures/tables/server.txt")),
 ];
 
 fn start(shape: Shape) -> Node {

@@ -8,7 +8,7 @@ use gridkv_tests::checks::{check_databases, check_replies};
 use gridkv_tests::client::{encode, flatten, variadic};
 use gridkv_tests::data::{on_disk, temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::program::run_cli;
+use gridkv_tests::server::run_cli;
 
 #[test]
 fn databases_are_separate() {

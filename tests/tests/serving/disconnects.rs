@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_tests::client::{encode, encode_line, numbered_keys, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 use crate::info;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{report_field, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
 use gridkv_tests::wait_for;
 
 fn metric(node: &Node, series: &str) -> f64 {

@@ -11,7 +11,7 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, integer, items, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 
 /// Commands that stop the node, block it, or wait for a caller-specified time.
 const EXCLUDED: [&str; 7] =
@@ -100,7 +100,7 @@ const HTTP_FRAGMENTS: [&str; 20] = [
 
 #[test]
 fn fuzz_admin_port_keeps_serving() {
-    let program = Program::start(&["--admin-auth", "true"]);
+    let program = ServerProcess::start(&["--admin-auth", "true"]);
     let mut rng = Rng::with_seed(7);
     for _ in 0..400 {
         let fragments = (0..rng.usize(1..12))

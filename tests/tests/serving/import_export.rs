@@ -6,17 +6,17 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode_line, ok};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{Finished, run_cli};
 use gridkv_tests::redis::Redis;
+use gridkv_tests::server::{Finished, run_cli};
 
-const VALKEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/valkey-9.1.rdb");
+const VALKEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/redis/valkey-9.1.rdb");
 
 fn import(node: &Node, file: &Path) -> Finished {
     run_cli(&["import", utf8(file), "--to", &node.address.to_string()])
 }
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/serving/data").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/redis").join(name)
 }
 
 /// Encodes commands as an append-only file.
@@ -37,7 +37,7 @@ fn skipped_keys(output: &Finished) -> String {
 fn file_of_redis_7_is_imported() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/redis/redis-7.0.rdb");
     let output = run_cli(&["import", file, "--to", &address]);
     assert!(output.status.success() && output.stdout == "12 keys were written\n", "{output:?}");
     let mut client = node.connect();

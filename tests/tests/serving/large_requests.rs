@@ -8,7 +8,7 @@ use std::time::Instant;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, report_field};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::http_get;
+use gridkv_tests::server::http_get;
 use gridkv_tests::stall::{Stall, retry_on_stall};
 use gridkv_tests::wait_for;
 

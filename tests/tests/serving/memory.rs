@@ -4,7 +4,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, flatten, ok, variadic};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
 
 /// Writes batches of 1,000 keys.
@@ -33,7 +33,7 @@ fn full_cache_accepts_large_values_and_transactions() {
 
 #[test]
 fn idle_node_releases_flushed_memory() {
-    let program = Program::start(&["--storage", "memory"]);
+    let program = ServerProcess::start(&["--storage", "memory"]);
     let mut client = program.connect();
     fill(&mut client, 150, &"v".repeat(1_000));
     let full = program.resident_bytes();
@@ -43,7 +43,7 @@ fn idle_node_releases_flushed_memory() {
 
 #[test]
 fn cache_still_evicts_after_a_reload() {
-    let mut program = Program::start(&["--storage", "cache", "--max-memory", "1MiB"]);
+    let mut program = ServerProcess::start(&["--storage", "cache", "--max-memory", "1MiB"]);
     program.signal(rustix::process::Signal::HUP);
     program.wait_for_line("configuration reloaded");
     fill(&mut program.connect(), 3, &"v".repeat(1_000));
@@ -52,7 +52,8 @@ fn cache_still_evicts_after_a_reload() {
 /// The value occupies more than half of the store.
 #[test]
 fn transaction_evicts_none_of_its_keys() {
-    let program = Program::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
+    let program =
+        ServerProcess::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
     let mut client = program.connect();
     fill(&mut client, 14, &"v".repeat(150));
     assert_eq!(client.cmd("SETRANGE a 1149999 v"), Value::Integer(1_150_000));
@@ -161,6 +162,6 @@ fn transaction_above_a_segment_names_the_limit() {
 
 #[test]
 fn consumers_are_served_at_the_memory_limit() {
-    let program = Program::start(&["--max-memory", "2MiB", "--cores", "2", "--shards", "2"]);
+    let program = ServerProcess::start(&["--max-memory", "2MiB", "--cores", "2", "--shards", "2"]);
     gridkv_tests::full::check_consumers_at_memory_limit(&mut program.connect());
 }

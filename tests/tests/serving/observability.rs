@@ -8,7 +8,7 @@ use std::time::Duration;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, flatten, items, ok, text, variadic};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{http_get, run_cli};
+use gridkv_tests::server::{http_get, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 
 /// Returns the rows of a reply that is an array of arrays.

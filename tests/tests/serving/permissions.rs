@@ -8,7 +8,7 @@ use gridkv_tests::client::{Client, items, ok, simple, text};
 use gridkv_tests::node::Node;
 use gridkv_tests::redis::Redis;
 
-const TABLE: &str = include_str!("../../tables/rights.txt");
+const TABLE: &str = include_str!("../../fixtures/tables/acl.txt");
 
 /// The users of the table, with their rules.
 const USERS: [(char, &str); 3] =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gridkv_tests::client::{Client, encode, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::{Program, command, run, run_cli};
+use gridkv_tests::server::{ServerProcess, command, run, run_cli};
 use gridkv_tests::{DEADLINE, assert_contains, wait_for};
 
 use crate::users::external_address;
@@ -23,7 +23,7 @@ fn http_status(admin: SocketAddr, line: &str, headers: &str) -> String {
 
 #[test]
 fn admin_port_requires_the_client_password() {
-    let program = Program::start(&["--password", "secret"]);
+    let program = ServerProcess::start(&["--password", "secret"]);
     for probe in ["GET /healthz", "GET /readyz"] {
         assert_eq!(http_status(program.admin, probe, ""), "200");
     }
@@ -37,7 +37,7 @@ fn admin_port_requires_the_client_password() {
     allowed.env("GRIDKV_PASSWORD", "secret");
     assert!(run(allowed).status.success());
     // A password can be set at run time.
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     assert_eq!(http_status(program.admin, "GET /metrics", ""), "200");
     program.connect().cmd_ok("CONFIG SET requirepass word");
     assert_eq!(http_status(program.admin, "GET /metrics", ""), "401");
@@ -45,7 +45,7 @@ fn admin_port_requires_the_client_password() {
 
 #[test]
 fn cross_site_admin_requests_are_refused() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let admin = program.admin;
     for headers in [
         "Host: 127.0.0.1\r\nOrigin: https://example.com\r\n",
@@ -72,7 +72,7 @@ fn cross_site_admin_requests_are_refused() {
 
 #[test]
 fn admin_action_is_logged_with_its_user() {
-    let mut program = Program::start(&["--password", "secret"]);
+    let mut program = ServerProcess::start(&["--password", "secret"]);
     // `default:secret`
     let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
     http_status(program.admin, "POST /repair", credentials);
@@ -84,12 +84,12 @@ fn admin_action_is_logged_with_its_user() {
 #[ignore = "needs a network interface"]
 fn open_admin_port_answers_local_clients_only() {
     let ip = external_address();
-    let mut program = Program::launch_on(command(&[]), ip, &[]);
+    let mut program = ServerProcess::launch_on(command(&[]), ip, &[]);
     program.wait_until_ready().unwrap();
     assert_eq!(http_status(program.admin, "GET /healthz", ""), "200");
     assert_eq!(http_status(program.admin, "GET /status", ""), "403");
     assert_eq!(http_status(program.admin, "POST /drain", ""), "403");
-    let mut program = Program::launch_on(command(&[]), ip, &["--protected-mode", "no"]);
+    let mut program = ServerProcess::launch_on(command(&[]), ip, &["--protected-mode", "no"]);
     program.wait_until_ready().unwrap();
     assert_eq!(http_status(program.admin, "GET /status", ""), "200");
 }
@@ -97,7 +97,7 @@ fn open_admin_port_answers_local_clients_only() {
 /// Sending an occasional byte does not keep a connection to the admin port open.
 #[test]
 fn slow_request_to_admin_port_is_cut_off() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let mut slow = TcpStream::connect(program.admin).unwrap();
     slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut sent = 0;

@@ -12,7 +12,7 @@ use gridkv_tests::client::{
 };
 use gridkv_tests::data::temp_path;
 use gridkv_tests::process::KillOnDrop;
-use gridkv_tests::program::{Finished, Program, command, http_get, path, run, run_cli};
+use gridkv_tests::server::{Finished, ServerProcess, command, http_get, path, run, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
 use rustix::process::Signal;
 
@@ -37,7 +37,7 @@ fn config_file(text: &str) -> tempfile::NamedTempFile {
 
 #[test]
 fn cli_subcommand_sends_commands() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let to = program.address.to_string();
     let cli = |args: &[&str]| run_cli(&[&["cli", "--to", &to][..], args].concat());
     assert_eq!(cli(&["SET", "a", "x y"]).stdout, "OK\n");
@@ -106,7 +106,7 @@ fn port_in_use_is_reported_with_remedy() {
 }
 
 /// Returns a client whose `DEBUG SLEEP` the node has already read.
-fn sleeping_client(program: &Program, seconds: &str) -> Client {
+fn sleeping_client(program: &ServerProcess, seconds: &str) -> Client {
     let mut client = program.connect();
     client.send_raw(&[encode(&["ECHO", "read"]), encode(&["DEBUG", "SLEEP", seconds])].concat());
     assert_eq!(client.reply(), bulk("read"));
@@ -115,7 +115,7 @@ fn sleeping_client(program: &Program, seconds: &str) -> Client {
 
 #[test]
 fn sigterm_flushes_pending_replies() {
-    let mut program = Program::start(&["--debug-commands", "true"]);
+    let mut program = ServerProcess::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     let value = "v".repeat(1_000);
     client.call_ok(&["SET", "key", &value]);
@@ -147,7 +147,7 @@ fn sigterm_flushes_pending_replies() {
 
 #[test]
 fn second_signal_stops_the_server_immediately() {
-    let mut program = Program::start(&["--debug-commands", "true"]);
+    let mut program = ServerProcess::start(&["--debug-commands", "true"]);
     // This client prolongs the drain to its limit of five seconds.
     let _waiting = sleeping_client(&program, "3600");
     program.signal(Signal::TERM);
@@ -158,32 +158,32 @@ fn second_signal_stops_the_server_immediately() {
 
 #[test]
 fn shutdown_and_sigint_stop_the_server_cleanly() {
-    let mut program = Program::start(&[]);
+    let mut program = ServerProcess::start(&[]);
     let mut client = program.connect();
     client.send(&["SHUTDOWN", "NOSAVE"]);
     assert_eq!(client.read_to_end(), (Vec::new(), ReadEnd::Closed));
     assert_eq!(program.wait().code(), Some(0));
 
-    let mut program = Program::start(&[]);
+    let mut program = ServerProcess::start(&[]);
     program.signal(Signal::INT);
     assert_eq!(program.wait().code(), Some(0));
 }
 
 #[test]
 fn core_panic_exits_with_failure() {
-    let mut program = Program::start(&["--debug-commands", "true"]);
+    let mut program = ServerProcess::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     client.send(&["DEBUG", "PANIC"]);
     assert!(client.try_reply_bytes().is_err(), "its clients are disconnected");
     assert_eq!(program.wait().code(), Some(1));
 
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     assert_contains(&program.connect().cmd_error("DEBUG PANIC"), &["DEBUG command not allowed"]);
 }
 
 #[test]
 fn admin_port_serves_health_readiness_and_metrics() {
-    let mut program = Program::start(&[]);
+    let mut program = ServerProcess::start(&[]);
     let mut client = program.connect();
     client.cmd_ok("SET key value");
     assert_eq!(client.cmd("GET key"), bulk("value"));
@@ -219,7 +219,7 @@ fn admin_port_serves_health_readiness_and_metrics() {
 /// A metrics client that does not read its responses delays neither other clients nor the shutdown.
 #[test]
 fn stalled_metrics_reader_delays_nothing() {
-    let mut program = Program::start(&[]);
+    let mut program = ServerProcess::start(&[]);
     let mut stuck = std::net::TcpStream::connect(program.admin).unwrap();
     stuck.set_write_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: gridkv\r\n\r\n".repeat(5_000);
@@ -234,7 +234,7 @@ fn stalled_metrics_reader_delays_nothing() {
 
 #[test]
 fn every_line_of_json_log_is_object() {
-    let mut program = Program::start(&["--log", "debug", "--storage", "memory"]);
+    let mut program = ServerProcess::start(&["--log", "debug", "--storage", "memory"]);
     program.connect().send_raw(b"*x\r\n");
     assert_eq!(program.terminate().code(), Some(0));
     for line in &program.lines {
@@ -301,7 +301,7 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     // serves.
     let mut low = std::process::Command::new("prlimit");
     low.arg("--nofile=200:200").arg(path());
-    let mut program = Program::spawn(low, &[]);
+    let mut program = ServerProcess::spawn(low, &[]);
     let warning = "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)";
     assert!(program.lines.iter().any(|line| line.contains(warning)), "{:#?}", program.lines);
     let mut clients: Vec<_> =
@@ -330,7 +330,7 @@ fn node_serves_without_locked_memory() {
         command.args(["prlimit", "--memlock=65536"]).arg(program);
         command
     };
-    let mut program = Program::spawn(limited(path().as_ref()), &[]);
+    let mut program = ServerProcess::spawn(limited(path().as_ref()), &[]);
     program.connect().cmd_ok("SET key value");
     assert_eq!(program.terminate().code(), Some(0));
 }
@@ -340,18 +340,18 @@ fn node_serves_without_locked_memory() {
 fn rewritten_settings_survive_a_restart() {
     let file = config_file("# ours\nslowlog_len = 7\n").into_temp_path();
     let options = ["--config", file.to_str().unwrap()];
-    let mut program = Program::start(&options);
+    let mut program = ServerProcess::start(&options);
     let mut client = program.connect();
     client.cmd_ok("CONFIG SET slowlog-max-len 9 maxclients 77");
     client.cmd_ok("CONFIG REWRITE");
     program.terminate();
     assert!(std::fs::read_to_string(&file).unwrap().starts_with("# ours\n"));
-    let program = Program::start(&options);
+    let program = ServerProcess::start(&options);
     for (name, value) in [("slowlog-max-len", "9"), ("maxclients", "77")] {
         let reported = program.connect().cmd(&format!("CONFIG GET {name}"));
         assert_eq!(reported, Value::Array(vec![bulk(name), bulk(value)]));
     }
-    let without = Program::start(&[]);
+    let without = ServerProcess::start(&[]);
     let error = without.connect().cmd_error("CONFIG REWRITE");
     assert_eq!(error, "ERR The server is running without a config file");
 }
@@ -359,7 +359,7 @@ fn rewritten_settings_survive_a_restart() {
 #[test]
 fn sighup_reloads_the_configuration() {
     let file = config_file("slowlog_len = 7\nmax_memory = \"1GiB\"\n").into_temp_path();
-    let mut program = Program::start(&["--config", file.to_str().unwrap()]);
+    let mut program = ServerProcess::start(&["--config", file.to_str().unwrap()]);
     let mut client = program.connect();
     let mut value_of = |name: &str| text(&items(&client.cmd(&format!("CONFIG GET {name}")))[1]);
     std::fs::write(&file, "slowlog_len = 9\nlog = \"debug\"\nidle = \"park\"\n").unwrap();
@@ -387,7 +387,7 @@ fn supervisor_is_notified_of_the_state() {
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     let mut started = command(&[]);
     started.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "2000000");
-    let program = Program::spawn(started, &[]);
+    let program = ServerProcess::spawn(started, &[]);
     let mut buffer = [0; 4_096];
     let mut expect_state = |expected: &str| {
         loop {
@@ -419,7 +419,7 @@ fn redis_options_suggest_their_equivalents() {
 
 #[test]
 fn subcommands_find_a_node_by_one_address() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let node = program.address.to_string();
     let cli = |name, args: &[&str]| run_cli(&[&[name, "--node", &node], args].concat());
     assert_eq!(cli("cli", &["INCRBY", "n", "-5"]).stdout, "(integer) -5\n");
@@ -444,7 +444,7 @@ fn manual_includes_every_referenced_page() {
 
 #[test]
 fn errorstats_count_replies_by_code() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let mut client = program.connect();
     for request in
         ["NOSUCH", "INCRBY a x", "INCRBY b x", "SCAN x", "RENAME a b", "EVALSHA 00 0", "AUTH x y"]
@@ -465,7 +465,7 @@ fn errorstats_count_replies_by_code() {
 /// An alert that divides by a missing field never fires.
 #[test]
 fn info_has_memory_fields_for_alerts() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let mut client = program.connect();
     let info = text(&client.cmd("INFO memory"));
     let field = |name: &str| report_field::<u64>(&info, name);
@@ -478,7 +478,7 @@ fn info_has_memory_fields_for_alerts() {
 /// the flag is missing.
 #[test]
 fn commands_with_key_counts_report_movablekeys() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let mut client = program.connect();
     for (name, is_movable) in [("eval", true), ("msetex", true), ("mset", false)] {
         client.send(&["COMMAND", "INFO", name]);
@@ -520,7 +520,8 @@ fn all_cores_means_the_control_groups_quota() {
         let start = r#"mount --bind groups /proc/$$/cgroup; exec "$0" "$@""#;
         let mut command = in_namespace(&format!("{files}; {start}"));
         command.arg(path());
-        let report = text(&Program::spawn(command, &["--cores", "all"]).connect().cmd("INFO"));
+        let report =
+            text(&ServerProcess::spawn(command, &["--cores", "all"]).connect().cmd("INFO"));
         report_field::<u32>(&report, "cores")
     };
     assert!(core_count(version_1("-1")) > 1 && core_count(version_2("max")) > 1);

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gridkv_tests::client::bulk;
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
 
 /// Increments a counter until the connection is closed, and counts the replies.
@@ -23,7 +23,7 @@ fn increment(stream: &TcpStream, reply_count: &AtomicU64) {
 #[test]
 fn planned_restart_loses_no_reply() {
     let data = tempfile::tempdir().unwrap();
-    let start = || Program::on_disk(data.path(), "");
+    let start = || ServerProcess::on_disk(data.path(), "");
     let (mut program, reply_count) = (start(), &AtomicU64::new(0));
     for _ in 0..5 {
         let target = reply_count.load(Ordering::Relaxed) + 500;

@@ -3,12 +3,12 @@
 use gridkv_tests::checks::{check_indirect_access, check_replies, wait_for_blocked};
 use gridkv_tests::client::{Client, encode_line, flatten, ok};
 use gridkv_tests::data::{temp_path, utf8};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 
 const CREATE: &str = "ACL SETUSER app reset on >a ~* &* +@all";
 
 /// Opens a connection as `app` on each core.
-fn log_in(node: &Program) -> [Client; 4] {
+fn log_in(node: &ServerProcess) -> [Client; 4] {
     [(); 4].map(|()| {
         let mut client = node.connect();
         client.cmd_ok("AUTH app a");
@@ -16,8 +16,8 @@ fn log_in(node: &Program) -> [Client; 4] {
     })
 }
 
-fn start(options: &[&str]) -> Program {
-    Program::start(&[&["--cores", "4", "--pinned", "false"], options].concat())
+fn start(options: &[&str]) -> ServerProcess {
+    ServerProcess::start(&[&["--cores", "4", "--pinned", "false"], options].concat())
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn revoked_tracker_learns_no_key_names() {
 #[test]
 fn confined_user_sees_only_its_databases() {
     // With one core, the notifications of all databases arrive in order.
-    let node = Program::start(&["--cores", "1", "--keyspace-events", "EA"]);
+    let node = ServerProcess::start(&["--cores", "1", "--keyspace-events", "EA"]);
     let mut admin = node.connect();
     admin.cmd_ok(&format!("{CREATE} -select +select|3"));
     let [mut subscriber, mut tracker, ..] = log_in(&node);
@@ -91,7 +91,7 @@ fn confined_user_sees_only_its_databases() {
 #[test]
 fn indirect_access_is_denied_and_logged() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Program::on_disk(directory.path(), "--cores 2 --pinned false");
+    let node = ServerProcess::on_disk(directory.path(), "--cores 2 --pinned false");
     check_indirect_access(&mut node.connect(), &mut node.connect());
 }
 

@@ -2,7 +2,7 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, flatten};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::{assert_contains, wait_for};
 
 const SECRET: &str = "s3cr3t-of-a-client";
@@ -45,7 +45,7 @@ fn send_secret(client: &mut Client) {
 fn secrets_are_in_no_log_or_page() {
     // The admin port must not reveal secrets either.
     let options = ["--storage", "memory", "--log", "debug", "--admin-auth", "false"];
-    let mut program = Program::start(&[&options[..], &["--password", SECRET]].concat());
+    let mut program = ServerProcess::start(&[&options[..], &["--password", SECRET]].concat());
     let mut client = program.connect();
     client.cmd_ok(&format!("AUTH {SECRET}"));
     let settings = "CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 1 \
@@ -84,7 +84,7 @@ fn secrets_are_in_no_log_or_page() {
 }
 
 /// Returns the first event of the live status page, which lists the slow requests.
-fn first_live_event(program: &Program) -> String {
+fn first_live_event(program: &ServerProcess) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(program.admin).expect("the port is open");
     write!(stream, "GET /live HTTP/1.1\r\nHost: gridkv\r\n\r\n").expect("the request is sent");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_tests::client::{Client, ReadEnd, bulk, encode, items, numbered_keys, ok, simple};
 use gridkv_tests::node::{Node, SHAPES};
-use gridkv_tests::program::Program;
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::stall::{Pace, retry_on_stall};
 use gridkv_tests::{DEADLINE, wait_for};
 
@@ -14,7 +14,7 @@ use crate::info;
 #[test]
 fn unread_gigabytes_cost_little_memory() {
     // Beyond `waiting_limit`, a client that reads nothing for two seconds would be disconnected.
-    let program = Program::start(&["--output-limit", "64MiB", "--waiting-limit", "4GiB"]);
+    let program = ServerProcess::start(&["--output-limit", "64MiB", "--waiting-limit", "4GiB"]);
     let mut other = program.connect();
     let value = "v".repeat(4 << 20);
     let keys = numbered_keys(8);
@@ -193,7 +193,7 @@ fn blocked_client_delays_no_other() {
 
 #[test]
 fn idle_clients_cost_almost_nothing() {
-    let program = Program::start(&[]);
+    let program = ServerProcess::start(&[]);
     let mut first = program.connect();
     assert_eq!(first.cmd("PING"), simple("PONG"));
     let before = program.resident_bytes();

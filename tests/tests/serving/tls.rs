@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gridkv_tests::client::{Client, encode, report_field, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::server::{ServerProcess, command, run};
 use gridkv_tests::{assert_contains, wait_for};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType,
@@ -239,7 +239,7 @@ fn admin_port_serves_over_tls() {
     let file = |name: &str| authority.file(name).display().to_string();
     let (certificate, key) = (file("node.pem"), file("node.key"));
     let options = ["--admin-tls", "true", "--tls-cert", &certificate, "--tls-key", &key];
-    let program = Program::start(&options);
+    let program = ServerProcess::start(&options);
     let status = |address: String, trusted: &str| {
         let mut cli = command(&["status", "--admin", &address]);
         cli.env("SSL_CERT_FILE", file(trusted));

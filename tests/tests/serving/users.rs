@@ -7,7 +7,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::assert_contains;
 use gridkv_tests::client::{Client, ReadEnd, error_text, items, ok, simple, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::{Program, command, run};
+use gridkv_tests::server::{ServerProcess, command, run};
 use tempfile::TempDir;
 
 /// Creates an ACL file, which exists until the returned directory is dropped.
@@ -90,7 +90,8 @@ fn protected_mode_refuses_remote_clients() {
 fn admin_port_authenticates_the_nodes_users() {
     let users = "user default off\nuser ops on >secret ~* +@all\nuser eye on >peek +info\n";
     let (_dir, file) = acl_file(users);
-    let program = Program::start(&["--admin-auth", "true", "--acl-file", file.to_str().unwrap()]);
+    let program =
+        ServerProcess::start(&["--admin-auth", "true", "--acl-file", file.to_str().unwrap()]);
     assert_eq!(program.http_get("/healthz").0, 200);
     assert_eq!(program.http_get("/readyz").0, 200);
     assert_eq!(program.http_get("/metrics").0, 401);
@@ -249,7 +250,7 @@ fn subscribers_follow_changes_of_their_user() {
 #[test]
 fn refusals_cannot_flood_the_log() {
     const COUNT: u64 = 3_000;
-    let mut program = Program::start(&["--storage", "memory"]);
+    let mut program = ServerProcess::start(&["--storage", "memory"]);
     let mut client = program.connect();
     client.cmd_ok("ACL SETUSER t on nopass ~t:* +@all");
     client.cmd_ok("AUTH t x");

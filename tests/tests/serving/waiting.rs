@@ -8,8 +8,8 @@ use std::time::Duration;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, scan_with, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::slow::Control;
 use gridkv_tests::stall::{Pace, retry_on_stall};
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 use crate::info;

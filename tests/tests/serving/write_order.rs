@@ -4,7 +4,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::checks::check_replies;
 use gridkv_tests::client::{Client, encode_line};
 use gridkv_tests::node::{Node, SHAPES, builder};
-use gridkv_tests::slow::Control;
+use gridkv_tests::stores::slow::Control;
 use gridkv_tests::wait_for;
 
 /// Sends the requests of `lines`, which are separated by semicolons, with one system call.

@@ -20,7 +20,7 @@ MIRIFLAGS="-Zmiri-permissive-provenance -Zmiri-disable-stacked-borrows $*" cargo
 const SOAK: &str = r#"
 cargo test --workspace --no-run
 built=$(realpath "${CARGO_TARGET_DIR:-target}")/debug
-TESTED_PROGRAM=$built/gridkv-tested "$built/soak" "$@"
+TESTED_SERVER=$built/gridkv-tested "$built/soak" "$@"
 "#;
 
 const BENCH: &str = r#"

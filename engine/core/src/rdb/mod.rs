@@ -604,7 +604,7 @@ mod tests {
         }
     }
 
-    /// Redis 8.6 writes type 26. The other layouts are in the files of `tests/tests/serving/data`.
+    /// Redis 8.6 writes type 26. The other layouts are in the files of `tests/fixtures/redis`.
     #[test]
     fn stream_with_producers_is_skipped() {
         let empty_stream = [&b"\x1a\x01s"[..], &[0; 9]].concat();

@@ -1,4 +1,4 @@
-//! The `crowd` binary: holds as many unauthenticated connections to a node's ports as possible,
+//! The `flood` binary: holds as many unauthenticated connections to a node's ports as possible,
 //! until it is killed.
 
 #![forbid(unsafe_code)]
@@ -18,7 +18,7 @@ fn main() {
             .help(help)
     };
     let count = Arg::new("count").long("count").value_name("N").default_value("2000");
-    let matches = Command::new("crowd")
+    let matches = Command::new("flood")
         .about("Holds unauthenticated connections open: idle ones, slow ones and ones with partial requests.")
         .arg(port("clients", "address of the client port"))
         .arg(port("cluster", "address of the cluster port"))

@@ -10,11 +10,11 @@ pub const POISON: &[u8] = b"this core is to end";
 
 /// Configures an engine to use this backend.
 #[must_use]
-pub fn fragile(builder: Builder) -> Builder {
+pub fn with_panicking_store(builder: Builder) -> Builder {
     let backend = Backend::new(Retention::Process, |options| {
         Ok(Box::new(PanickingStore(MemoryStorage::new(options))))
     });
-    builder.register_backend("fragile", backend).storage("fragile")
+    builder.register_backend("panicking", backend).storage("panicking")
 }
 
 #[derive(Delegate)]

@@ -19,12 +19,12 @@ use crate::{DEADLINE, eventually};
 /// with the tests.
 const NAME: &str = "gridkv-tested";
 
-/// Returns the path of the binary under test: `TESTED_PROGRAM` if set, otherwise the binary built
+/// Returns the path of the binary under test: `TESTED_SERVER` if set, otherwise the binary built
 /// with this test. Outside of tests, builds the binary first.
 pub fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
-        if let Some(path) = std::env::var_os("TESTED_PROGRAM") {
+        if let Some(path) = std::env::var_os("TESTED_SERVER") {
             return path.into();
         }
         let test_exe = std::env::current_exe().expect("the executable has a path");
@@ -122,7 +122,7 @@ pub fn run(mut command: Command) -> Finished {
 
 /// A running node. Dropping it kills the process.
 #[derive(Debug)]
-pub struct Program {
+pub struct ServerProcess {
     child: KillOnDrop,
     log: Receiver<String>,
     /// The log lines read so far.
@@ -133,7 +133,7 @@ pub struct Program {
     pub admin: SocketAddr,
 }
 
-impl Program {
+impl ServerProcess {
     /// Starts a node on free ports with the given additional arguments, and waits until it is
     /// ready.
     #[must_use]
@@ -148,19 +148,19 @@ impl Program {
         Self::start(&arguments)
     }
 
-    /// Like [`Program::start`], but with a command that may wrap the binary.
+    /// Like [`ServerProcess::start`], but with a command that may wrap the binary.
     pub fn spawn(command: Command, arguments: &[&str]) -> Self {
         let mut program = Self::launch(command, arguments);
         program.wait_until_ready().unwrap_or_else(|error| panic!("{error}"));
         program
     }
 
-    /// Like [`Program::spawn`], but does not wait, so the addresses are not yet known.
+    /// Like [`ServerProcess::spawn`], but does not wait, so the addresses are not yet known.
     pub fn launch(command: Command, arguments: &[&str]) -> Self {
         Self::launch_on(command, Ipv4Addr::LOCALHOST.into(), arguments)
     }
 
-    /// Like [`Program::launch`], but listens on `host`.
+    /// Like [`ServerProcess::launch`], but listens on `host`.
     pub fn launch_on(mut command: Command, host: IpAddr, arguments: &[&str]) -> Self {
         reset_env(&mut command);
         let any_port = SocketAddr::new(host, 0).to_string();
