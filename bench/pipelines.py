@@ -32,7 +32,7 @@ def measure(nodes, commands):
     """Returns the CPU time in ms, the number of log syncs, and the time until the last reply in ms."""
     request = encode_all([*commands, ("ECHO", "end")])
     with nodes[0].socket() as connection, connection.makefile("rb") as replies:
-        syncs = sum(node.metric("log_syncs_total") for node in nodes)
+        syncs = sum(node.metric("wal_syncs_total") for node in nodes)
         cpu_seconds, start = sum(node.cpu_seconds() for node in nodes), time.monotonic()
         connection.sendall(request)
         while (line := replies.readline()) != b"end\r\n":
@@ -41,7 +41,7 @@ def measure(nodes, commands):
         elapsed = time.monotonic() - start
     time.sleep(0.1)  # The third replica finishes after the reply.
     cpu_seconds = sum(node.cpu_seconds() for node in nodes) - cpu_seconds
-    return cpu_seconds * 1e3, sum(node.metric("log_syncs_total") for node in nodes) - syncs, elapsed * 1e3
+    return cpu_seconds * 1e3, sum(node.metric("wal_syncs_total") for node in nodes) - syncs, elapsed * 1e3
 
 
 def compare(nodes, name, forms):

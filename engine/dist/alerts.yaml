@@ -15,17 +15,17 @@ groups:
         annotations:
           summary: "a core of {{ $labels.instance }} has stopped after a panic: restart the node"
       - alert: GridKVLogFailed
-        expr: gridkv_log_failed_shards > 0
+        expr: gridkv_wal_failed_shards > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} rejects writes for some keys: a disk write failed"
       - alert: GridKVDiskFull
-        expr: gridkv_log_full_shards > 0
+        expr: gridkv_wal_full_shards > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} rejects writes: its disk is full"
       - alert: GridKVDiskHung
-        expr: gridkv_log_pending_seconds > 10
+        expr: gridkv_wal_pending_seconds > 10
         labels: {severity: critical}
         annotations:
           summary: "the disk of {{ $labels.instance }} has not responded for {{ $value | humanizeDuration }}"
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "{{ $value }} members are unreachable from {{ $labels.instance }}"
       - alert: GridKVDamagedRecords
-        expr: increase(gridkv_log_damages_total[1h]) > 0
+        expr: increase(gridkv_wal_corruptions_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} found damaged records: run gridkv check to list them"

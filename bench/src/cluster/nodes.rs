@@ -294,9 +294,9 @@ fn check_ready(binary: &Path, node: &Node, count: usize) -> Result<(), String> {
     let status: serde_json::Value = serde_json::from_slice(&json).map_err(error_text)?;
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let alive = members.iter().filter(|it| it["state"] == "alive").count();
-    let state = status["standing"].as_str().unwrap_or("unknown");
+    let state = status["state"].as_str().unwrap_or("unknown");
     // Until a new cluster has rebalanced, some slots have a single replica and reject writes.
-    let migrating = status["moving"].as_u64().unwrap_or(0);
+    let migrating = status["migrating_slots"].as_u64().unwrap_or(0);
     if state == "serving" && alive == count && migrating == 0 {
         return Ok(());
     }

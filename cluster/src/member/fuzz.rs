@@ -35,7 +35,7 @@ impl Harness {
         let now = Now::new(Instant::ZERO, WallTime::from_millis(1_000_000));
         let local = local_config(source);
         let consensus = Consensus::new(local, None, 7, 1, now.at).unwrap();
-        let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };
+        let config = Config { auto_remove_after: source.flag().then_some(Duration::from_secs(1)) };
         let mut harness = Self {
             member: Member::new(now, new_swim(number), consensus, config),
             observed: Observed::default(),

@@ -61,7 +61,7 @@ const EVICTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Config {
     /// Time for which a member must be unreachable before it is evicted, provided that most voters
     /// cannot reach it either. `None` disables eviction.
-    pub evict_after: Option<Duration>,
+    pub auto_remove_after: Option<Duration>,
 }
 
 /// The reply address for this node's requests to itself.
@@ -256,7 +256,7 @@ impl Member {
             config,
             unreachable: BTreeMap::new(),
             grace_deadline: None,
-            evict_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
+            evict_at: config.auto_remove_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
             reported_refusal: None,
             recovered_cores: BTreeSet::new(),
             gc_reports: BTreeMap::new(),
@@ -366,8 +366,10 @@ impl Member {
     /// Proposes to evict a member that has been unreachable for too long. Only the first live voter
     /// does this.
     fn evict_unreachable(&mut self, now: Now) {
-        self.evict_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
-        let (Some(timeout), Some(state)) = (self.config.evict_after, &self.state) else { return };
+        self.evict_at = self.config.auto_remove_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
+        let (Some(timeout), Some(state)) = (self.config.auto_remove_after, &self.state) else {
+            return;
+        };
         let topology = &state.topology;
         let first = topology.voters().find(|node| state.alive.contains(node));
         if first.is_none() || first != state.local || !topology.leaving.is_empty() {

@@ -46,7 +46,7 @@ struct Net {
     now: Duration,
     /// While true, disk writes do not complete.
     is_disk_slow: bool,
-    evict_after: Option<Duration>,
+    auto_remove_after: Option<Duration>,
 }
 
 impl Net {
@@ -99,7 +99,7 @@ impl Net {
         };
         let consensus =
             Consensus::new(local, persisted.as_deref(), id.0, u64::from(number), at).unwrap();
-        let config = Config { evict_after: self.evict_after };
+        let config = Config { auto_remove_after: self.auto_remove_after };
         let member = Member::new(self.now(), swim, consensus, config);
         let node = Node { member, persisted, observed: Vec::new(), requesters: BTreeMap::new() };
         self.nodes.insert(address, node);
@@ -448,8 +448,8 @@ fn busy_disk_gets_only_the_latest_state() {
 /// Members that stay unreachable are evicted automatically, but never below the replication factor.
 #[test]
 fn eviction_removes_unreachable_members_but_keeps_enough() {
-    let evict_after = Some(Duration::from_secs(60));
-    let mut net = Net { evict_after, ..Net::default() }.with_nodes(5);
+    let auto_remove_after = Some(Duration::from_secs(60));
+    let mut net = Net { auto_remove_after, ..Net::default() }.with_nodes(5);
     let members = |net: &Net| member_addresses(&net.state(1).topology);
     for number in [5, 4] {
         net.kill(number);
@@ -471,8 +471,8 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
 
 #[test]
 fn eviction_spares_members_that_most_voters_reach() {
-    let evict_after = Some(Duration::from_secs(60));
-    let mut net = Net { evict_after, ..Net::default() }.with_nodes(4);
+    let auto_remove_after = Some(Duration::from_secs(60));
+    let mut net = Net { auto_remove_after, ..Net::default() }.with_nodes(4);
     let base = net.state(2).topology.clone();
     let fourth = net.nodes[&address(4)].member.consensus.local().member.id;
     // The first node believes that the member is dead and proposes to evict it.

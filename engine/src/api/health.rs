@@ -46,7 +46,7 @@ pub struct Health {
     pub writes_refused: Option<String>,
     /// True if clients should prefer other nodes although this one serves requests: it is draining
     /// (see [`Handle::drain`]), or the other members are still learning that it is up.
-    pub turns_away: bool,
+    pub rejects_clients: bool,
 }
 
 /// A one-word summary of an engine's health.
@@ -103,12 +103,12 @@ impl Health {
     /// [partly available](Health::is_partly_available), and is not turning clients away.
     #[must_use]
     pub const fn is_ready(&self) -> bool {
-        (self.unready.is_empty() || self.is_partly_available) && !self.turns_away
+        (self.unready.is_empty() || self.is_partly_available) && !self.rejects_clients
     }
 
     /// Returns true if clients that write should use this node: it is ready and accepts writes.
     #[must_use]
-    pub const fn takes_writes(&self) -> bool {
+    pub const fn accepts_writes(&self) -> bool {
         self.is_ready() && self.writes_refused.is_none()
     }
 }
@@ -157,7 +157,7 @@ impl Handle {
         let is_disk_full = cores.iter().any(|it| it.is_disk_full);
         health.unready = self.unready_reasons(&cores).await?;
         let is_draining = self.node().draining.load(Ordering::Acquire);
-        health.turns_away = is_draining || cores.iter().any(|core| core.is_starting);
+        health.rejects_clients = is_draining || cores.iter().any(|core| core.is_starting);
         if is_draining {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }

@@ -135,7 +135,11 @@ fn write_counters(out: &mut String, totals: &Totals) {
     counter("protocol_errors_total", help, counters.protocol_errors);
     let help = "Clients disconnected for unread replies.";
     counter("output_disconnects_total", help, counters.output_disconnects);
-    counter("strangers_closed_total", "Clients closed before auth.", counters.pre_auth_disconnects);
+    counter(
+        "unauthenticated_disconnects_total",
+        "Clients closed before auth.",
+        counters.pre_auth_disconnects,
+    );
     counter("input_bytes_total", "Bytes received from clients.", counters.input_bytes);
     counter("output_bytes_total", "Bytes sent to clients.", counters.output_bytes);
     counter("hits_total", "Lookups that found a value.", store.hit_count);
@@ -143,7 +147,7 @@ fn write_counters(out: &mut String, totals: &Totals) {
     counter("shared_reads_total", "Reads on caller threads (estimate).", store.shared_read_count);
     counter("expired_total", "Records that expired.", store.expired_count);
     counter("evicted_total", "Records evicted to free memory.", store.evicted_count);
-    counter("turns_total", "Event loop iterations.", counters.iteration_count);
+    counter("loop_iterations_total", "Event loop iterations.", counters.iteration_count);
     counter("sleeps_total", "Times a core went to sleep.", counters.sleeps);
 }
 
@@ -172,32 +176,32 @@ fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
 /// Writes the write-ahead log metrics, for backends that have one.
 fn write_wal(out: &mut String, log: &LogStats) {
     let mut gauge = |name, help, value: u64| metric(out, name, "gauge", help, value);
-    gauge("log_disk_bytes", "Size of the WAL files.", log.disk_bytes);
-    gauge("log_live_bytes", "Size of the live records in the WAL.", log.live_bytes);
-    gauge("log_segments", "Number of WAL segments.", log.segment_count);
-    gauge("log_index_bytes", "Memory used by the index.", log.index_bytes);
-    gauge("log_cache_bytes", "Memory used by the record cache.", log.cache_bytes);
-    gauge("log_buffer_bytes", "Memory used by write buffers.", log.buffer_bytes);
-    gauge("log_failed_shards", "Shards that reject writes after a write error.", log.failed_count);
-    gauge("log_full_shards", "Shards that reject writes on a full disk.", log.full_count);
+    gauge("wal_disk_bytes", "Size of the WAL files.", log.disk_bytes);
+    gauge("wal_live_bytes", "Size of the live records in the WAL.", log.live_bytes);
+    gauge("wal_segments", "Number of WAL segments.", log.segment_count);
+    gauge("wal_index_bytes", "Memory used by the index.", log.index_bytes);
+    gauge("wal_cache_bytes", "Memory used by the record cache.", log.cache_bytes);
+    gauge("wal_buffer_bytes", "Memory used by write buffers.", log.buffer_bytes);
+    gauge("wal_failed_shards", "Shards that reject writes after a write error.", log.failed_count);
+    gauge("wal_full_shards", "Shards that reject writes on a full disk.", log.full_count);
     let mut gauge = |name, help, value: f64| metric(out, name, "gauge", help, value);
-    gauge("log_space_amplification", "Disk bytes per live byte.", space_amplification(log));
-    gauge("log_sync_seconds_last", "Latency of the last WAL sync.", seconds(log.sync_nanos_last));
+    gauge("wal_space_amplification", "Disk bytes per live byte.", space_amplification(log));
+    gauge("wal_sync_seconds_last", "Latency of the last WAL sync.", seconds(log.sync_nanos_last));
     let help = "Age of the oldest unfinished disk operation.";
-    gauge("log_pending_seconds", help, seconds(log.pending_nanos));
-    gauge("log_sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max));
+    gauge("wal_pending_seconds", help, seconds(log.pending_nanos));
+    gauge("wal_sync_seconds_max", "Highest latency of a WAL sync.", seconds(log.sync_nanos_max));
     let mut counter = |name, help, value: u64| metric(out, name, "counter", help, value);
-    counter("log_records_total", "Records written for clients.", log.record_count);
-    counter("log_commits_total", "WAL writes that carried those records.", log.commit_count);
-    counter("log_syncs_total", "WAL writes that were synced.", log.sync_count);
+    counter("wal_records_total", "Records written for clients.", log.record_count);
+    counter("wal_commits_total", "WAL writes that carried those records.", log.commit_count);
+    counter("wal_syncs_total", "WAL writes that were synced.", log.sync_count);
     let help = "Bytes written for clients, padding included.";
-    counter("log_written_bytes_total", help, log.written_bytes);
-    counter("log_compacted_bytes_total", "Bytes rewritten by compaction.", log.compacted_bytes);
-    counter("log_reads_total", "Records read from disk for clients.", log.read_count);
-    counter("log_read_errors_total", "Failed disk reads.", log.read_error_count);
+    counter("wal_written_bytes_total", help, log.written_bytes);
+    counter("wal_compacted_bytes_total", "Bytes rewritten by compaction.", log.compacted_bytes);
+    counter("wal_reads_total", "Records read from disk for clients.", log.read_count);
+    counter("wal_read_errors_total", "Failed disk reads.", log.read_error_count);
     let help = "Damaged locations found, at startup or later.";
-    counter("log_damages_total", help, log.damaged_count);
-    counter("log_scrubbed_bytes_total", "Bytes scrubbed and found intact.", log.scrubbed_bytes);
+    counter("wal_corruptions_total", help, log.damaged_count);
+    counter("wal_scrubbed_bytes_total", "Bytes scrubbed and found intact.", log.scrubbed_bytes);
 }
 
 /// Writes core utilization, request wait times, and the longest event loop iterations by cause.
@@ -209,7 +213,7 @@ fn write_loop_timings(out: &mut String, all: &CoreMetrics) {
     for (reason, waited) in all.counters.waits.iter() {
         let _ = writeln!(out, "gridkv_{name}{{for=\"{reason}\"}} {}", waited.as_secs_f64());
     }
-    let name = "turn_seconds_max";
+    let name = "loop_iteration_seconds_max";
     let help = "Longest event loop iteration in at least the last ten seconds, by its main cause.";
     write_header(out, name, "gauge", help);
     for (cause, took) in all.longest.iter() {

@@ -110,7 +110,7 @@ pub enum SnapshotError {
     },
     /// Another snapshot is in progress.
     #[error("a snapshot is already in progress: try again when it is done")]
-    UnderWay,
+    InProgress,
     /// The name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
@@ -120,14 +120,14 @@ pub enum SnapshotError {
     /// The snapshot is part of a cluster-wide snapshot, but this node already has writes newer than
     /// the cut.
     #[error("this node's clock is too far ahead of the other nodes' clocks")]
-    Ahead,
+    ClockAhead,
     /// The snapshot is part of a cluster-wide snapshot, but this node's replicas are out of date.
     #[error("this node is still catching up with the others: try again when it is ready")]
-    Behind,
+    Recovering,
     /// The snapshot is part of a cluster-wide snapshot, but slots moved to or from this node while
     /// it was taken.
     #[error("slots moved while the snapshot was taken: try again after rebalancing")]
-    Moved,
+    Rebalancing,
     /// The node has accepted writes whose outcome it cannot learn without a majority of replicas.
     #[error("the outcome of recent writes is unknown: try again when a majority is reachable")]
     Unsettled,
@@ -407,7 +407,7 @@ pub(crate) fn start(
     // A thread that panicked has not cleared `started_at`.
     let is_running = state.thread.as_ref().is_some_and(|it| !it.is_finished());
     if is_running && state.metrics.started_at.is_some() {
-        return Err(SnapshotError::UnderWay);
+        return Err(SnapshotError::InProgress);
     }
     let started_at = Instant::now();
     if cut.is_some() {
@@ -531,7 +531,7 @@ impl Coordinator {
         let local = local.ok_or(Error::NotApplied { why: OpError::NoCluster })?;
         let is_complete = block_on(self.caller.on_all_cores(is_complete))?.into_iter().all(|it| it);
         if !is_complete && self.cluster_cut.is_some() {
-            return Err(SnapshotError::Behind);
+            return Err(SnapshotError::Recovering);
         }
         let is_replica_of = |slot: &Slot| {
             state.placement.replica_set(slot.first()).current().contains(&local.node())
@@ -559,7 +559,7 @@ impl Coordinator {
         let Some((initial, current)) = initial.zip(self.ownership()?) else { return Ok(None) };
         // A slot that moved in the meantime might be missing from every member's snapshot.
         if initial.slots != current.slots && self.cluster_cut.is_some() {
-            return Err(SnapshotError::Moved);
+            return Err(SnapshotError::Rebalancing);
         }
         let mut slots: Vec<(u16, u16)> = Vec::new();
         for slot in initial.slots.intersection(&current.slots) {
@@ -609,7 +609,7 @@ impl Coordinator {
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
         let cut = self.cluster_cut.map_or(local_cut, |it| it.cut);
         if latest > cut {
-            return Err(SnapshotError::Ahead);
+            return Err(SnapshotError::ClockAhead);
         }
         announce(cut)?;
         self.wait_for_cut(cut);

@@ -60,7 +60,7 @@ pub struct ClusterConfig {
     pub replica_count: u8,
     /// Minimum number of replicas that must acknowledge a write; `None` for a majority. Used only
     /// by the node that bootstraps the cluster.
-    pub copies_min: Option<u8>,
+    pub acks_min: Option<u8>,
     /// Rejects cross-slot MULTI transactions in a cluster, where they are not isolated.
     pub is_multi_strict: bool,
     /// Number of replicas that a write at `quorum` waits for; `None` for a majority.
@@ -88,13 +88,13 @@ pub struct ClusterConfig {
     pub repair_interval: Duration,
     /// Limit on the data that each core fetches from other replicas, in bytes per second; `None`
     /// for no limit.
-    pub move_rate: Option<u64>,
+    pub repair_bandwidth: Option<u64>,
     /// Traces operations on one in this many keys; 0 to disable.
     pub trace_sample: u64,
     /// The OTLP/HTTP collector that receives traces; empty to disable.
     pub otlp: String,
     /// Time after which unreachable members are removed; `None` to disable.
-    pub evict_after: Option<Duration>,
+    pub auto_remove_after: Option<Duration>,
     /// Time a member may be absent before the status asks an operator to remove or replace it.
     pub absence_max: Duration,
     /// Time for which dead members are remembered.
@@ -138,7 +138,7 @@ impl ClusterConfig {
             node_name: String::new(),
             zone: String::new(),
             replica_count: 0,
-            copies_min: None,
+            acks_min: None,
             is_multi_strict: false,
             write_quorum: None,
             read_quorum: None,
@@ -151,10 +151,10 @@ impl ClusterConfig {
             probe_timeout: Duration::ZERO,
             exchange_interval: Duration::ZERO,
             repair_interval: Duration::ZERO,
-            move_rate: None,
+            repair_bandwidth: None,
             trace_sample: 0,
             otlp: String::new(),
-            evict_after: None,
+            auto_remove_after: None,
             absence_max: Duration::ZERO,
             forget_after: Duration::ZERO,
             replaces: String::new(),

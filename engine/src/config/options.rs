@@ -234,7 +234,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "this node's failure zone; replicas are spread over zones";
     Cluster "replicas": "N" = "3", cluster.replica_count: Number(1, REPLICAS_MAX),
         "replication factor; used only when the cluster is formed";
-    Cluster "min_copies": "N|majority" = "majority", cluster.copies_min: QUORUM,
+    Cluster "min_acks": "N|majority" = "majority", cluster.acks_min: QUORUM,
         "minimum number of replicas that must acknowledge a write; used only when the cluster is \
          formed";
     Cluster "multi": "any|strict" = "any",
@@ -258,7 +258,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "buffer of recent writes, from which a reconnected peer catches up";
     Cluster "repair_interval": "TIME" = "10min", cluster.repair_interval: POSITIVE_TIME,
         "interval between anti-entropy rounds, which compare all data with the other replicas";
-    Cluster "move_rate": "SIZE|off" = "off", cluster.move_rate: Or("off", Size(64 << 10, 1 << 40)),
+    Cluster "repair_bandwidth": "SIZE|off" = "off", cluster.repair_bandwidth: Or("off", Size(64 << 10, 1 << 40)),
         "limit for fetching missing data from other nodes, in bytes per second per core";
     Cluster "probe_interval": "TIME" = "350ms", cluster.probe_interval: POSITIVE_TIME,
         "interval between SWIM probes";
@@ -266,7 +266,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "probe timeout, before probing indirectly";
     Cluster "exchange_interval": "TIME" = "10s", cluster.exchange_interval: POSITIVE_TIME,
         "interval between member list exchanges";
-    Cluster "evict_after": "TIME|off" = "off", cluster.evict_after: Or("off", POSITIVE_TIME),
+    Cluster "auto_remove_after": "TIME|off" = "off", cluster.auto_remove_after: Or("off", POSITIVE_TIME),
         "remove members that are down for this long, but keep at least --replicas members";
     Cluster "max_absence": "TIME" = "24h", cluster.absence_max: POSITIVE_TIME,
         "absence after which `gridkv status` recommends removing or replacing a dead member";

@@ -189,7 +189,7 @@ async fn tombstone_backlog(handle: &Handle, absent: &str) -> Result<Option<Strin
 /// Returns one line for each dead or suspected member.
 fn unreachable_members(status: &Status) -> Vec<String> {
     let describe_member = |member: &MemberStatus| {
-        let since = member.silent_seconds.map_or_else(String::new, |seconds| {
+        let since = member.unreachable_seconds.map_or_else(String::new, |seconds| {
             format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
         });
         let remedy = if member.is_overdue { ": start, replace or remove it" } else { "" };

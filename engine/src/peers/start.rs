@@ -252,7 +252,7 @@ impl ClusterNode {
             seed: random_u64(),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
-            migration_rate: options.move_rate,
+            migration_rate: options.repair_bandwidth,
         }
     }
 
@@ -288,7 +288,7 @@ impl ClusterNode {
                 (false, false) => BootstrapMode::Never,
             },
             replica_count: options.replica_count,
-            acks_min: options.copies_min.unwrap_or(0),
+            acks_min: options.acks_min.unwrap_or(0),
             token_secret: self.token_secret,
             replaces: options.replaces.clone(),
             drift_max: options.clock_drift_max,
@@ -315,7 +315,7 @@ impl ClusterNode {
             invalid_option("data", &format!("{} {problem}", topology_file.display()))
         })?;
         let now = Now::new(Instant::ZERO, crate::clock::wall_time());
-        let config = member::Config { evict_after: options.evict_after };
+        let config = member::Config { auto_remove_after: options.auto_remove_after };
         let setup = ControlSetup {
             member: member::Member::new(now, swim, consensus, config),
             credentials: Arc::clone(&self.credentials),
@@ -441,7 +441,7 @@ fn validate_options(config: &Config) -> Result<(), OpenError> {
         return Err(invalid_option("exchange_interval", "must be at least `probe_interval`"));
     }
     for (option, quorum) in [
-        ("min_copies", options.copies_min),
+        ("min_acks", options.acks_min),
         ("write_quorum", options.write_quorum),
         ("read_quorum", options.read_quorum),
     ] {

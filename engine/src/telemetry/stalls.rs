@@ -52,7 +52,7 @@ pub(crate) enum Phase {
 
 /// The phases with their reported names, indexed by discriminant.
 const PHASES: [(Phase, &str); 9] = [
-    (Phase::Iteration, "turn"),
+    (Phase::Iteration, "iteration"),
     (Phase::Kernel, "kernel"),
     (Phase::Clients, "clients"),
     (Phase::Mailbox, "mailbox"),

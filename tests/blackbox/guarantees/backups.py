@@ -160,7 +160,7 @@ def planned_restore_is_complete(cluster):
     cluster.revive()
     cluster.expect_values(data, "keys are wrong", ["one"])
     cluster.repair()
-    expect(not any(node.metric("cluster_fetched_total") for node in cluster.nodes), "members fetched records")
+    expect(not any(node.metric("cluster_anti_entropy_fetched_records_total") for node in cluster.nodes), "members fetched records")
 
 
 @check(storage=["file"], mistake=["other plan", "no restore"])

@@ -226,13 +226,13 @@ def removal_keeps_a_majority(cluster):
 @check()
 def rebalancing_keeps_zones_apart(cluster):
     """Replicas that are in different zones remain in different zones while slots migrate."""
-    for i, node in enumerate(cluster.create(move_rate="200KiB")):
+    for i, node in enumerate(cluster.create(repair_bandwidth="200KiB")):
         node.options["zone"] = f"z{i % 3}"
     first, observed = cluster.start()[0], set()
     first.client.write("k", 500, value="v" * 1000)
 
     def observe(*_):
-        observed.add(bool(first.metric("cluster_moving_slots")))
+        observed.add(bool(first.metric("cluster_migrating_slots")))
         ranges = first.placement()
         expect_none((r for r in ranges if len({n.options["zone"] for n in r[2]}) < min(3, len(r[2]))), "ranges share a zone")
         time.sleep(0.05)
@@ -317,7 +317,7 @@ def membership_needs_a_credential(cluster, credential):
     nodes[0].client.must("SET", "private", "v")
     for node, options in zip(intruders, [other, {}]):
         node.start(cluster=node.address, join=nodes[0].address, node_id=node.name, **options)
-    counters = "datagrams_refused", "links_refused", "strangers_turned_away"
+    counters = "datagrams_refused", "links_refused", "unauthenticated_disconnects"
     until(lambda: sum(nodes[0].metric(f"cluster_{name}_total") for name in counters) >= 4, "rejected attempts to join")
     time.sleep(2)  # The intruders keep trying.
     for node in intruders:

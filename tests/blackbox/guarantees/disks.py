@@ -68,7 +68,7 @@ def hung_disk_of_an_idle_member_is_reported(cluster):
         status, text = other.cli("drain", "--wait", "1s")
         expect(status != 0 and "disk" in text, f"{other} was drained: {text}")
         other.client.must("SET", "key", 1)
-        until(lambda: hung.metric("log_pending_seconds"), "the write to wait for the disk")
+        until(lambda: hung.metric("wal_pending_seconds"), "the write to wait for the disk")
     until(lambda: other.cli("drain", "--wait", "1s")[0] == 0, "`gridkv drain` to succeed")
 
 

@@ -70,11 +70,11 @@ def full_cluster_recovers_when_keys_expire(cluster):
     replies, start = fill(cluster, expiring=True), time.monotonic()
     probes = [("SET", long_key(cluster, f"probe{i}"), 1) for i in range(len(replies) // 10)]
 
-    def takes_writes():
+    def accepts_writes():
         time.sleep(0.5)
         return not any(any(map(failed, cluster.any().pipeline(probes[i : i + 50]))) for i in range(0, len(probes), 50))
 
-    until(takes_writes, "the cluster to take writes again", 2 * DEADLINE)
+    until(accepts_writes, "the cluster to take writes again", 2 * DEADLINE)
     seconds = time.monotonic() - start
     until(lambda: all(node.answers("/readyz/writes") for node in nodes), "/readyz/writes to return 200")
     until(lambda: nodes[0].cli("status")[0] == 0, "`gridkv status` to say OK")

@@ -173,7 +173,7 @@ class Cluster(contextlib.ExitStack):
 
     def is_settled(self):
         """Whether all members are ready, see each other, and no slot is migrating."""
-        wanted = dict(cluster_members_alive=len(self.nodes), cluster_moving_slots=0, cluster_lacking=0)
+        wanted = dict(cluster_members_alive=len(self.nodes), cluster_migrating_slots=0, cluster_recovering_ranges=0)
         epochs = []
         for node in self.nodes if self.size > 1 else []:
             node.expect_running()
@@ -187,8 +187,8 @@ class Cluster(contextlib.ExitStack):
         for node in self.nodes:
             node.ready()
         if self.size > 1:
-            while moving := self.nodes[0].metric("cluster_moving_slots"):
-                until(lambda: self.nodes[0].metric("cluster_moving_slots") != moving, f"{moving:.0f} slots to migrate")
+            while moving := self.nodes[0].metric("cluster_migrating_slots"):
+                until(lambda: self.nodes[0].metric("cluster_migrating_slots") != moving, f"{moving:.0f} slots to migrate")
             until(self.is_settled, "the cluster to settle")
 
     def revive(self):

@@ -159,8 +159,8 @@ impl Cluster {
         let count = self.members.len();
         for member in &mut self.members {
             member.wait_for_status("a healthy cluster", |status| {
-                status["standing"] == "serving"
-                    && status["moving"] == 0
+                status["state"] == "serving"
+                    && status["migrating_slots"] == 0
                     && alive_count(status) == count
             });
         }

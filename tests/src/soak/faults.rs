@@ -311,7 +311,7 @@ impl Injector<'_> {
         while remaining > 0 {
             remaining = self.monitor.wait_for("slots to move", || {
                 let status = anchor.status();
-                let moving = status["moving"].as_u64().unwrap_or(0);
+                let moving = status["migrating_slots"].as_u64().unwrap_or(0);
                 let has_started = moving > 0 || alive_count(&status) == member_count;
                 if has_started && moving < remaining { Ok(moving) } else { Err(status.to_string()) }
             })?;

@@ -89,7 +89,7 @@ impl Samples {
             others_tombstones,
             median,
             tail,
-            max_metric(&page, "gridkv_turn_seconds_max{")? * 1e3,
+            max_metric(&page, "gridkv_loop_iteration_seconds_max{")? * 1e3,
         ];
         self.rows.push((elapsed.as_secs_f64(), row));
         let line = row.map(|value| format!("{value:.2}")).join("\t");

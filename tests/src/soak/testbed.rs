@@ -207,8 +207,8 @@ impl Testbed {
             let (code, reason) = member.program().http_get("/readyz/writes");
             let is_healthy = code == 200
                 && status["verdict"] == "ok"
-                && status["moving"] == 0
-                && status["lacking"] == 0
+                && status["migrating_slots"] == 0
+                && status["recovering_ranges"] == 0
                 && alive_count(&status) == running.len()
                 // The epoch keeps increasing during tombstone garbage collection.
                 && *first_epoch.get_or_insert_with(|| status["epoch"].as_u64())

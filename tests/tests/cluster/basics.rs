@@ -21,7 +21,7 @@ fn nodes_wait_for_a_late_seed() {
         let members = status["members"].as_array().unwrap();
         let states: Vec<_> = members.iter().map(|it| &it["state"]).collect();
         assert_eq!(states, ["alive"; 3], "{status:#}");
-        assert_eq!(status["standing"], "serving");
+        assert_eq!(status["state"], "serving");
         status["epoch"].as_u64()
     });
     assert_eq!(epochs, [epochs[0]; 3]);
@@ -261,11 +261,11 @@ fn long_pipeline_is_fully_replicated() {
     // Reads must also go through replication, because another node has to reply if this one has no
     // replica.
     let mut client = cluster.members[1].connect_at("one");
-    let before = cluster.members[1].metric("gridkv_cluster_begun_total");
+    let before = cluster.members[1].metric("gridkv_cluster_operations_total");
     let all: Vec<u8> = (0..COUNT).flat_map(|it| encode(&["GET", &key(it)])).collect();
     client.send_raw(&all);
     (0..COUNT).for_each(|_| assert_eq!(client.reply(), bulk("value")));
-    let started = cluster.members[1].metric("gridkv_cluster_begun_total") - before;
+    let started = cluster.members[1].metric("gridkv_cluster_operations_total") - before;
     assert_eq!(started, COUNT as u64);
 }
 

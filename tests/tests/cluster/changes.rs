@@ -59,7 +59,9 @@ fn wait_until_rebalanced(cluster: &mut Cluster) {
     let count = cluster.members.len();
     for member in &mut cluster.members {
         member.wait_for_status("migrated replicas", |status| {
-            status["moving"] == 0 && topology_len(status) == count && alive_count(status) == count
+            status["migrating_slots"] == 0
+                && topology_len(status) == count
+                && alive_count(status) == count
         });
     }
     cluster.wait_until_healthy();
@@ -93,7 +95,7 @@ fn assert_values(cluster: &mut Cluster, prefix: &str, count: usize) {
 #[test]
 fn standalone_node_grows_into_a_changing_cluster() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd1) };
-    let mut cluster = Cluster::new(1, &Spec::file().with("--min-copies 1"));
+    let mut cluster = Cluster::new(1, &Spec::file().with("--min-acks 1"));
     let mut alone = ServerProcess::on_disk(&cluster.members[0].data, "--cores 1");
     let writes = (0..OLD_KEY_COUNT).map(|key| format!("SET old:{key} value:{key}"));
     assert_eq!(alone.connect().pipeline(writes), vec![ok(); OLD_KEY_COUNT]);
@@ -251,9 +253,10 @@ fn tombstones_are_collected_once_all_know_them() {
     wait_for("expired keys become tombstones", || tombstones(&mut cluster, 0) == 600);
     let status = cluster.admin(0, &["status"]);
     assert!(status.stdout.contains("gridkv remove n3"), "{}", status.stdout);
-    let round = cluster.members[0].metric("gridkv_cluster_compared_total");
+    let round = cluster.members[0].metric("gridkv_cluster_anti_entropy_comparisons_total");
     // Wait for a few more anti-entropy passes.
-    cluster.members[0].wait_for_metric("gridkv_cluster_compared_total", round + 10 * 64 + 1);
+    cluster.members[0]
+        .wait_for_metric("gridkv_cluster_anti_entropy_comparisons_total", round + 10 * 64 + 1);
     assert_eq!(tombstones(&mut cluster, 0), 600, "one may have the old values");
 
     cluster.members[2].start();

@@ -138,5 +138,5 @@ fn erased_memory_node_is_filled_again() {
     load.wait_for_streak("the two others still serve", 50);
     cluster.wait_until_healthy();
     verify(&mut cluster, &mut stop_load(load));
-    assert!(cluster.members[2].metric("gridkv_cluster_fetched_total") > 0);
+    assert!(cluster.members[2].metric("gridkv_cluster_anti_entropy_fetched_records_total") > 0);
 }

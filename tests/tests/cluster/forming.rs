@@ -48,7 +48,7 @@ fn node_with_own_keys_is_not_admitted() {
         assert!(text(&info).contains(line), "{info:?}");
     }
     let status = cluster.members[joiner].status();
-    assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
+    assert_eq!((&status["state"], &status["epoch"]), (&"joining".into(), &0.into()));
     assert_eq!(cluster.members[0].status()["epoch"], epoch);
     assert!(cluster.members[joiner].terminate().success());
 
@@ -86,7 +86,7 @@ fn check_erased_first_node(spec: &Spec, is_declared_dead: bool) {
             client.cmd_error(request);
         }
     }
-    assert_eq!(cluster.members[0].status()["standing"], "joining");
+    assert_eq!(cluster.members[0].status()["state"], "joining");
     for member in [1, 2] {
         let mut client = cluster.members[member].connect();
         assert_eq!(client.cmd("GET key"), bulk("value"));
@@ -183,6 +183,6 @@ fn member_handshake_prevents_a_second_cluster() {
     stream.write_all(&bytes).unwrap();
     node.wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     let status = node.status();
-    assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
+    assert_eq!((&status["state"], &status["epoch"]), (&"joining".into(), &0.into()));
     node.connect().assert_error("SET key value", "LOADING ");
 }

@@ -21,7 +21,9 @@ fn pages_survive_failovers_and_a_join() {
     let joiner = cluster.add_joiner();
     cluster.members[joiner].start();
     for member in &mut cluster.members {
-        member.wait_for_status("the migration", |it| it["moving"] == 0 && topology_len(it) == 4);
+        member.wait_for_status("the migration", |it| {
+            it["migrating_slots"] == 0 && topology_len(it) == 4
+        });
     }
     for (key, mut client) in keys.iter().zip(cluster.connect_all_at("one")) {
         assert_members(&mut client, &format!("ZRANGE {key} 0 -1"), 0..600, 50);

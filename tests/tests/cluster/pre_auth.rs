@@ -94,7 +94,7 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
         }
     }
     drop(floods);
-    let rejected = "gridkv_cluster_strangers_turned_away_total";
+    let rejected = "gridkv_cluster_unauthenticated_disconnects_total";
     assert!(cluster.members[0].metric(rejected) > 0);
 }
 

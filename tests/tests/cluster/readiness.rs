@@ -102,7 +102,7 @@ fn hung_disk_is_reported_and_prevents_drain() {
         code == 503 && reasons.contains("the disk has not responded")
     });
     let metrics = http_get(hung.admin(), "/metrics").1;
-    let pending = metrics.lines().find_map(|it| it.strip_prefix("gridkv_log_pending_seconds "));
+    let pending = metrics.lines().find_map(|it| it.strip_prefix("gridkv_wal_pending_seconds "));
     assert!(pending.unwrap().parse::<f64>().unwrap() >= 10.0);
     cluster.members[0].wait_for_log(&["n3: the disk is not responding", "2 of 3 replicas"]);
     cluster.admin(1, &["drain"]).assert_failure("n3: the disk is not responding");

@@ -74,7 +74,7 @@ fn erased_node_counts_only_after_catching_up() {
     write_keys(&mut cluster);
     cluster.members[1].kill();
     cluster.members[2].kill_and_restart();
-    cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
+    cluster.members[2].wait_for_status("recovering", |status| status["state"] == "recovering");
     cluster.members[2].wait_until_unready("may have lost acknowledged writes");
     for level in ["one", "quorum", "linearizable"] {
         match cluster.members[2].connect_at(level).cmd("GET key:1") {
@@ -96,7 +96,11 @@ fn cleanly_stopped_node_needs_no_recovery() {
     cluster.members[2].terminate();
     cluster.members[2].start();
     cluster.wait_until_healthy();
-    assert_eq!(cluster.members[2].metric("gridkv_cluster_fetched_total"), 0, "it had everything");
+    assert_eq!(
+        cluster.members[2].metric("gridkv_cluster_anti_entropy_fetched_records_total"),
+        0,
+        "it had everything"
+    );
     let mut client = cluster.members[2].connect_at("one");
     assert_eq!(client.cmd("GET key"), bulk("value"));
 }
@@ -234,7 +238,7 @@ fn snapshot_of_recovering_node_claims_no_slots() {
     write_keys(&mut cluster);
     cluster.members[1].kill();
     cluster.members[2].kill_and_restart();
-    cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
+    cluster.members[2].wait_for_status("recovering", |status| status["state"] == "recovering");
     let path = text(&cluster.members[2].connect().cmd("GRIDKV SNAPSHOT lacking"));
     let (_root, data) = temp_path("restored");
     let refused = run_cli(&["restore", "--from", &path, "--data", utf8(&data)]);

@@ -68,7 +68,7 @@ fn unreachable_seed_is_retried() {
     for request in ["SET key value", "GET key", "MGET a b", "MSET a 1 b 2", "DEL a b", "DBSIZE"] {
         client.assert_error(request, "LOADING ");
     }
-    assert_eq!(cluster.members[1].status()["standing"], "joining");
+    assert_eq!(cluster.members[1].status()["state"], "joining");
     cluster.start_all();
     client.cmd_ok("SET key value");
 }

@@ -21,10 +21,10 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     cluster.wait_until_healthy();
     wait_for("anti-entropy has completed", || {
         let status = cluster.members[2].status();
-        let compared = status["compared"].as_array().expect("a list");
-        compared.len() == 2 && compared.iter().all(|it| it["compared"] == it["parts"])
+        let compared = status["anti_entropy"].as_array().expect("a list");
+        compared.len() == 2 && compared.iter().all(|it| it["compared"] == it["ranges"])
     });
-    assert_eq!(cluster.members[2].metric("gridkv_cluster_uncompared"), 0);
+    assert_eq!(cluster.members[2].metric("gridkv_cluster_anti_entropy_pending_members"), 0);
     let mut client = cluster.members[2].connect_at("one");
     for number in 0..KEY_COUNT {
         assert_eq!(client.cmd(&format!("GET key:{number}")), bulk("new"), "its own copy");

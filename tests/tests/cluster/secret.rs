@@ -20,7 +20,7 @@ fn assert_join_refused(cluster: &mut Cluster, secret: &[&str], reason: &str) {
     member.arguments.extend(secret.iter().map(|it| (*it).to_owned()));
     member.start();
     member.wait_for_log(&[reason]);
-    assert_eq!(member.status()["standing"], "joining");
+    assert_eq!(member.status()["state"], "joining");
     member.kill();
     cluster.members.pop();
 }

@@ -36,7 +36,7 @@ fn assert_join_refused(cluster: &mut Cluster, index: usize, reason: &[&str]) {
     cluster.members[index].start();
     assert_contains(&cluster.members[index].wait_for_log(reason), &["WARN"]);
     cluster.members[index].connect().assert_error("SET key value", "LOADING ");
-    assert_eq!(cluster.members[index].status()["standing"], "joining");
+    assert_eq!(cluster.members[index].status()["state"], "joining");
     for member in 0..3 {
         let after = cluster.members[member].status();
         assert_eq!(after["epoch"], before["epoch"]);
@@ -100,7 +100,9 @@ fn revoked_key_is_banned_everywhere() {
     cluster.members[0].connect().cmd_ok("SET key value");
     cluster.admin(0, &["revoke", "n3"]).assert_success();
     for member in &mut cluster.members[..2] {
-        member.wait_for_status("two members", |it| topology_len(it) == 2 && it["moving"] == 0);
+        member.wait_for_status("two members", |it| {
+            topology_len(it) == 2 && it["migrating_slots"] == 0
+        });
     }
     // Every node's list of trusted keys still contains the revoked key.
     cluster.members[2].kill();

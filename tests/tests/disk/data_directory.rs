@@ -148,7 +148,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     assert!(text(&refused).starts_with("DISKFULL the disk is full"), "{refused:?}");
     assert!(written > 20, "{written}");
     let report = text(&client.cmd("INFO persistence"));
-    assert_contains(&report, &["gridkv_log_full_shards:1", "aof_last_write_status:err"]);
+    assert_contains(&report, &["gridkv_wal_full_shards:1", "aof_last_write_status:err"]);
     assert_eq!(client.call(&["GET", "key:0"]), bulk(&value));
     assert_eq!(client.call(&["SET", "another", &value]), refused);
     for number in 0..written - 2 {

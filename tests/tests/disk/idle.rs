@@ -29,7 +29,7 @@ fn wal_metrics(program: &ServerProcess) -> Vec<String> {
     let (_, metrics) = program.http_get("/metrics");
     let names = ["commits_total", "syncs_total", "written_bytes_total", "disk_bytes", "segments"];
     let is_wanted =
-        |line: &&str| names.iter().any(|name| line.starts_with(&format!("gridkv_log_{name} ")));
+        |line: &&str| names.iter().any(|name| line.starts_with(&format!("gridkv_wal_{name} ")));
     let found: Vec<String> = metrics.lines().filter(is_wanted).map(str::to_owned).collect();
     assert_eq!(found.len(), names.len(), "{metrics}");
     found

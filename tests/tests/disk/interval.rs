@@ -95,7 +95,7 @@ fn assert_syncs(load: Load) {
     let (_root, data) = temp_path("data");
     let options = format!("--cores 1 --durability interval:{}ms", load.interval.as_millis());
     let program = ServerProcess::on_disk(&data, &options);
-    let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
+    let (syncs, records) = ("gridkv_wal_syncs_total", "gridkv_wal_records_total");
     let (syncs_before, records_before) = (program.metric(syncs), program.metric(records));
     let stop = AtomicBool::new(false);
     let clients = [program.connect(), program.connect()];

@@ -144,8 +144,8 @@ fn change_of_a_large_hash_writes_little() {
     let program = ServerProcess::on_disk(&data, "--cores 1 --durability commit");
     let mut client = program.connect();
     fill(&mut client, "HSET h", 0..10_000, 100);
-    let before = program.metric("gridkv_log_written_bytes_total");
+    let before = program.metric("gridkv_wal_written_bytes_total");
     (0..20).for_each(|it| assert_eq!(client.cmd_text(&format!("HINCRBY h new{it} 1")), "1"));
-    let bytes = (program.metric("gridkv_log_written_bytes_total") - before) / 20;
+    let bytes = (program.metric("gridkv_wal_written_bytes_total") - before) / 20;
     assert!(bytes <= 16 << 10, "{bytes}");
 }

@@ -50,21 +50,21 @@ fn wal_metrics_are_in_info_and_prometheus() {
     let report = text(&client.cmd("INFO persistence"));
     assert_eq!(metric(&report, "aof_enabled"), 1.0);
     assert_eq!(metric(&report, "rdb_changes_since_last_save"), 100.0);
-    assert_eq!(metric(&report, "gridkv_log_records"), 100.0);
+    assert_eq!(metric(&report, "gridkv_wal_records"), 100.0);
     assert_contains(&report, &["aof_last_write_status:ok\r\n"]);
-    let syncs = metric(&report, "gridkv_log_syncs");
+    let syncs = metric(&report, "gridkv_wal_syncs");
     assert!((5.0..=105.0).contains(&syncs), "{syncs}");
-    let disk = metric(&report, "gridkv_log_disk_bytes");
+    let disk = metric(&report, "gridkv_wal_disk_bytes");
     assert!(disk >= f64::from(5 << 20), "{disk}");
 
     let (_, metrics) = http_get(node.admin(), "/metrics");
-    assert_eq!(metric(&metrics, "gridkv_log_records_total"), 100.0);
-    assert_eq!(metric(&metrics, "gridkv_log_failed_shards"), 0.0);
-    assert_eq!(metric(&metrics, "gridkv_log_full_shards"), 0.0);
-    assert_eq!(metric(&metrics, "gridkv_log_damages_total"), 0.0);
-    assert!(metric(&metrics, "gridkv_log_sync_seconds_max") > 0.0);
-    let amplification = metric(&metrics, "gridkv_log_space_amplification");
-    let live = metric(&metrics, "gridkv_log_live_bytes");
-    let disk = metric(&metrics, "gridkv_log_disk_bytes");
+    assert_eq!(metric(&metrics, "gridkv_wal_records_total"), 100.0);
+    assert_eq!(metric(&metrics, "gridkv_wal_failed_shards"), 0.0);
+    assert_eq!(metric(&metrics, "gridkv_wal_full_shards"), 0.0);
+    assert_eq!(metric(&metrics, "gridkv_wal_corruptions_total"), 0.0);
+    assert!(metric(&metrics, "gridkv_wal_sync_seconds_max") > 0.0);
+    let amplification = metric(&metrics, "gridkv_wal_space_amplification");
+    let live = metric(&metrics, "gridkv_wal_live_bytes");
+    let disk = metric(&metrics, "gridkv_wal_disk_bytes");
     assert!((amplification - disk / live).abs() < 0.01, "{metrics}");
 }

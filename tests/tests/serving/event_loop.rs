@@ -14,7 +14,7 @@ fn metric(node: &Node, series: &str) -> f64 {
 
 /// Returns the longest event loop iteration for a cause, in seconds, as reported by the metrics.
 fn longest_tick(node: &Node, cause: &str) -> f64 {
-    metric(node, &format!("gridkv_turn_seconds_max{{cause=\"{cause}\"}}"))
+    metric(node, &format!("gridkv_loop_iteration_seconds_max{{cause=\"{cause}\"}}"))
 }
 
 /// A long iteration is reported with its cause, and reading the metric does not reset it.
@@ -28,13 +28,15 @@ fn long_iteration_is_reported_with_its_cause() {
         store.run_on("key", move |_| std::thread::sleep(stall)).unwrap();
         // The closure's result is returned during the iteration, which is recorded only when it
         // ends.
-        wait_for("the iteration has ended", || longest_tick(&node, "turn") >= stall.as_secs_f64());
+        wait_for("the iteration has ended", || {
+            longest_tick(&node, "iteration") >= stall.as_secs_f64()
+        });
         for _ in 0..3 {
             assert!(longest_tick(&node, "mailbox") >= stall.as_secs_f64());
-            assert!(longest_tick(&node, "turn") >= stall.as_secs_f64());
+            assert!(longest_tick(&node, "iteration") >= stall.as_secs_f64());
         }
-        let report = text(&node.connect().cmd("INFO turns"));
-        let longest_micros: u128 = report_field(&report, "gridkv_turn_usec_max_mailbox");
+        let report = text(&node.connect().cmd("INFO eventloop"));
+        let longest_micros: u128 = report_field(&report, "gridkv_loop_iteration_usec_max_mailbox");
         assert!(longest_micros >= stall.as_micros());
         // The iteration is not attributed to unrelated causes, which a busy machine may also delay.
         let timers = longest_tick(&node, "timers");

@@ -248,7 +248,7 @@ fn hash_above_max_value_is_imported() {
 }
 
 /// Writes 5,001 keys, of which `large` has 10 MiB and expires, and exports them.
-fn export_sample(node: &Node) -> (tempfile::TempDir, std::path::PathBuf) {
+fn export_sample(node: &Node) -> (tempfile::TempDir, PathBuf) {
     let mut client = node.connect();
     for number in 0..5_000 {
         client.send(&["SET", &format!("key:{number}"), &number.to_string()]);

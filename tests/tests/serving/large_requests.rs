@@ -73,8 +73,9 @@ fn many_keys_are_answered_at_lowest_bounds() {
 /// Checks that another client receives replies while `work` runs. It is a stall if the cores have
 /// polled their sockets often enough, but that client was not scheduled.
 fn check_served_during(node: &Node, work: impl FnOnce()) -> Result<(), Stall> {
-    let iterations =
-        || report_field::<usize>(&http_get(node.admin(), "/metrics").1, "gridkv_turns_total");
+    let iterations = || {
+        report_field::<usize>(&http_get(node.admin(), "/metrics").1, "gridkv_loop_iterations_total")
+    };
     let (started_at, mut iteration_count) = (Instant::now(), 0);
     let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {

@@ -114,6 +114,6 @@ fn pipelined_scripts_share_their_log_syncs() {
     (0..100).for_each(|_| assert_eq!(client.reply(), Value::Null));
     assert_both(&node, &mut client, &"a".repeat(100));
     // Individually, each script needs two syncs on each core.
-    let sync_count: u64 = report_field(&text(&client.cmd("INFO everything")), "gridkv_log_syncs");
+    let sync_count: u64 = report_field(&text(&client.cmd("INFO everything")), "gridkv_wal_syncs");
     assert!((4..250).contains(&sync_count), "{sync_count}");
 }

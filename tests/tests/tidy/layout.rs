@@ -11,7 +11,7 @@ const LARGE_FOLDERS: [&str; 2] = ["engine/core/", "tests/sim/src/properties"];
 const FEATURE_LINES_MAX: usize = 40;
 
 /// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.
-const BANNED: [&str; 10] = [
+const BANNED: [&str; 13] = [
     "stranger",
     "strangers",
     "mend",
@@ -22,11 +22,10 @@ const BANNED: [&str; 10] = [
     "processor time",
     "under way",
     "handed",
+    "turned away",
+    "min copies",
+    "knob",
 ];
-
-/// Released metrics, fields and variants, which keep their names.
-const RELEASED: [&str; 4] =
-    ["strangers_closed_total", "strangers_turned_away", "handed_over_total", "UnderWay"];
 
 /// Returns the sources of the engine, by their paths within it.
 fn engine() -> impl Iterator<Item = (String, String)> {
@@ -96,10 +95,11 @@ fn banned_words_do_not_occur() {
     assert_eq!(words("is_UnderWay: 2 CPUs"), " is under way cpus ");
     let listed = tracked_files();
     let mut found = Vec::new();
-    for name in listed.lines().filter(|name| !name.contains("/corpus/") && *name != file!()) {
+    for name in listed.lines().filter(|name| {
+        !name.contains("/corpus/") && !name.ends_with("/CHANGELOG.md") && *name != file!()
+    }) {
         let Ok(text) = std::fs::read_to_string(root().join(name)) else { continue };
-        let text = RELEASED.iter().fold(format!("{name} {text}"), |text, it| text.replace(it, ""));
-        let words = words(&text);
+        let words = words(&format!("{name} {text}"));
         let used = BANNED.iter().filter(|word| words.contains(&format!(" {word} ")));
         found.extend(used.map(|word| format!("{name}: {word}")));
     }

@@ -139,7 +139,7 @@ fn parse_member(fields: &[&str], location: &str, mut config: Config) -> Result<M
 
 /// Computes the topology of a new cluster in which all slot migrations are complete.
 fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
-    let (replica_count, copies_min) = (config.cluster.replica_count, config.cluster.copies_min);
+    let (replica_count, acks_min) = (config.cluster.replica_count, config.cluster.acks_min);
     if members.len() < replica_count.into() {
         let count = members.len();
         return Err(format!(
@@ -147,8 +147,8 @@ fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, Str
              --replicas"
         ));
     }
-    if copies_min.is_some_and(|min| min > replica_count) {
-        return Err("--min-copies must be at most --replicas".to_owned());
+    if acks_min.is_some_and(|min| min > replica_count) {
+        return Err("--min-acks must be at most --replicas".to_owned());
     }
     // 0 means "no cluster".
     let cluster = u64::from_le_bytes(random_bytes()?).max(1);
@@ -159,7 +159,7 @@ fn build_topology(members: Vec<Member>, config: &Config) -> Result<Topology, Str
     let first = members.next().expect("there are at least as many members as replicas");
     let secret = config.database_zero.secret(random_bytes()?);
     let mut topology = Topology::bootstrap(cluster, secret, replica_count, first);
-    topology.acks_min = copies_min.unwrap_or(0);
+    topology.acks_min = acks_min.unwrap_or(0);
     let apply = |topology: &Topology, change: Change| match topology.apply(&change) {
         Ok(next) => next.ok_or_else(|| "cannot place the slots on these members".to_owned()),
         Err(refusal) => Err(refusal.to_string()),

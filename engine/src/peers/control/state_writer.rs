@@ -90,7 +90,7 @@ fn spawn_writer(
 ) -> Option<(Sender<Vec<u8>>, JoinHandle<()>)> {
     let (sender, receiver) = bounded(1);
     let run = move || run_writer(&file, &receiver, &state, &node);
-    let thread = std::thread::Builder::new().name("gridkv-keeper".to_owned()).spawn(run);
+    let thread = std::thread::Builder::new().name("gridkv-state".to_owned()).spawn(run);
     thread.ok().map(|thread| (sender, thread))
 }
 

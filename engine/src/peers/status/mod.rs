@@ -77,7 +77,7 @@ pub(crate) struct MemberStatus {
     /// How far its clock was ahead of this node's at the last contact, in milliseconds.
     pub(crate) clock_skew_ms: Option<i64>,
     /// How long it has been unreachable from this node, in seconds.
-    pub(crate) silent_seconds: Option<u64>,
+    pub(crate) unreachable_seconds: Option<u64>,
     /// True if it has been absent for so long that an operator should remove or replace it.
     pub(crate) is_overdue: bool,
 }
@@ -96,7 +96,7 @@ pub(crate) struct ShardStatus {
     pub(crate) core: usize,
     pub(crate) keys: u64,
     pub(crate) tombstones: u64,
-    pub(crate) takes_writes: bool,
+    pub(crate) accepts_writes: bool,
 }
 
 /// Writes coordinated by one core that a peer may have missed.
@@ -116,7 +116,6 @@ pub(crate) struct LagStatus {
 pub(crate) struct AntiEntropyStatus {
     pub(crate) id: String,
     /// Number of key ranges that both nodes replicate.
-    #[serde(rename = "parts")]
     pub(crate) ranges: usize,
     /// Ranges compared since this node started or since their replica set changed.
     pub(crate) compared: usize,
@@ -152,27 +151,22 @@ pub(crate) struct Status {
     pub(crate) protocol: u16,
     pub(crate) replicas: u8,
     /// One of `serving`, `frozen` (a topology change is in progress), `empty` (the node has a new
-    /// store that is not yet in the topology), `behind` (it is recovering writes that it may have
+    /// store that is not yet in the topology), `recovering` (it is recovering writes that it may have
     /// lost), `joining`, `forming` (it listens for an existing cluster of this name before
     /// bootstrapping one), or `alone` (a standalone node).
-    #[serde(rename = "standing")]
     pub(crate) state: &'static str,
     /// The most recent reason why the cluster rejected this node.
     pub(crate) refused: Option<String>,
     pub(crate) members: Vec<MemberStatus>,
     pub(crate) shards: Vec<ShardStatus>,
     pub(crate) lag: Vec<LagStatus>,
-    #[serde(rename = "compared")]
     pub(crate) anti_entropy: Vec<AntiEntropyStatus>,
     pub(crate) peers: Vec<PeerStatus>,
     /// Number of local key ranges that may be missing writes that this node acknowledged.
-    #[serde(rename = "lacking")]
     pub(crate) recovering_ranges: usize,
-    #[serde(rename = "moving")]
     pub(crate) migrating_slots: u16,
     /// Seconds since this node saw the migration start, and the number of slots migrating at that
     /// time.
-    #[serde(rename = "moving_since")]
     pub(crate) migration_start: Option<(u64, u16)>,
     /// Members that will leave once their data has migrated.
     pub(crate) leaving: Vec<String>,
@@ -273,12 +267,12 @@ impl Status {
                 ReplicaState::Serving | ReplicaState::Verifying => "serving",
                 ReplicaState::Frozen => "frozen",
                 ReplicaState::Empty => "empty",
-                ReplicaState::Recovering => "behind",
+                ReplicaState::Recovering => "recovering",
             };
             self.state = if cluster_state.local.is_some() { state } else { "joining" };
             for member in &cluster_state.topology.members {
                 let gossip = swim_members.get(&member.id);
-                let silent_seconds = control.unreachable_seconds.get(&member.id).copied();
+                let unreachable_seconds = control.unreachable_seconds.get(&member.id).copied();
                 self.members.push(MemberStatus {
                     id: member.name.clone(),
                     identity: member.id().to_string(),
@@ -292,8 +286,8 @@ impl Status {
                     share: cluster_state.placement.share(member.node()),
                     is_self: member.id == control.local_id,
                     clock_skew_ms: skews.get(&member.node()).copied(),
-                    silent_seconds,
-                    is_overdue: silent_seconds
+                    unreachable_seconds,
+                    is_overdue: unreachable_seconds
                         .is_some_and(|seconds| seconds >= absence_seconds_max),
                 });
             }
@@ -314,7 +308,7 @@ impl Status {
                     share: 0.0,
                     is_self: id == control.local_id,
                     clock_skew_ms: None,
-                    silent_seconds: None,
+                    unreachable_seconds: None,
                     is_overdue: false,
                 });
             }
@@ -385,7 +379,9 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
             core: state.id,
             keys: stats.key_count,
             tombstones: stats.tombstone_count,
-            takes_writes: !shard.has_failed() && !shard.is_disk_full() && !shard.is_out_of_memory(),
+            accepts_writes: !shard.has_failed()
+                && !shard.is_disk_full()
+                && !shard.is_out_of_memory(),
         }
     });
     let mut status =
@@ -481,7 +477,7 @@ impl Status {
         let (metrics, stats) = (&self.metrics, &self.metrics.replication);
         let skew = self.members.iter().filter_map(|it| it.clock_skew_ms).map(i64::unsigned_abs);
         let lag = self.lag.iter().map(|lag| lag.writes);
-        let uncompared =
+        let pending_members =
             self.anti_entropy.iter().filter(|it| it.compared < it.ranges).count() as u64;
         let recovering = self.recovering_ranges as u64;
         let comparisons = &metrics.anti_entropy;
@@ -492,36 +488,64 @@ impl Status {
             gauge("members_alive", "Reachable members.", count(MemberState::Alive)),
             gauge("members_suspect", "Suspected members.", count(MemberState::Suspect)),
             gauge("members_dead", "Unreachable members.", count(MemberState::Dead)),
-            gauge("operations", "Replicated operations in flight.", metrics.op_count),
+            gauge("operations_in_flight", "Replicated operations in flight.", metrics.op_count),
             gauge("led_slots", "Slots that this node leads.", metrics.led_slot_count),
             gauge("lag_writes", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
-            gauge("uncompared", "Members awaiting their first anti-entropy.", uncompared),
-            gauge("moving_slots", "Slots being migrated.", u64::from(self.migrating_slots)),
-            gauge("lacking", "Key ranges that may be missing writes.", recovering),
-            counter("compared_total", "Anti-entropy comparisons.", comparisons.compared),
-            counter("fetched_total", "Records fetched by anti-entropy.", comparisons.records),
-            counter("fetched_bytes_total", "Record bytes fetched.", comparisons.record_bytes),
+            gauge(
+                "anti_entropy_pending_members",
+                "Members awaiting their first anti-entropy.",
+                pending_members,
+            ),
+            gauge("migrating_slots", "Slots being migrated.", u64::from(self.migrating_slots)),
+            gauge("recovering_ranges", "Key ranges that may be missing writes.", recovering),
+            counter(
+                "anti_entropy_comparisons_total",
+                "Anti-entropy comparisons.",
+                comparisons.compared,
+            ),
+            counter(
+                "anti_entropy_fetched_records_total",
+                "Records fetched by anti-entropy.",
+                comparisons.records,
+            ),
+            counter(
+                "anti_entropy_fetched_bytes_total",
+                "Record bytes fetched.",
+                comparisons.record_bytes,
+            ),
             gauge("clock_skew_ms", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
             gauge("local_health", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
-            counter("begun_total", "Replicated operations started.", stats.started),
+            counter("operations_total", "Replicated operations started.", stats.started),
             counter("not_applied_total", "Operations rejected.", stats.not_applied),
             counter("unknown_total", "Operations with an unknown outcome.", stats.unknown),
-            counter("repairs_total", "Stale replicas fixed by read repair.", stats.read_repairs),
-            counter("caught_up_total", "Writes resent to lagging peers.", stats.hints_sent),
-            counter("lost_writes_total", "Writes dropped from catch-up.", dropped_hints),
-            counter("rounds_total", "Consensus rounds.", stats.rounds),
-            counter("changes_total", "Commands run as a slot leader.", stats.round_ops),
-            counter("takeovers_total", "Slot leader elections won.", stats.takeovers),
-            counter("handed_over_total", "Commands forwarded.", metrics.forwarded_count),
-            counter("retries_total", "Consensus retries.", stats.retries),
+            counter(
+                "read_repairs_total",
+                "Stale replicas fixed by read repair.",
+                stats.read_repairs,
+            ),
+            counter("catch_up_writes_total", "Writes resent to lagging peers.", stats.hints_sent),
+            counter(
+                "catch_up_dropped_writes_total",
+                "Writes dropped from catch-up.",
+                dropped_hints,
+            ),
+            counter("consensus_rounds_total", "Consensus rounds.", stats.rounds),
+            counter("leader_commands_total", "Commands run as a slot leader.", stats.round_ops),
+            counter("elections_won_total", "Slot leader elections won.", stats.takeovers),
+            counter("forwarded_total", "Commands forwarded.", metrics.forwarded_count),
+            counter("consensus_retries_total", "Consensus retries.", stats.retries),
             counter("lease_reads_total", "Reads under a lease.", stats.lease_reads),
-            counter("long_reads_total", "Plain reads repeated at a leader.", stats.slow_reads),
+            counter("leader_reads_total", "Plain reads repeated at a leader.", stats.slow_reads),
             counter("link_bytes_in_total", "Bytes received from peers.", metrics.bytes_in),
             counter("link_bytes_out_total", "Bytes sent to peers.", metrics.bytes_out),
             counter("link_frames_in_total", "Frames from peers.", metrics.frames_in),
             counter("link_frames_out_total", "Frames to peers.", metrics.frames_out),
             counter("links_refused_total", "Connections refused.", metrics.refused_count),
-            counter("strangers_turned_away_total", "Evicted before auth.", metrics.evicted_count),
+            counter(
+                "unauthenticated_disconnects_total",
+                "Evicted before auth.",
+                metrics.evicted_count,
+            ),
             counter("datagrams_refused_total", "Datagrams refused.", metrics.datagrams_refused),
             counter("probes_total", "SWIM probes sent.", metrics.swim.probe_count),
             counter("probes_failed_total", "Failed probes.", metrics.swim.failed_probe_count),

@@ -36,7 +36,6 @@ pub(crate) struct Overview {
     /// Average number of busy cores.
     busy_cores: f64,
     /// `None` for a standalone node.
-    #[serde(rename = "together")]
     cluster_totals: Option<ClusterTotals>,
     /// Recent events, newest first.
     events: Vec<Event>,
@@ -54,7 +53,6 @@ struct ClusterTotals {
     /// The smallest free disk space of any member, in bytes.
     free_bytes: Option<u64>,
     /// The lowest replica count of any key, and the replication factor.
-    #[serde(rename = "copies")]
     replicas: Option<(usize, usize)>,
 }
 

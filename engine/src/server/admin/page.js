@@ -152,8 +152,8 @@
       return box;
     }));
   };
-  const together = (all) => {
-    find("together").hidden = all === null;
+  const totals = (all) => {
+    find("totals").hidden = all === null;
     if (all === null) return;
     const slowest = (at) => (all.p99_us[at] > 0 ? time(all.p99_us[at]) : "–");
     const rows = [
@@ -161,7 +161,7 @@
       ["p99 read latency", slowest(0), "slowest member"],
       ["p99 write latency", slowest(1), "slowest member"],
     ];
-    if (all.copies) rows.push(["Replicas per key", String(all.copies[0]), `of ${all.copies[1]}`]);
+    if (all.replicas) rows.push(["Replicas per key", String(all.replicas[0]), `of ${all.replicas[1]}`]);
     if (all.free_bytes !== null) rows.push(["Free disk", bytes(all.free_bytes), "fullest member"]);
     boxes("all", rows);
   };
@@ -194,18 +194,18 @@
   const cluster = (overview, samples) => {
     find("cluster").hidden = overview.members.length === 0;
     const changes = [];
-    if (overview.moving > 0) changes.push(`${overview.moving} of 16384 slots are migrating to other members.`);
+    if (overview.migrating_slots > 0) changes.push(`${overview.migrating_slots} of 16384 slots are migrating to other members.`);
     for (const name of overview.leaving) changes.push(`${name} is leaving.`);
-    if (overview.lacking > 0) changes.push(`${overview.lacking} ranges of this node's replicas may be missing writes and are being recovered.`);
+    if (overview.recovering_ranges > 0) changes.push(`${overview.recovering_ranges} ranges of this node's replicas may be missing writes and are being recovered.`);
     find("changes").textContent = changes.join(" ");
     const color = new Map(overview.members.filter((it) => it.node > 0).map((it, index) => [it.node, COLORS[index % COLORS.length]]));
-    const sync = new Map(overview.compared.map((it) => [it.id, it.sync]));
+    const sync = new Map(overview.anti_entropy.map((it) => [it.id, it.sync]));
     table("members", ["Member", "State", "Last five minutes", "~Keys", "~#Clock skew", "Replica sync", "~Address", "~Zone"], overview.members.map((it) => {
       const name = element("span", `${it.id}${it.is_self ? " (this node)" : ""}`);
       const mark = shape("svg", { viewBox: "0 0 10 10", width: 10, height: 10, "aria-hidden": true });
       mark.append(shape("rect", { width: 10, height: 10, fill: color.get(it.node) ?? "none" }));
       name.prepend(mark, " ");
-      const state = it.silent_seconds === null || it.state === "alive" ? it.state : `${it.state} for ${span(it.silent_seconds)}`;
+      const state = it.unreachable_seconds === null || it.state === "alive" ? it.state : `${it.state} for ${span(it.unreachable_seconds)}`;
       return [name, state, past(it.id, samples), percent(it.share), it.clock_skew_ms === null ? "–" : `${it.clock_skew_ms} ms`, sync.get(it.id) ?? "–", it.address, it.zone || "–"];
     }), "No members are known yet.");
     // The share of all keys that each zone replicates, broken down by member.
@@ -238,7 +238,7 @@
     find("reasons").textContent = overview.reasons.join("; ");
     find("node").textContent = `${overview.node || "standalone node"}${overview.cluster ? ` of ${overview.cluster}` : ""} · GridKV ${overview.version} · up ${span(overview.uptime_seconds)}`;
     document.title = `${SIGNS[overview.verdict]} ${overview.node || "GridKV"}`;
-    together(overview.together);
+    totals(overview.cluster_totals);
     showStats(overview, samples[samples.length - 1]);
     charts.forEach((draw) => draw(samples));
     cluster(overview, samples);

@@ -52,7 +52,7 @@ pub(super) fn get(target: &str, handle: &Handle) -> Result<Response, Error> {
             stopped => Response::unavailable(format!("stopped cores: {stopped:?}")),
         },
         "/readyz" => readiness(&block_on(handle.health())?, Health::is_ready),
-        "/readyz/writes" => readiness(&block_on(handle.health())?, Health::takes_writes),
+        "/readyz/writes" => readiness(&block_on(handle.health())?, Health::accepts_writes),
         _ => {
             let paths = "/, /metrics, /status, /healthz, /readyz";
             Response::line(404, format!("not found; available paths: {paths}"))
@@ -104,10 +104,10 @@ pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
             return Ok(Response::line(400, "missing parameter member=NAME"));
         }
         ("/replicas", _) => {
-            // A missing parameter becomes 0: refused for `count`, unchanged for `min_copies`.
+            // A missing parameter becomes 0: refused for `count`, unchanged for `min_acks`.
             let number = |name| param(name).map_or(Some(0), |text| text.parse::<u8>().ok());
-            let Some((count, write_min)) = number("count").zip(number("min_copies")) else {
-                return Ok(Response::line(400, "expected count=N and optionally min_copies=M"));
+            let Some((count, write_min)) = number("count").zip(number("min_acks")) else {
+                return Ok(Response::line(400, "expected count=N and optionally min_acks=M"));
             };
             AdminRequest::SetReplicas(count, write_min)
         }

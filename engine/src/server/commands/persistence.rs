@@ -12,7 +12,7 @@ impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         match error {
             // Use the Redis message, so that Redis tools recognize it.
-            SnapshotError::UnderWay => Self::text("ERR Background save already in progress"),
+            SnapshotError::InProgress => Self::text("ERR Background save already in progress"),
             SnapshotError::Shard(error) => Self::Store(error),
             error => Self::text(format!("ERR {error}")),
         }

@@ -28,8 +28,7 @@ pub(super) fn commands() -> [Command; 8] {
          replicas are lost",
     );
     let wait = flag("wait", "TIME", "how long to wait for clients to disconnect [default: 30s]");
-    let min_copies =
-        "minimum number of replicas that must acknowledge a write [default: unchanged]";
+    let min_acks = "minimum number of replicas that must acknowledge a write [default: unchanged]";
     let lost_writes = "accepts the loss of acknowledged writes that no other member has";
     let drain = "prepares a node for shutdown: redirects its clients to other nodes and waits for \
                  them to disconnect";
@@ -64,7 +63,7 @@ pub(super) fn commands() -> [Command; 8] {
         Command::new("replicas")
             .about("changes the replication factor of the cluster")
             .arg(Arg::new("count").value_name("N").required(true).help("replicas per key, 1 to 16"))
-            .arg(flag("min-copies", "M", min_copies)),
+            .arg(flag("min-acks", "M", min_acks)),
         Command::new("repair")
             .about("runs anti-entropy on all replicas now (exit status 1 if some may still differ)")
             .arg(no_wait),
@@ -94,8 +93,8 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
         "recover" => "/recover".to_owned(),
         "replicas" => {
             // 0 leaves the minimum unchanged.
-            let min_copies = optional(matches, "min-copies").unwrap_or("0");
-            format!("/replicas?count={}&min_copies={min_copies}", required(matches, "count"))
+            let min_acks = optional(matches, "min-acks").unwrap_or("0");
+            format!("/replicas?count={}&min_acks={min_acks}", required(matches, "count"))
         }
         "repair" => return repair(address, !is_set("no-wait")),
         _ => unreachable!("{name} is not one of `commands`"),
@@ -184,7 +183,7 @@ fn wait_until_exited(address: &str, timeout: Duration) -> Result<(), String> {
             Ok(text) => {
                 responded_at = Instant::now();
                 let status: Value = serde_json::from_str(&text).unwrap_or_default();
-                let moving = status["moving"].as_u64().unwrap_or_default();
+                let moving = status["migrating_slots"].as_u64().unwrap_or_default();
                 if last_printed.replace(moving) != Some(moving) && moving > 0 {
                     print_line(&format!("{moving} slots are migrating"));
                 }

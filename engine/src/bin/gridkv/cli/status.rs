@@ -114,7 +114,7 @@ fn format_status(status: &Value) -> String {
     for name in ["node", "cluster", "epoch", "protocol", "replicas"] {
         let _ = write!(out, "{name} {}  ", display(&status[name]));
     }
-    let _ = writeln!(out, "{}", display(&status["standing"]));
+    let _ = writeln!(out, "{}", display(&status["state"]));
     if let Some(reason) = status["refused"].as_str() {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
@@ -123,14 +123,14 @@ fn format_status(status: &Value) -> String {
         let cells = |row: &Value| columns.iter().map(|column| display(&row[*column])).collect();
         rows(name).iter().map(cells).collect()
     };
-    let shards = select("shards", &["shard", "core", "keys", "tombstones", "takes_writes"]);
+    let shards = select("shards", &["shard", "core", "keys", "tombstones", "accepts_writes"]);
     let headers = ["SHARD", "CORE", "KEYS", "TOMBSTONES", "ACCEPTS WRITES"];
     write_table(&mut out, &headers, &shards);
     write_changes(&mut out, status);
-    let compared = rows("compared").iter().map(|replica| {
+    let compared = rows("anti_entropy").iter().map(|replica| {
         let ago = replica["seconds_ago"].as_u64();
         let ago = ago.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s ago"));
-        let parts = format!("{} of {}", replica["compared"], replica["parts"]);
+        let parts = format!("{} of {}", replica["compared"], replica["ranges"]);
         vec![display(&replica["id"]), display(&replica["sync"]), parts, ago]
     });
     let compared: Vec<Vec<String>> = compared.collect();
@@ -146,10 +146,10 @@ fn format_status(status: &Value) -> String {
 
 /// Writes the topology changes in progress and related advice.
 fn write_changes(out: &mut String, status: &Value) {
-    if let Some(moving) = status["moving"].as_u64().filter(|moving| *moving > 0) {
+    if let Some(moving) = status["migrating_slots"].as_u64().filter(|moving| *moving > 0) {
         // The age of the migration in seconds, and the number of slots at its start.
         let since: Vec<_> =
-            items(&status["moving_since"]).iter().filter_map(Value::as_u64).collect();
+            items(&status["migration_start"]).iter().filter_map(Value::as_u64).collect();
         let estimate = match since[..] {
             [seconds, initial] if initial > moving && seconds > 0 => {
                 format!(", about {} s remaining", seconds * moving / (initial - moving))
@@ -165,9 +165,10 @@ fn write_changes(out: &mut String, status: &Value) {
     for member in items(&status["members"]) {
         if member["state"] == "dead" && member["node"] != 0 {
             let name = display(&member["id"]);
-            let since = member["silent_seconds"].as_u64().map_or_else(String::new, |seconds| {
-                format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
-            });
+            let since =
+                member["unreachable_seconds"].as_u64().map_or_else(String::new, |seconds| {
+                    format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
+                });
             let remedy = if member["is_overdue"] == true {
                 "It has been absent for longer than --max-absence. Restart it, or run:"
             } else {
@@ -180,7 +181,9 @@ fn write_changes(out: &mut String, status: &Value) {
             );
         }
     }
-    if let Some(range_count) = status["lacking"].as_u64().filter(|range_count| *range_count > 0) {
+    if let Some(range_count) =
+        status["recovering_ranges"].as_u64().filter(|range_count| *range_count > 0)
+    {
         let state = "may be missing writes and are being recovered";
         let _ = writeln!(out, "\n{range_count} ranges of this node's replicas {state}");
     }

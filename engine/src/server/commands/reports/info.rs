@@ -93,7 +93,7 @@ const SECTIONS: [Section; 13] = [
     ("Memory", info_memory),
     ("Persistence", info_persistence),
     ("Stats", info_stats),
-    ("Turns", info_event_loop),
+    ("EventLoop", info_event_loop),
     ("Replication", info_replication),
     ("CPU", info_cpu),
     ("Commandstats", |report, _, data| write_command_stats(report, &data.request_stats)),
@@ -191,7 +191,7 @@ fn human_bytes(bytes: u64) -> String {
 
 fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
     let log = data.totals.all.log.unwrap_or_default();
-    let takes_writes = log.failed_count + log.full_count == 0;
+    let accepts_writes = log.failed_count + log.full_count == 0;
     field(report, "loading", u8::from(data.is_loading));
     field(report, "async_loading", 0);
     let snapshots = Snapshots::of(call.handle.node()).metrics();
@@ -213,7 +213,7 @@ fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
     field(report, "aof_last_rewrite_time_sec", -1);
     field(report, "aof_current_rewrite_time_sec", -1);
     field(report, "aof_last_bgrewrite_status", "ok");
-    field(report, "aof_last_write_status", if takes_writes { "ok" } else { "err" });
+    field(report, "aof_last_write_status", if accepts_writes { "ok" } else { "err" });
     if let Some(log) = &data.totals.all.log {
         field(report, "aof_current_size", log.disk_bytes);
         info_wal(report, log);
@@ -242,11 +242,11 @@ fn info_wal(report: &mut String, log: &LogStats) {
         ("full_shards", log.full_count),
     ];
     for (name, count) in counts {
-        field(report, &format!("gridkv_log_{name}"), count);
+        field(report, &format!("gridkv_wal_{name}"), count);
     }
-    field(report, "gridkv_log_space_amplification", format!("{:.2}", space_amplification(log)));
-    field(report, "gridkv_log_sync_usec_last", log.sync_nanos_last / 1_000);
-    field(report, "gridkv_log_sync_usec_max", log.sync_nanos_max / 1_000);
+    field(report, "gridkv_wal_space_amplification", format!("{:.2}", space_amplification(log)));
+    field(report, "gridkv_wal_sync_usec_last", log.sync_nanos_last / 1_000);
+    field(report, "gridkv_wal_sync_usec_max", log.sync_nanos_max / 1_000);
 }
 
 fn info_stats(report: &mut String, call: &TaskCall, data: &InfoData) {
@@ -292,7 +292,7 @@ fn info_event_loop(report: &mut String, _: &TaskCall, data: &InfoData) {
         field(report, &format!("gridkv_wait_usec_{reason}"), waited.as_micros());
     }
     for (cause, duration) in data.totals.all.longest.iter() {
-        let name = format!("gridkv_turn_usec_max_{}", cause.replace(':', "_"));
+        let name = format!("gridkv_loop_iteration_usec_max_{}", cause.replace(':', "_"));
         field(report, &name, duration.as_micros());
     }
 }

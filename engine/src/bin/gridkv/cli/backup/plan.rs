@@ -13,7 +13,7 @@ pub(crate) fn command() -> Command {
     let members = "the new members, one per line: NAME ADDRESS PUBLIC_KEY [zone=NAME] \
                    [virtual_nodes=N] [shards=N]";
     let out = "the plan file to write, for `gridkv restore --plan` on each member";
-    let min_copies = "minimum number of replicas that must acknowledge a write [default: majority]";
+    let min_acks = "minimum number of replicas that must acknowledge a write [default: majority]";
     Command::new("plan")
         .about("plans a new cluster whose members restore a snapshot in parallel")
         .args(selection_flags())
@@ -21,12 +21,12 @@ pub(crate) fn command() -> Command {
         .arg(flag("members", "FILE", members).required(true))
         .arg(flag("out", "FILE", out).required(true))
         .arg(flag("replicas", "N", "the replication factor [default: 3]"))
-        .arg(flag("min-copies", "N", min_copies))
+        .arg(flag("min-acks", "N", min_acks))
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
     let out = Path::new(required(matches, "out"));
-    let config = config_from(matches, &["replicas", "min-copies"])?;
+    let config = config_from(matches, &["replicas", "min-acks"])?;
     let members = Path::new(required(matches, "members"));
     let plan = write_plan(PlanOptions { selection: selection(matches)?, members, config }, out)?;
     let placement = Placement::new(&plan.topology);
