@@ -84,7 +84,7 @@ def accuracy():
             latencies = sorted((ended(number) - number / rate) * 1e6 for number in due)
             percentile = lambda it: latencies[math.ceil(it * len(latencies)) - 1]
             cpu = (within[-1][2] - within[0][2]) / (len(within) - 1) * 1e6
-            found = report["figures"]
+            found = report["metrics"]
             pairs = [
                 (found["rate"], len(within) / DURATION),
                 (found["latency"]["p50_us"], percentile(0.5)),

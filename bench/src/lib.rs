@@ -181,11 +181,11 @@ fn run_cluster(options: &ClusterOptions, command_line: String) -> Result<Cluster
     let run = cluster::run(options, None, &workload).map_err(error_text)?;
     let setup =
         Setup::new(command_line, &workload, &options.measure, std::slice::from_ref(&run.target));
-    let beside = options.beside.as_ref().filter(|_| !interrupt::is_set()).map(|command| {
+    let versus = options.versus.as_ref().filter(|_| !interrupt::is_set()).map(|command| {
         prometheus::set_target("sentinel");
         cluster::run(options, Some(&command.0), &workload).map_err(error_text)
     });
-    Ok(ClusterReport::new(setup, options, run, beside.transpose()?))
+    Ok(ClusterReport::new(setup, options, run, versus.transpose()?))
 }
 
 fn serve_metrics(address: Option<std::net::SocketAddr>) -> Result<(), String> {

@@ -30,7 +30,6 @@ pub(crate) struct Report {
     #[serde(flatten)]
     setup: Setup,
     /// The reason why the benchmark stopped early, if it did.
-    #[serde(rename = "partial")]
     abort_reason: Option<String>,
     /// Each store's cache size for on-disk records, in bytes.
     cache_bytes: u64,
@@ -42,11 +41,8 @@ struct StoreReport {
     name: &'static str,
     version: String,
     /// The durability guarantee of an acknowledged write.
-    #[serde(rename = "meaning")]
     guarantee: &'static str,
-    #[serde(rename = "reading")]
     read_path: &'static str,
-    #[serde(rename = "figures")]
     metrics: Summary,
     /// Per-round ratios of the first store's results to this store's.
     first_ratios: Summary,

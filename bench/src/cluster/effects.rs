@@ -15,7 +15,6 @@ const RECOVERY_FRACTION: f64 = 0.9;
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct FaultEffect {
     /// The fault, as in `kill node 2`.
-    #[serde(rename = "what")]
     pub action: String,
     /// The time of the fault.
     pub at_seconds: f64,
@@ -24,11 +23,9 @@ pub struct FaultEffect {
     /// The lowest throughput of any timeline point after the fault.
     pub rate_lowest: Option<f64>,
     /// Total duration of the timeline points without any reply.
-    #[serde(rename = "seconds_without_answers")]
     pub outage_seconds: f64,
     /// Time from the fault to the first of two consecutive points with at least 90% of the baseline
     /// throughput. `None` if throughput did not recover.
-    #[serde(rename = "seconds_until_back")]
     pub recovery_seconds: Option<f64>,
     /// Number of requests that were rejected or abandoned.
     pub errors: u64,

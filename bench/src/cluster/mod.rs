@@ -43,7 +43,6 @@ pub struct InjectedFault {
     /// Time since the start of the measurement.
     pub at_seconds: f64,
     /// The action, as in `kill node 2`.
-    #[serde(rename = "what")]
     pub action: String,
 }
 

@@ -31,7 +31,7 @@ pub(super) fn configure(
     options: &ClusterOptions,
 ) -> io::Result<[Vec<String>; 2]> {
     let (binary, arguments) =
-        command.split_first().ok_or_else(|| io::Error::other("--beside is empty"))?;
+        command.split_first().ok_or_else(|| io::Error::other("--versus is empty"))?;
     let directory = std::path::absolute(directory)?;
     std::fs::create_dir(&directory)?;
     let write = |address: SocketAddr, lines: Vec<String>, arguments: &[String]| {

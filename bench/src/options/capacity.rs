@@ -83,7 +83,7 @@ pub struct TuneOptions {
     #[command(flatten)]
     pub search: SearchOptions,
     /// Required throughput in requests per second. The result is compared with it.
-    #[arg(long = "need", value_name = "RATE", value_parser = super::measure::parse_rate)]
+    #[arg(long, value_name = "RATE", value_parser = super::measure::parse_rate)]
     pub required_rate: Option<f64>,
     /// Acceptable loss of acknowledged writes on power failure. Only this option determines the
     /// allowed durability settings.
@@ -91,7 +91,7 @@ pub struct TuneOptions {
     pub loss: Loss,
     /// Also measure a competitor on the same CPUs: `valkey-server` or `redis-server`, configured
     /// for equal durability, or a command line with {port} and {dir}. May be repeated.
-    #[arg(long = "beside", value_name = "PROGRAM")]
+    #[arg(long = "versus", value_name = "PROGRAM")]
     pub competitors: Vec<CommandTemplate>,
     /// Approximate time budget. At least three rounds of trials and three of searches always run.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_budget)]

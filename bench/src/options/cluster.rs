@@ -38,9 +38,9 @@ pub struct ClusterOptions {
     /// Repeat the run with Valkey or Redis 7 and Sentinel, such as `valkey-server` or
     /// `'valkey-server --appendonly yes'`. Node 1 starts as the primary.
     #[arg(long, value_name = "COMMAND", value_parser = parse_arguments)]
-    pub beside: Option<Arguments>,
+    pub versus: Option<Arguments>,
     /// A setting for the Sentinels, such as `'down-after-milliseconds 5000'`. May be repeated.
-    #[arg(long, value_name = "SETTING", requires = "beside")]
+    #[arg(long, value_name = "SETTING", requires = "versus")]
     pub sentinel: Vec<String>,
     /// Server startup options.
     #[command(flatten)]

@@ -66,7 +66,7 @@ pub enum Command {
     Scenario(ScenarioOptions),
     /// Run a no-op RESP server, to measure the limits and accuracy of the load generator.
     Respond(RespondOptions),
-    /// Measure one target over the values of one or two parameters (knobs), and report the best
+    /// Measure one target over the values of one or two parameters, and report the best
     /// combination.
     Sweep(SweepOptions),
     /// Measure the inter-node transports, or monitor the traffic between a running node and its

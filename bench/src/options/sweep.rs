@@ -18,11 +18,11 @@ pub struct SweepOptions {
     #[arg(default_value = "auto")]
     pub target: TargetTemplate,
     /// A parameter to vary, such as `pipeline=1,8,64`, `connections=1..64*2` or
-    /// `value-size=100..1000+300`. May be given twice. Knobs: pipeline, connections, threads,
+    /// `value-size=100..1000+300`. May be given twice. Parameters: pipeline, connections, threads,
     /// value-size, keys, rate, batch, consistency (one, quorum, all, linearizable), any placeholder
     /// of the command, and any option of an in-process engine, such as cores, idle or durability
     /// (commit, interval:100ms, none).
-    #[arg(long = "knob", value_name = "NAME=LIST")]
+    #[arg(long = "param", value_name = "NAME=LIST")]
     pub params: Vec<SweepParam>,
     /// Number of measurements per point. Points are interleaved, and confidence intervals are
     /// computed across rounds.
@@ -35,7 +35,7 @@ pub struct SweepOptions {
     #[command(flatten)]
     pub search: SearchOptions,
     /// Start this server before the sweep and stop it afterwards. In the command line, {port}
-    /// expands to a free port, {dir} to a new directory, and a knob's name in braces to its value.
+    /// expands to a free port, {dir} to a new directory, and a parameter's name in braces to its value.
     /// May be repeated for multi-process servers.
     #[arg(long = "cmd", value_name = "TEMPLATE")]
     pub commands: Vec<CommandTemplate>,
@@ -57,12 +57,12 @@ impl SweepOptions {
         let point_count: usize = self.params.iter().map(|it| it.values.len()).product();
         match names[..] {
             [] if self.knee.knee.is_none() => {
-                Err("nothing to sweep: give --knob NAME=LIST, or --knee".to_owned())
+                Err("nothing to sweep: give --param NAME=LIST, or --knee".to_owned())
             }
-            [first, second] if first == second => Err(format!("--knob {first} is given twice")),
-            [_, _, _, ..] => Err("at most two knobs can be given".to_owned()),
+            [first, second] if first == second => Err(format!("--param {first} is given twice")),
+            [_, _, _, ..] => Err("at most two parameters can be given".to_owned()),
             _ if self.knee.knee.is_some() && names.contains(&"rate") => {
-                Err("--knee searches over the rate: omit --knob rate".to_owned())
+                Err("--knee searches over the rate: omit --param rate".to_owned())
             }
             _ if point_count > POINTS_MAX => {
                 Err(format!("the sweep has {point_count} points; the limit is {POINTS_MAX}"))

@@ -24,13 +24,11 @@ pub struct RunReport {
     #[serde(flatten)]
     pub setup: Setup,
     /// The reason why the benchmark stopped early, if it did.
-    #[serde(rename = "partial")]
     pub abort_reason: Option<String>,
     /// The target and all its rounds.
     #[serde(flatten)]
     pub row: Row,
     /// The run with the median throughput, or the last run if that is partial.
-    #[serde(rename = "figures")]
     pub metrics: RunMetrics,
 }
 
@@ -67,7 +65,6 @@ pub struct CompareReport {
 pub struct Comparison {
     /// The reason why the comparison stopped early, if it did. The last pair may then be
     /// incomplete.
-    #[serde(rename = "partial")]
     pub abort_reason: Option<String>,
     /// The first target.
     pub a: Row,
@@ -108,12 +105,10 @@ pub struct SweepReport {
     #[serde(flatten)]
     pub setup: Setup,
     /// The parameters that were swept.
-    #[serde(rename = "knobs")]
     pub params: Vec<SweepParam>,
     /// The latency bound, if one was given.
     pub bound: Option<Bound>,
     /// The reason why the benchmark stopped early, if it did.
-    #[serde(rename = "partial")]
     pub abort_reason: Option<String>,
     /// One row per point of the sweep, or per target.
     pub rows: Vec<Row>,
@@ -157,10 +152,8 @@ pub struct TuneReport {
     /// The acceptable data loss on power failure.
     pub loss: Loss,
     /// The required throughput in requests per second.
-    #[serde(rename = "need")]
     pub required_rate: Option<f64>,
     /// Measurements of the idle machine.
-    #[serde(rename = "look")]
     pub idle_machine: IdleMachine,
     /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
@@ -196,14 +189,13 @@ pub struct ClusterReport {
     /// The results of loading the keys.
     pub preparation: Preparation,
     /// The measurement.
-    #[serde(rename = "figures")]
     pub metrics: RunMetrics,
     /// The injected faults.
     pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<FaultEffect>,
-    /// The same run with `--beside`.
-    pub beside: Option<SentinelRun>,
+    /// The same run with `--versus`.
+    pub versus: Option<SentinelRun>,
 }
 
 /// The results of Valkey or Redis with Sentinel.
@@ -212,7 +204,6 @@ pub struct SentinelRun {
     /// The display name, with the server's version.
     pub name: String,
     /// The measurement.
-    #[serde(rename = "figures")]
     pub metrics: RunMetrics,
     /// The effects of the faults on the load.
     pub effects: Vec<FaultEffect>,
@@ -223,7 +214,7 @@ impl ClusterReport {
         setup: Setup,
         options: &ClusterOptions,
         run: ClusterRun,
-        beside: Option<ClusterRun>,
+        versus: Option<ClusterRun>,
     ) -> Self {
         let offered_rate = options.measure.rate;
         Self {
@@ -237,7 +228,7 @@ impl ClusterReport {
             metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
             events: run.events,
             effects: run.effects,
-            beside: beside.map(|run| SentinelRun {
+            versus: versus.map(|run| SentinelRun {
                 name: run.preparation.program.unwrap_or_default() + " with Sentinel",
                 metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
                 effects: run.effects,
@@ -377,15 +368,15 @@ impl Report for ClusterReport {
     }
 
     fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
-        let beside = self.beside.iter().map(|it| (&it.name, &it.metrics));
-        let runs = [(&self.target, &self.metrics)].into_iter().chain(beside);
+        let versus = self.versus.iter().map(|it| (&it.name, &it.metrics));
+        let runs = [(&self.target, &self.metrics)].into_iter().chain(versus);
         runs.map(|(name, run)| (name.as_str(), std::slice::from_ref(run))).collect()
     }
 
     fn failure(&self) -> Option<String> {
         let errors = || self.metrics.too_many_errors(self.setup.load.errors_max);
-        let beside = || self.beside.as_ref()?.metrics.abort_reason.clone();
-        self.metrics.abort_reason.clone().or_else(beside).or_else(errors)
+        let versus = || self.versus.as_ref()?.metrics.abort_reason.clone();
+        self.metrics.abort_reason.clone().or_else(versus).or_else(errors)
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {

@@ -52,7 +52,7 @@ pub use publish::{Report, print, print_failure, publish, write_json};
 
 /// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
 /// removed or changes its meaning.
-pub const SCHEMA: &str = "gridkv-bench/3";
+pub const SCHEMA: &str = "gridkv-bench/4";
 
 /// The experimental setup of a run: command, date, machine, workload and load.
 #[derive(Clone, Debug, Serialize)]
@@ -248,7 +248,6 @@ impl LoadReport {
 #[derive(Clone, Debug, Serialize)]
 pub struct RunMetrics {
     /// The reason why the measurement stopped early, if it did.
-    #[serde(rename = "partial")]
     pub abort_reason: Option<String>,
     /// Duration of the measurement.
     pub seconds: f64,
@@ -259,10 +258,8 @@ pub struct RunMetrics {
     /// Throughput: successful replies per second that arrived within the measurement window.
     pub rate: Option<f64>,
     /// The latency at the bound's percentile, if a bound was given.
-    #[serde(rename = "bounded_us")]
     pub bound_latency_us: Option<f64>,
     /// Another target's external server that used CPU time during this measurement.
-    #[serde(rename = "rival")]
     pub noisy_neighbor: Option<NoisyNeighbor>,
     /// The error counts.
     pub errors: ErrorCounts,

@@ -78,13 +78,11 @@ pub enum NoteCode {
     Partial,
     TooManyErrors,
     MachineQuiet,
-    #[serde(rename = "machine_disturbed")]
     MachineNoisy,
     Refused,
     Unsent,
     GeneratorLimit,
     FlatCurve,
-    #[serde(rename = "rival_busy")]
     NoisyNeighbor,
     SharedCpus,
     MissingKeys,
@@ -93,7 +91,6 @@ pub enum NoteCode {
     NoDisk,
     DebugBuild,
     ClosedLoop,
-    #[serde(rename = "keys_go_away")]
     ExpectedMisses,
     OneMachine,
     InProcess,

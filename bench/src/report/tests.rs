@@ -337,7 +337,7 @@ fn knee_on_a_flat_curve_has_a_warning() {
 }
 
 #[test]
-fn legend_names_percentiles_with_a_fixed_knob() {
+fn legend_names_percentiles_with_a_fixed_parameter() {
     let param = |text: &str| text.parse::<SweepParam>().unwrap();
     let point = |pipeline: &str| {
         let params = [("pipeline", pipeline), ("connections", "10")]
@@ -369,7 +369,7 @@ fn cluster_json_schema_is_stable() {
         target: "resp://host:1".to_owned(),
         preparation: preparation(),
         effects: effects::analyze(&events, &metrics.timeline),
-        beside: Some(SentinelRun {
+        versus: Some(SentinelRun {
             name: "Valkey".to_owned(),
             metrics: metrics.clone(),
             effects: effects::analyze(&events, &metrics.timeline),

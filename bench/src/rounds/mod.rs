@@ -119,14 +119,12 @@ pub struct Row {
     /// The display name.
     pub name: String,
     /// The parameter values.
-    #[serde(rename = "knobs")]
     pub params: Bindings,
     /// The target's address.
     pub target: String,
     /// The results of the preparation phase.
     pub preparation: Preparation,
     /// The reason why the contender could not be measured at all, if any.
-    #[serde(rename = "refusal")]
     pub skip_reason: Option<String>,
     /// The results of each round. For a search, these are the results at the saturation point, or
     /// empty if no rate passed.

@@ -27,7 +27,7 @@ impl FromStr for SweepParam {
         let (name, list) =
             text.split_once('=').ok_or("expected NAME=LIST, such as pipeline=1,8")?;
         if name.is_empty() {
-            return Err("the knob name is missing".to_owned());
+            return Err("the parameter name is missing".to_owned());
         }
         let mut values = Vec::new();
         for item in list.split(',') {

@@ -40,7 +40,7 @@ impl SweepPlan {
         let placeholders = deployment.placeholders();
         for SweepParam { name, .. } in &options.params {
             if is_reserved(name) {
-                return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
+                return Err(format!("--param {name}: {{{name}}} is a reserved placeholder"));
             }
             param::check(name, &target, &options.measure, &placeholders)?;
         }
@@ -156,8 +156,8 @@ mod tests {
     }
 
     #[test]
-    fn second_knob_varies_within_the_first() {
-        let options = options("resp://h:1 --knob pipeline=1,8 --knob threads=1..2+1");
+    fn second_parameter_varies_within_the_first() {
+        let options = options("resp://h:1 --param pipeline=1,8 --param threads=1..2+1");
         let plan = SweepPlan::for_sweep(&options).unwrap();
         let pairs: Vec<_> = (0..4)
             .map(|it| &plan.testbed.contender(it).measure)
@@ -170,18 +170,21 @@ mod tests {
     fn invalid_sweep_is_refused_with_a_reason() {
         for (line, expected) in [
             ("resp://h:1", "nothing to sweep"),
-            ("resp://h:1 --knob speed=1", "unknown knob speed"),
-            ("resp://h:1 --knob pipeline=1 --knob pipeline=2", "given twice"),
-            ("resp://h:1 --knob keys=1 --knob rate=1 --knob threads=1", "at most two knobs"),
-            ("resp://h:1 --knob keys=1..20+1 --knob threads=1..20+1", "the sweep has 400 points"),
-            ("resp://h:1 --knob rate=1 --knee 5ms", "--knee searches over the rate"),
-            ("resp://h:1 --knob pipeline=0", "--knob pipeline: invalid value '0'"),
+            ("resp://h:1 --param speed=1", "unknown parameter speed"),
+            ("resp://h:1 --param pipeline=1 --param pipeline=2", "given twice"),
+            (
+                "resp://h:1 --param keys=1 --param rate=1 --param threads=1",
+                "at most two parameters",
+            ),
+            ("resp://h:1 --param keys=1..20+1 --param threads=1..20+1", "the sweep has 400 points"),
+            ("resp://h:1 --param rate=1 --knee 5ms", "--knee searches over the rate"),
+            ("resp://h:1 --param pipeline=0", "--param pipeline: invalid value '0'"),
             ("resp://h:1 --knee", "a latency bound is required"),
             ("in-core --knee 5ms", "in-core does not support an open loop"),
-            ("in-core --knob pipeline=1", "--knob pipeline has no effect on in-core"),
-            ("--knob pipeline=1", "no target given"),
-            ("--cmd x{port} --knob port=1", "is a reserved placeholder"),
-            ("resp://h:1 --key-size 6 --knob keys=1000", "--key-size 6 allows only"),
+            ("in-core --param pipeline=1", "--param pipeline has no effect on in-core"),
+            ("--param pipeline=1", "no target given"),
+            ("--cmd x{port} --param port=1", "is a reserved placeholder"),
+            ("resp://h:1 --key-size 6 --param keys=1000", "--key-size 6 allows only"),
         ] {
             let error = plan_error(line);
             assert!(error.contains(expected), "{line}: {error}");

@@ -1,4 +1,4 @@
-//! Applies the values of swept parameters (`--knob`) to the benchmark options.
+//! Applies the values of swept parameters (`--param`) to the benchmark options.
 //!
 //! A parameter may affect several things: `connections` sets the client's connection count and also
 //! any `{connections}` placeholder in a command. A parameter that has no effect is rejected.
@@ -30,7 +30,7 @@ pub(super) fn check(
         "rate" if is_in_core => "needs an open loop, which in-core does not support",
         "batch" if !is_in_core => "needs the in-core target",
         "cores" | "durability" if is_remote => {
-            return Err(format!("--knob {name} needs the placeholder {{{name}}} in a command"));
+            return Err(format!("--param {name} needs the placeholder {{{name}}} in a command"));
         }
         "cores" if measure.engine.cpus.is_some() => "cannot be used with --cpus",
         "durability" if !is_persistent => "needs a persistent --engine storage=",
@@ -42,12 +42,12 @@ pub(super) fn check(
         _ => {
             let known = CLIENT_PARAMS.join(", ");
             return Err(format!(
-                "unknown knob {name}: expected {known}, cores, durability, consistency, a \
+                "unknown parameter {name}: expected {known}, cores, durability, consistency, a \
                  placeholder of a command, or an option of an in-process engine"
             ));
         }
     };
-    Err(format!("--knob {name} has no effect on {target}: it {requirement}"))
+    Err(format!("--param {name} has no effect on {target}: it {requirement}"))
 }
 
 fn is_engine_option(name: &str) -> bool {
@@ -66,7 +66,7 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
     }
     // Parse the value as a command-line option, so that the same validation applies.
     let parsed = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
-    let parsed = parsed.map_err(|reason| format!("--knob {name}: {reason}"))?;
+    let parsed = parsed.map_err(|reason| format!("--param {name}: {reason}"))?;
     match name {
         "pipeline" => measure.pipeline = parsed.pipeline,
         "connections" => measure.connections = parsed.connections,
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn knob_changes_the_option_of_its_name() {
+    fn parameter_changes_the_option_of_its_name() {
         let mut measure = parse_measure("resp://h:1", "--connections 3 --engine durability=none");
         for (name, value) in [
             ("pipeline", "7"),
@@ -125,12 +125,12 @@ mod tests {
         assert_eq!(engine.settings.len(), 1);
         assert_eq!(engine.settings[0].value, "commit");
         let error = apply("pipeline", "0", &mut measure).unwrap_err();
-        assert!(error.starts_with("--knob pipeline: invalid value '0'"), "{error}");
+        assert!(error.starts_with("--param pipeline: invalid value '0'"), "{error}");
         assert!(error.ends_with("expected a positive integer"), "{error}");
     }
 
     #[test]
-    fn knob_without_effect_is_refused() {
+    fn parameter_without_effect_is_refused() {
         let none = BTreeSet::new();
         let check_with = |name: &str, target: &TargetName, line: &str| {
             check(name, target, &parse_measure("in-core", line), &none)
@@ -170,7 +170,7 @@ mod tests {
             assert_eq!(check(name, &server, &measure, &placeholders), Ok(()));
         }
         let error = check_with("cores", &server, "").unwrap_err();
-        assert_eq!(error, "--knob cores needs the placeholder {cores} in a command");
+        assert_eq!(error, "--param cores needs the placeholder {cores} in a command");
     }
 
     #[test]

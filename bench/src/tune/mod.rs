@@ -222,7 +222,7 @@ impl<'a> Tuner<'a> {
         Ok(Contender { name, server_cpus, ..self.server_contender(argv, group) })
     }
 
-    /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
+    /// Builds the contenders for `--versus`. A bare executable name is assumed to be Redis or
     /// Valkey, and is configured for the same durability.
     fn competitors(&self, first_group: usize) -> Vec<Contender> {
         let durability_args = match self.options.loss {

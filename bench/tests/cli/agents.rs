@@ -42,7 +42,7 @@ fn agents_share_load_and_reject_wrong_token() {
     let refused = bench_command("another token, as long", &line).output().unwrap();
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert!(stderr.contains("GRIDKV_BENCH_TOKEN does not match"), "{refused:?}");
-    let metrics = &json(&bench_command(TOKEN, &line).output().unwrap())["figures"];
+    let metrics = &json(&bench_command(TOKEN, &line).output().unwrap())["metrics"];
     assert_eq!([&metrics["requests"], &metrics["latency"]["count"]], [1001, 1001]);
     let key_count = engine.handle().blocking().stats().unwrap().key_count;
     assert_eq!(key_count, 1001, "no agent repeats the other's requests");

@@ -44,7 +44,7 @@ fn invalid_options_print_one_error_line() {
     ] {
         run(line).assert_fails_with(expected);
     }
-    for line in ["fly", "sweep in-core --knob fly=1", "cluster --fault 1s:melt:1 --nodes 3"] {
+    for line in ["fly", "sweep in-core --param fly=1", "cluster --fault 1s:melt:1 --nodes 3"] {
         assert!(!run(line).output.status.success(), "{line}");
         assert_eq!(run(line).stderr().lines().count(), 1, "{line}");
     }
@@ -76,7 +76,7 @@ fn excess_errors_fail_but_still_report_results() {
     let line = format!("{SHORT_RUN} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
     let failed = bench("errors", &arguments, &line);
     failed.assert_fails_with("of the requests failed, --errors-max is 1 %");
-    let metrics = &failed.json()["figures"];
+    let metrics = &failed.json()["metrics"];
     assert!(metrics["errors"]["error_replies"].as_u64().unwrap() > 0);
     assert!(metrics["rate"].as_f64().unwrap() > 0.0);
     bench("errors", &arguments, &format!("{line} --errors-max 1")).assert_success();
@@ -90,9 +90,9 @@ fn server_crash_leaves_a_partial_result() {
     let failed = bench("dying", &arguments, &line);
     failed.assert_fails_with("failed during the run");
     let report = failed.json();
-    let reason = report["figures"]["partial"].as_str().unwrap();
+    let reason = report["metrics"]["abort_reason"].as_str().unwrap();
     assert!(reason.contains("failed during the run"), "{reason}");
-    assert!(report["figures"]["requests"].as_u64().unwrap() > 1000);
+    assert!(report["metrics"]["requests"].as_u64().unwrap() > 1000);
 }
 
 #[test]
@@ -104,5 +104,5 @@ fn signal_leaves_a_partial_measurement() {
         kill_process(program, Signal::INT).unwrap();
     });
     failed.assert_fails_with("interrupted by a signal");
-    assert_eq!(failed.json()["figures"]["partial"], "interrupted by a signal");
+    assert_eq!(failed.json()["metrics"]["abort_reason"], "interrupted by a signal");
 }

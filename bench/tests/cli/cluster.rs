@@ -16,7 +16,7 @@ fn partition_loses_jobs_only_with_sentinel() {
         &format!("--gridkv={}", gridkv.display()),
         &format!("--html={}", page.path().display()),
         "--node=--cores 1 --pinned false --storage memory",
-        "--beside=valkey-server --repl-diskless-sync-delay 0",
+        "--versus=valkey-server --repl-diskless-sync-delay 0",
         "--sentinel=down-after-milliseconds 2000",
         "--sentinel=failover-timeout 2000",
     ];
@@ -25,7 +25,7 @@ fn partition_loses_jobs_only_with_sentinel() {
     let run = bench("none", &arguments, line);
     run.assert_success();
     let report = run.json();
-    let [own, other] = [&report, &report["beside"]].map(|it| &it["figures"]["jobs"]);
+    let [own, other] = [&report, &report["versus"]].map(|it| &it["metrics"]["jobs"]);
     assert!(own["acknowledged"].as_u64() > Some(0) && own["lost"] == 0, "{own}");
     // A kill alone loses only the jobs that are being replicated.
     assert!(other["lost"].as_u64() > Some(10), "{other}");

@@ -84,7 +84,7 @@ fn reports_load_without_errors() {
     let browser = find_browser();
     let responder = Daemon::spawn(binary().arg("respond"));
     let address = &responder.address;
-    let sweep = format!("sweep {address} --duration 1s --rounds 2 --knob pipeline=1,16");
+    let sweep = format!("sweep {address} --duration 1s --rounds 2 --param pipeline=1,16");
     for line in [
         format!("run {address} --rate 2000 --duration 3s"),
         format!("compare in-core {address} --pairs 5 --duration 1s"),

@@ -24,8 +24,8 @@ fn server_is_started_loaded_and_stopped() {
     run.assert_success();
     let report = run.json();
     assert_eq!(report["preparation"]["loading"]["keys"], 100);
-    assert!(report["figures"]["requests"].as_u64().unwrap() > 0);
-    assert_eq!(report["figures"]["server"]["process_ids"].as_array().unwrap().len(), 1);
+    assert!(report["metrics"]["requests"].as_u64().unwrap() > 0);
+    assert_eq!(report["metrics"]["server"]["process_ids"].as_array().unwrap().len(), 1);
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn cpu_time_covers_all_server_processes() {
     let arguments = ["run", "--cmd", &first, "--cmd", &second];
     let run = bench("several", &arguments, &format!("{SHORT_RUN} --json -"));
     run.assert_success();
-    let metrics = &run.json()["figures"];
+    let metrics = &run.json()["metrics"];
     assert_eq!(metrics["server"]["process_ids"].as_array().unwrap().len(), 2);
 }
 

@@ -9,15 +9,15 @@ const SHORT_RUN: &str =
     "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s --rounds 2";
 
 #[test]
-fn each_combination_of_the_knobs_is_a_point() {
-    let line = format!("{SHORT_RUN} --load --knob pipeline=1..4*2 --knob keys=50,100 --json -");
+fn each_combination_of_the_parameters_is_a_point() {
+    let line = format!("{SHORT_RUN} --load --param pipeline=1..4*2 --param keys=50,100 --json -");
     let run = bench("grid", &["sweep", "--cmd", &command("grid", "")], &line);
     run.assert_success();
     let report = run.json();
     let points = report["rows"].as_array().unwrap();
     let params: Vec<_> = points
         .iter()
-        .map(|it| format!("{} {}", it["knobs"]["pipeline"], it["knobs"]["keys"]))
+        .map(|it| format!("{} {}", it["params"]["pipeline"], it["params"]["keys"]))
         .collect();
     let quoted = |a: u32, b: u32| format!("\"{a}\" \"{b}\"");
     let expected = [(1, 50), (1, 100), (2, 50), (2, 100), (4, 50), (4, 100)];
@@ -27,13 +27,13 @@ fn each_combination_of_the_knobs_is_a_point() {
     assert_ne!(target(0), target(1));
     assert!(points.iter().all(|it| it["runs"].as_array().unwrap().len() == 2));
     assert!(report["best"][0].is_number());
-    assert!(report["partial"].is_null());
+    assert!(report["abort_reason"].is_null());
 }
 
 #[test]
 fn changed_command_line_restarts_the_server() {
     let server = command("anew", "busy-us={cost}");
-    let line = format!("{SHORT_RUN} --load --knob cost=1,300 --knob pipeline=1,2 --json -");
+    let line = format!("{SHORT_RUN} --load --param cost=1,300 --param pipeline=1,2 --json -");
     let run = bench("anew", &["sweep", "--cmd", &server], &line);
     run.assert_success();
     let report = run.json();
@@ -68,14 +68,14 @@ fn capacity_of_a_slow_server_is_found() {
 #[test]
 fn invalid_sweep_is_one_error_line() {
     let run = |line: &str| bench("nothing", &[], line);
-    run("sweep resp://127.0.0.1:1").assert_fails_with("nothing to sweep: give --knob NAME=LIST");
-    run("sweep resp://127.0.0.1:1 --knob speed=1")
-        .assert_fails_with("unknown knob speed: expected");
-    run("sweep in-core --knob connections=1,2").assert_fails_with("has no effect on in-core");
+    run("sweep resp://127.0.0.1:1").assert_fails_with("nothing to sweep: give --param NAME=LIST");
+    run("sweep resp://127.0.0.1:1 --param speed=1")
+        .assert_fails_with("unknown parameter speed: expected");
+    run("sweep in-core --param connections=1,2").assert_fails_with("has no effect on in-core");
     run("sweep in-core --knee 5ms").assert_fails_with("in-core does not support an open loop");
-    run("sweep --knob pipeline=1").assert_fails_with("no target given");
-    run("sweep resp://127.0.0.1:1 --knob pipeline=1,2").assert_fails_with("cannot connect");
-    let list = run("sweep resp://127.0.0.1:1 --knob pipeline=8..1*2");
+    run("sweep --param pipeline=1").assert_fails_with("no target given");
+    run("sweep resp://127.0.0.1:1 --param pipeline=1,2").assert_fails_with("cannot connect");
+    let list = run("sweep resp://127.0.0.1:1 --param pipeline=8..1*2");
     assert!(list.stderr().contains("8..1*2 is empty"), "{}", list.stderr());
     assert!(!list.output.status.success());
 }
@@ -83,7 +83,7 @@ fn invalid_sweep_is_one_error_line() {
 #[test]
 fn server_crash_leaves_a_partial_sweep() {
     let server = command("sweep-dies", "die-after=600");
-    let line = format!("{SHORT_RUN} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
+    let line = format!("{SHORT_RUN} --rate 2000 --arrivals fixed --param pipeline=1..100+1");
     let run = bench("sweep-dies", &["sweep", "--cmd", &server], &line);
     run.assert_fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
@@ -92,7 +92,7 @@ fn server_crash_leaves_a_partial_sweep() {
 #[test]
 fn refused_value_marks_its_row_only() {
     let server = command("sweep-exit", "{mode}");
-    let line = format!("{SHORT_RUN} --knob mode=busy-us=1,exit,busy-us=2");
+    let line = format!("{SHORT_RUN} --param mode=busy-us=1,exit,busy-us=2");
     let run = bench("sweep-exit", &["sweep", "--cmd", &server], &line);
     run.assert_success();
     let output = run.stdout();
@@ -105,7 +105,7 @@ fn refused_value_marks_its_row_only() {
 #[test]
 fn signal_leaves_a_partial_sweep() {
     let server = command("sweep-term", "");
-    let line = format!("{SHORT_RUN} --knob pipeline=1..200+1");
+    let line = format!("{SHORT_RUN} --param pipeline=1..200+1");
     let run = bench_with("sweep-term", &["sweep", "--cmd", &server], &line, |program| {
         await_load("sweep-term");
         assert_eq!(running_pids("sweep-term").len(), 1);
@@ -151,7 +151,7 @@ fn embedded_engine_is_tuned_within_its_loss() {
     let report = run.json();
     assert!(String::from_utf8_lossy(&run.output.stderr).contains("--budget is too short"));
     let trials = report["trials"].as_array().unwrap();
-    assert!(trials.iter().all(|it| it["row"]["refusal"].is_null()), "{report}");
+    assert!(trials.iter().all(|it| it["row"]["skip_reason"].is_null()), "{report}");
     // On a busy machine, possibly no rate passes.
     let Ok(text) = std::fs::read_to_string(toml) else {
         return run.assert_fails_with("no rate could be sustained");

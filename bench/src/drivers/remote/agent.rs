@@ -65,7 +65,6 @@ struct AgentResult {
     recorder: Recorder,
     buckets: Vec<WireBucket>,
     window: Duration,
-    #[serde(rename = "partial")]
     abort_reason: Option<String>,
     busy_share: f64,
     starved_share: f64,

@@ -21,7 +21,7 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     };
     let mut page = Page::new(name, &report.setup, &[], metrics.abort_reason.as_deref(), &[&row]);
     page.summary = run::summary(&row, metrics);
-    if let Some(SentinelRun { name, metrics, .. }) = &report.beside {
+    if let Some(SentinelRun { name, metrics, .. }) = &report.versus {
         let row = Row { name: name.clone(), runs: vec![metrics.clone()], ..Row::default() };
         page.summary.extend(run::summary(&row, metrics));
     }
@@ -38,7 +38,7 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     page.facts.push(facts::fact("nodes", nodes));
     if !report.effects.is_empty() {
         page.add_table(effects_table(&report.effects));
-        if let Some(SentinelRun { name, effects, .. }) = &report.beside {
+        if let Some(SentinelRun { name, effects, .. }) = &report.versus {
             let caption = format!("The same for {name}");
             page.add_table(Table { caption, ..effects_table(effects) });
         }
@@ -86,7 +86,7 @@ fn over_time_plots(report: &ClusterReport) -> Vec<Plot> {
     let marks: Vec<Mark> = marks.collect();
     let timeline = &report.metrics.timeline;
     let mut timelines = vec![("GridKV", timeline)];
-    timelines.extend(report.beside.iter().map(|it| (it.name.as_str(), &it.metrics.timeline)));
+    timelines.extend(report.versus.iter().map(|it| (it.name.as_str(), &it.metrics.timeline)));
     let series = |metric: fn(&TimelinePoint) -> Option<f64>| {
         timelines.iter().map(|(name, it)| solid(*name, time_series(it, metric))).collect()
     };
