@@ -14,7 +14,7 @@
 //! - [`catalog`]: the users and scripts that every member keeps
 //! - [`identity`]: node identity, trust and authentication
 //! - [`swim`]: [`Swim`](swim::Swim), the failure detector
-//! - [`member`]: [`Member`](member::Member), which composes failure detection and topology
+//! - [`member`]: [`Membership`](member::Membership), which composes failure detection and topology
 //!   consensus
 //! - [`state`]: the state exchanged between that state machine and the cores
 //! - [`registry`]: looks up storage backends and transports by name

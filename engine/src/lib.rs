@@ -131,7 +131,7 @@ pub use crate::api::handle::Handle;
 pub use crate::api::handle::collections::{
     ListHandle, Receiver, SetHandle, SortedSetHandle, StreamHandle,
 };
-pub use crate::api::handle::enqueue::Receipt;
+pub use crate::api::handle::enqueue::WriteTicket;
 pub use crate::api::handle::hashes::HashHandle;
 pub use crate::api::handle::once::Once;
 pub use crate::api::health::{ClusterMember, Health, HealthVerdict};

@@ -14,7 +14,7 @@
 //! | run a cluster under all kinds of faults for hours | [`soak`] |
 //! | flood a port with unauthenticated connections | [`flood::Flood`] |
 //! | give a node a disk that only makes progress on request | [`stores::slow::Control`] |
-//! | delay the completions of a real disk | [`stores::gated::Gate`] |
+//! | delay the completions of a real disk | [`stores::gated::DiskGate`] |
 //! | compare with a real Redis server | [`redis::Redis`] |
 //! | run the same check on a standalone node and on a cluster | [`checks`] |
 //! | parse a table of requests and replies | [`script`] |

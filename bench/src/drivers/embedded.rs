@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use gridkv::{Batch, BatchResult, Error, Handle};
 
 use super::callers::{OwnedRequest, StoreClient, run_load};
-use super::engine::{EngineSlot, ttl_options};
+use super::engine::{EngineHolder, ttl_options};
 use super::{Measurement, Preparation, Target, TargetError};
 use crate::error_text;
 use crate::options::{CallStyle, MeasureOptions};
@@ -17,13 +17,13 @@ use crate::workload::{Operation, Workload};
 
 /// The `embedded` target.
 pub struct EmbeddedTarget {
-    slot: EngineSlot,
+    slot: EngineHolder,
 }
 
 impl EmbeddedTarget {
     /// Creates the target. The engine is opened by [`Target::prepare`].
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
-        Self { slot: EngineSlot::new(workload, options) }
+        Self { slot: EngineHolder::new(workload, options) }
     }
 }
 

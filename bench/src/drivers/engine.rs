@@ -31,7 +31,7 @@ pub(super) enum SliceResult {
 }
 
 /// Holds an engine, which may be closed between measurements.
-pub(super) struct EngineSlot {
+pub(super) struct EngineHolder {
     pub(super) workload: Workload,
     pub(super) options: MeasureOptions,
     engine: Option<OpenEngine>,
@@ -39,7 +39,7 @@ pub(super) struct EngineSlot {
     was_open: bool,
 }
 
-impl EngineSlot {
+impl EngineHolder {
     pub(super) fn new(workload: Workload, options: MeasureOptions) -> Self {
         Self { workload, options, engine: None, was_open: false }
     }

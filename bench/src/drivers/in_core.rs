@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use gridkv::{Error, Handle, Shard};
 
-use super::engine::{EngineSlot, SliceResult, TIME_SLICE, ttl_options};
+use super::engine::{EngineHolder, SliceResult, TIME_SLICE, ttl_options};
 use super::{
     GeneratorUsage, Measurement, Preparation, Target, TargetError, ThreadTime, thread_cpu_time,
 };
@@ -48,13 +48,13 @@ const VALUE_STREAM: u64 = 1 << 33;
 
 /// The `in-core` target.
 pub struct InCoreTarget {
-    slot: EngineSlot,
+    slot: EngineHolder,
 }
 
 impl InCoreTarget {
     /// Creates the target. The engine is opened by [`Target::prepare`].
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
-        Self { slot: EngineSlot::new(workload, options) }
+        Self { slot: EngineHolder::new(workload, options) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::message::{Ballot, Batch, HeadState, Term};
+use super::message::{Ballot, HeadState, LeaderBatch, Term};
 use crate::model::mutation::Mutation;
 use crate::model::time::{Instant, WallTime};
 use crate::model::token::Token;
@@ -39,8 +39,8 @@ impl Head {
 
     /// Returns the latest accepted batch, which has no records once it is committed.
     #[inline]
-    pub fn batch(&self) -> Batch<'_> {
-        Batch {
+    pub fn batch(&self) -> LeaderBatch<'_> {
+        LeaderBatch {
             id: self.id,
             time: self.time,
             history: List::new(&self.bytes[..self.receipts_start]),

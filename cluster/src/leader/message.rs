@@ -51,7 +51,7 @@ impl Ballot {
 
 /// The effects of commands that commit atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Batch<'a> {
+pub struct LeaderBatch<'a> {
     /// The ballot under which the batch was first proposed.
     pub id: Ballot,
     /// No record is newer than this, and every later batch is.
@@ -63,9 +63,9 @@ pub struct Batch<'a> {
     /// Records with distinct keys: the new ones, whose versions share one millisecond, and witnesses.
     pub records: Records<'a>,
 }
-packed!(Batch<'a> { id, time, history, receipts, records });
+packed!(LeaderBatch<'a> { id, time, history, receipts, records });
 
-impl Batch<'_> {
+impl LeaderBatch<'_> {
     /// Returns true if this batch was computed after the batch `id` had been committed.
     pub fn follows(&self, id: Ballot) -> bool {
         (self.id.covers(id) && self.id != id) || self.history.iter().any(|last| last.covers(id))
@@ -113,7 +113,7 @@ pub struct HeadState<'a> {
     /// False once that ballot is known to be committed. The records are then in the store instead.
     pub is_open: bool,
     /// The latest accepted batch.
-    pub batch: Batch<'a>,
+    pub batch: LeaderBatch<'a>,
 }
 packed!(HeadState<'a> { promised, accepted, is_open, batch });
 
@@ -296,7 +296,7 @@ pub enum Message<'a> {
     /// Paxos phase 1: promise the term and return the head.
     Prepare(Term),
     /// Paxos phase 2: make this the open batch.
-    Accept { ballot: Ballot, batch: Batch<'a> },
+    Accept { ballot: Ballot, batch: LeaderBatch<'a> },
     /// The ballot is committed. There is no response.
     Commit(Ballot),
     /// Confirm that no higher term is promised, and that the `absent` keys have no value.

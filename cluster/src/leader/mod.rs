@@ -68,7 +68,7 @@ pub(crate) mod tests;
 pub use self::head::Head;
 pub use self::lease::{Lease, LeaseGrant};
 pub use self::message::{
-    Argument, Ballot, Batch, Command, CommandOutcome, CommandPacker, CommandResult, Decline, Group,
-    HeadState, Message, Receipt, Records, Term, Witnesses,
+    Argument, Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Decline, Group,
+    HeadState, LeaderBatch, Message, Receipt, Records, Term, Witnesses,
 };
 pub use self::route::{Hint, Next, Route, TENURE};

@@ -58,7 +58,7 @@ fn open_state() -> HeadState<'static> {
         count: 4,
         results: results(),
     };
-    let batch = Batch {
+    let batch = LeaderBatch {
         id: ballot(3, 4),
         time: Timestamp(9),
         history: list([ballot(1, 6)]),
@@ -169,12 +169,12 @@ fn head_drops_committed_records_and_expired_receipts() {
     head.commit();
     assert!(!head.is_open() && !head.trim(EXPIRY));
     assert_eq!(head.pending_version(Token(1)), Version::ZERO);
-    let committed = Batch { records: List::EMPTY, ..open_state().batch };
+    let committed = LeaderBatch { records: List::EMPTY, ..open_state().batch };
     assert_eq!(head.batch(), committed);
     assert!(head.trim(later));
     assert_eq!(
         head.batch(),
-        Batch { receipts: List::EMPTY, time: Timestamp::last_of(EXPIRY), ..committed }
+        LeaderBatch { receipts: List::EMPTY, time: Timestamp::last_of(EXPIRY), ..committed }
     );
 }
 

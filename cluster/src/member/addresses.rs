@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::Member;
+use super::Membership;
 use crate::model::MemberId;
 use crate::model::endpoint::Endpoint;
 use crate::model::time::Now;
@@ -78,10 +78,10 @@ impl AddressBook {
     }
 }
 
-impl Member {
+impl Membership {
     /// Records the failure detector's view of another node. Returns true if the node's address is
     /// new or has changed.
-    pub(super) fn record_address(&mut self, node: &swim::Member) -> bool {
+    pub(super) fn record_address(&mut self, node: &swim::SwimMember) -> bool {
         let previous = self.addresses.processes.insert(node.id, (node.run, node.address));
         let current = self.state.as_ref().and_then(|state| state.topology.member(node.id));
         let previous =

@@ -20,7 +20,7 @@ fn sender(source: &mut Source<'_>) -> Sender {
 }
 
 struct Harness {
-    member: Member,
+    member: Membership,
     observed: Observed,
     now: Now,
     pending: BTreeSet<ReplyTo>,
@@ -37,7 +37,7 @@ impl Harness {
         let consensus = Consensus::new(local, None, 7, 1, now.at).unwrap();
         let config = Config { auto_remove_after: source.flag().then_some(Duration::from_secs(1)) };
         let mut harness = Self {
-            member: Member::new(now, new_swim(number), consensus, config),
+            member: Membership::new(now, new_swim(number), consensus, config),
             observed: Observed::default(),
             now,
             pending: BTreeSet::new(),

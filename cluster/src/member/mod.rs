@@ -70,7 +70,7 @@ const LOOPBACK: ReplyTo = ReplyTo(0);
 /// An input event for the state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// The deadline returned by [`Member::poll_timeout`] has passed.
+    /// The deadline returned by [`Membership::poll_timeout`] has passed.
     Timeout,
     /// The bytes of [`MemberOutput::Persist`] are durable.
     Persisted,
@@ -171,7 +171,7 @@ pub enum MemberOutput {
     /// The installed topology names a different store for this node, so the old data is lost.
     DataLost,
     /// Another member has joined or changed.
-    Changed(swim::Member),
+    Changed(swim::SwimMember),
     /// A long-dead member has been removed from the SWIM membership list.
     Forgotten(MemberId),
     /// Another process with this node's identity is running at this address, and it started before
@@ -186,7 +186,7 @@ pub enum MemberOutput {
 }
 
 /// The membership state machine of one node.
-pub struct Member {
+pub struct Membership {
     swim: Swim,
     consensus: Consensus,
     /// The latest installed topology, exactly as it was chosen.
@@ -238,7 +238,7 @@ impl MemberOutput {
     }
 }
 
-impl Member {
+impl Membership {
     /// Composes the two state machines at startup. Outputs may be available immediately.
     pub fn new(now: Now, swim: Swim, consensus: Consensus, config: Config) -> Self {
         let mut machine = Self {
@@ -604,7 +604,7 @@ impl Member {
         }
     }
 
-    /// Like [`Member::publish_state`], for the current topology.
+    /// Like [`Membership::publish_state`], for the current topology.
     fn republish_state(&mut self, now: Now) {
         if let Some(state) = &self.state {
             let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
@@ -619,7 +619,7 @@ impl Member {
         let mut deadlines = Vec::new();
         for member in &topology.members {
             let (id, node) = (member.id(), member.node());
-            if let Some(swim::Member { state, .. }) = self.swim.member(id) {
+            if let Some(swim::SwimMember { state, .. }) = self.swim.member(id) {
                 alive.extend(state.is_live().then_some(node));
                 suspected.extend((*state == swim::State::Suspect).then_some(node));
                 stopping.extend((*state == swim::State::Left).then_some(node));

@@ -1,6 +1,6 @@
 //! Filters other nodes' topology requests before they reach the consensus state machine.
 
-use super::{DEFERRED_COUNT_MAX, LOOPBACK, Member, MemberOutput};
+use super::{DEFERRED_COUNT_MAX, LOOPBACK, MemberOutput, Membership};
 use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::model::time::Now;
@@ -8,7 +8,7 @@ use crate::swim;
 use crate::topology::consensus::{self, ReplyTo, Request, Response};
 use crate::topology::{Change, Refusal};
 
-impl Member {
+impl Membership {
     pub(super) fn on_request(
         &mut self,
         now: Now,

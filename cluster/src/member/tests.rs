@@ -31,7 +31,7 @@ enum Packet {
 }
 
 struct Node {
-    member: Member,
+    member: Membership,
     persisted: Option<Vec<u8>>,
     /// The reported replica states, with `None` for each survey.
     observed: Vec<Option<ReplicaState>>,
@@ -100,7 +100,7 @@ impl Net {
         let consensus =
             Consensus::new(local, persisted.as_deref(), id.0, u64::from(number), at).unwrap();
         let config = Config { auto_remove_after: self.auto_remove_after };
-        let member = Member::new(self.now(), swim, consensus, config);
+        let member = Membership::new(self.now(), swim, consensus, config);
         let node = Node { member, persisted, observed: Vec::new(), requesters: BTreeMap::new() };
         self.nodes.insert(address, node);
         self.drain(address);
@@ -508,7 +508,7 @@ fn topology_is_published_only_when_durable() {
     let mut net = Net::default().with_nodes(3);
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    let epoch = |member: &Member| member.state().map(|state| state.topology.epoch);
+    let epoch = |member: &Membership| member.state().map(|state| state.topology.epoch);
     let before = epoch(member);
     let change = Change::SetReplicas { count: 2, acks_min: None };
     let next = member.state().unwrap().topology.apply(&change).unwrap().unwrap();
@@ -615,7 +615,7 @@ fn claimed_address_moves_no_member() {
     let persisted = net.kill(3);
     net.start(3, 1, persisted);
     let impostor = net.nodes[&address(3)].member.consensus.local().member.id();
-    let claim = swim::Member {
+    let claim = swim::SwimMember {
         id: impostor,
         address: address(2),
         state: swim::State::Alive,

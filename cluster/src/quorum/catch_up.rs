@@ -39,7 +39,7 @@ pub struct PeerLag {
 struct PeerCatchUp {
     /// Sequence number at which the next batch starts; `None` if the peer is up to date.
     first_missed: Option<u64>,
-    batch: Option<Batch>,
+    batch: Option<CatchUpBatch>,
     resume_at: Instant,
     lost_count: u64,
 }
@@ -52,7 +52,7 @@ impl PeerCatchUp {
 
 /// A batch of sync log entries that is being read or sent.
 #[derive(Clone, Copy, Debug)]
-struct Batch {
+struct CatchUpBatch {
     /// Sequence number of the first entry after the batch.
     next: u64,
     outstanding: usize,
@@ -128,7 +128,7 @@ impl CatchUp {
         progress.lost_count += lost_count;
         let missed_since = progress.batch.take().and_then(|previous| previous.missed_since);
         progress.batch =
-            Some(Batch { next, outstanding, has_failed: false, is_last, missed_since });
+            Some(CatchUpBatch { next, outstanding, has_failed: false, is_last, missed_since });
         if outstanding == 0 {
             self.finish_batch(now, peer);
         }

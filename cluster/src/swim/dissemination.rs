@@ -81,12 +81,13 @@ impl GossipQueue {
 
 #[cfg(test)]
 mod tests {
-    use super::super::member::{Member, State};
+    use super::super::member::{State, SwimMember};
     use super::*;
 
     fn claim(id: u64, incarnation: u32) -> Claim {
         let address = "10.0.0.1:7000".parse().unwrap();
-        let member = Member { id: MemberId(id), address, state: State::Alive, incarnation, run: 1 };
+        let member =
+            SwimMember { id: MemberId(id), address, state: State::Alive, incarnation, run: 1 };
         Claim::new(member)
     }
 

@@ -17,7 +17,7 @@
 
 use std::net::SocketAddr;
 
-use super::member::{Member, State};
+use super::member::{State, SwimMember};
 use super::packet::{Body, Packet};
 use super::{Swim, SwimOutput};
 use crate::model::time::Instant;
@@ -28,7 +28,7 @@ const PING_COUNT_MAX: u32 = 5;
 /// A current or recent liveness check of the other process.
 #[derive(Debug)]
 pub(super) struct DuplicateCheck {
-    other: Member,
+    other: SwimMember,
     nonce: u64,
     phase: Phase,
     pub(super) next_at: Instant,
@@ -44,7 +44,7 @@ enum Phase {
 
 impl Swim {
     /// Checks whether the other process is alive, unless a check is already in progress.
-    pub(super) fn check_duplicate(&mut self, other: &Member) {
+    pub(super) fn check_duplicate(&mut self, other: &SwimMember) {
         assert_eq!(other.id, self.local.id);
         assert_ne!(other.address, self.local.address);
         if let Some(check) = &mut self.duplicate {
@@ -64,7 +64,7 @@ impl Swim {
         if address != self.local.address && self.local_member.state == State::Alive {
             let (id, state) = (self.local.id, State::Alive);
             // Run 0 is below every real run, so this node never has to supersede it.
-            self.check_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
+            self.check_duplicate(&SwimMember { id, address, state, incarnation: 0, run: 0 });
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::member::Member;
+use super::member::SwimMember;
 #[cfg(doc)]
 use super::{Config, MEMBERS_MAX, Swim};
 use crate::identity::Sender;
@@ -68,7 +68,7 @@ pub enum SwimOutput {
         bytes: Vec<u8>,
     },
     /// Another member has joined or changed.
-    Changed(Member),
+    Changed(SwimMember),
     /// A member that was dead or had left has been removed from the membership list.
     Forgotten(MemberId),
     /// A member has a newer topology. Reported at most once per epoch.

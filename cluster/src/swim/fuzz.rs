@@ -17,12 +17,12 @@ pub(crate) fn address(source: &mut Source<'_>) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, host], 7_000))
 }
 
-fn member(source: &mut Source<'_>) -> Member {
+fn member(source: &mut Source<'_>) -> SwimMember {
     let states = [State::Alive, State::Suspect, State::Dead, State::Left];
     let run = if source.one_in(4) { source.number() >> 1 } else { 1_000 };
     let incarnation = source.pick(&[0, 1, 2, u32::MAX - 1, u32::MAX]);
     let (id, state) = (id(source), source.pick(&states));
-    Member { id, address: address(source), state, incarnation, run }
+    SwimMember { id, address: address(source), state, incarnation, run }
 }
 
 fn body(source: &mut Source<'_>) -> Body {

@@ -33,7 +33,7 @@ impl State {
 
 /// A member as seen by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct SwimMember {
     /// Identity of the node.
     pub id: MemberId,
     /// Address of the member.
@@ -47,14 +47,14 @@ pub struct Member {
     pub run: u64,
 }
 
-impl Member {
+impl SwimMember {
     /// Returns the position of this claim in the order of all claims about the member.
     pub(super) const fn rank(&self) -> Rank {
         Rank { process: (self.run, self.address), incarnation: self.incarnation, state: self.state }
     }
 }
 
-/// The sort key of a claim: see [`Member::rank`].
+/// The sort key of a claim: see [`SwimMember::rank`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     /// The run and the address, which distinguish two processes of one node.
@@ -64,23 +64,23 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    pub(super) const fn to_member(self, id: MemberId) -> Member {
+    pub(super) const fn to_member(self, id: MemberId) -> SwimMember {
         let (run, address) = self.process;
-        Member { id, address, state: self.state, incarnation: self.incarnation, run }
+        SwimMember { id, address, state: self.state, incarnation: self.incarnation, run }
     }
 }
 
 /// A membership update: a member's state and the member that asserts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Claim {
-    pub(super) member: Member,
+    pub(super) member: SwimMember,
     /// The member that raised the suspicion. Transmitted only with suspicions.
     pub(super) accuser: MemberId,
 }
 
 impl Claim {
     /// Creates a claim made by the member itself, or one whose origin is irrelevant.
-    pub(super) const fn new(member: Member) -> Self {
+    pub(super) const fn new(member: SwimMember) -> Self {
         Self { member, accuser: member.id }
     }
 }
@@ -93,10 +93,10 @@ mod tests {
     fn run_beats_incarnation_which_beats_state() {
         let address = "10.0.0.1:7000".parse().unwrap();
         let member =
-            Member { id: MemberId(1), address, state: State::Alive, incarnation: 0, run: 5 };
-        let restarted = Member { run: 6, ..member };
-        let refuted = Member { incarnation: 1, ..member };
-        let left = Member { state: State::Left, ..member };
+            SwimMember { id: MemberId(1), address, state: State::Alive, incarnation: 0, run: 5 };
+        let restarted = SwimMember { run: 6, ..member };
+        let refuted = SwimMember { incarnation: 1, ..member };
+        let left = SwimMember { state: State::Left, ..member };
         assert!(restarted.rank() > refuted.rank());
         assert!(refuted.rank() > left.rank());
         assert!(left.rank() > member.rank());

@@ -73,7 +73,7 @@ use std::time::Duration;
 
 pub use config::{Config, LocalNode, MEMBERS_MAX};
 pub use event::{Input, Stats, SwimOutput};
-pub use member::{Member, State};
+pub use member::{State, SwimMember};
 
 use self::dissemination::GossipQueue;
 use self::member::Claim;
@@ -96,7 +96,7 @@ const LEAVE_FANOUT: usize = 8;
 pub struct Swim {
     config: Config,
     local: LocalNode,
-    local_member: Member,
+    local_member: SwimMember,
     rng: fastrand::Rng,
     now: Instant,
     roster: Roster,
@@ -132,7 +132,7 @@ impl Swim {
         let address = SocketAddr::new(local.address.ip(), local.address.port());
         let local = LocalNode { address, ..local };
         let LocalNode { id, started_ms: run, .. } = local;
-        let local_member = Member { id, address, state: State::Alive, incarnation: 0, run };
+        let local_member = SwimMember { id, address, state: State::Alive, incarnation: 0, run };
         let mut rng = fastrand::Rng::with_seed(seed);
         let probes = probe::Probes::new(now + jitter(config.probe_interval, &mut rng));
         let contact = contact::ContactTimers::new(&config, now, &mut rng);
@@ -222,12 +222,12 @@ impl Swim {
     }
 
     /// Returns all known members, including this node.
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
+    pub fn members(&self) -> impl Iterator<Item = &SwimMember> {
         std::iter::once(&self.local_member).chain(self.roster.iter())
     }
 
     /// Returns the member with this identity, which may be this node.
-    pub fn member(&self, id: MemberId) -> Option<&Member> {
+    pub fn member(&self, id: MemberId) -> Option<&SwimMember> {
         if id == self.local.id { Some(&self.local_member) } else { self.roster.get(id) }
     }
 
@@ -364,7 +364,7 @@ impl Swim {
     }
 
     /// Sends a packet to a member. For a suspected or dead member, the claim about it comes first.
-    fn send_to(&mut self, member: &Member, body: Body) {
+    fn send_to(&mut self, member: &SwimMember, body: Body) {
         let includes_claim = match member.state {
             State::Alive | State::Left => false,
             State::Suspect => self.config.is_lifeguard,
@@ -395,7 +395,7 @@ impl Swim {
 
     /// Returns this node's claim about a member. A suspicion raised by another node stays
     /// attributed to that node, so that it counts as one confirmation however often it is repeated.
-    fn claim_about(&self, member: Member) -> Claim {
+    fn claim_about(&self, member: SwimMember) -> Claim {
         let suspicion = self.suspicions.get(&member.id);
         let accuser =
             suspicion.filter(|it| !it.is_local).map_or(self.local.id, Suspicion::any_accuser);

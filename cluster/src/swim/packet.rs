@@ -29,7 +29,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::config::MEMBERS_MAX;
-use super::member::{Claim, Member, State};
+use super::member::{Claim, State, SwimMember};
 use super::roster::LiveDigest;
 use crate::model::MemberId;
 
@@ -52,7 +52,7 @@ const CLAIM_BYTES_MIN: usize = CLAIM_FIXED_BYTES + ADDRESS_FIXED_BYTES + size_of
 pub(super) struct Header {
     pub(super) cluster: u64,
     /// The sender's own view of itself: alive or left.
-    pub(super) sender: Member,
+    pub(super) sender: SwimMember,
     pub(super) started_ms: u64,
     pub(super) epoch: u64,
     pub(super) live_digest: LiveDigest,
@@ -198,7 +198,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
     if !matches!(state, State::Alive | State::Left) || started_ms > run || run > RUN_MAX {
         return None;
     }
-    let sender = Member { id, address: reader.address()?, state, incarnation, run };
+    let sender = SwimMember { id, address: reader.address()?, state, incarnation, run };
     let body = reader.body(kind)?;
     let claims = reader.claims()?;
     let header = Header { cluster, sender, started_ms, epoch, live_digest };
@@ -279,7 +279,10 @@ impl Reader<'_> {
                 return None;
             }
             let accuser = if state == State::Suspect { MemberId(self.u64()?) } else { id };
-            claims.push(Claim { member: Member { id, address, state, incarnation, run }, accuser });
+            claims.push(Claim {
+                member: SwimMember { id, address, state, incarnation, run },
+                accuser,
+            });
         }
         Some(claims)
     }
@@ -291,10 +294,10 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, state: State, is_v6: bool) -> Member {
+    fn member(id: u64, state: State, is_v6: bool) -> SwimMember {
         let ip = if is_v6 { "[fd00::1]:7000" } else { "10.0.0.1:7000" };
         let address = ip.parse().unwrap();
-        Member { id: MemberId(id), address, state, incarnation: 3, run: 1_700_000_000_000 }
+        SwimMember { id: MemberId(id), address, state, incarnation: 3, run: 1_700_000_000_000 }
     }
 
     fn header(is_v6: bool) -> Header {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::member::Member;
+use super::member::SwimMember;
 use super::packet::Body;
 use super::{State, Swim};
 use crate::model::MemberId;
@@ -209,7 +209,7 @@ impl Swim {
     }
 
     /// Probes a dead member to detect whether it has returned.
-    pub(super) fn probe_dead(&mut self, member: &Member) {
+    pub(super) fn probe_dead(&mut self, member: &SwimMember) {
         assert_eq!(member.state, State::Dead);
         let nonce = self.rng.u64(..);
         self.probes.dead_probe = Some((member.id, nonce));

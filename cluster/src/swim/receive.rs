@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use super::member::{Claim, Member, State};
+use super::member::{Claim, State, SwimMember};
 use super::packet::{Body, CLAIM_BYTES_MAX, CLAIMS_MAX, Header, Packet, RUN_MAX};
 use super::suspicion::Suspicion;
 use super::{MEMBERS_MAX, Swim, SwimOutput, Writer};
@@ -188,7 +188,7 @@ impl Swim {
     /// Suspects a member that is live locally but reported dead, and notifies it.
     fn suspect_reported_dead(&mut self, claim: &Claim, origin: Origin) {
         let id = claim.member.id;
-        let member = Member { state: State::Suspect, ..claim.member };
+        let member = SwimMember { state: State::Suspect, ..claim.member };
         let stored = self.roster.rank(id).expect("the member is in the roster");
         if member.rank() > stored {
             self.apply_claim(&self.claim_about(member), origin);
@@ -212,8 +212,10 @@ impl Swim {
     /// Suspects a live member that failed this node's probe.
     pub(super) fn suspect(&mut self, id: MemberId) {
         let Some(member) = self.roster.get(id).filter(|it| it.state.is_live()) else { return };
-        let claim =
-            Claim { member: Member { state: State::Suspect, ..*member }, accuser: self.local.id };
+        let claim = Claim {
+            member: SwimMember { state: State::Suspect, ..*member },
+            accuser: self.local.id,
+        };
         if member.state == State::Suspect {
             self.confirm(&claim);
         } else {
@@ -272,7 +274,7 @@ impl Swim {
             }
             let member = self.roster.get(id).expect("a suspected member is in the roster");
             assert_eq!(member.state, State::Suspect);
-            let dead = Member { state: State::Dead, ..*member };
+            let dead = SwimMember { state: State::Dead, ..*member };
             self.apply_claim(&self.claim_about(dead), Origin::Gossip);
         }
     }
@@ -310,7 +312,7 @@ impl Swim {
 
     /// Handles a claim about this node. Returns true if the claim is wrong and the sender must be
     /// corrected.
-    fn receive_local_claim(&mut self, claim: &Member) -> bool {
+    fn receive_local_claim(&mut self, claim: &SwimMember) -> bool {
         let (claimed, local) = (claim.rank(), self.local_member.rank());
         if claimed.process > local.process && claim.address != self.local.address {
             self.check_duplicate(claim);
@@ -329,7 +331,7 @@ impl Swim {
     }
 
     /// Refutes a claim about this node by raising its own rank above the claim's.
-    pub(super) fn refute(&mut self, claim: &Member) {
+    pub(super) fn refute(&mut self, claim: &SwimMember) {
         let is_other_process = claim.rank().process != self.local_member.rank().process;
         match claim.incarnation.checked_add(1) {
             Some(incarnation) if !is_other_process => self.local_member.incarnation = incarnation,

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::config::MEMBERS_MAX;
-use super::member::{Member, Rank, State};
+use super::member::{Rank, State, SwimMember};
 use crate::model::MemberId;
 use crate::model::time::Instant;
 
@@ -45,7 +45,7 @@ fn hash(id: MemberId) -> u64 {
 
 #[derive(Debug, Default)]
 pub(super) struct Roster {
-    members: BTreeMap<MemberId, Member>,
+    members: BTreeMap<MemberId, SwimMember>,
     round: Vec<MemberId>,
     live_digest: LiveDigest,
     /// Index in `round` of the next member to probe.
@@ -59,15 +59,15 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    pub(super) fn get(&self, id: MemberId) -> Option<&Member> {
+    pub(super) fn get(&self, id: MemberId) -> Option<&SwimMember> {
         self.members.get(&id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Member> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &SwimMember> {
         self.members.values()
     }
 
-    pub(super) fn live(&self) -> impl Iterator<Item = &Member> {
+    pub(super) fn live(&self) -> impl Iterator<Item = &SwimMember> {
         self.members.values().filter(|it| it.state.is_live())
     }
 
@@ -89,7 +89,7 @@ impl Roster {
 
     /// Returns the rank of the newest claim about `id`, even if the member is forgotten.
     pub(super) fn rank(&self, id: MemberId) -> Option<Rank> {
-        self.members.get(&id).map(Member::rank).or_else(|| self.forgotten.get(&id).copied())
+        self.members.get(&id).map(SwimMember::rank).or_else(|| self.forgotten.get(&id).copied())
     }
 
     /// Ensures capacity for one more member. Returns the dead member that was evicted, if any.
@@ -104,7 +104,12 @@ impl Roster {
     }
 
     /// Adds a member, or replaces the last claim about it.
-    pub(super) fn upsert(&mut self, member: Member, forget_at: Instant, rng: &mut fastrand::Rng) {
+    pub(super) fn upsert(
+        &mut self,
+        member: SwimMember,
+        forget_at: Instant,
+        rng: &mut fastrand::Rng,
+    ) {
         let id = member.id;
         let previous = self.members.insert(id, member);
         let is_newer = previous.is_none_or(|it| it.rank() < member.rank());
@@ -126,7 +131,7 @@ impl Roster {
     }
 
     /// Records a newer claim about a forgotten member, which stays forgotten.
-    pub(super) fn update_forgotten(&mut self, member: &Member) {
+    pub(super) fn update_forgotten(&mut self, member: &SwimMember) {
         assert!(!member.state.is_live());
         let rank = self.forgotten.get_mut(&member.id).expect("the member is forgotten");
         assert!(*rank < member.rank());
@@ -161,7 +166,7 @@ impl Roster {
     }
 
     /// Returns the next live member to probe.
-    pub(super) fn next_in_round(&mut self, rng: &mut fastrand::Rng) -> Option<Member> {
+    pub(super) fn next_in_round(&mut self, rng: &mut fastrand::Rng) -> Option<SwimMember> {
         if self.round.is_empty() {
             return None;
         }
@@ -180,7 +185,7 @@ impl Roster {
         count: usize,
         except: MemberId,
         rng: &mut fastrand::Rng,
-    ) -> Vec<Member> {
+    ) -> Vec<SwimMember> {
         // The round is shuffled, so a run of it from a random start is a random sample.
         let len = self.round.len();
         let start = rng.usize(..len.max(1));
@@ -190,7 +195,7 @@ impl Roster {
     }
 
     /// Returns the next dead member to probe. Members that left are not probed.
-    pub(super) fn next_dead(&mut self) -> Option<Member> {
+    pub(super) fn next_dead(&mut self) -> Option<SwimMember> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let after = self.members.range((Excluded(self.last_dead_probed), Unbounded));
         let before = self.members.range((Unbounded, Included(self.last_dead_probed)));
@@ -201,7 +206,7 @@ impl Roster {
     }
 
     /// Returns a random forgotten member that did not leave.
-    pub(super) fn random_forgotten(&self, rng: &mut fastrand::Rng) -> Option<Member> {
+    pub(super) fn random_forgotten(&self, rng: &mut fastrand::Rng) -> Option<SwimMember> {
         let dead = self.forgotten.iter().filter(|(_, rank)| rank.state == State::Dead);
         let skipped = rng.usize(..dead.clone().count().max(1));
         let (id, rank) = dead.clone().nth(skipped)?;

@@ -62,7 +62,7 @@ pub struct StreamEntry {
 /// A member of a sorted set, with its score.
 pub type Scored = (Vec<u8>, f64);
 
-type Work<T> = dyn Fn(&mut Shard, Key<'_>, &[Vec<u8>]) -> Result<T> + Send + Sync;
+type CallBody<T> = dyn Fn(&mut Shard, Key<'_>, &[Vec<u8>]) -> Result<T> + Send + Sync;
 type Decoder<T> = fn(Value) -> Option<T>;
 
 /// An operation on one key, with the result `T`.
@@ -72,7 +72,7 @@ pub struct Call<T> {
     args: Vec<Vec<u8>>,
     /// The command's name, and the decoder of its reply. `None` for a read.
     command: Option<(&'static str, Decoder<T>)>,
-    work: Arc<Work<T>>,
+    work: Arc<CallBody<T>>,
     role: Role,
 }
 

@@ -24,7 +24,7 @@ use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use smallvec::SmallVec;
 
 use crate::pubsub::published;
-use crate::reply_to::{PartOutcome, ReplySlot};
+use crate::reply_to::{PartOutcome, ReplyPosition};
 use crate::request::RequestHeader;
 use crate::transaction::execution::TxnMessage;
 
@@ -154,7 +154,7 @@ struct BatchedReply {
 
 /// A request that awaits its reply from another core.
 struct Outstanding {
-    reply_slot: ReplySlot,
+    reply_position: ReplyPosition,
     request_bytes: u32,
     has_path: bool,
 }
@@ -235,7 +235,7 @@ impl CoreLinks {
     pub(crate) fn send_request(
         &mut self,
         core: usize,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         header: RequestHeader,
         args: &[&[u8]],
     ) {
@@ -252,7 +252,7 @@ impl CoreLinks {
         }
         let request_bytes = link.requests.buffers.push_request(header, args, self.offered.as_ref());
         link.outstanding.push_back(Some(Outstanding {
-            reply_slot,
+            reply_position,
             request_bytes,
             has_path: false,
         }));
@@ -335,11 +335,11 @@ impl CoreLinks {
 
     /// Completes the request that a reply belongs to, and returns its reply slot.
     #[inline]
-    pub(crate) fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplySlot {
+    pub(crate) fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplyPosition {
         let link = &mut self.links[reply.from];
         let index =
             usize::try_from(reply.id - link.first_id).expect("the request index fits into usize");
-        let Outstanding { reply_slot, request_bytes, has_path } =
+        let Outstanding { reply_position, request_bytes, has_path } =
             link.outstanding[index].take().expect("a request gets only one reply");
         link.outstanding_bytes -= request_bytes as usize;
         self.outstanding_bytes -= request_bytes as usize;
@@ -349,7 +349,7 @@ impl CoreLinks {
             link.outstanding.pop_front();
             link.first_id += 1;
         }
-        reply_slot
+        reply_position
     }
 
     /// Keeps the buffers of a handled batch for reuse.
@@ -372,7 +372,7 @@ impl CoreLinks {
     }
 
     /// Abandons all requests to `core`, which has stopped. Returns their reply slots.
-    pub(crate) fn abandon(&mut self, core: usize) -> Vec<ReplySlot> {
+    pub(crate) fn abandon(&mut self, core: usize) -> Vec<ReplyPosition> {
         let link = &mut self.links[core];
         link.full_batches.clear();
         link.requests = RequestBatch::new(self.local_core);
@@ -384,7 +384,7 @@ impl CoreLinks {
         self.outstanding_bytes -= std::mem::take(&mut link.outstanding_bytes);
         self.outstanding_count -= link.outstanding.iter().flatten().count();
         link.first_id += link.outstanding.len() as u64;
-        link.outstanding.drain(..).flatten().map(|request| request.reply_slot).collect()
+        link.outstanding.drain(..).flatten().map(|request| request.reply_position).collect()
     }
 
     /// Posts the pending batches. `post` returns a batch if the mailbox is full. Returns true if

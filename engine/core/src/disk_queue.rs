@@ -36,7 +36,7 @@ const STUCK_THRESHOLD: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that can be retried.
-pub(crate) enum Work {
+pub(crate) enum QueuedWork {
     Request(Request),
     Job(Box<dyn Job>),
     /// A transaction branch that waits to lock the key of its queue or, in a keyless queue, for
@@ -44,7 +44,7 @@ pub(crate) enum Work {
     Branch(BranchId, Access),
 }
 
-impl Work {
+impl QueuedWork {
     pub(crate) fn access(&self) -> Access {
         match self {
             Self::Request(request) => request.access(),
@@ -83,7 +83,7 @@ pub(crate) enum QueueId {
 }
 
 pub(crate) struct QueueEntry {
-    pub(crate) work: Work,
+    pub(crate) work: QueuedWork,
     /// Ready tickets, to be released when the work completes.
     pub(crate) tickets: Vec<Wait>,
     /// The first error among the ready tickets.
@@ -150,7 +150,7 @@ impl DiskQueue {
 
     /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it
     /// can have `waits`.
-    pub(crate) fn push(&mut self, token: Option<Token>, work: Work, waits: Waits) {
+    pub(crate) fn push(&mut self, token: Option<Token>, work: QueuedWork, waits: Waits) {
         if token.is_none() {
             self.last_keyless_id += 1;
         }
@@ -207,7 +207,7 @@ impl DiskQueue {
     pub(crate) fn pop(
         &mut self,
         id: QueueId,
-        may_run: impl FnOnce(&Work) -> bool,
+        may_run: impl FnOnce(&QueuedWork) -> bool,
     ) -> Option<QueueEntry> {
         let queue = self.queues.get_mut(&id)?;
         if queue[0].pending_ticket_count > 0 || !may_run(&queue[0].work) {
@@ -259,7 +259,7 @@ mod tests {
     fn queue_with(token: Option<Token>, tickets: &[u64]) -> DiskQueue {
         let mut queue = DiskQueue::new(1 << 20, Account::default());
         let waits = tickets.iter().copied().map(wait).collect();
-        queue.push(token, Work::Branch(BranchId(1), Access::Read), waits);
+        queue.push(token, QueuedWork::Branch(BranchId(1), Access::Read), waits);
         queue
     }
 
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn later_work_waits_behind_the_first() {
         let (token, mut queue) = (Token(7), queue_with(Some(Token(7)), &[1]));
-        queue.push(Some(token), Work::Branch(BranchId(2), Access::Write), Waits::new());
+        queue.push(Some(token), QueuedWork::Branch(BranchId(2), Access::Write), Waits::new());
         let id = queue.on_ready(wait(1), Ok(())).unwrap();
         assert!(queue.pop(id, |work| work.access() == Access::Write).is_none());
         let order = std::iter::from_fn(|| queue.pop(id, |_| true)).map(|it| it.work.access());

@@ -1,7 +1,7 @@
 //! The key locks that transactions hold on one core.
 //!
 //! Work that needs a locked key waits in that key's queue, as it would for the disk. Work that may
-//! access any key (a flush, or an application closure) has no such queue. It waits at the *gate*
+//! access any key (a flush, or an application closure) has no such queue. It waits in the *admission queue*
 //! until no key is locked or waited for, and later transactions queue behind it.
 //!
 //! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
@@ -18,7 +18,7 @@ use crate::job::{Access, Job};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BranchId(pub(crate) u64);
 
-/// Work that waits at the gate.
+/// Work that waits in the admission queue.
 pub(crate) enum Waiter {
     /// A transaction on specific keys.
     Keys(BranchId),
@@ -37,24 +37,24 @@ enum KeyLock {
 #[derive(Default)]
 pub(crate) struct Locks {
     keys: BTreeMap<Token, KeyLock>,
-    /// The number of transactions that have passed the gate and hold or wait for locks.
+    /// The number of transactions that have been admitted and hold or wait for locks.
     admitted_count: usize,
-    /// True if the transaction that has passed the gate uses all keys.
+    /// True if the transaction that has been admitted uses all keys.
     is_core_locked: bool,
-    gate: VecDeque<Waiter>,
+    admission_queue: VecDeque<Waiter>,
 }
 
 impl Locks {
     /// Returns true if no lock is held or waited for.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.admitted_count == 0 && self.gate.is_empty()
+        self.admitted_count == 0 && self.admission_queue.is_empty()
     }
 
-    /// Returns true if a new transaction would wait at the gate.
+    /// Returns true if a new transaction would wait in the admission queue.
     #[inline]
-    pub(crate) fn is_gate_closed(&self) -> bool {
-        self.is_core_locked || !self.gate.is_empty()
+    pub(crate) fn is_admission_closed(&self) -> bool {
+        self.is_core_locked || !self.admission_queue.is_empty()
     }
 
     /// Returns true if a lock conflicts with this access to the key.
@@ -65,7 +65,7 @@ impl Locks {
     }
 
     pub(crate) fn lock(&mut self, token: Token, access: Access) {
-        assert!(self.admitted_count > 0, "a transaction passes the gate before it locks");
+        assert!(self.admitted_count > 0, "a transaction is admitted before it locks");
         let lock = self.keys.entry(token).or_insert(KeyLock::Shared(0));
         *lock = match (&*lock, access) {
             (KeyLock::Shared(count), Access::Read) => KeyLock::Shared(count + 1),
@@ -85,17 +85,17 @@ impl Locks {
     }
 
     pub(crate) fn enqueue(&mut self, waiter: Waiter) {
-        self.gate.push_back(waiter);
+        self.admission_queue.push_back(waiter);
     }
 
-    /// Returns the first work at the gate if it may pass. An admitted transaction must later call
+    /// Returns the first work in the admission queue if it may pass. An admitted transaction must later call
     /// [`Locks::leave`].
     pub(crate) fn admit(&mut self) -> Option<Waiter> {
-        let needs_all = !matches!(self.gate.front()?, Waiter::Keys(_));
+        let needs_all = !matches!(self.admission_queue.front()?, Waiter::Keys(_));
         if self.is_core_locked || (needs_all && self.admitted_count > 0) {
             return None;
         }
-        let waiter = self.gate.pop_front()?;
+        let waiter = self.admission_queue.pop_front()?;
         self.is_core_locked = matches!(waiter, Waiter::AllKeys(_));
         // A job takes no locks and never calls `leave`.
         if !matches!(waiter, Waiter::Job(_)) {
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn flush_passes_the_gate_alone_in_order() {
+    fn flush_is_admitted_alone_in_order() {
         let mut locks = Locks::default();
         locks.enqueue(Waiter::Keys(BranchId(1)));
         locks.enqueue(Waiter::AllKeys(BranchId(2)));

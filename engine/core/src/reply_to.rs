@@ -5,14 +5,14 @@
 #[expect(missing_docs, reason = "`id` is the sender's ID for the request")]
 pub enum ReplyTo {
     /// A client of this core.
-    Client(ReplySlot),
+    Client(ReplyPosition),
     /// Another core, on behalf of one of its clients.
     Core { core: usize, id: u64 },
 }
 
 /// The destination of a client's reply: a connection and a position in its reply queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct ReplySlot {
+pub struct ReplyPosition {
     /// The driver's ID for the connection.
     pub connection: u64,
     /// The sequence number from [`ReplyQueue::reserve`](crate::replies::ReplyQueue::reserve).

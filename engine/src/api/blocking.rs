@@ -13,7 +13,7 @@ use gridkv_storage::{LogStats, Stats};
 
 use crate::api::changes::{BlockingChanges, ChangeCursor};
 use crate::api::handle::Handle;
-use crate::api::handle::enqueue::Receipt;
+use crate::api::handle::enqueue::WriteTicket;
 use crate::api::health::{ClusterMember, Health};
 use crate::api::scan::{BlockingKeys, ScanPage};
 use crate::api::value::ValueGuard;
@@ -153,14 +153,14 @@ blocking_methods! {
     fn inspect[T](key: impl AsRef<[u8]>, visit: impl Fn(&[u8]) -> T) -> Result<Option<T>, Error>;
     fn get_ref(key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error>;
     fn get_versioned(key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error>;
-    fn enqueue_set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<Receipt<()>, Error>;
+    fn enqueue_set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<WriteTicket<()>, Error>;
     fn enqueue_set_with(
         key: impl AsRef<[u8]>,
         value: impl Into<Vec<u8>>,
         options: SetOptions,
-    ) -> Result<Receipt<SetOutcome>, Error>;
-    fn enqueue_delete(key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error>;
-    fn enqueue_increment(key: impl AsRef<[u8]>, delta: i64) -> Result<Receipt<i64>, Error>;
+    ) -> Result<WriteTicket<SetOutcome>, Error>;
+    fn enqueue_delete(key: impl AsRef<[u8]>) -> Result<WriteTicket<bool>, Error>;
+    fn enqueue_increment(key: impl AsRef<[u8]>, delta: i64) -> Result<WriteTicket<i64>, Error>;
     fn get_many[K: AsRef<[u8]>](
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Vec<u8>>>, Error>;

@@ -58,7 +58,7 @@ use crate::error::{OpenError, invalid_option};
 use crate::runtime::caller::Caller;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
-use crate::runtime::plugin::{BackgroundWork, Membership};
+use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
 use crate::runtime::state::CoreState;
 
 /// Polling interval while waiting for the wall clock to pass the cut.
@@ -267,7 +267,7 @@ impl Snapshots {
     /// may do so, because parts with different cuts cannot be restored together.
     fn take_cluster_wide(
         &self,
-        cluster: &'static dyn Membership,
+        cluster: &'static dyn MemberLifecycle,
         caller: Caller,
         interval: Duration,
     ) {

@@ -24,14 +24,14 @@ use crate::config::Config;
 use crate::runtime::lifecycle::startup::POLL_INTERVAL;
 use crate::runtime::mailbox::{Message, Port, is_full};
 use crate::runtime::node::{CONTROL_CORE, Node};
-use crate::runtime::plugin::Membership;
+use crate::runtime::plugin::MemberLifecycle;
 use crate::runtime::state::CoreState;
 
 /// Time allowed for the other members to learn that the node is stopping, and to receive the
 /// replies to their earlier requests.
 const LEAVE_GRACE: Duration = Duration::from_millis(250);
 
-/// The implementation of [`Cluster`] and [`Membership`] for a node that has peers.
+/// The implementation of [`Cluster`] and [`MemberLifecycle`] for a node that has peers.
 pub(crate) struct ClusterOps;
 
 impl Cluster for ClusterOps {
@@ -82,7 +82,7 @@ impl Cluster for ClusterOps {
     }
 }
 
-impl Membership for ClusterOps {
+impl MemberLifecycle for ClusterOps {
     fn replication_setup(&self, config: &Config) -> ReplicationSetup {
         ClusterNode::replication_setup(&config.cluster)
     }

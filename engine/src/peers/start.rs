@@ -317,7 +317,7 @@ impl ClusterNode {
         let now = Now::new(Instant::ZERO, crate::clock::wall_time());
         let config = member::Config { auto_remove_after: options.auto_remove_after };
         let setup = ControlSetup {
-            member: member::Member::new(now, swim, consensus, config),
+            member: member::Membership::new(now, swim, consensus, config),
             credentials: Arc::clone(&self.credentials),
             run_id: self.hello.started_ms,
             datagrams: datagrams.expect("the control core has the gossip socket"),

@@ -17,7 +17,7 @@ use crate::runtime::closure::OnRemoval;
 use crate::runtime::lifecycle::cpus::CpuClaims;
 use crate::runtime::lifecycle::fork::ForkGeneration;
 use crate::runtime::mailbox::Port;
-use crate::runtime::plugin::{BackgroundWork, Membership};
+use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
 use crate::runtime::routing::PubSub;
 use crate::runtime::token_keys::TokenKeys;
 use crate::runtime::undelivered::Undelivered;
@@ -38,7 +38,7 @@ pub(crate) struct Node {
     pub(crate) extensions: Vec<Arc<dyn Any + Send + Sync>>,
     pub(crate) background: Vec<Arc<dyn BackgroundWork>>,
     /// `None` outside a cluster.
-    pub(crate) cluster: Option<&'static dyn Membership>,
+    pub(crate) cluster: Option<&'static dyn MemberLifecycle>,
     pub(crate) ports: Vec<Port>,
     pub(crate) layout: Layout,
     /// The hash keys from which tokens are computed.

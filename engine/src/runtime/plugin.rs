@@ -38,7 +38,7 @@ pub(crate) struct Resources {
     /// before.
     pub(crate) token_secret: Option<[u8; TokenKey::BYTES]>,
     /// `None` unless the node is configured for a cluster.
-    pub(crate) cluster: Option<&'static dyn Membership>,
+    pub(crate) cluster: Option<&'static dyn MemberLifecycle>,
     pub(crate) background: Vec<Arc<dyn BackgroundWork>>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) trait BackgroundWork: Send + Sync {
 }
 
 /// The life cycle of a node as a member of a cluster.
-pub(crate) trait Membership: Send + Sync {
+pub(crate) trait MemberLifecycle: Send + Sync {
     /// Returns the settings for the replication state machine of one core.
     fn replication_setup(&self, config: &Config) -> ReplicationSetup;
 

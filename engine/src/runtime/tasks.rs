@@ -15,7 +15,7 @@ use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::machine::{Core, LentShards};
-use gridkv_core::reply_to::ReplySlot;
+use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
@@ -105,7 +105,7 @@ fn timed<T>(
 pub(crate) struct Tasks {
     running_count: Cell<usize>,
     panicked: Cell<bool>,
-    completed: RefCell<Vec<(ReplySlot, ReplyChunks)>>,
+    completed: RefCell<Vec<(ReplyPosition, ReplyChunks)>>,
     doorbell: Arc<Doorbell>,
     stalls: Rc<Stalls>,
     /// The core's shards, while tasks run.
@@ -176,11 +176,11 @@ impl Tasks {
 
 #[cfg(feature = "node")]
 impl Tasks {
-    /// Spawns `command` and delivers its reply to `reply_slot`. Must be called from the core's
+    /// Spawns `command` and delivers its reply to `reply_position`. Must be called from the core's
     /// event loop.
     pub(crate) fn spawn(
         self: &Rc<Self>,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         priority: Priority,
         name: &'static str,
         command: impl Future<Output = ReplyChunks> + 'static,
@@ -189,7 +189,7 @@ impl Tasks {
         let command = timed(Rc::clone(&self.stalls), Some(name), command);
         self.spawn_supervised(priority, async move {
             let reply = command.await;
-            tasks.completed.borrow_mut().push((reply_slot, reply));
+            tasks.completed.borrow_mut().push((reply_position, reply));
         });
     }
 
@@ -221,7 +221,7 @@ impl Tasks {
     /// Takes the replies of completed tasks.
     ///
     /// Panics if a task has panicked, so that the core stops as it would after its own panic.
-    pub(crate) fn take_completed(&self) -> Vec<(ReplySlot, ReplyChunks)> {
+    pub(crate) fn take_completed(&self) -> Vec<(ReplyPosition, ReplyChunks)> {
         assert!(!self.panicked.get(), "a command panicked");
         self.completed.take()
     }

@@ -140,15 +140,16 @@ impl Driver for ServerCore {
             while let Some(output) = self.state.core.poll_output() {
                 let Self { state, server, .. } = self;
                 match output {
-                    CoreOutput::ReplyPart(reply_slot, part, bytes) => {
-                        server.deliver(state, reply_slot, part, bytes);
+                    CoreOutput::ReplyPart(reply_position, part, bytes) => {
+                        server.deliver(state, reply_position, part, bytes);
                     }
-                    CoreOutput::Reply(reply_slot, mut reply) => {
-                        reply.truncate(server.publish_attached(state, reply_slot, &reply).len());
-                        server.deliver_chunks(state, reply_slot, vec![reply]);
+                    CoreOutput::Reply(reply_position, mut reply) => {
+                        reply
+                            .truncate(server.publish_attached(state, reply_position, &reply).len());
+                        server.deliver_chunks(state, reply_position, vec![reply]);
                     }
-                    CoreOutput::Declined(reply_slot, declined) => {
-                        server.on_declined(state, reply_slot, &declined);
+                    CoreOutput::Declined(reply_position, declined) => {
+                        server.on_declined(state, reply_position, &declined);
                     }
                     CoreOutput::HoldResolved(connection) => {
                         server.on_hold_resolved(connection.into());
@@ -181,8 +182,8 @@ impl Driver for ServerCore {
             }
             DriverEvent::Message(message) => self.on_message(message),
             DriverEvent::TasksDone => {
-                for (reply_slot, reply) in state.tasks.take_completed() {
-                    server.deliver_chunks(state, reply_slot, reply);
+                for (reply_position, reply) in state.tasks.take_completed() {
+                    server.deliver_chunks(state, reply_position, reply);
                 }
             }
             DriverEvent::SpaceFreed => server.wake_stalled(state),

@@ -39,7 +39,7 @@ use std::time::Instant;
 use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::core_forwarding::ReplyBatch;
-use gridkv_core::reply_to::{PartOutcome, ReplySlot};
+use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
@@ -368,22 +368,22 @@ impl Server {
     pub(crate) fn deliver_chunks(
         &mut self,
         state: &mut ServerState,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         chunks: Vec<Vec<u8>>,
     ) {
-        let Some(mut session) = self.take_session(reply_slot.connection.into()) else { return };
+        let Some(mut session) = self.take_session(reply_position.connection.into()) else { return };
         state.counters.errors.count_reply(chunks.first().map_or(&[], Vec::as_slice));
-        if reply_slot.sequence >= blocked_state::FIRST_PART {
+        if reply_position.sequence >= blocked_state::FIRST_PART {
             session.deliver_unqueued(
                 state,
-                reply_slot.sequence,
+                reply_position.sequence,
                 PartOutcome::Reply,
                 &chunks.concat(),
             );
             return self.put_back_or_close(state, session, 0);
         }
         let has_failed = chunks.first().is_some_and(|it| it.starts_with(b"-"));
-        let (request_start, reply_bytes) = session.deliver_chunks(reply_slot.sequence, chunks);
+        let (request_start, reply_bytes) = session.deliver_chunks(reply_position.sequence, chunks);
         if has_failed {
             state.recorder.requests.count_failure(&request_start);
         }
@@ -396,14 +396,14 @@ impl Server {
     pub(crate) fn stream(
         &mut self,
         state: &mut ServerState,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         chunk: Vec<u8>,
     ) -> Option<usize> {
-        let mut session = self.take_session(reply_slot.connection.into())?;
-        session.replies.stream(reply_slot.sequence, chunk);
+        let mut session = self.take_session(reply_position.connection.into())?;
+        session.replies.stream(reply_position.sequence, chunk);
         let unread_bytes = session.unread_bytes();
         self.put_back(session);
-        self.resume_if_idle(state, reply_slot.connection.into());
+        self.resume_if_idle(state, reply_position.connection.into());
         Some(unread_bytes)
     }
 
@@ -411,13 +411,13 @@ impl Server {
     pub(crate) fn deliver(
         &mut self,
         state: &mut ServerState,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         part: PartOutcome,
         bytes: Vec<u8>,
     ) {
-        let mut session = self.take_session(reply_slot.connection.into());
-        let (mut next, mut longest_bytes) = (Some((reply_slot, part, bytes)), 0);
-        while let Some((ReplySlot { connection, sequence }, part, bytes)) = next {
+        let mut session = self.take_session(reply_position.connection.into());
+        let (mut next, mut longest_bytes) = (Some((reply_position, part, bytes)), 0);
+        while let Some((ReplyPosition { connection, sequence }, part, bytes)) = next {
             deliver_part(state, session.as_deref_mut(), sequence, part, &bytes);
             longest_bytes = longest_bytes.max(bytes.len());
             state.core.recycle_reply(bytes);
@@ -432,7 +432,7 @@ impl Server {
     pub(crate) fn deliver_batch(&mut self, state: &mut ServerState, batch: &ReplyBatch) {
         let (mut current, mut longest_bytes) = (None::<Box<Session>>, 0);
         for reply in batch.iter() {
-            let ReplySlot { connection, sequence } = state.core.match_reply(&reply);
+            let ReplyPosition { connection, sequence } = state.core.match_reply(&reply);
             if current.as_ref().is_none_or(|it| it.connection != connection.into()) {
                 if let Some(session) = current {
                     self.put_back_or_close(state, session, longest_bytes);
@@ -479,12 +479,12 @@ impl Server {
     pub(crate) fn on_declined(
         &mut self,
         state: &mut ServerState,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         declined: &Transaction,
     ) {
-        let id = reply_slot.connection.into();
+        let id = reply_position.connection.into();
         let Some(session) = self.session_mut(id) else { return };
-        session.on_declined(state, reply_slot.sequence, declined);
+        session.on_declined(state, reply_position.sequence, declined);
         self.serve(state, id);
     }
 

@@ -84,14 +84,14 @@ pub(super) struct Connection {
     pub(super) is_closing: bool,
 }
 
-enum Slot {
+enum ConnectionEntry {
     Free { generation: u32 },
     Used(Connection),
 }
 
 #[derive(Default)]
 pub(super) struct Connections {
-    slots: Vec<Slot>,
+    slots: Vec<ConnectionEntry>,
     free: Vec<u32>,
 }
 
@@ -101,12 +101,14 @@ pub(super) const GENERATION_MASK: u32 = (1 << 24) - 1;
 impl Connections {
     pub(super) fn insert(&mut self, socket: Arc<OwnedFd>) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::Free { generation: 0 });
+            self.slots.push(ConnectionEntry::Free { generation: 0 });
             u32::try_from(self.slots.len() - 1).expect("descriptors run out before slots do")
         });
         let entry = &mut self.slots[slot as usize];
-        let Slot::Free { generation } = *entry else { panic!("a slot on the free list is free") };
-        *entry = Slot::Used(Connection {
+        let ConnectionEntry::Free { generation } = *entry else {
+            panic!("a slot on the free list is free")
+        };
+        *entry = ConnectionEntry::Used(Connection {
             generation,
             socket,
             receive_state: ReceiveState::Paused,
@@ -123,7 +125,7 @@ impl Connections {
 
     /// Returns the connection, or `None` if `id` is stale.
     pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
-        let Slot::Used(connection) = self.slots.get_mut(id.slot())? else { return None };
+        let ConnectionEntry::Used(connection) = self.slots.get_mut(id.slot())? else { return None };
         (connection.generation == id.generation).then_some(connection)
     }
 
@@ -131,7 +133,9 @@ impl Connections {
     pub(super) fn remove(&mut self, id: ConnectionId) -> Connection {
         let generation = (id.generation + 1) & GENERATION_MASK;
         let slot = &mut self.slots[id.slot as usize];
-        let Slot::Used(connection) = std::mem::replace(slot, Slot::Free { generation }) else {
+        let ConnectionEntry::Used(connection) =
+            std::mem::replace(slot, ConnectionEntry::Free { generation })
+        else {
             panic!("a connection is removed once");
         };
         assert_eq!(connection.generation, id.generation);
@@ -142,9 +146,9 @@ impl Connections {
 
     /// Returns the ids of all open connections.
     pub(super) fn ids(&self) -> Vec<ConnectionId> {
-        let id = |(slot, entry): (u32, &Slot)| match entry {
-            Slot::Free { .. } => None,
-            Slot::Used(used) => Some(ConnectionId { slot, generation: used.generation }),
+        let id = |(slot, entry): (u32, &ConnectionEntry)| match entry {
+            ConnectionEntry::Free { .. } => None,
+            ConnectionEntry::Used(used) => Some(ConnectionId { slot, generation: used.generation }),
         };
         (0..).zip(&self.slots).filter_map(id).collect()
     }

@@ -43,7 +43,7 @@ pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
 pub use self::reserve::Reserve;
-use self::shared::{Gate, SharedTable};
+use self::shared::{ReadGate, SharedTable};
 pub use self::stats::{LogStats, Stats};
 
 /// Size of the largest [head](Replicable::put_head) that may use the disk space reserved for
@@ -312,8 +312,8 @@ pub trait Records {
     }
 
     /// Lets other threads read the records in memory; see [`shared`]. Called at most once. The store
-    /// must then call [`Gate::hide`] before each write. With `None`, all reads go to the core.
-    fn share_reads(&mut self, _gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+    /// must then call [`ReadGate::hide`] before each write. With `None`, all reads go to the core.
+    fn share_reads(&mut self, _gate: Rc<ReadGate>) -> Option<Arc<dyn SharedTable>> {
         None
     }
 
@@ -652,7 +652,7 @@ pub mod parts {
         Instant, Mutation, Slot, Token, TokenKey, ValueType, Version, WallTime,
     };
 
-    pub use super::shared::{Gate, SharedTable};
+    pub use super::shared::{ReadGate, SharedTable};
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
         Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use rustix::event::EventfdFlags;
 
-use super::port::{Inbox, IoPort, Work};
+use super::port::{Inbox, IoPort, Operation};
 use super::zeroed;
 
 /// The core's side of a wakeup channel.
@@ -58,7 +58,7 @@ impl Wakeup {
         if !self.is_armed {
             self.is_armed = true;
             let fd = Rc::clone(&self.fd);
-            let work = Work::Read { fd, offset: 0, buffer: zeroed(size_of::<u64>()) };
+            let work = Operation::Read { fd, offset: 0, buffer: zeroed(size_of::<u64>()) };
             self.port.start(&self.inbox, 0, work);
         }
     }

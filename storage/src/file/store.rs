@@ -15,7 +15,7 @@ use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
-use crate::backend::shared::{Gate, SharedTable};
+use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
     RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Stats, Step, Ticket,
@@ -226,7 +226,7 @@ impl<D: Disk> Records for FileStorage<D> {
         Reporting::Tokens
     }
 
-    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+    fn share_reads(&mut self, gate: Rc<ReadGate>) -> Option<Arc<dyn SharedTable>> {
         self.cache.share_reads(gate)
     }
 

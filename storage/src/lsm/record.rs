@@ -308,7 +308,7 @@ pub(super) struct StoreState {
 }
 
 /// The format version of the state and the records, and the oldest readable one. Format 3 added
-/// value types, format 4 receipts, format 5 heads and hidden records, and format 6 collections.
+/// value types, format 4 saved replies, format 5 heads and hidden records, and format 6 collections.
 const FORMAT: u64 = 6;
 const FORMAT_MIN: u64 = 2;
 const FLAG_CLEARING: u64 = 1;

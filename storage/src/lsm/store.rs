@@ -18,7 +18,7 @@ use super::threads::{
     ReadRequest,
 };
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
-use crate::backend::shared::{Gate, SharedTable};
+use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable, Reporting,
@@ -173,7 +173,7 @@ impl Records for LsmStorage {
         Reporting::Keys
     }
 
-    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+    fn share_reads(&mut self, gate: Rc<ReadGate>) -> Option<Arc<dyn SharedTable>> {
         self.cache.share_reads(gate)
     }
 

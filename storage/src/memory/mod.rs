@@ -40,7 +40,7 @@ pub(crate) use self::eviction::{
     SAMPLE_LEN, is_volatile,
     replica::{ALLOWANCE_BYTES, hard_limit},
 };
-use crate::backend::shared::{Gate, SharedTable};
+use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, Lookup, Observer,
     Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
@@ -87,7 +87,7 @@ pub struct MemoryStorage {
     counters: Stats,
     observer: Option<Observer>,
     /// Present if other threads read the table.
-    gate: Option<Rc<Gate>>,
+    gate: Option<Rc<ReadGate>>,
 }
 
 impl MemoryStorage {
@@ -434,7 +434,7 @@ impl Records for MemoryStorage {
         Reporting::Keys
     }
 
-    fn share_reads(&mut self, gate: Rc<Gate>) -> Option<Arc<dyn SharedTable>> {
+    fn share_reads(&mut self, gate: Rc<ReadGate>) -> Option<Arc<dyn SharedTable>> {
         Some(Arc::new(shared::TableReader {
             gate: Arc::clone(&self.gate.insert(gate).state),
             table: self.table.share_reads(),

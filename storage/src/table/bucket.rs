@@ -19,7 +19,7 @@
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-use super::slot::{HeapSlot, STAMP_COUNT};
+use super::slot::{HeapRef, STAMP_COUNT};
 use super::sync::{AtomicU16, AtomicU32, AtomicU64};
 use crate::cpu::{equal_bytes, prefetch_line};
 
@@ -125,8 +125,8 @@ impl Bucket {
 
     /// Returns the contents of an occupied slot.
     #[inline]
-    pub(super) fn slot(&self, index: usize) -> HeapSlot {
-        HeapSlot(
+    pub(super) fn slot(&self, index: usize) -> HeapRef {
+        HeapRef(
             u64::from(self.stamps[index].load(Relaxed)) << 32
                 | u64::from(self.cells[index].load(Relaxed)),
         )
@@ -134,20 +134,20 @@ impl Bucket {
 
     /// Changes an occupied slot.
     #[inline]
-    pub(super) fn set_slot(&self, index: usize, slot: HeapSlot) {
+    pub(super) fn set_slot(&self, index: usize, slot: HeapRef) {
         self.stamps[index].store((slot.0 >> 32) as u16, Relaxed);
         self.cells[index].store(slot.0 as u32, Release);
     }
 
     /// Fills an empty slot.
-    pub(super) fn put(&self, index: usize, tag: Tag, slot: HeapSlot) {
+    pub(super) fn put(&self, index: usize, tag: Tag, slot: HeapRef) {
         assert!(!self.is_occupied(index));
         self.set_byte(index, tag.0);
         self.set_slot(index, slot);
     }
 
     /// Empties an occupied slot.
-    pub(super) fn take(&self, index: usize) -> HeapSlot {
+    pub(super) fn take(&self, index: usize) -> HeapRef {
         assert!(self.is_occupied(index));
         let slot = self.slot(index);
         self.cells[index].store(NO_CELL, Release);
@@ -210,7 +210,7 @@ pub(super) fn find_shared<T>(
     buckets: &[Bucket],
     home: usize,
     tag: Tag,
-    accept: impl Fn(HeapSlot) -> Option<T>,
+    accept: impl Fn(HeapRef) -> Option<T>,
 ) -> Option<(T, SharedStamp<'_>)> {
     let mut index = home;
     for _ in 0..buckets.len() {
@@ -218,7 +218,7 @@ pub(super) fn find_shared<T>(
         for slot in bucket.candidates(tag) {
             let cell = bucket.cells[slot].load(Acquire);
             if cell != NO_CELL
-                && let Some(found) = accept(HeapSlot(cell.into()))
+                && let Some(found) = accept(HeapRef(cell.into()))
             {
                 return Some((found, SharedStamp(&bucket.stamps[slot])));
             }

@@ -50,7 +50,7 @@ use item::Item;
 use segment::{Items, Location, SPLIT_BUCKET_COUNT, Segment};
 pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenFn, stamp_age, stamp_at};
 pub(crate) use shared::Reader;
-use slot::HeapSlot;
+use slot::HeapRef;
 pub(crate) use sweep::{Sweep, Teardown};
 
 /// Number of tokens that [`Table::prefetch`] handles per batch.
@@ -74,12 +74,12 @@ const STEPS_PER_REMOVAL: usize = 2;
 pub(crate) struct SlotRef {
     /// The segment number in the upper half, and the location within it in the lower half.
     packed: NonZeroU64,
-    slot: HeapSlot,
+    slot: HeapRef,
 }
 
 impl SlotRef {
     #[inline]
-    fn new(segment: u32, location: Location, slot: HeapSlot) -> Self {
+    fn new(segment: u32, location: Location, slot: HeapRef) -> Self {
         Self { packed: NonZeroU64::from(location.0) | u64::from(segment) << u32::BITS, slot }
     }
 
@@ -118,7 +118,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     #[inline]
-    fn for_item(slot: HeapSlot, heap: &Heap) -> Self {
+    fn for_item(slot: HeapRef, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
         let is_hidden = !is_tombstone && is_hidden(item.key());
@@ -252,7 +252,7 @@ impl Table {
     }
 
     /// Returns the first slot that satisfies `accept`, among those whose tag matches the token.
-    fn find_where(&self, token: Token, accept: impl Fn(HeapSlot) -> bool) -> Option<SlotRef> {
+    fn find_where(&self, token: Token, accept: impl Fn(HeapRef) -> bool) -> Option<SlotRef> {
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
@@ -304,7 +304,7 @@ impl Table {
     }
 
     #[inline(never)]
-    fn set_slot(&self, slot_ref: SlotRef, slot: HeapSlot) {
+    fn set_slot(&self, slot_ref: SlotRef, slot: HeapRef) {
         self.directory.segment(slot_ref.segment()).set_slot(slot_ref.location(), slot);
     }
 

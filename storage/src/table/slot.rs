@@ -20,9 +20,9 @@ pub(super) const CELL_UNIT: usize = 4;
 
 /// A reference to an item in a heap, as stored in an index slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HeapSlot(pub(super) u64);
+pub(crate) struct HeapRef(pub(super) u64);
 
-impl HeapSlot {
+impl HeapRef {
     #[inline]
     pub(super) const fn cell(self) -> u32 {
         (self.0 & CELL_MASK) as u32

@@ -406,8 +406,8 @@ proptest! {
 }
 
 /// Returns a slot whose 48 bits are derived from `number`.
-fn slot(number: usize) -> HeapSlot {
-    HeapSlot((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
+fn slot(number: usize) -> HeapRef {
+    HeapRef((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
 }
 
 proptest! {

@@ -3,7 +3,8 @@
 use crate::history::Milestone;
 use crate::omission::Omission::*;
 use crate::state::{
-    Ballot, Batch, Body, Head, Leader, NodeId, Phase, Record, Records, Set, Term, UNTAGGED, World,
+    Ballot, Body, Head, Leader, LeaderBatch, NodeId, Phase, Record, Records, Set, Term, UNTAGGED,
+    World,
 };
 
 impl World {
@@ -63,7 +64,7 @@ impl World {
             history.extend((sequence > 0).then_some(Ballot { sequence, ..batch.id }));
             self.nodes[me].observe(batch.version);
             let (version, history) = (self.new_version(me), self.intern(history));
-            batch = Batch { id, version, history, ..Batch::default() };
+            batch = LeaderBatch { id, version, history, ..LeaderBatch::default() };
         }
         self.propose(me, Leader { phase: Phase::Opening, ..leader }, id, batch);
     }
@@ -120,12 +121,13 @@ impl World {
         let store = self.nodes[me].store;
         let witness = if keys.has(UNTAGGED) { Record::default() } else { store[UNTAGGED] };
         let id = Ballot { sequence: accepted.sequence + 1, ..accepted };
-        let batch = Batch { id, version, history: self.intern(history), keys, is_live, witness };
+        let batch =
+            LeaderBatch { id, version, history: self.intern(history), keys, is_live, witness };
         self.history.executed(batch, store);
         self.propose(me, Leader { phase: Phase::Proposing, ..leader }, id, batch);
     }
 
-    fn propose(&mut self, me: NodeId, leader: Leader, ballot: Ballot, batch: Batch) {
+    fn propose(&mut self, me: NodeId, leader: Leader, ballot: Ballot, batch: LeaderBatch) {
         self.nodes[me].leader =
             self.accept(me, ballot, batch).then_some(Leader { votes: Set(0), ..leader });
         self.send_round(me);
@@ -142,14 +144,14 @@ impl World {
         }
     }
 
-    pub(crate) fn on_accept(&mut self, me: NodeId, ballot: Ballot, batch: Batch) {
+    pub(crate) fn on_accept(&mut self, me: NodeId, ballot: Ballot, batch: LeaderBatch) {
         if self.promise(me, ballot.term) && self.accept(me, ballot, batch) {
             self.send(me, ballot.term.leader, Body::Accepted(ballot, self.nodes[me].store));
         }
     }
 
     /// G2. Returns true if the replica votes, which it does even if it has missed batches.
-    fn accept(&mut self, me: NodeId, ballot: Ballot, batch: Batch) -> bool {
+    fn accept(&mut self, me: NodeId, ballot: Ballot, batch: LeaderBatch) -> bool {
         let accepted = self.nodes[me].head.accepted;
         if ballot <= accepted {
             return ballot == accepted;
@@ -226,7 +228,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, me: NodeId, batch: Batch) {
+    fn apply(&mut self, me: NodeId, batch: LeaderBatch) {
         self.history.applied(batch);
         self.merge_above_horizon(me, batch.records());
     }

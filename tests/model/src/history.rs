@@ -1,6 +1,6 @@
 //! The checker: records what was chosen and what clients were told, and evaluates the invariants.
 
-use crate::state::{Batch, KEY_COUNT, Key, Record, Records, TAGGED, UNTAGGED, Version};
+use crate::state::{KEY_COUNT, Key, LeaderBatch, Record, Records, TAGGED, UNTAGGED, Version};
 
 /// The safety properties. The numbers refer to the [promises](crate#promises).
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
@@ -58,7 +58,7 @@ pub(crate) enum Milestone {
 
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]
 struct Execution {
-    batch: Batch,
+    batch: LeaderBatch,
     input: Records,
     is_current: bool,
 }
@@ -118,18 +118,18 @@ impl History {
         (0..=self.chosen.len()).rev().any(|count| self.is_result_of(count, records))
     }
 
-    pub(crate) fn executed(&mut self, batch: Batch, store: Records) {
+    pub(crate) fn executed(&mut self, batch: LeaderBatch, store: Records) {
         let input = std::array::from_fn(|key| self.unpurged(key, store[key]));
         let is_current = (0..KEY_COUNT).all(|key| self.is_current(key, store[key]));
         self.pending.push(Execution { batch, input, is_current });
     }
 
-    pub(crate) fn applied(&mut self, batch: Batch) {
+    pub(crate) fn applied(&mut self, batch: LeaderBatch) {
         self.check(Invariant::StoresAreCommitted, self.pending.iter().all(|it| it.batch != batch));
     }
 
     /// Records that a leader has a quorum for `batch`. Opening batches and repetitions are ignored.
-    pub(crate) fn committed(&mut self, batch: Batch) {
+    pub(crate) fn committed(&mut self, batch: LeaderBatch) {
         let Some(index) = self.pending.iter().position(|it| it.batch == batch) else { return };
         let execution = self.pending.remove(index);
         let wins = batch.keys.iter().all(|key| batch.record() > execution.input[key]);

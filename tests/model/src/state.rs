@@ -75,7 +75,7 @@ impl Ballot {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
-pub(crate) struct Batch {
+pub(crate) struct LeaderBatch {
     pub id: Ballot,
     pub version: Version,
     /// An index into [`World::ballots`].
@@ -86,7 +86,7 @@ pub(crate) struct Batch {
     pub witness: Record,
 }
 
-impl Batch {
+impl LeaderBatch {
     pub(crate) fn record(self) -> Record {
         Record { version: self.version, is_live: self.is_live }
     }
@@ -108,7 +108,7 @@ pub(crate) struct Head {
     pub promised: Term,
     pub accepted: Ballot,
     pub is_open: bool,
-    pub batch: Batch,
+    pub batch: LeaderBatch,
 }
 
 impl Head {
@@ -271,7 +271,7 @@ pub(crate) struct Message {
 pub(crate) enum Body {
     Prepare(Term),
     Promise(Head),
-    Accept(Ballot, Batch),
+    Accept(Ballot, LeaderBatch),
     Accepted(Ballot, Records),
     Commit(Ballot),
     Fetch(Head),

@@ -12,9 +12,9 @@ use gridkv::{Builder, WallTime};
 
 /// A gate shared by all shards of a node. It is initially open.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<AtomicBool>);
+pub struct DiskGate(Arc<AtomicBool>);
 
-impl Gate {
+impl DiskGate {
     /// Closes the gate, which holds back write completions.
     pub fn close(&self) {
         self.0.store(true, Ordering::Release);
@@ -39,7 +39,7 @@ impl Gate {
     }
 }
 
-fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
+fn open(options: &Options, gate: &DiskGate) -> Result<Box<dyn Storage>, OpenError> {
     let Some(disk) = &options.disk else { return Err(OpenError::Backend("no disk".into())) };
     let opened = DirectDisk::open(&disk.directory, disk.io.clone(), disk.sync_method);
     let gated = GatedDisk {
@@ -64,7 +64,7 @@ fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
 
 struct GatedDisk {
     disk: DirectDisk,
-    gate: Gate,
+    gate: DiskGate,
     /// Writes and syncs in flight.
     writes: BTreeSet<OpId>,
     /// Operations that completed while the gate was closed.

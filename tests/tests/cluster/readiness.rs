@@ -5,7 +5,7 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, Shape, with};
 use gridkv_tests::server::{http_get, run_cli};
-use gridkv_tests::stores::gated::Gate;
+use gridkv_tests::stores::gated::DiskGate;
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
@@ -80,14 +80,14 @@ fn partial_outage_leaves_nodes_ready() {
 #[test]
 fn hung_disk_is_reported_and_prevents_drain() {
     /// A node cannot shut down behind a closed gate.
-    struct OpenOnDrop(Gate);
+    struct OpenOnDrop(DiskGate);
     impl Drop for OpenOnDrop {
         fn drop(&mut self) {
             self.0.open();
         }
     }
     let mut cluster = Cluster::start(2, &Spec::file());
-    let (data, gate) = (tempfile::tempdir().unwrap(), Gate::default());
+    let (data, gate) = (tempfile::tempdir().unwrap(), DiskGate::default());
     let builder = gate.install(on_disk(Shape { cores: 1, shards: 1 }, data.path()));
     let builder = with(with(builder, "cluster", &free_address().to_string()), "node_id", "n3");
     let builder = with(builder, "join", &cluster.members[0].address.to_string());

@@ -4,7 +4,7 @@
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok, simple};
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
-use gridkv_tests::stores::gated::Gate;
+use gridkv_tests::stores::gated::DiskGate;
 use gridkv_tests::wait_for;
 
 use crate::wait_for_replies;
@@ -30,7 +30,7 @@ fn probes() -> Vec<(&'static [&'static str], Value)> {
 
 struct GatedNode {
     node: Node,
-    gate: Gate,
+    gate: DiskGate,
     _data: tempfile::TempDir,
 }
 
@@ -44,7 +44,7 @@ impl Drop for GatedNode {
 impl GatedNode {
     fn start(shape: Shape) -> Self {
         let data = tempfile::tempdir().expect("a temporary directory");
-        let gate = Gate::default();
+        let gate = DiskGate::default();
         let builder = builder(shape).data(data.path().join("data"));
         let builder = with(builder, "segment", "1MiB");
         Self { node: Node::open(gate.install(builder)), gate, _data: data }

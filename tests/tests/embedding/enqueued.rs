@@ -1,4 +1,4 @@
-//! Writes that return a receipt.
+//! Writes that return a ticket.
 
 use std::time::{Duration, SystemTime};
 
@@ -41,7 +41,7 @@ fn stalled_core_applies_backpressure() {
 }
 
 #[test]
-fn shutdown_completes_writes_without_receipts() {
+fn shutdown_completes_writes_without_tickets() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Node::open(builder(SHAPES[0]).storage("file").data(directory.path()));
     let node = open();
@@ -61,12 +61,12 @@ fn large_values_apply_backpressure() {
     assert_eq!(std::iter::from_fn(|| block_on(poll_once(enqueue()))).take(99).count(), 16);
     let (mut waiting, mut release) = (enqueue(), Some(release));
     // Only a notification polls the call again.
-    let receipt = std::future::poll_fn(|context| {
+    let ticket = std::future::poll_fn(|context| {
         let result = waiting.as_mut().poll(context);
         drop(release.take());
         result
     });
-    assert_eq!(block_on(block_on(receipt).unwrap()), Ok(()));
+    assert_eq!(block_on(block_on(ticket).unwrap()), Ok(()));
 }
 
 #[test]
@@ -91,12 +91,12 @@ fn waits_for_enqueued<T>(call: impl AsyncFnOnce(&Handle) -> Result<T, Error>) ->
     let (store, other) = (node.handle(), node.blocking());
     other.set("{t}n", "1").expect("the store is open");
     control.put_on_disk("{t}n");
-    let receipt = block_on(store.enqueue_increment("{t}n", 1)).expect("the store is open");
+    let ticket = block_on(store.enqueue_increment("{t}n", 1)).expect("the store is open");
     let mut call = Box::pin(call(&store));
     let has_waited =
         (0..10).all(|_| other.sync().is_ok() && block_on(poll_once(&mut call)).is_none());
     control.complete_all_reads();
-    has_waited && block_on(call).is_ok() && block_on(receipt) == Ok(2)
+    has_waited && block_on(call).is_ok() && block_on(ticket) == Ok(2)
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn calls_on_several_keys_follow_enqueued_writes() {
 }
 
 #[test]
-fn sync_reports_errors_of_dropped_receipts() {
+fn sync_reports_errors_of_dropped_tickets() {
     let node = Node::on_one_core();
     let store = node.blocking();
     store.set("key", "text").unwrap();

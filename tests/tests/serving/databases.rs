@@ -37,7 +37,7 @@ fn commands_cannot_name_reserved_keys() {
     let mut client = node.connect();
     check_replies(&mut client, "SELECT 1; SET k secret; SELECT 0; RPUSH list k => 1");
     let one = Database::new(1).unwrap();
-    for key in [one.key(b"k"), hidden::receipt_key(one.slot().unwrap(), b"k", 1)] {
+    for key in [one.key(b"k"), hidden::saved_reply_key(one.slot().unwrap(), b"k", 1)] {
         for command in table::all().iter().filter(|it| it.keys.first > 0 && !it.has(Flag::Internal))
         {
             let mut args: Vec<&[u8]> = command.name.split('|').map(str::as_bytes).collect();

@@ -9,7 +9,7 @@
 //!
 //! The tag is an ordinary hash tag that is chosen to hash to the record's slot, so the computation
 //! of slots and tokens has no special case. The first byte of the name identifies the kind of
-//! record: `r` is the receipt of an exactly-once request, `p` a page of a collection, `o` the
+//! record: `r` is the saved reply of an exactly-once request, `p` a page of a collection, `o` the
 //! *owner* record that leads from pages to their collection, and `t` a *lane* of two-phase commit.
 
 use super::{SLOT_BITS, Slot, crc16};
@@ -74,10 +74,10 @@ pub fn slot_prefix(slot: Slot) -> [u8; 11] {
     prefix
 }
 
-/// Returns the key of the receipt of the request `id` on `user_key`, in the `slot` of that key. The
-/// hash is cryptographic, so that a client cannot reach the receipt of another key.
+/// Returns the key of the saved reply of the request `id` on `user_key`, in the `slot` of that key. The
+/// hash is cryptographic, so that a client cannot reach the saved reply of another key.
 #[must_use]
-pub fn receipt_key(slot: Slot, user_key: &[u8], id: u128) -> Vec<u8> {
+pub fn saved_reply_key(slot: Slot, user_key: &[u8], id: u128) -> Vec<u8> {
     let mut name = [b'r'; 17];
     let hash = blake3::Hasher::new().update(&id.to_le_bytes()).update(user_key).finalize();
     name[1..].copy_from_slice(&hash.as_bytes()[..16]);

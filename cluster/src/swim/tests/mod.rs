@@ -17,8 +17,8 @@ fn address(id: u64) -> SocketAddr {
     SocketAddr::from(((0x0a00_0001 + u32::try_from(id).unwrap()).to_be_bytes(), 7_000))
 }
 
-fn member(id: u64, state: State, incarnation: u32) -> Member {
-    Member { id: MemberId(id), address: address(id), state, incarnation, run: 1_000 }
+fn member(id: u64, state: State, incarnation: u32) -> SwimMember {
+    SwimMember { id: MemberId(id), address: address(id), state, incarnation, run: 1_000 }
 }
 
 /// Returns member 1 before it has received any packet.
@@ -28,12 +28,12 @@ fn new_swim(config: Config) -> Swim {
     Swim::new(config, local, 7, Instant::ZERO)
 }
 
-fn header(sender: Member) -> Header {
+fn header(sender: SwimMember) -> Header {
     let live_digest = LiveDigest::default();
     Header { cluster: CLUSTER, sender, started_ms: sender.run, epoch: 0, live_digest }
 }
 
-fn packet(sender: Member, body: Body, claims: &[Member]) -> Vec<u8> {
+fn packet(sender: SwimMember, body: Body, claims: &[SwimMember]) -> Vec<u8> {
     let mut writer = Writer::new(&header(sender), body, usize::MAX);
     for claim in claims {
         assert!(writer.push(&Claim { member: *claim, accuser: sender.id }));
@@ -50,7 +50,12 @@ fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     outputs(swim)
 }
 
-fn hear_gossip(swim: &mut Swim, now: Instant, from: Member, claims: &[Member]) -> Vec<SwimOutput> {
+fn hear_gossip(
+    swim: &mut Swim,
+    now: Instant,
+    from: SwimMember,
+    claims: &[SwimMember],
+) -> Vec<SwimOutput> {
     let bytes = packet(from, Body::Gossip, claims);
     datagram(swim, now, &bytes)
 }
@@ -65,7 +70,7 @@ fn exchange(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     outputs(swim)
 }
 
-fn changes(outputs: &[SwimOutput]) -> Vec<Member> {
+fn changes(outputs: &[SwimOutput]) -> Vec<SwimMember> {
     let changed = outputs.iter().filter_map(|it| match it {
         SwimOutput::Changed(member) => Some(*member),
         _ => None,
@@ -135,7 +140,7 @@ fn exhausted_incarnations_begin_a_new_run() {
 fn highest_run_is_refuted_by_incarnation() {
     for (run, expected) in [(packet::RUN_MAX - 1, (0, 1)), (packet::RUN_MAX, (4, 0))] {
         let mut swim = new_swim(Config::lan());
-        let forged = Member { run, ..member(1, State::Dead, 3) };
+        let forged = SwimMember { run, ..member(1, State::Dead, 3) };
         let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[forged]);
         let emitted = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
         let local = emitted.first().expect("a refutation is sent").1.header.sender;
@@ -185,7 +190,7 @@ fn request_has_one_reply_and_a_reply_none() {
 fn stale_alive_claim_is_corrected_to_sender() {
     let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Dead, 0));
-    let alive = Member { state: State::Alive, ..three };
+    let alive = SwimMember { state: State::Alive, ..three };
     hear_gossip(&mut swim, START, two, &[alive]);
     hear_gossip(&mut swim, START, two, &[three]);
     let replies = sent(&hear_gossip(&mut swim, START, two, &[alive]));
@@ -201,7 +206,7 @@ fn stale_alive_claim_is_corrected_to_sender() {
 fn forgotten_member_returns_only_by_refuting() {
     let mut swim = new_swim(Config { forget_after: SECOND, ..Config::lan() });
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
-    let dead = Member { state: State::Dead, ..three };
+    let dead = SwimMember { state: State::Dead, ..three };
     hear_gossip(&mut swim, START, two, &[three]);
     hear_gossip(&mut swim, START, two, &[dead]);
     let now = START + SECOND;
@@ -213,7 +218,7 @@ fn forgotten_member_returns_only_by_refuting() {
     // The node receives the claim about itself and supersedes it.
     let replies = sent(&datagram(&mut swim, now, &packet(three, PING, &[])));
     assert_eq!(replies[0].1.claims[0].member, dead);
-    let refuted = Member { incarnation: 1, ..three };
+    let refuted = SwimMember { incarnation: 1, ..three };
     datagram(&mut swim, now, &packet(refuted, PING, &[]));
     assert_eq!(swim.member(MemberId(3)), Some(&refuted));
 }
@@ -224,9 +229,9 @@ fn death_in_an_exchange_becomes_a_suspicion() {
     let mut swim = new_swim(Config::lan());
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
     hear_gossip(&mut swim, START, two, &[three]);
-    let dead = Member { state: State::Dead, ..three };
+    let dead = SwimMember { state: State::Dead, ..three };
     let outputs = exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &[dead]));
-    let suspect = Member { state: State::Suspect, ..three };
+    let suspect = SwimMember { state: State::Suspect, ..three };
     assert_eq!(changes(&outputs), [suspect]);
     let emitted = sent(&outputs);
     assert_eq!((emitted.len(), emitted[0].0), (1, address(3)));
@@ -240,7 +245,7 @@ fn new_run_wins_at_any_address() {
     hear_gossip(&mut swim, START, old, &[]);
     let left = member(2, State::Left, 9);
     hear_gossip(&mut swim, START, member(3, State::Alive, 0), &[left]);
-    let new = Member { run: 2_000, address: address(8), ..member(2, State::Alive, 0) };
+    let new = SwimMember { run: 2_000, address: address(8), ..member(2, State::Alive, 0) };
     let outputs = hear_gossip(&mut swim, START, new, &[]);
     assert_eq!(changes(&outputs), [new]);
     assert_eq!(swim.member(MemberId(2)), Some(&new));
@@ -284,7 +289,7 @@ fn foreign_or_misrouted_packets_are_ignored() {
 fn impersonated_packet_is_ignored() {
     let mut swim = new_swim(Config::lan());
     let impostor = Sender::Verified(MemberId(3));
-    let earlier = Member { run: 1, address: address(3), ..member(1, State::Alive, 0) };
+    let earlier = SwimMember { run: 1, address: address(3), ..member(1, State::Alive, 0) };
     let left = member(2, State::Left, 0);
     for claimed in [earlier, member(2, State::Alive, 0), left] {
         for body in [Body::Gossip, Body::Ack { nonce: 1 }, PING] {
@@ -326,7 +331,7 @@ fn full_member_list_evicts_dead_members() {
     let mut swim = new_swim(Config::lan());
     let two = member(2, State::Alive, 0);
     let flood = |ids: std::ops::Range<u64>, state| {
-        let claims: Vec<Member> = ids.map(|id| member(id, state, 0)).collect();
+        let claims: Vec<SwimMember> = ids.map(|id| member(id, state, 0)).collect();
         packet(two, Body::ExchangeReply, &claims)
     };
     let count = MEMBERS_MAX as u64;

@@ -5,7 +5,7 @@ use super::*;
 /// Returns member 1 after it has learned of all members up to number `last`.
 fn with_members(last: u64) -> (Swim, Instant) {
     let mut swim = new_swim(Config::lan());
-    let claims: Vec<Member> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
+    let claims: Vec<SwimMember> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
     let two = member(2, State::Alive, 0);
     exchange(&mut swim, START, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count() as u64, last);
@@ -117,14 +117,14 @@ fn refutation_is_disseminated() {
     let (mut swim, mut now) = with_members(4);
     hear_gossip(&mut swim, now, member(2, State::Alive, 0), &[member(1, State::Dead, 0)]);
     let gossip_packet = await_packet(&mut swim, &mut now, |it| *it == Body::Gossip);
-    let claims: Vec<Member> = gossip_packet[0].1.claims.iter().map(|it| it.member).collect();
+    let claims: Vec<SwimMember> = gossip_packet[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
 
 #[test]
 fn stale_member_receives_correction() {
     let (mut swim, now) = with_members(3);
-    let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
+    let newer = SwimMember { run: 2_000, ..member(2, State::Alive, 0) };
     hear_gossip(&mut swim, now, member(3, State::Alive, 0), &[newer]);
     let outdated = packet(member(2, State::Alive, 7), Body::Gossip, &[]);
     let emitted = sent(&datagram(&mut swim, now, &outdated));
@@ -166,7 +166,7 @@ fn revived_member_is_asked_for_an_exchange() {
 fn joining_node_does_not_disseminate_initial_list() {
     let (mut swim, mut now) = with_members(5);
     let first = await_packet(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
-    let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();
+    let claims: Vec<SwimMember> = first[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims, [member(2, State::Alive, 0)], "only the direct contact is gossiped");
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn observable_state(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
+fn observable_state(swim: &Swim) -> (Vec<SwimMember>, u32, Option<Instant>) {
     (swim.members().copied().collect(), swim.local_health(), swim.poll_timeout())
 }
 
@@ -31,10 +31,10 @@ proptest! {
         let states = [State::Alive, State::Suspect, State::Dead, State::Left];
         let mut now = START;
         for chunk in claims.chunks(4) {
-            let claims: Vec<Member> = chunk
+            let claims: Vec<SwimMember> = chunk
                 .iter()
                 .map(|&(id, state, incarnation, run)| {
-                    Member { run, ..member(id, states[usize::from(state)], incarnation) }
+                    SwimMember { run, ..member(id, states[usize::from(state)], incarnation) }
                 })
                 .collect();
             let mut bytes = packet(member(2, State::Alive, 0), Body::Gossip, &claims);

@@ -23,7 +23,7 @@ enum Destination {
     Coordinator(LinkId),
 }
 
-struct Batch {
+struct OutgoingBatch {
     to: Destination,
     messages: Vec<u8>,
     count: u64,
@@ -32,19 +32,23 @@ struct Batch {
 /// The batches that take further messages.
 #[derive(Default)]
 pub(super) struct Batches {
-    open: Vec<Batch>,
+    open: Vec<OutgoingBatch>,
     /// The size of recent batches, which a new one reserves.
     typical_bytes: usize,
 }
 
 impl Batches {
     fn start(&mut self, to: Destination) -> usize {
-        self.open.push(Batch { to, messages: Vec::with_capacity(self.typical_bytes), count: 0 });
+        self.open.push(OutgoingBatch {
+            to,
+            messages: Vec::with_capacity(self.typical_bytes),
+            count: 0,
+        });
         self.open.len() - 1
     }
 
     fn close(&mut self, index: usize) -> ReplicationOutput {
-        let Batch { to, messages, count } = self.open.swap_remove(index);
+        let OutgoingBatch { to, messages, count } = self.open.swap_remove(index);
         self.typical_bytes = (messages.len() * 9 / 8).max(self.typical_bytes * 15 / 16);
         match to {
             Destination::Replica(to, _) => ReplicationOutput::PeerRequests { to, messages, count },

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::{NodeId, Now, Token};
-use gridkv_storage::shared::Gate;
+use gridkv_storage::shared::ReadGate;
 
 use super::Replication;
 use crate::shard::Shard;
@@ -115,7 +115,7 @@ impl Replication {
 
     pub(super) fn stop_direct_reads(&mut self, shards: &Shards) {
         if std::mem::take(&mut self.allows_direct_reads) {
-            shards.iter().for_each(|shard| shard.with_gate(Gate::close_slots));
+            shards.iter().for_each(|shard| shard.with_gate(ReadGate::close_slots));
         }
     }
 }

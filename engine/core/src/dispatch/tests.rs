@@ -13,7 +13,7 @@ use super::*;
 use crate::clock::ManualClock;
 use crate::machine::tests::{header, parse, store_options, token_key};
 use crate::machine::{Core, CoreOutput, CoreSetup};
-use crate::reply_to::{LinkId, ReplySlot};
+use crate::reply_to::{LinkId, ReplyPosition};
 use crate::request::RequestHeader;
 use crate::shard::ShardOptions;
 use crate::shards::Layout;
@@ -114,7 +114,7 @@ impl Trio {
                 parsed = Some((RequestHeader { level, ..header(command, args[1]) }, args));
             });
             let (header, args) = parsed.unwrap();
-            let reply_to = ReplyTo::Client(ReplySlot { connection: 0, sequence: 0 });
+            let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
             self.cores[0].forward_or_queue(header, &args, reply_to);
         }
         self.advance(1);

@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 use super::Core;
 use crate::account::WorkBudget;
 use crate::commands::failure::Failure;
-use crate::disk_queue::{QueueId, Work};
+use crate::disk_queue::{QueueId, QueuedWork};
 use crate::error::Error;
 use crate::job::Access;
 use crate::locks::{BranchId, Locks, Waiter};
@@ -216,8 +216,8 @@ impl Core {
     /// Starts a branch for a transaction that has arrived at this core.
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
-        let must_wait =
-            self.locks.is_gate_closed() || tokens.iter().any(|it| self.is_blocked(*it, access));
+        let must_wait = self.locks.is_admission_closed()
+            || tokens.iter().any(|it| self.is_blocked(*it, access));
         if must_wait && let Some((core, id)) = execution.back_off(self.id) {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
@@ -236,7 +236,7 @@ impl Core {
             lane: None,
             coordinator: None,
             votes_needed: 0,
-            // The branch first waits for the gate.
+            // The branch first waits for admission.
             pending_count: 1,
             tickets: Vec::new(),
             holds: DurablePoints::new(),
@@ -257,7 +257,7 @@ impl Core {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
         let own = execution.participant(self.id).branch;
         if execution.is_outdated()
-            || (own.is_none() && self.locks.is_gate_closed())
+            || (own.is_none() && self.locks.is_admission_closed())
             || tokens.iter().any(|it| self.is_blocked(*it, access))
         {
             for participant in &execution.participants {
@@ -276,12 +276,12 @@ impl Core {
         self.branches.runnable.push_back(id);
     }
 
-    /// Starts all work that may pass the gate.
+    /// Starts all work that may be admitted.
     fn admit_waiters(&mut self) {
         while let Some(work) = self.locks.admit() {
             match work {
                 Waiter::Keys(id) | Waiter::AllKeys(id) => self.lock_branch(id),
-                Waiter::Job(job) => self.start_ungated(job),
+                Waiter::Job(job) => self.start_admitted(job),
             }
         }
     }
@@ -293,7 +293,11 @@ impl Core {
         for token in branch.tokens.iter().copied() {
             if self.disk_queue.contains(token) || self.locks.conflicts(token, branch.access) {
                 branch.pending_count += 1;
-                self.disk_queue.push(Some(token), Work::Branch(id, branch.access), Waits::new());
+                self.disk_queue.push(
+                    Some(token),
+                    QueuedWork::Branch(id, branch.access),
+                    Waits::new(),
+                );
             } else {
                 lock_key(&mut self.locks, &mut self.shards, token, branch.access);
             }
@@ -460,7 +464,7 @@ impl Core {
             return self.branches.runnable.push_back(id);
         }
         branch.pending_count = 1;
-        self.disk_queue.push(None, Work::Branch(id, branch.access), waits);
+        self.disk_queue.push(None, QueuedWork::Branch(id, branch.access), waits);
     }
 
     /// Releases the locks on this core. The last core also sends the other cores their writes, or

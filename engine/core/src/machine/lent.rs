@@ -30,8 +30,10 @@ impl LentShards {
     /// [`Core::start_job`].
     #[inline]
     pub fn can_run_now(&self, token: Token, access: Access) -> bool {
-        let is_gated = access == Access::Any && !self.locks.is_idle();
-        !(self.is_replicated || is_gated || must_wait(&self.disk_queue, &self.locks, token, access))
+        let awaits_admission = access == Access::Any && !self.locks.is_idle();
+        !(self.is_replicated
+            || awaits_admission
+            || must_wait(&self.disk_queue, &self.locks, token, access))
     }
 }
 

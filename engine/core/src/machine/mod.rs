@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
-use gridkv_storage::shared::{Gate, SharedReader};
+use gridkv_storage::shared::{ReadGate, SharedReader};
 
 use self::branches::Branches;
 use self::slot_order::SlotOrder;
@@ -29,7 +29,7 @@ use crate::dispatch::{CompletedRequest, Replication, ReplicationOutput, Replicat
 use crate::error::Error;
 use crate::job::Job;
 use crate::locks::Locks;
-use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
@@ -58,11 +58,11 @@ pub struct CoreSetup {
 /// An action for the driver.
 pub enum CoreOutput {
     /// Deliver a reply part and its bytes to a client.
-    ReplyPart(ReplySlot, PartOutcome, Vec<u8>),
+    ReplyPart(ReplyPosition, PartOutcome, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
-    Reply(ReplySlot, Vec<u8>),
+    Reply(ReplyPosition, Vec<u8>),
     /// Retry these requests individually. See [`Transaction::fallback_bytes`].
-    Declined(ReplySlot, Box<Transaction>),
+    Declined(ReplyPosition, Box<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
     HoldResolved(u64),
     /// Send a message to a peer, or notify the membership protocol.
@@ -154,7 +154,7 @@ impl Core {
         let readers =
             self.shards.iter_mut().filter_map(|it| Some((it.index(), it.share_reads()?))).collect();
         if self.replication.is_some() {
-            self.shards.iter().for_each(|shard| shard.with_gate(Gate::close_slots));
+            self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::close_slots));
         }
         readers
     }
@@ -268,9 +268,9 @@ impl Core {
     /// Handles the stop of another core: fails all work that needs it and releases the locks of its
     /// transactions.
     pub fn on_core_stopped(&mut self, core: usize) {
-        for reply_slot in self.links.abandon(core) {
+        for reply_position in self.links.abandon(core) {
             // The stopped core may have run the request and made it durable.
-            self.fail(ReplyTo::Client(reply_slot), &Error::Interrupted.into());
+            self.fail(ReplyTo::Client(reply_position), &Error::Interrupted.into());
         }
         self.abort_transactions(core);
     }

@@ -14,12 +14,12 @@ use crate::commands::failure::Failure;
 use crate::commands::{Command, Flag, ReplySink, events};
 use crate::commit_queue::HeldReplies;
 use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
-use crate::disk_queue::{DiskQueue, QueueId, Work};
+use crate::disk_queue::{DiskQueue, QueueId, QueuedWork};
 use crate::dispatch::QueuedRequest;
 use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::locks::{Locks, Waiter};
-use crate::reply_to::{PartOutcome, ReplySlot, ReplyTo};
+use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::resp::Reply;
 use crate::shard::{Key, Shard};
@@ -183,7 +183,11 @@ impl Core {
         if let Some(id) = delayed_by(&request) {
             self.slot_order.on_write_queued(id);
         }
-        self.disk_queue.push(Some(request.token), Work::Request(request), self.shards.take_waits());
+        self.disk_queue.push(
+            Some(request.token),
+            QueuedWork::Request(request),
+            self.shards.take_waits(),
+        );
     }
 
     /// Starts the parked requests whose turn has come, until the work budget is exhausted, but at
@@ -193,8 +197,8 @@ impl Core {
         while let Some(request) = self.slot_order.poll() {
             if self.is_blocked(request.token, request.access()) {
                 self.queue_request(request);
-            } else if let Some(Work::Request(request)) =
-                self.retry_queued(Work::Request(request), None)
+            } else if let Some(QueuedWork::Request(request)) =
+                self.retry_queued(QueuedWork::Request(request), None)
             {
                 self.queue_request(request);
             }
@@ -224,7 +228,7 @@ impl Core {
             (Some(replication), Access::Read | Access::Write) => {
                 replication.enqueue(QueuedRequest::job(job));
             }
-            _ => self.disk_queue.push(job.token(), Work::Job(job), self.shards.take_waits()),
+            _ => self.disk_queue.push(job.token(), QueuedWork::Job(job), self.shards.take_waits()),
         }
     }
 
@@ -233,13 +237,13 @@ impl Core {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer_job(job),
             Access::Any if self.has_locks() => self.locks.enqueue(Waiter::Job(job)),
-            _ => self.start_ungated(job),
+            _ => self.start_admitted(job),
         }
     }
 
     /// Runs a job that need not wait for all locks to be released, or queues it behind earlier work
     /// on its key.
-    pub(super) fn start_ungated(&mut self, mut job: Box<dyn Job>) {
+    pub(super) fn start_admitted(&mut self, mut job: Box<dyn Job>) {
         let is_blocked = job.token().is_some_and(|token| self.is_blocked(token, job.access()));
         let holds = if is_blocked { None } else { self.run_job(&mut *job) };
         match holds {
@@ -316,7 +320,7 @@ impl Core {
 
     /// Returns the destination of a reply from another core. Call this once for each reply.
     #[inline]
-    pub fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplySlot {
+    pub fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplyPosition {
         self.links.match_reply(reply)
     }
 
@@ -338,7 +342,7 @@ impl Core {
     pub fn poll_reply_part(
         &mut self,
         connection: u64,
-    ) -> Option<(ReplySlot, PartOutcome, Vec<u8>)> {
+    ) -> Option<(ReplyPosition, PartOutcome, Vec<u8>)> {
         let CoreOutput::ReplyPart(slot, part, bytes) = self.outputs.front_mut()? else {
             return None;
         };
@@ -354,8 +358,9 @@ impl Core {
             QueueId::Key(token) => !self.locks.conflicts(token, work.access()),
             QueueId::Keyless(_) => true,
         }) {
-            let delayed = if let Work::Request(it) = &entry.work { delayed_by(it) } else { None };
-            if let Work::Branch(id, access) = entry.work {
+            let delayed =
+                if let QueuedWork::Request(it) = &entry.work { delayed_by(it) } else { None };
+            if let QueuedWork::Branch(id, access) = entry.work {
                 if let QueueId::Key(token) = queue {
                     lock_key(&mut self.locks, &mut self.shards, token, access);
                 }
@@ -379,18 +384,20 @@ impl Core {
     }
 
     /// Retries queued work, or fails it with `error`. Returns the work if it must wait again.
-    fn retry_queued(&mut self, work: Work, error: Option<Error>) -> Option<Work> {
+    fn retry_queued(&mut self, work: QueuedWork, error: Option<Error>) -> Option<QueuedWork> {
         match (work, error) {
-            (Work::Branch(..), _) => unreachable!("branches are woken, not retried"),
-            (Work::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
-            (Work::Request(request), None) => {
+            (QueuedWork::Branch(..), _) => unreachable!("branches are woken, not retried"),
+            (QueuedWork::Request(request), Some(error)) => {
+                self.fail(request.reply_to, &error.into())
+            }
+            (QueuedWork::Request(request), None) => {
                 let mut out = Vec::new();
                 self.shards.by_token(request.token).seed_retries(request.reply_to);
                 let done = self
                     .shards
                     .by_token(request.token)
                     .try_run(|it| request.run_queued(it, &mut out));
-                let Some(done) = done else { return Some(Work::Request(request)) };
+                let Some(done) = done else { return Some(QueuedWork::Request(request)) };
                 match request.reply_to {
                     ReplyTo::Client(slot) if done.hold.is_none() => {
                         self.outputs.push_back(CoreOutput::ReplyPart(slot, done.result, out));
@@ -398,15 +405,15 @@ impl Core {
                     reply_to => self.reply_when_durable(reply_to, &done, &out),
                 }
             }
-            (Work::Job(job), Some(error)) => job.finish(Err(error)),
-            (Work::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
+            (QueuedWork::Job(job), Some(error)) => job.finish(Err(error)),
+            (QueuedWork::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
             // Keys that the job may access were locked while it waited.
-            (Work::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
+            (QueuedWork::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
                 self.locks.enqueue(Waiter::Job(job));
             }
-            (Work::Job(mut job), None) => match self.run_job(&mut *job) {
+            (QueuedWork::Job(mut job), None) => match self.run_job(&mut *job) {
                 Some(holds) => self.finish_when_durable(job, holds),
-                None => return Some(Work::Job(job)),
+                None => return Some(QueuedWork::Job(job)),
             },
         }
         None

@@ -100,9 +100,9 @@ impl Pair {
         Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
     }
 
-    fn next_slot(&mut self) -> ReplySlot {
+    fn next_slot(&mut self) -> ReplyPosition {
         self.replies.push(String::new());
-        ReplySlot { connection: 0, sequence: self.replies.len() as u64 - 1 }
+        ReplyPosition { connection: 0, sequence: self.replies.len() as u64 - 1 }
     }
 
     fn send(&mut self, line: &str) {
@@ -130,7 +130,7 @@ impl Pair {
         self.drain_outputs();
     }
 
-    fn receive(&mut self, slot: ReplySlot, bytes: &[u8]) {
+    fn receive(&mut self, slot: ReplyPosition, bytes: &[u8]) {
         let reply = &mut self.replies[slot.sequence as usize];
         assert_eq!(reply, "", "a request has one reply");
         *reply = String::from_utf8_lossy(bytes).trim_end().replace("\r\n", " ");
@@ -374,7 +374,7 @@ fn round_trip(
         first.forward_or_queue(
             header,
             args,
-            ReplyTo::Client(ReplySlot { connection: 0, sequence }),
+            ReplyTo::Client(ReplyPosition { connection: 0, sequence }),
         );
     }
     first.post(|_, mut mail| {

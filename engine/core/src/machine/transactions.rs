@@ -18,7 +18,7 @@ use crate::core_forwarding::TransactionBatch;
 use crate::error::{Error, Outcome};
 use crate::job::Access;
 use crate::pubsub::published;
-use crate::reply_to::ReplySlot;
+use crate::reply_to::ReplyPosition;
 use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
 use crate::shard::Key;
@@ -36,7 +36,7 @@ pub type ReplyCallback = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 /// The destination of a transaction's reply.
 enum ReplyTarget {
-    Client { reply_slot: ReplySlot, is_multi: bool, reply_count: usize },
+    Client { reply_position: ReplyPosition, is_multi: bool, reply_count: usize },
     Callback(ReplyCallback),
 }
 
@@ -92,10 +92,10 @@ impl Core {
     pub fn transact(
         &mut self,
         transaction: Transaction,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
     ) -> Option<Completed<Vec<u8>>> {
         let Some(Completed { result, hold }) = self.try_run_transaction(&transaction) else {
-            self.begin(transaction, reply_slot);
+            self.begin(transaction, reply_position);
             return None;
         };
         let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
@@ -165,7 +165,7 @@ impl Core {
         let shard = |token: &Token| self.shards.layout().shard_of(*token);
         let spans_logs =
             self.shards.have_logs() && tokens.iter().any(|it| shard(it) != shard(&tokens[0]));
-        if spans_logs || self.locks.is_gate_closed() {
+        if spans_logs || self.locks.is_admission_closed() {
             return None;
         }
         if tokens.len() > 1 {
@@ -195,11 +195,14 @@ impl Core {
     /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
     /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots. Slow scripts
     /// are then committed in several parts, and the last part may be declined.
-    pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
+    pub fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
         let execution = Execution::new(self.next_transaction_id(), transaction, &self.shards);
-        self.open_transaction(execution, ReplyTarget::Client { reply_slot, is_multi, reply_count });
+        self.open_transaction(
+            execution,
+            ReplyTarget::Client { reply_position, is_multi, reply_count },
+        );
     }
 
     /// Like [`Core::begin`], for a caller without a connection.
@@ -323,14 +326,16 @@ impl Core {
             }
             Some(failure) => Err(failure),
         };
-        let (reply_slot, is_multi, reply_count) = match target {
+        let (reply_position, is_multi, reply_count) = match target {
             ReplyTarget::Callback(callback) => return callback(result),
-            ReplyTarget::Client { reply_slot, is_multi, reply_count } => {
-                (reply_slot, is_multi, reply_count)
+            ReplyTarget::Client { reply_position, is_multi, reply_count } => {
+                (reply_position, is_multi, reply_count)
             }
         };
-        let slot =
-            |index: usize| ReplySlot { sequence: reply_slot.sequence + index as u64, ..reply_slot };
+        let slot = |index: usize| ReplyPosition {
+            sequence: reply_position.sequence + index as u64,
+            ..reply_position
+        };
         let reply = |index, bytes| CoreOutput::Reply(slot(index), bytes);
         match (result, merged.execution) {
             (Ok(mut out), execution) => {
@@ -352,7 +357,7 @@ impl Core {
                 if !merged.has_written && can_retry(&execution, &failure) =>
             {
                 let declined = Box::new(execution.transaction);
-                self.outputs.push_back(CoreOutput::Declined(reply_slot, declined));
+                self.outputs.push_back(CoreOutput::Declined(reply_position, declined));
             }
             (Err(failure), _) => {
                 let error = error_reply(&failure, is_multi);

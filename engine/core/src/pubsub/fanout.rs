@@ -110,7 +110,7 @@ pub trait Connections<C> {
 
 /// The work in progress, with the ID of the next client to visit.
 #[derive(Debug)]
-enum Task {
+enum FanoutStep {
     /// Queues the run with this length, at the current offset of the first batch.
     Run { len: usize, next: u64 },
     /// Disconnects the subscribers of a channel that has lost a message.
@@ -150,7 +150,7 @@ pub struct Fanout<C> {
     /// Channels that have lost a message. They are handled before any further run, so no subscriber
     /// sees a gap.
     lossy_topics: BTreeSet<Topic>,
-    task: Option<Task>,
+    task: Option<FanoutStep>,
     encoder: Encoder,
 }
 
@@ -401,12 +401,12 @@ impl<C: Copy> Fanout<C> {
         self.subscriptions.renew_budgets(now);
         while let Some(task) = self.task.take().or_else(|| self.next_task()) {
             self.task = match task {
-                Task::Run { len, next } => self.send_run(len, next, limits, connections),
-                Task::Loss { topic, .. } if topic.kind == TopicKind::Events => {
+                FanoutStep::Run { len, next } => self.send_run(len, next, limits, connections),
+                FanoutStep::Loss { topic, .. } if topic.kind == TopicKind::Events => {
                     self.on_events_lost(connections);
                     None
                 }
-                Task::Loss { topic, next } => self.report_loss(topic, next, connections),
+                FanoutStep::Loss { topic, next } => self.report_loss(topic, next, connections),
             };
             self.enforce_limit(limits, connections);
             if self.budget.is_spent() {
@@ -415,11 +415,14 @@ impl<C: Copy> Fanout<C> {
         }
     }
 
-    fn next_task(&mut self) -> Option<Task> {
+    fn next_task(&mut self) -> Option<FanoutStep> {
         if let Some(topic) = self.lossy_topics.pop_first() {
-            return Some(Task::Loss { topic, next: 0 });
+            return Some(FanoutStep::Loss { topic, next: 0 });
         }
-        Some(Task::Run { len: run_len(&self.batches.front()?.messages[self.offset..]), next: 0 })
+        Some(FanoutStep::Run {
+            len: run_len(&self.batches.front()?.messages[self.offset..]),
+            next: 0,
+        })
     }
 
     /// Queues a run for its subscribers. Returns the remaining task if the work budget runs out
@@ -430,7 +433,7 @@ impl<C: Copy> Fanout<C> {
         next: u64,
         limits: Limits,
         connections: &mut impl Connections<C>,
-    ) -> Option<Task> {
+    ) -> Option<FanoutStep> {
         let Self { subscriptions, budget, batches, encoder, offset, .. } = self;
         let batch = &batches[0].messages;
         let run = &batch[*offset..*offset + len];
@@ -448,7 +451,7 @@ impl<C: Copy> Fanout<C> {
             !budget.is_spent()
         };
         if let Some(next) = subscriptions.visit((kind, channel), next, send) {
-            return Some(Task::Run { len, next });
+            return Some(FanoutStep::Run { len, next });
         }
         encoder.cache = FrameCache::default();
         *offset += len;
@@ -466,7 +469,7 @@ impl<C: Copy> Fanout<C> {
         topic: Topic,
         next: u64,
         connections: &mut impl Connections<C>,
-    ) -> Option<Task> {
+    ) -> Option<FanoutStep> {
         let next = self.subscriptions.visit((topic.kind, &topic.name), next, |recipient| {
             let reason = match recipient.matches.as_deref() {
                 None => Some(Disconnect::SlowPatterns),
@@ -481,7 +484,7 @@ impl<C: Copy> Fanout<C> {
             !self.budget.is_spent()
         });
         self.budget.add(DELIVERY_WORK);
-        Some(Task::Loss { next: next?, topic })
+        Some(FanoutStep::Loss { next: next?, topic })
     }
 
     /// Disconnects the subscribers with the most costly backlogs until the shared frames are within

@@ -1,9 +1,9 @@
-//! Exactly-once requests. A request that writes also stores its reply as a *receipt*, and a retry
+//! Exactly-once requests. A request that writes also stores its reply as a *saved reply*, and a retry
 //! gets that reply (Lee et al., "Implementing Linearizability at Large Scale and Low Latency",
 //! 2015).
 //!
-//! A receipt is a [hidden] record in the slot of the request's key. Integers are little-endian. A
-//! malformed receipt counts as that of another request.
+//! A saved reply is a [hidden] record in the slot of the request's key. Integers are little-endian. A
+//! malformed saved reply counts as that of another request.
 //!
 //! ```text
 //!  | sequence, 8 | hash of the arguments, 8 | reply |
@@ -11,9 +11,9 @@
 //!
 //! # Invariants
 //!
-//! - A receipt is written in the same transaction as the effect of its request.
-//! - A receipt is kept for [`RETENTION`], unless a later one of its sequence replaces it or all
-//!   keys are flushed. If there is no space for a receipt, its request is rejected.
+//! - A saved reply is written in the same transaction as the effect of its request.
+//! - A saved reply is kept for [`RETENTION`], unless a later one of its sequence replaces it or all
+//!   keys are flushed. If there is no space for a saved reply, its request is rejected.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -50,22 +50,22 @@ impl RequestId {
         Self { id: xxh3_128(id), sequence, args_hash: hasher.digest() }
     }
 
-    /// Returns the key of the receipt for a request with `id` whose first key is `key`.
+    /// Returns the key of the saved reply for a request with `id` whose first key is `key`.
     #[must_use]
-    pub fn receipt_key(id: &[u8], key: Key<'_>) -> Vec<u8> {
-        hidden::receipt_key(key.token.slot(), key.bytes, xxh3_128(id))
+    pub fn saved_reply_key(id: &[u8], key: Key<'_>) -> Vec<u8> {
+        hidden::saved_reply_key(key.token.slot(), key.bytes, xxh3_128(id))
     }
 
-    fn receipt(self, reply: &[u8]) -> Result<Vec<u8>, OnceRefusal> {
+    fn saved_reply(self, reply: &[u8]) -> Result<Vec<u8>, OnceRefusal> {
         if reply.len() > REPLY_BYTES_MAX {
             return Err(OnceRefusal::AnswerTooLarge);
         }
         Ok([&self.sequence.to_le_bytes(), &self.args_hash.to_le_bytes(), reply].concat())
     }
 
-    /// Returns the reply in a receipt, or `None` if it is from earlier in the sequence.
-    fn stored_reply(self, receipt: &[u8]) -> Result<Option<&[u8]>, OnceRefusal> {
-        let (sequence, rest) = receipt.split_first_chunk().ok_or(OnceRefusal::OtherRequest)?;
+    /// Returns the reply in a saved reply, or `None` if it is from earlier in the sequence.
+    fn stored_reply(self, saved_reply: &[u8]) -> Result<Option<&[u8]>, OnceRefusal> {
+        let (sequence, rest) = saved_reply.split_first_chunk().ok_or(OnceRefusal::OtherRequest)?;
         let reply = rest.strip_prefix(&self.args_hash.to_le_bytes());
         match u64::from_le_bytes(*sequence).cmp(&self.sequence) {
             Ordering::Less => Ok(None),
@@ -79,7 +79,7 @@ impl RequestId {
 impl Shard {
     /// Runs `work` as a transaction and returns its reply, unless the reply of an earlier run is
     /// stored for `key` and `id`. `work` may write any keys in the slot of `key`. Work that writes
-    /// nothing leaves no receipt.
+    /// nothing leaves no saved reply.
     ///
     /// # Errors
     ///
@@ -91,20 +91,20 @@ impl Shard {
         id: RequestId,
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        let receipt_key = hidden::receipt_key(key.token.slot(), key.bytes, id.id);
-        let receipt_key = self.key(&receipt_key);
-        if let Some(receipt) = self.peek(receipt_key)?
-            && let Some(reply) = id.stored_reply(receipt.value).map_err(Error::Once)?
+        let saved_reply_key = hidden::saved_reply_key(key.token.slot(), key.bytes, id.id);
+        let saved_reply_key = self.key(&saved_reply_key);
+        if let Some(saved_reply) = self.peek(saved_reply_key)?
+            && let Some(reply) = id.stored_reply(saved_reply.value).map_err(Error::Once)?
         {
             return Ok(reply.to_vec());
         }
         self.transaction(|shard| {
             let reply = work(shard)?;
             if matches!(&shard.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
-                let receipt = id.receipt(&reply).map_err(Error::Once)?;
+                let saved_reply = id.saved_reply(&reply).map_err(Error::Once)?;
                 // The other writes determine whether a full store admits the transaction.
                 shard.with_role(Role::Consumer, |it| {
-                    it.write_hidden(receipt_key, &receipt, Some(it.now + RETENTION))
+                    it.write_hidden(saved_reply_key, &saved_reply, Some(it.now + RETENTION))
                 })?;
             }
             Ok(reply)
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn receipt_covers_several_keys_until_it_expires() {
+    fn saved_reply_covers_several_keys_until_it_expires() {
         let mut shard = shard();
         for (elapsed_ms, expected) in [(0, b"1"), (119_999, b"1"), (1, b"2")] {
             shard.set_now(shard.now + Duration::from_millis(elapsed_ms));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn receipt_requires_a_write_of_its_own() {
+    fn saved_reply_requires_a_write_of_its_own() {
         let mut shard = shard();
         let outer = shard.transaction(|shard| {
             shard.set(b"{t}", b"outer")?;

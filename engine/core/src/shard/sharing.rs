@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use gridkv_storage::shared::{Gate, SharedReader};
+use gridkv_storage::shared::{ReadGate, SharedReader};
 use gridkv_storage::{Durability, Lookup, Stats};
 
 use super::{Key, Shard};
@@ -13,7 +13,7 @@ pub const SAMPLE_INTERVAL: u8 = 64;
 const REPORTED_COUNT_MAX: usize = 128;
 
 pub(super) struct Sharing {
-    gate: Rc<Gate>,
+    gate: Rc<ReadGate>,
     reader: SharedReader,
     /// The number of samples that have been taken, and of those before the statistics were reset.
     taken_count: u64,
@@ -38,7 +38,7 @@ impl Sharing {
 impl Shard {
     /// Returns `None` if the store cannot be read by other threads.
     pub(crate) fn share_reads(&mut self) -> Option<SharedReader> {
-        let gate = Rc::new(Gate::new(self.durability));
+        let gate = Rc::new(ReadGate::new(self.durability));
         let reader =
             SharedReader::new(&gate, self.replica.store_mut().share_reads(Rc::clone(&gate))?);
         let sharing = Sharing { gate, reader, taken_count: 0, reset_count: 0, miss_count: 0 };
@@ -52,7 +52,7 @@ impl Shard {
 
     /// Updates the gate, if other threads read this shard.
     #[inline]
-    pub(crate) fn with_gate(&self, update: impl FnOnce(&Gate)) {
+    pub(crate) fn with_gate(&self, update: impl FnOnce(&ReadGate)) {
         if let Some(sharing) = &self.sharing {
             update(&sharing.gate);
         }

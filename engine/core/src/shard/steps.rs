@@ -71,7 +71,7 @@ pub(crate) struct Steps {
     pub(super) request: u64,
     commands: BTreeMap<u64, LongCommand>,
     /// The requests among `commands` that have a task.
-    tasks: BTreeMap<u64, Task>,
+    tasks: BTreeMap<u64, SuspendedCommand>,
     now: Instant,
     cleanup_at: Instant,
     last_ticket: u64,
@@ -85,7 +85,7 @@ struct LongCommand {
     retried_at: Instant,
 }
 
-struct Task {
+struct SuspendedCommand {
     coroutine: Coroutine<Result<Output>>,
     exchange: Rc<RefCell<Exchange>>,
     /// The records that were read, except for pages.
@@ -316,7 +316,7 @@ impl Shard {
         }))
     }
 
-    fn start_task(&mut self, args: &[&[u8]], handler: impl Handler) -> Option<Task> {
+    fn start_task(&mut self, args: &[&[u8]], handler: impl Handler) -> Option<SuspendedCommand> {
         let (mut shard, exchange) = (self.private_shard(), Rc::default());
         let may_wait = self.has_log || self.overlay.is_some();
         shard.task_reads =
@@ -337,7 +337,7 @@ impl Shard {
                 if part == PartOutcome::Failed { Vec::new() } else { writes.into_writes() };
             Ok(Output { part, reply, writes })
         })?;
-        Some(Task {
+        Some(SuspendedCommand {
             coroutine,
             exchange,
             versions: BTreeMap::new(),
@@ -376,7 +376,7 @@ impl Shard {
     }
 
     /// Returns `None` if the command must start over.
-    fn advance_task(&mut self, task: &mut Task) -> Result<Option<Output>> {
+    fn advance_task(&mut self, task: &mut SuspendedCommand) -> Result<Option<Output>> {
         let unchanged = try_map_all(&task.versions, |(key, version)| {
             let key = self.key(key);
             Ok(self.is_local(key) && self.version_of(key)? == *version)
@@ -399,7 +399,7 @@ impl Shard {
         Ok(task.output.take())
     }
 
-    fn run_slices(&mut self, task: &mut Task, started_at: Duration) -> Result<()> {
+    fn run_slices(&mut self, task: &mut SuspendedCommand, started_at: Duration) -> Result<()> {
         let ends_at = started_at + Duration::from_nanos(task.step_work as u64);
         for _ in 0..task.step_work.div_ceil(SLICE_WORK) {
             self.serve_reads(task)?;
@@ -415,7 +415,7 @@ impl Shard {
     }
 
     /// Copies the records that a task is waiting for. All that are missing are requested together.
-    fn serve_reads(&mut self, task: &mut Task) -> Result<()> {
+    fn serve_reads(&mut self, task: &mut SuspendedCommand) -> Result<()> {
         let exchange = &mut *task.exchange.borrow_mut();
         if exchange.bad_page.is_some_and(|page| self.refetch(self.key(&page)) == Error::Busy) {
             return Err(Error::Busy);

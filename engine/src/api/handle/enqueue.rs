@@ -40,7 +40,7 @@ pub(super) struct PendingWrites {
     count: AtomicUsize,
     drained: Event,
     barrier: Barrier,
-    /// The first error that no receipt has delivered.
+    /// The first error that no ticket has delivered.
     unread_error: Mutex<Option<Error>>,
     /// The level of the first write. Calls at all levels are ordered as if they had this one.
     pub(super) level: Level,
@@ -132,13 +132,13 @@ impl Drop for Failed {
 /// The result of an [enqueued write](Handle::enqueue_set). Await it, or pass it to
 /// [`Blocking::wait`](crate::Blocking::wait), for the acknowledgement. Dropping it does not cancel
 /// the write, and leaves its error to the next [`Handle::sync`].
-pub struct Receipt<T> {
+pub struct WriteTicket<T> {
     result: oneshot::AsyncReceiver<Result<T, Failed>>,
     /// Rung when the caller starts to wait, because the core may be waiting for more writes.
     doorbell: Option<Arc<Doorbell>>,
 }
 
-impl<T> Future for Receipt<T> {
+impl<T> Future for WriteTicket<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -151,7 +151,7 @@ impl<T> Future for Receipt<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Receipt<T> {
+impl<T> std::fmt::Debug for WriteTicket<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Receipt").finish_non_exhaustive()
     }
@@ -163,7 +163,7 @@ impl Handle {
     ///
     /// Later calls on this handle and all its clones, blocking ones included, run after the write if
     /// they may access `key`. So do [`Handle::sync`], snapshots and publications. For other handles,
-    /// the write takes effect by the time its [`Receipt`] completes.
+    /// the write takes effect by the time its [`WriteTicket`] completes.
     /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch. In a cluster,
     /// a read at [`Consistency::One`](crate::Consistency::One) may miss it like any other write.
     ///
@@ -178,9 +178,9 @@ impl Handle {
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
     /// # let store = engine.handle();
     /// # futures_lite::future::block_on(async {
-    /// let receipt = store.enqueue_set("key", "value").await?;
+    /// let ticket = store.enqueue_set("key", "value").await?;
     /// assert_eq!(store.get("key").await?.as_deref(), Some(&b"value"[..]));
-    /// receipt.await?;
+    /// ticket.await?;
     /// # Ok::<(), gridkv::Error>(())
     /// # })?;
     /// # engine.shutdown()?;
@@ -190,12 +190,12 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] and [`Error::CoreStopped`]. The receipt has the errors of [`Handle::set`].
+    /// [`Error::Closed`] and [`Error::CoreStopped`]. The ticket has the errors of [`Handle::set`].
     pub async fn enqueue_set(
         &self,
         key: impl AsRef<[u8]>,
         value: impl Into<Vec<u8>>,
-    ) -> Result<Receipt<()>, Error> {
+    ) -> Result<WriteTicket<()>, Error> {
         let value = value.into();
         let request = KeyRequest::write(key.as_ref().to_vec(), value.len());
         self.enqueue(request, move |shard, key| shard.set(key, &value), ReplicationHooks::default())
@@ -208,7 +208,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         value: impl Into<Vec<u8>>,
         options: SetOptions,
-    ) -> Result<Receipt<SetOutcome>, Error> {
+    ) -> Result<WriteTicket<SetOutcome>, Error> {
         let (key, value) = (key.as_ref().to_vec(), value.into());
         let hooks = self.set_hooks(&key, &value, &options);
         let request = KeyRequest::write(key, value.len());
@@ -216,7 +216,7 @@ impl Handle {
     }
 
     /// The [enqueued](Handle::enqueue_set) form of [`Handle::delete`].
-    pub async fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt<bool>, Error> {
+    pub async fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<WriteTicket<bool>, Error> {
         let key = key.as_ref().to_vec();
         let hooks = self.forwarding_hooks(|| Some(equivalent::delete(&key)), equivalent::to_bool);
         self.enqueue(KeyRequest::write(key, 0), Shard::delete, hooks).await
@@ -227,7 +227,7 @@ impl Handle {
         &self,
         key: impl AsRef<[u8]>,
         delta: i64,
-    ) -> Result<Receipt<i64>, Error> {
+    ) -> Result<WriteTicket<i64>, Error> {
         let key = key.as_ref().to_vec();
         let hooks = self
             .forwarding_hooks(|| Some(equivalent::increment(&key, delta)), equivalent::to_integer);
@@ -244,7 +244,7 @@ impl Handle {
         request: KeyRequest,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
         hooks: ReplicationHooks<T>,
-    ) -> Result<Receipt<T>, Error> {
+    ) -> Result<WriteTicket<T>, Error> {
         self.caller.check_usable()?;
         let token = self.token_of(&request.key);
         let pending = self
@@ -270,7 +270,7 @@ impl Handle {
         let job = self.keyed_job(token, request, work, hooks, complete);
         let core = self.node().layout.core_of(token);
         self.caller.post(core, Message::Enqueued(job)).await?;
-        Ok(Receipt { result, doorbell: Some(Arc::clone(self.node().ports[core].doorbell())) })
+        Ok(WriteTicket { result, doorbell: Some(Arc::clone(self.node().ports[core].doorbell())) })
     }
 
     /// Waits until the writes that this handle and its clones have enqueued so far are finished.
@@ -283,7 +283,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Returns and forgets the first error whose receipt was dropped unread.
+    /// Returns and forgets the first error whose ticket was dropped unread.
     pub(crate) fn take_enqueued_error(&self) -> Result<(), Error> {
         self.pending.get().and_then(|it| it.unread_error().take()).map_or(Ok(()), Err)
     }

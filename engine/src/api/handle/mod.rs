@@ -254,7 +254,7 @@ impl Handle {
     /// # Errors
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
-    /// Otherwise, the first error of an enqueued write whose receipt was dropped unread since the
+    /// Otherwise, the first error of an enqueued write whose ticket was dropped unread since the
     /// previous call. The other writes are on disk in that case.
     pub async fn sync(&self) -> Result<(), Error> {
         self.await_enqueued().await?;

@@ -7,20 +7,20 @@
 //!
 //! ```text
 //! OWNER/ID/...        the snapshot's files, unchanged: MANIFEST, SNAPSHOT, shard-0000/...
-//! complete/ID/OWNER   its receipt: the files with their sizes and checksums
+//! complete/ID/OWNER   its manifest: the files with their sizes and checksums
 //! damaged/ID/OWNER    the same, for a snapshot whose records were damaged on the node
 //! ```
 //!
 //! # Invariants
 //!
-//! - A receipt is written only after every file has been read back and verified, and is deleted
+//! - A manifest is written only after every file has been read back and verified, and is deleted
 //!   before any of the files.
 //! - A snapshot is deleted only when enough newer ones are complete. See `retention.rs`.
 //! - No core waits for the store. See `uploader.rs`.
 //! - Error messages never contain a secret from the environment or an argument of the command.
 
 mod command;
-mod receipt;
+mod manifest;
 mod retention;
 #[cfg(feature = "s3")]
 mod s3;
@@ -34,8 +34,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub use self::receipt::{
-    Receipt, SnapshotId, UploadedFile, UploadedPart, is_complete, list_parts, owner,
+pub use self::manifest::{
+    SnapshotId, UploadManifest, UploadedFile, UploadedPart, is_complete, list_parts, owner,
 };
 pub(crate) use self::retention::SCHEDULED_PREFIX;
 pub use self::target::Store;

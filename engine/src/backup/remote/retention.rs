@@ -7,12 +7,12 @@
 //! # Invariants
 //!
 //! - A node deletes only its own files.
-//! - A snapshot with a receipt is deleted only if it was scheduled and `keep` newer scheduled
+//! - A snapshot with a manifest is deleted only if it was scheduled and `keep` newer scheduled
 //!   snapshots are complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::receipt::{self, Receipt, SnapshotId, UploadedPart, list_parts};
+use super::manifest::{self, SnapshotId, UploadManifest, UploadedPart, list_parts};
 use super::target::Store;
 use crate::config::snapshot_target::is_safe_component;
 
@@ -36,7 +36,7 @@ pub(super) fn prune(
     let mut files = list_files(store, &uploaded.owner)?;
     let local_parts: Vec<&UploadedPart> =
         parts.iter().filter(|it| it.owner == uploaded.owner).collect();
-    // If the listing omitted receipts, every snapshot would look like a failed upload.
+    // If the listing omitted manifests, every snapshot would look like a failed upload.
     if !local_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
         return Err(format!("the store does not list {}, which was just uploaded", uploaded.id));
     }
@@ -48,28 +48,28 @@ pub(super) fn prune(
             }
             continue;
         }
-        store.delete(&part.receipt_key())?;
+        store.delete(&part.manifest_key())?;
         remove_files(store, part, &files.remove(&part.id).unwrap_or_default())?;
         removed.push(part.id.clone());
     }
-    // Files without a receipt are the remains of failed uploads.
+    // Files without a manifest are the remains of failed uploads.
     files.retain(|id, _| local_parts.iter().all(|part| part.id != *id));
     for (id, paths) in files {
         let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
         let damaged = UploadedPart { is_damaged: true, ..part.clone() };
-        // The listing of all receipts may be truncated, so look for this one individually.
-        if !has_receipt(store, &part)? && !has_receipt(store, &damaged)? {
+        // The listing of all manifests may be truncated, so look for this one individually.
+        if !has_manifest(store, &part)? && !has_manifest(store, &damaged)? {
             remove_files(store, &part, &paths)?;
         }
     }
     Ok(removed)
 }
 
-/// Returns true if the store has the receipt of `part`. A store reports a missing file like any
-/// other read error, so only a successful listing of the receipt's folder proves its absence.
-fn has_receipt(store: &dyn Store, part: &UploadedPart) -> Result<bool, String> {
-    let key = part.receipt_key();
-    let (folder, name) = key.rsplit_once('/').expect("a receipt is in a folder");
+/// Returns true if the store has the manifest of `part`. A store reports a missing file like any
+/// other read error, so only a successful listing of the manifest's folder proves its absence.
+fn has_manifest(store: &dyn Store, part: &UploadedPart) -> Result<bool, String> {
+    let key = part.manifest_key();
+    let (folder, name) = key.rsplit_once('/').expect("a manifest is in a folder");
     Ok(store.get(&key).is_ok() || store.list(folder)?.iter().any(|path| path == name))
 }
 
@@ -97,9 +97,11 @@ fn is_complete(
         return Ok(false);
     }
     let Some(listed) = files.get(&part.id) else { return Ok(false) };
-    let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else { return Ok(false) };
-    let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
-    Ok(has_files && receipt::is_complete(store, &part.id, parts)?)
+    let Ok(manifest) = UploadManifest::parse(&store.get(&part.manifest_key())?) else {
+        return Ok(false);
+    };
+    let has_files = manifest.files.iter().all(|file| listed.contains(&file.path));
+    Ok(has_files && manifest::is_complete(store, &part.id, parts)?)
 }
 
 fn remove_files(

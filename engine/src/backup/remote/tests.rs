@@ -48,10 +48,10 @@ fn part(member: &str, name: &str, cut_ms: u64) -> UploadedPart {
 impl MemoryStore {
     /// Stores a part of a snapshot of the members `a` and `b`.
     fn upload(&self, part: &UploadedPart) {
-        let receipt =
-            Receipt::new(vec!["a".into(), "b".into()], vec![UploadedFile::new("log", b"x")]);
+        let manifest =
+            UploadManifest::new(vec!["a".into(), "b".into()], vec![UploadedFile::new("log", b"x")]);
         self.put(&part.file_key("log"), b"x").unwrap();
-        self.put(&part.receipt_key(), receipt.to_text().as_bytes()).unwrap();
+        self.put(&part.manifest_key(), manifest.to_text().as_bytes()).unwrap();
     }
 
     fn upload_complete(&self, name: &str, cut_ms: u64) {
@@ -96,7 +96,7 @@ fn retention_counts_complete_snapshots_only() {
     store.delete(&scheduled("a", 5).file_key("log")).unwrap();
     store.put(&scheduled("a", 5).file_key("other"), b"x").unwrap();
     store.upload_complete("auto-x", 6);
-    store.put(&scheduled("a", 6).receipt_key(), b"cut").unwrap();
+    store.put(&scheduled("a", 6).manifest_key(), b"cut").unwrap();
     store.upload_complete("named", 7);
     assert_eq!(prune(&store, &scheduled("a", 6), 1), Ok(Vec::new()));
     store.upload_complete("auto-x", 8);
@@ -116,11 +116,11 @@ fn retention_survives_a_truncated_listing() {
 }
 
 #[test]
-fn retention_keeps_a_snapshot_with_unreadable_receipt() {
+fn retention_keeps_a_snapshot_with_unreadable_manifest() {
     for is_damaged in [false, true] {
-        let receipts = Some(if is_damaged { "damaged/named" } else { "complete/named" });
+        let manifests = Some(if is_damaged { "damaged/named" } else { "complete/named" });
         let store =
-            MemoryStore { hidden: receipts, unreadable: receipts, ..MemoryStore::default() };
+            MemoryStore { hidden: manifests, unreadable: manifests, ..MemoryStore::default() };
         store.upload(&UploadedPart { is_damaged, ..part("a", "named", 1) });
         store.upload_complete("auto-x", 2);
         prune(&store, &part("a", "auto-x", 2), 1).unwrap();
@@ -129,12 +129,12 @@ fn retention_keeps_a_snapshot_with_unreadable_receipt() {
 }
 
 #[test]
-fn receipt_paths_cannot_escape_the_snapshot() {
+fn manifest_paths_cannot_escape_the_snapshot() {
     for (path, is_valid) in
         [("shard-0000/1.log", true), ("../x", false), ("/x", false), ("", false)]
     {
-        let text = Receipt::new(Vec::new(), vec![UploadedFile::new(path, b"")]).to_text();
-        assert_eq!(Receipt::parse(text.as_bytes()).is_ok(), is_valid, "{path}");
+        let text = UploadManifest::new(Vec::new(), vec![UploadedFile::new(path, b"")]).to_text();
+        assert_eq!(UploadManifest::parse(text.as_bytes()).is_ok(), is_valid, "{path}");
     }
     let owners = ["a/b", "a_2fb", "..", "-r", "a b"].map(|name| owner(name, "00"));
     for owner in &owners {

@@ -4,10 +4,10 @@ use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 #[cfg(feature = "file")]
 use gridkv_storage::file::has_damaged_records;
 
-use super::receipt::{Receipt, SnapshotId, UploadedFile, UploadedPart, owner};
+use super::manifest::{SnapshotId, UploadManifest, UploadedFile, UploadedPart, owner};
 use super::target::Store;
 
-/// Uploads the files of a snapshot and then its receipt. Returns the uploaded part and the number
+/// Uploads the files of a snapshot and then its manifest. Returns the uploaded part and the number
 /// of bytes sent.
 ///
 /// A snapshot with damaged records is still uploaded, because it may be the best copy available.
@@ -25,7 +25,7 @@ pub(super) fn upload(
     };
     // The node stopped before it could record an earlier upload. Repeating the upload could only
     // damage it.
-    if uploaded.receipt(store).is_ok() {
+    if uploaded.manifest(store).is_ok() {
         return Ok((uploaded, 0));
     }
     let mut files = Vec::new();
@@ -41,10 +41,11 @@ pub(super) fn upload(
         files.push(UploadedFile::new(path, &bytes));
     }
     let bytes = files.iter().map(|file| file.bytes).sum();
-    let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);
-    let key = uploaded.receipt_key();
-    put_and_verify(store, &key, receipt.to_text().as_bytes()).inspect_err(|_| {
-        // Other members count a receipt by its name alone, so delete it. Report the original error.
+    let manifest =
+        UploadManifest::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);
+    let key = uploaded.manifest_key();
+    put_and_verify(store, &key, manifest.to_text().as_bytes()).inspect_err(|_| {
+        // Other members count a manifest by its name alone, so delete it. Report the original error.
         let _ = store.delete(&key);
     })?;
     Ok((uploaded, bytes))

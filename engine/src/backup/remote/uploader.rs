@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 
-use super::receipt::{SnapshotId, UploadedPart, is_complete, list_parts};
+use super::manifest::{SnapshotId, UploadedPart, is_complete, list_parts};
 use super::retention::{SCHEDULED_PREFIX, prune};
 use super::target::Store;
 use super::upload::upload;

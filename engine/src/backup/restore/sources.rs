@@ -19,7 +19,7 @@ use gridkv_storage::directory::{ClusterPart, Directory, SnapshotFiles, SnapshotI
 use gridkv_storage::file::RestoreWindow;
 
 use crate::backup::remote::{
-    Receipt, Store, UploadedFile, UploadedPart, is_complete, list_parts, open_store,
+    Store, UploadManifest, UploadedFile, UploadedPart, is_complete, list_parts, open_store,
 };
 use crate::config::Config;
 use crate::config::snapshot_target::SnapshotTarget;
@@ -55,7 +55,7 @@ pub(super) struct Source {
     pub(super) directory: Directory,
     pub(super) info: SnapshotInfo,
     /// Set if the snapshot is in a remote store.
-    remote: Option<(UploadedPart, Receipt)>,
+    remote: Option<(UploadedPart, UploadManifest)>,
 }
 
 /// Snapshots that were taken together.
@@ -138,7 +138,7 @@ impl Sources {
     /// Fetches the files of a shard. May delete those of the previous shard.
     pub(super) fn fetch(&self, source: &Source, shard: u16) -> Result<(), String> {
         let Some(scratch) = &self.scratch else { return Ok(()) };
-        let Some((part, receipt)) = &source.remote else { return Ok(()) };
+        let Some((part, manifest)) = &source.remote else { return Ok(()) };
         let path = source.directory.shard_path(shard);
         if path.exists() {
             return Ok(());
@@ -149,7 +149,7 @@ impl Sources {
         std::fs::create_dir(&path).map_err(write_error(&path))?;
         let folder = SnapshotFiles::shard_prefix(shard);
         let mut bytes = 0;
-        for file in receipt.files.iter().filter(|file| file.path.starts_with(&folder)) {
+        for file in manifest.files.iter().filter(|file| file.path.starts_with(&folder)) {
             scratch.fetch(part, file)?;
             bytes += file.bytes;
         }
@@ -227,24 +227,24 @@ impl Scratch {
         Ok(Self { store, path, budget_bytes, transient_shard, fetched_bytes: Cell::new(0) })
     }
 
-    /// Fetches the metadata of a remote snapshot, and checks it against the receipt.
+    /// Fetches the metadata of a remote snapshot, and checks it against the manifest.
     fn open(&self, part: UploadedPart) -> Result<Source, String> {
-        let receipt = part.receipt(&*self.store)?;
+        let manifest = part.manifest(&*self.store)?;
         let path = self.path.join(&part.owner);
         std::fs::create_dir(&path).map_err(write_error(&path))?;
         let is_metadata = |file: &&UploadedFile| SnapshotFiles::METADATA.contains(&&*file.path);
-        receipt.files.iter().filter(is_metadata).try_for_each(|it| self.fetch(&part, it))?;
+        manifest.files.iter().filter(is_metadata).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
         let segments = SnapshotFiles::open(&path).map_err(|error| error_chain(&error))?.segments;
-        let uploaded: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
+        let uploaded: BTreeSet<_> = manifest.files.iter().map(|it| (&it.path, it.bytes)).collect();
         let unlisted = segments.iter().find(|(file, bytes)| !uploaded.contains(&(file, *bytes)));
         if let Some((file, _)) = unlisted {
-            return Err(format!("the receipt of {label} does not list {file}"));
+            return Err(format!("the manifest of {label} does not list {file}"));
         }
         let (directory, info) =
             Directory::open_snapshot_metadata(&path).map_err(|it| error_chain(&it))?;
-        Ok(Source { label, directory, info, remote: Some((part, receipt)) })
+        Ok(Source { label, directory, info, remote: Some((part, manifest)) })
     }
 
     fn fetch(&self, part: &UploadedPart, file: &UploadedFile) -> Result<(), String> {

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, Credentials, DatagramAuth, Sender};
-use gridkv_cluster::member::{Input, Member, MemberOutput};
+use gridkv_cluster::member::{Input, MemberOutput, Membership};
 use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo, Request, Response, Tag};
@@ -70,7 +70,7 @@ pub(super) struct Migration {
 
 /// The state held only by the control core.
 pub(crate) struct Control {
-    pub(crate) member: Member,
+    pub(crate) member: Membership,
     pub(crate) datagram_auth: DatagramAuth,
     pub(super) credentials: Arc<Credentials>,
     datagrams: Box<dyn Datagrams>,
@@ -101,7 +101,7 @@ pub(crate) struct Control {
 }
 
 pub(crate) struct ControlSetup {
-    pub(crate) member: Member,
+    pub(crate) member: Membership,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) run_id: u64,
     pub(crate) datagrams: Box<dyn Datagrams>,
@@ -211,7 +211,7 @@ impl Control {
 
     /// Logs a change in a member's reachability. Nodes outside the topology are logged when they
     /// join.
-    fn log_member_state(&self, node: &Node, member: &swim::Member) {
+    fn log_member_state(&self, node: &Node, member: &swim::SwimMember) {
         let entry = self.member.state().and_then(|state| state.topology.member(member.id));
         let Some(name) = entry.map(|entry| &entry.name) else {
             tracing::debug!(id = %member.id, state = ?member.state, "non-member changed state");

@@ -195,7 +195,7 @@ struct ControlStatus {
     leaders: Option<Leaders>,
     refused: Option<String>,
     is_listening: bool,
-    members: Vec<swim::Member>,
+    members: Vec<swim::SwimMember>,
     /// By member ID.
     unreachable_seconds: BTreeMap<u64, u64>,
     migration_start: Option<(u64, u16)>,
@@ -260,7 +260,7 @@ impl Status {
         skews: &BTreeMap<NodeId, i64>,
         absence_seconds_max: u64,
     ) {
-        let swim_members: BTreeMap<u64, &swim::Member> =
+        let swim_members: BTreeMap<u64, &swim::SwimMember> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
         if let Some(cluster_state) = &control.cluster_state {
             let state = match cluster_state.replica_state {

@@ -24,7 +24,7 @@ use std::rc::Rc;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_keyword, text};
-use gridkv_core::reply_to::ReplySlot;
+use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::resp::{Protocol, Reply};
 
 use self::scope::TaskClient;
@@ -62,7 +62,7 @@ pub(crate) struct SessionCall<'a, 'r> {
 /// The context of a command that runs as a task. Its reply is collected in `out`.
 pub(crate) struct TaskCall {
     /// The destination of the reply.
-    pub(crate) reply_slot: ReplySlot,
+    pub(crate) reply_position: ReplyPosition,
     pub(crate) core: usize,
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) protocol: Protocol,
@@ -86,7 +86,8 @@ impl TaskCall {
     /// Runs the command and returns its reply, which may be an error.
     pub(crate) async fn execute(self, run: TaskHandler) -> ReplyChunks {
         let (out, chunks) = (Rc::clone(&self.out), Rc::clone(&self.chunks));
-        let (protocol, is_in_transaction) = (self.protocol, self.reply_slot.sequence >= FIRST_PART);
+        let (protocol, is_in_transaction) =
+            (self.protocol, self.reply_position.sequence >= FIRST_PART);
         let result = run(self).await;
         let (mut reply, mut chunks) = (out.take(), chunks.take());
         if let Err(failure) = result {

@@ -84,7 +84,7 @@ pub(super) async fn tracking(call: TaskCall) -> Result {
             options.redirect = Some(ClientRef { id, core });
         }
     }
-    let connection = call.reply_slot.connection.into();
+    let connection = call.reply_position.connection.into();
     let track =
         move |host: &mut ServerCore| host.server.set_tracking(&mut host.state, connection, options);
     call.handle.caller().on_core(call.core, track).await??;

@@ -7,7 +7,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::fanout::{Connections, Disconnect, Limits, OutputState};
 use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
-use gridkv_core::reply_to::ReplySlot;
+use gridkv_core::reply_to::ReplyPosition;
 use gridkv_net::ring::ConnectionId;
 
 use super::{FlushList, serving_session};
@@ -104,10 +104,10 @@ impl Server {
     pub(crate) fn publish_attached<'b>(
         &mut self,
         state: &mut ServerState,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
         bytes: &'b [u8],
     ) -> &'b [u8] {
-        match self.session_mut(reply_slot.connection.into()) {
+        match self.session_mut(reply_position.connection.into()) {
             Some(session) => session.publish_attached(state, bytes),
             None => state.publish_attached(bytes),
         }

@@ -120,11 +120,11 @@ impl Session {
         state: &mut ServerState,
         request: Transaction,
     ) -> Option<Completed<Vec<u8>>> {
-        let reply_slot = self.reply_slot(ATTEMPT);
+        let reply_position = self.reply_position(ATTEMPT);
         if !state.is_replicated() {
-            return state.core.transact(request, reply_slot);
+            return state.core.transact(request, reply_position);
         }
-        self.send_to_leader(state, &request, reply_slot);
+        self.send_to_leader(state, &request, reply_position);
         None
     }
 

@@ -12,7 +12,7 @@
 use gridkv_core::commands::{Command, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{PartOutcome, ReplySlot};
+use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
 use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
@@ -31,7 +31,7 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 pub(super) enum Merged {
     Empty,
     /// Requests that have not been sent yet, and the first of their consecutive reply slots.
-    Pending(Box<Transaction>, ReplySlot),
+    Pending(Box<Transaction>, ReplyPosition),
     /// The next request is served key by key.
     Declined,
 }
@@ -100,7 +100,7 @@ impl Session {
         args: &[&[u8]],
     ) {
         let logged_args = if command.is_script() { &[] } else { &args[1..] };
-        let reply_slot = self.defer_reply(state, Gather::One, 1, logged_args);
+        let reply_position = self.defer_reply(state, Gather::One, 1, logged_args);
         if let Merged::Pending(pending, _) = &mut self.merged {
             pending.fallback_bytes = Some(value_bytes_max(state));
             return pending.push(command, original, args);
@@ -113,7 +113,7 @@ impl Session {
         } else {
             first.fallback_bytes = Some(value_bytes_max(state));
         }
-        self.merged = Merged::Pending(first, reply_slot);
+        self.merged = Merged::Pending(first, reply_position);
         if self.is_replaying || self.client.reply_mode != ReplyMode::On {
             self.flush_merged(state);
         }

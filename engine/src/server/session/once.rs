@@ -54,7 +54,7 @@ impl Session {
         outer.inner_keys.extend(keys.iter().map(|key| key.to_vec()));
         outer
             .inner_keys
-            .push(RequestId::receipt_key(args[2], Key::new(state.token_key(), keys[0])));
+            .push(RequestId::saved_reply_key(args[2], Key::new(state.token_key(), keys[0])));
         self.run_transaction(state, outer);
     }
 
@@ -99,13 +99,13 @@ impl Session {
         args: &[&[u8]],
     ) {
         let header = self.header(command, state.token_key().token(args[2]));
-        let reply_slot = self.reply_slot(self.replies.next_sequence());
+        let reply_position = self.reply_position(self.replies.next_sequence());
         let out = self.replies.buffer();
         let reply_start = out.len();
         let Some(Completed { result, hold }) =
-            state.core.run(header, args, ReplyTo::Client(reply_slot), out)
+            state.core.run(header, args, ReplyTo::Client(reply_position), out)
         else {
-            return assert_eq!(self.defer_barrier(state, args), reply_slot);
+            return assert_eq!(self.defer_barrier(state, args), reply_position);
         };
         if result == PartOutcome::Reply {
             return self.complete_atomic(state, reply_start, hold);

@@ -53,9 +53,9 @@ impl Session {
         // know of the subscriptions.
         let directory = &state.node.pubsub.directory;
         if directory.confirmed_version() < directory.interest_version() {
-            let reply_slot = self.defer_reply(state, Gather::One, 1, args);
+            let reply_position = self.defer_reply(state, Gather::One, 1, args);
             state.when_confirmed(Box::new(move |host: &mut ServerCore| {
-                host.server.deliver_chunks(&mut host.state, reply_slot, Vec::new());
+                host.server.deliver_chunks(&mut host.state, reply_position, Vec::new());
             }));
         }
         self.replies.buffer().extend(replies);

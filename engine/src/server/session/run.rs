@@ -12,7 +12,7 @@ use gridkv_core::commands::table::index_of;
 use gridkv_core::commands::{Command, Flag, KeyOp, ReplySink, Run, text};
 use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::transaction::Transaction;
@@ -117,24 +117,28 @@ impl Session {
         gather: Gather,
         part_count: u32,
         args: &[&[u8]],
-    ) -> ReplySlot {
+    ) -> ReplyPosition {
         let protocol = self.client.protocol;
         let request_start = state.recorder.requests.defer_reply(args);
         let sequence =
             self.replies.reserve(gather, protocol, part_count, self.is_muted(), request_start);
-        self.reply_slot(sequence)
+        self.reply_position(sequence)
     }
 
     /// Reserves a slot for a deferred reply that acts as a barrier: later requests wait for it.
-    pub(super) fn defer_barrier(&mut self, state: &mut ServerState, args: &[&[u8]]) -> ReplySlot {
-        let reply_slot = self.defer_reply(state, Gather::One, 1, args);
-        self.barrier = Some(reply_slot.sequence);
-        reply_slot
+    pub(super) fn defer_barrier(
+        &mut self,
+        state: &mut ServerState,
+        args: &[&[u8]],
+    ) -> ReplyPosition {
+        let reply_position = self.defer_reply(state, Gather::One, 1, args);
+        self.barrier = Some(reply_position.sequence);
+        reply_position
     }
 
     #[inline]
-    pub(super) fn reply_slot(&self, sequence: u64) -> ReplySlot {
-        ReplySlot { connection: self.connection.into(), sequence }
+    pub(super) fn reply_position(&self, sequence: u64) -> ReplyPosition {
+        ReplyPosition { connection: self.connection.into(), sequence }
     }
 
     #[inline]
@@ -162,8 +166,8 @@ impl Session {
                 self.run_session(state, args, run);
             }
             _ => {
-                let reply_slot = self.defer_barrier(state, args);
-                self.spawn_task(state, command, args, reply_slot);
+                let reply_position = self.defer_barrier(state, args);
+                self.spawn_task(state, command, args, reply_position);
             }
         }
     }
@@ -174,7 +178,7 @@ impl Session {
         state: &mut ServerState,
         command: &'static Command,
         args: &[&[u8]],
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
     ) {
         let (run, priority) = match state.shared.handlers[index_of(command)] {
             Some(Handler::Task(run, priority)) => (run, priority),
@@ -183,7 +187,7 @@ impl Session {
         };
         let protocol = self.client.protocol;
         let call = TaskCall {
-            reply_slot,
+            reply_position,
             core: state.id,
             arguments: args.iter().map(|argument| argument.to_vec()).collect(),
             protocol,
@@ -193,7 +197,7 @@ impl Session {
             out: Rc::default(),
             chunks: Rc::default(),
         };
-        state.tasks.spawn(reply_slot, priority, command.name, call.execute(run));
+        state.tasks.spawn(reply_position, priority, command.name, call.execute(run));
     }
 
     /// Replies to a failed authentication, with a delay that grows with each failure.
@@ -202,10 +206,10 @@ impl Session {
             WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(WRONG_PASSWORD_COUNT_MAX);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let reply_slot = self.defer_barrier(state, &[]);
+        let reply_position = self.defer_barrier(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
-        state.tasks.spawn(reply_slot, Priority::Client, "auth", async move {
+        state.tasks.spawn(reply_position, Priority::Client, "auth", async move {
             sleep(delay).await;
             vec![reply]
         });
@@ -270,7 +274,7 @@ impl Session {
         args: &[&[u8]],
     ) {
         let sequence = self.reserve_for(state, header, args);
-        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_slot(sequence)));
+        state.core.forward_or_queue(header, args, ReplyTo::Client(self.reply_position(sequence)));
         self.record_owner(state, header.token, sequence);
         if effects.writes_data() {
             self.record_deferred_write(state, header.token, sequence);
@@ -337,7 +341,7 @@ impl Session {
         args: &[&[u8]],
         sequence: u64,
     ) -> Option<Completed<PartOutcome>> {
-        let reply_to = ReplyTo::Client(self.reply_slot(sequence));
+        let reply_to = ReplyTo::Client(self.reply_position(sequence));
         let mut out = Vec::new();
         self.record_owner(state, header.token, sequence);
         let done = state.core.run(header, args, reply_to, &mut out)?;

@@ -11,7 +11,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::slot_transaction::{encode, routing_key};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::{Command, Flag, Run};
-use gridkv_core::reply_to::{ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::transaction::{Args, Transaction};
 
@@ -107,12 +107,12 @@ impl Session {
         &self,
         state: &mut ServerState,
         transaction: &Transaction,
-        reply_slot: ReplySlot,
+        reply_position: ReplyPosition,
     ) {
         let (key, _) = transaction.keys().next().expect("the transaction has a key");
         let (header, args) = self.leader_request(state, transaction, key, None);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
-        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_slot));
+        state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_position));
     }
 
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.

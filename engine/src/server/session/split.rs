@@ -118,12 +118,12 @@ impl Session {
         kind: PartKind,
         part: Transaction,
     ) -> Option<Vec<u8>> {
-        let reply_slot = self.reply_slot(FIRST_PART + number as u64);
+        let reply_position = self.reply_position(FIRST_PART + number as u64);
         if kind == PartKind::Atomic {
             if state.is_replicated() && part.keys().next().is_some() {
-                self.send_to_leader(state, &part, reply_slot);
+                self.send_to_leader(state, &part, reply_position);
             } else {
-                state.core.begin(part, reply_slot);
+                state.core.begin(part, reply_position);
             }
             return None;
         }
@@ -135,12 +135,12 @@ impl Session {
                 state.core.budget().add_time(started_at.elapsed());
                 return Some(reply);
             }
-            PartKind::Task => self.spawn_task(state, command, &args, reply_slot),
+            PartKind::Task => self.spawn_task(state, command, &args, reply_position),
             PartKind::Key | PartKind::Atomic => {
                 let token = state.token_key().token(args[command.keys.first]);
                 let args = if matches!(command.run, Run::PerKey(_)) { &args[1..] } else { &args };
                 let header = self.header(command, token);
-                state.core.forward_or_queue(header, args, ReplyTo::Client(reply_slot));
+                state.core.forward_or_queue(header, args, ReplyTo::Client(reply_position));
             }
         }
         None

@@ -230,8 +230,8 @@ impl Session {
         transaction.permissions = self.permissions();
         transaction.protocol = self.client.protocol;
         self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
-        let reply_slot = self.defer_barrier(state, &[]);
-        state.core.begin(transaction, reply_slot);
+        let reply_position = self.defer_barrier(state, &[]);
+        state.core.begin(transaction, reply_position);
     }
 
     /// Runs an atomic request on this core. Returns false if it needs locks, the disk or other cores.
@@ -317,9 +317,10 @@ impl Session {
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
         self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
-        let reply_slot = self.reply_slot(self.replies.next_sequence());
-        let Some(Completed { result, hold }) = state.core.transact(transaction, reply_slot) else {
-            return assert_eq!(self.defer_barrier(state, &[]), reply_slot);
+        let reply_position = self.reply_position(self.replies.next_sequence());
+        let Some(Completed { result, hold }) = state.core.transact(transaction, reply_position)
+        else {
+            return assert_eq!(self.defer_barrier(state, &[]), reply_position);
         };
         let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(&result);

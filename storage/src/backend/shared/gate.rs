@@ -106,7 +106,7 @@ struct Holds {
 
 /// The writing end of a shard's gate, used by the shard and its store. It takes about 130 KiB, and
 /// another 256 KiB with leases.
-pub struct Gate {
+pub struct ReadGate {
     pub(crate) state: Arc<State>,
     holds: Box<[RefCell<Holds>]>,
     /// The stripes that have been written, each with the position that must be durable.
@@ -115,7 +115,7 @@ pub struct Gate {
     is_single_write: Cell<bool>,
 }
 
-impl Gate {
+impl ReadGate {
     /// Creates a gate that serves all slots.
     #[must_use]
     pub fn new(durability: Durability) -> Self {
@@ -140,13 +140,13 @@ impl Gate {
         }
     }
 
-    /// Hides a key that is about to be written, until [`Gate::reveal`] has reached `position`. A
+    /// Hides a key that is about to be written, until [`ReadGate::reveal`] has reached `position`. A
     /// store without a write-ahead log passes the default position.
     pub fn hide(&self, token: Token, position: LogPosition) {
         self.enqueue(locate(token), position);
     }
 
-    /// Like [`Gate::hide`], for all keys.
+    /// Like [`ReadGate::hide`], for all keys.
     pub fn hide_all(&self, position: LogPosition) {
         self.enqueue((SHARD_STRIPE, ALL_KEYS), position);
     }
@@ -177,7 +177,7 @@ impl Gate {
         }
     }
 
-    /// Hides a key until [`Gate::unlock`].
+    /// Hides a key until [`ReadGate::unlock`].
     pub fn lock(&self, token: Token) {
         let (index, bits) = locate(token);
         let mut holds = self.holds[index].borrow_mut();
@@ -186,7 +186,7 @@ impl Gate {
         self.state.stripes[index].hide(bits);
     }
 
-    /// Undoes one [`Gate::lock`].
+    /// Undoes one [`ReadGate::lock`].
     pub fn unlock(&self, token: Token) {
         self.release(locate(token).0, |holds| {
             holds.lock_count = holds.lock_count.checked_sub(1).expect("the key is locked");

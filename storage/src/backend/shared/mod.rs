@@ -1,6 +1,6 @@
 //! Shared reads: other threads look up a shard's records without a message, lock or system call.
 //!
-//! The store provides a [`SharedTable`], in which a write is visible at once. The shard's [`Gate`]
+//! The store provides a [`SharedTable`], in which a write is visible at once. The shard's [`ReadGate`]
 //! determines what may be shown. A [`SharedReader`] checks it before and after each lookup, and
 //! leaves the read to the core if it is closed for the key.
 //!
@@ -23,7 +23,7 @@ use std::sync::{Arc, atomic as sync};
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Now, Token, TokenKey, ValueType, Version, WallTime};
 
-pub use self::gate::Gate;
+pub use self::gate::ReadGate;
 use self::gate::SAMPLE_COUNT;
 pub(crate) use self::gate::State;
 pub(crate) use self::reads::ReadBuffer;
@@ -57,7 +57,7 @@ pub struct SharedReader {
 impl SharedReader {
     /// Combines a gate with the table that [`Records::share_reads`](crate::Records::share_reads)
     /// returned for it.
-    pub fn new(gate: &Gate, table: Arc<dyn SharedTable>) -> Self {
+    pub fn new(gate: &ReadGate, table: Arc<dyn SharedTable>) -> Self {
         Self { state: Arc::clone(&gate.state), table }
     }
 

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::disk::port::Work;
+use crate::disk::port::Operation;
 use crate::disk::{BLOCK_BYTES, Buffer, FileId, SyncMethod, zeroed};
 
 /// Zeros are written in chunks of this size so that other writes can be interleaved. Each chunk is
@@ -54,7 +54,7 @@ enum Step {
 #[derive(Debug)]
 pub(super) enum Progress {
     /// The next operation to submit.
-    Next(Work),
+    Next(Operation),
     /// The file exists and is durable.
     Created(Rc<OwnedFd>),
     /// The file was not created. The caller must close the descriptor, if any.
@@ -103,25 +103,25 @@ impl Creation {
     }
 
     /// Returns the first operation, which unlinks any existing file with this name.
-    pub(super) fn unlink(&self) -> Work {
+    pub(super) fn unlink(&self) -> Operation {
         assert_eq!(self.step, Step::UnlinkExisting);
-        Work::Unlink { directory: Rc::clone(&self.directory), name: self.name.clone() }
+        Operation::Unlink { directory: Rc::clone(&self.directory), name: self.name.clone() }
     }
 
-    fn open(&mut self) -> Work {
+    fn open(&mut self) -> Operation {
         self.step = Step::Open;
         let direct = if self.is_direct { OFlags::DIRECT } else { OFlags::empty() };
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC | direct;
         let (directory, name) = (Rc::clone(&self.directory), self.name.clone());
-        Work::Open { directory, name, flags, opened: None }
+        Operation::Open { directory, name, flags, opened: None }
     }
 
-    pub(super) fn on_completed(&mut self, work: Work, result: io::Result<()>) -> Progress {
-        if let Work::Open { opened: Some(opened), .. } = work {
+    pub(super) fn on_completed(&mut self, work: Operation, result: io::Result<()>) -> Progress {
+        if let Operation::Open { opened: Some(opened), .. } = work {
             self.fd = Some(Rc::new(opened));
             self.step = Step::Allocate;
             let fd = self.shared_fd();
-            return Progress::Next(Work::Allocate { fd, bytes: self.bytes });
+            return Progress::Next(Operation::Allocate { fd, bytes: self.bytes });
         }
         match result {
             Ok(()) => self.on_success(work),
@@ -129,14 +129,16 @@ impl Creation {
         }
     }
 
-    fn on_success(&mut self, work: Work) -> Progress {
+    fn on_success(&mut self, work: Operation) -> Progress {
         match self.step {
             Step::UnlinkExisting => Progress::Next(self.open()),
             Step::Open => unreachable!("a successful open is handled by the caller"),
             Step::Allocate if self.write_zeros => self.write_zero_chunk(0, zeroed(0)),
             Step::Allocate => self.sync_file(),
             Step::WriteZeros { offset } => {
-                let Work::Write { buffer, .. } = work else { unreachable!("the step is a write") };
+                let Operation::Write { buffer, .. } = work else {
+                    unreachable!("the step is a write")
+                };
                 let offset = offset + buffer.len() as u64;
                 if offset == self.bytes {
                     self.sync_file()
@@ -182,7 +184,7 @@ impl Creation {
                 self.failure = Some(error);
                 self.step = Step::Remove;
                 let (directory, name) = (Rc::clone(&self.directory), self.name.clone());
-                Progress::Next(Work::Unlink { directory, name })
+                Progress::Next(Operation::Unlink { directory, name })
             }
         }
     }
@@ -203,17 +205,17 @@ impl Creation {
         let len = (self.bytes - offset).min(ZERO_CHUNK_BYTES);
         buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
         let fd = self.shared_fd();
-        Progress::Next(Work::Write { fd, offset, buffer, durable: Some(self.method) })
+        Progress::Next(Operation::Write { fd, offset, buffer, durable: Some(self.method) })
     }
 
     fn sync_file(&mut self) -> Progress {
         self.step = Step::SyncFile;
-        Progress::Next(Work::Sync { fd: self.shared_fd(), is_data_only: false })
+        Progress::Next(Operation::Sync { fd: self.shared_fd(), is_data_only: false })
     }
 
     fn sync_directory(&self) -> Progress {
         let fd = Rc::clone(&self.directory);
-        Progress::Next(Work::Sync { fd, is_data_only: false })
+        Progress::Next(Operation::Sync { fd, is_data_only: false })
     }
 }
 
@@ -231,17 +233,19 @@ mod tests {
     }
 
     /// Drives the creation until the file is open, with no existing file of the same name.
-    fn opened(creation: &mut Creation) -> Work {
+    fn opened(creation: &mut Creation) -> Operation {
         let work = creation.unlink();
-        assert!(matches!(work, Work::Unlink { .. }));
+        assert!(matches!(work, Operation::Unlink { .. }));
         let work = next(creation.on_completed(work, Err(Errno::NOENT.into())));
-        let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
+        let Operation::Open { directory, name, flags, .. } = work else {
+            panic!("expected an open")
+        };
         assert!(flags.contains(OFlags::EXCL));
         assert!(!flags.contains(OFlags::TRUNC));
-        Work::Open { directory, name, flags, opened: Some(null_fd()) }
+        Operation::Open { directory, name, flags, opened: Some(null_fd()) }
     }
 
-    fn next(progress: Progress) -> Work {
+    fn next(progress: Progress) -> Operation {
         let Progress::Next(work) = progress else { panic!("ended early: {progress:?}") };
         work
     }
@@ -252,19 +256,19 @@ mod tests {
         let mut creation = new_creation(bytes, true);
         let open = opened(&mut creation);
         let mut work = next(creation.on_completed(open, Ok(())));
-        assert!(matches!(work, Work::Allocate { bytes: len, .. } if len == bytes));
+        assert!(matches!(work, Operation::Allocate { bytes: len, .. } if len == bytes));
         let mut written = Vec::new();
         loop {
             work = next(creation.on_completed(work, Ok(())));
-            let Work::Write { offset, buffer, durable: Some(_), .. } = &work else { break };
+            let Operation::Write { offset, buffer, durable: Some(_), .. } = &work else { break };
             assert!(buffer.iter().all(|byte| *byte == 0));
             written.push((*offset, buffer.len() as u64));
         }
         let chunk = ZERO_CHUNK_BYTES;
         assert_eq!(written, [(0, chunk), (chunk, chunk), (2 * chunk, 4096)]);
-        assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
+        assert!(matches!(work, Operation::Sync { is_data_only: false, .. }));
         work = next(creation.on_completed(work, Ok(())));
-        assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
+        assert!(matches!(work, Operation::Sync { is_data_only: false, .. }));
         assert!(matches!(creation.on_completed(work, Ok(())), Progress::Created(_)));
     }
 
@@ -275,9 +279,9 @@ mod tests {
         let open = opened(&mut creation);
         let work = next(creation.on_completed(open, Ok(())));
         let work = next(creation.on_completed(work, Err(Errno::NOSPC.into())));
-        assert!(matches!(work, Work::Unlink { .. }));
+        assert!(matches!(work, Operation::Unlink { .. }));
         let work = next(creation.on_completed(work, Ok(())));
-        assert!(matches!(work, Work::Sync { .. }));
+        assert!(matches!(work, Operation::Sync { .. }));
         let Progress::Failed(error, Some(_)) = creation.on_completed(work, Err(Errno::IO.into()))
         else {
             panic!("expected a failure with a descriptor to close");
@@ -304,14 +308,16 @@ mod tests {
         let unlink = creation.unlink();
         let open = next(creation.on_completed(unlink, Ok(())));
         let unlink = next(creation.on_completed(open, Err(Errno::INVAL.into())));
-        assert!(matches!(unlink, Work::Unlink { .. }));
+        assert!(matches!(unlink, Operation::Unlink { .. }));
         let work = next(creation.on_completed(unlink, Ok(())));
-        assert!(matches!(&work, Work::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
+        assert!(matches!(&work, Operation::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
         assert!(!creation.is_direct);
-        let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
-        let open = Work::Open { directory, name, flags, opened: Some(null_fd()) };
+        let Operation::Open { directory, name, flags, .. } = work else {
+            panic!("expected an open")
+        };
+        let open = Operation::Open { directory, name, flags, opened: Some(null_fd()) };
         let work = next(creation.on_completed(open, Ok(())));
         let work = next(creation.on_completed(work, Err(Errno::OPNOTSUPP.into())));
-        assert!(matches!(work, Work::Write { .. }));
+        assert!(matches!(work, Operation::Write { .. }));
     }
 }

@@ -30,7 +30,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use self::creation::{Creation, NewFile, Progress};
-use super::port::{CompletedWork, Inbox, IoPort, Work};
+use super::port::{CompletedWork, Inbox, IoPort, Operation};
 use super::{
     Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, assert_aligned, is_out_of_space,
 };
@@ -188,7 +188,7 @@ impl DirectDisk {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
-    fn submit_step(&mut self, id: OpId, pending: PendingOp, work: Work) {
+    fn submit_step(&mut self, id: OpId, pending: PendingOp, work: Operation) {
         self.in_flight.insert(id, pending);
         self.port.start(&self.inbox, id.0, work);
     }
@@ -236,7 +236,7 @@ impl DirectDisk {
         assert!(entry.contains_range(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
         let fd = Rc::clone(&entry.fd);
-        let work = Work::Write { fd, offset, buffer, durable };
+        let work = Operation::Write { fd, offset, buffer, durable };
         self.submit_step(id, PendingOp::Write(file), work);
     }
 
@@ -246,7 +246,7 @@ impl DirectDisk {
         };
         entry.write_count += 1;
         let fd = Rc::clone(&entry.fd);
-        self.submit_step(id, PendingOp::Write(file), Work::Sync { fd, is_data_only: true });
+        self.submit_step(id, PendingOp::Write(file), Operation::Sync { fd, is_data_only: true });
     }
 
     fn start_read(&mut self, id: OpId, file: FileId, offset: u64, buffer: Buffer) {
@@ -259,7 +259,7 @@ impl DirectDisk {
         }
         entry.read_count += 1;
         let fd = Rc::clone(&entry.fd);
-        self.submit_step(id, PendingOp::Read(file), Work::Read { fd, offset, buffer });
+        self.submit_step(id, PendingOp::Read(file), Operation::Read { fd, offset, buffer });
     }
 
     fn start_delete(&mut self, id: OpId, file: FileId) {
@@ -269,7 +269,7 @@ impl DirectDisk {
         assert_eq!(entry.write_count, 0, "cannot remove a file that is being written");
         entry.is_removing = true;
         let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
-        self.submit_step(id, PendingOp::Unlink(file), Work::Unlink { directory, name });
+        self.submit_step(id, PendingOp::Unlink(file), Operation::Unlink { directory, name });
     }
 
     /// Processes all operations that the port has completed.
@@ -293,7 +293,7 @@ impl DirectDisk {
             PendingOp::Read(file) => {
                 // The file may have been removed since, and another created with the same name.
                 if let Some(entry) = self.files.get_mut(&file)
-                    && let Work::Read { fd, .. } = &work
+                    && let Operation::Read { fd, .. } = &work
                     && Rc::ptr_eq(fd, &entry.fd)
                 {
                     entry.read_count -= 1;
@@ -319,7 +319,7 @@ impl DirectDisk {
         &mut self,
         id: OpId,
         mut creation: Box<Creation>,
-        work: Work,
+        work: Operation,
         result: io::Result<()>,
     ) {
         let progress = creation.on_completed(work, result);
@@ -343,7 +343,7 @@ impl DirectDisk {
         match result {
             Ok(()) => {
                 let fd = Rc::clone(&self.directory);
-                let work = Work::Sync { fd, is_data_only: false };
+                let work = Operation::Sync { fd, is_data_only: false };
                 self.submit_step(id, PendingOp::SyncUnlinked(file), work);
             }
             Err(error) => {
@@ -367,13 +367,13 @@ impl DirectDisk {
         self.complete(id, result, None);
     }
 
-    fn on_truncated(&mut self, work: Work, result: &io::Result<()>) {
+    fn on_truncated(&mut self, work: Operation, result: &io::Result<()>) {
         match work {
-            Work::Truncate { fd, .. } if result.is_ok() => {
+            Operation::Truncate { fd, .. } if result.is_ok() => {
                 let id = self.next_id();
                 // Without this sync, the file system would pass many truncation steps to the device
                 // in one batch, several seconds later.
-                let work = Work::Sync { fd, is_data_only: false };
+                let work = Operation::Sync { fd, is_data_only: false };
                 self.submit_step(id, PendingOp::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
@@ -388,7 +388,7 @@ impl DirectDisk {
             match Rc::try_unwrap(fd) {
                 Ok(fd) => {
                     let id = self.next_id();
-                    let work = Work::Close { fd: Some(fd) };
+                    let work = Operation::Close { fd: Some(fd) };
                     self.submit_step(id, PendingOp::Close, work);
                 }
                 Err(in_use) => self.pending_close.push(in_use),
@@ -461,7 +461,7 @@ impl Disk for DirectDisk {
         }
         if file.remaining_bytes > bytes {
             file.remaining_bytes -= bytes;
-            let work = Work::Truncate { fd: Rc::clone(&file.fd), bytes: file.remaining_bytes };
+            let work = Operation::Truncate { fd: Rc::clone(&file.fd), bytes: file.remaining_bytes };
             let id = self.next_id();
             self.submit_step(id, PendingOp::Truncate, work);
             return true;
@@ -484,9 +484,9 @@ impl Disk for DirectDisk {
     }
 }
 
-fn into_buffer(work: Work) -> Option<Buffer> {
+fn into_buffer(work: Operation) -> Option<Buffer> {
     match work {
-        Work::Read { buffer, .. } | Work::Write { buffer, .. } => Some(buffer),
+        Operation::Read { buffer, .. } | Operation::Write { buffer, .. } => Some(buffer),
         _ => None,
     }
 }

@@ -61,7 +61,7 @@ const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 /// An operation for the kernel, with all memory that it needs.
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum Operation {
     /// Fills the buffer.
     Read { fd: Rc<OwnedFd>, offset: u64, buffer: Buffer },
     /// Writes the buffer, and makes it durable if a method is given.
@@ -86,7 +86,7 @@ pub(super) struct CompletedWork {
     /// The tag passed when the operation was started.
     pub(super) tag: u64,
     /// The operation with its buffers and descriptors.
-    pub(super) work: Work,
+    pub(super) work: Operation,
     pub(super) result: io::Result<()>,
 }
 
@@ -106,7 +106,7 @@ pub struct Submission {
 /// An operation in the table.
 struct Job {
     tag: u64,
-    work: Work,
+    work: Operation,
     /// The inbox of the issuing disk, which may have been dropped.
     inbox: Weak<RefCell<VecDeque<CompletedWork>>>,
     /// Number of bytes transferred so far.
@@ -120,35 +120,35 @@ impl Job {
         let transferred = self.transferred;
         let len = |buffer: &[u8]| (buffer.len() - transferred).min(TRANSFER_BYTES_MAX) as u32;
         match &mut self.work {
-            Work::Read { fd, offset, buffer } => Syscall::Read {
+            Operation::Read { fd, offset, buffer } => Syscall::Read {
                 fd: fd.as_raw_fd(),
                 len: len(buffer),
                 bytes: buffer[transferred..].as_mut_ptr(),
                 offset: *offset + transferred as u64,
             },
             // Only a write with `SyncMethod::Fdatasync` has a step after its last byte.
-            Work::Write { fd, buffer, .. } if transferred == buffer.len() => {
+            Operation::Write { fd, buffer, .. } if transferred == buffer.len() => {
                 Syscall::Sync { fd: fd.as_raw_fd(), is_data_only: true }
             }
-            Work::Write { fd, offset, buffer, durable } => Syscall::Write {
+            Operation::Write { fd, offset, buffer, durable } => Syscall::Write {
                 fd: fd.as_raw_fd(),
                 len: len(buffer),
                 bytes: buffer[transferred..].as_ptr(),
                 offset: *offset + transferred as u64,
                 flags: if *durable == Some(SyncMethod::Dsync) { libc::RWF_DSYNC } else { 0 },
             },
-            Work::Sync { fd, is_data_only } => {
+            Operation::Sync { fd, is_data_only } => {
                 Syscall::Sync { fd: fd.as_raw_fd(), is_data_only: *is_data_only }
             }
-            Work::Allocate { fd, bytes } => Syscall::Allocate(fd.as_raw_fd(), *bytes),
-            Work::Truncate { fd, bytes } => Syscall::Truncate(fd.as_raw_fd(), *bytes),
-            Work::Open { directory, name, flags, .. } => {
+            Operation::Allocate { fd, bytes } => Syscall::Allocate(fd.as_raw_fd(), *bytes),
+            Operation::Truncate { fd, bytes } => Syscall::Truncate(fd.as_raw_fd(), *bytes),
+            Operation::Open { directory, name, flags, .. } => {
                 Syscall::Open(directory.as_raw_fd(), name.as_ptr(), flags.bits().cast_signed())
             }
-            Work::Unlink { directory, name } => {
+            Operation::Unlink { directory, name } => {
                 Syscall::Unlink(directory.as_raw_fd(), name.as_ptr())
             }
-            Work::Close { fd } => {
+            Operation::Close { fd } => {
                 Syscall::Close(fd.as_ref().expect("the descriptor is still open").as_raw_fd())
             }
         }
@@ -160,7 +160,7 @@ impl Job {
     ///
     /// `result` must be the kernel's result for this job's [`Job::next_syscall`], passed only once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
-        if let Work::Close { fd } = &mut self.work {
+        if let Operation::Close { fd } = &mut self.work {
             // The kernel closes the descriptor even on error, unless the close was cancelled before
             // it started.
             if result != -libc::ECANCELED {
@@ -174,30 +174,30 @@ impl Job {
             Err(_) => return Some(Err(io::Error::from_raw_os_error(-result))),
         };
         match &mut self.work {
-            Work::Read { buffer, .. } => {
+            Operation::Read { buffer, .. } => {
                 let stalled = io::ErrorKind::UnexpectedEof;
                 advance_transfer(&mut self.transferred, count, buffer.len(), stalled)
             }
             // This is the result of the sync that follows the write.
-            Work::Write { buffer, .. } if self.transferred == buffer.len() => Some(Ok(())),
-            Work::Write { buffer, durable, .. } => {
+            Operation::Write { buffer, .. } if self.transferred == buffer.len() => Some(Ok(())),
+            Operation::Write { buffer, durable, .. } => {
                 let stalled = io::ErrorKind::WriteZero;
                 match advance_transfer(&mut self.transferred, count, buffer.len(), stalled)? {
                     Ok(()) if *durable == Some(SyncMethod::Fdatasync) => None,
                     result => Some(result),
                 }
             }
-            Work::Open { opened, .. } => {
+            Operation::Open { opened, .. } => {
                 // SAFETY: the caller guarantees that the kernel has just opened this descriptor for
                 // this operation, so it has no other owner.
                 *opened = Some(unsafe { OwnedFd::from_raw_fd(result) });
                 Some(Ok(()))
             }
-            Work::Sync { .. }
-            | Work::Allocate { .. }
-            | Work::Truncate { .. }
-            | Work::Unlink { .. }
-            | Work::Close { .. } => Some(Ok(())),
+            Operation::Sync { .. }
+            | Operation::Allocate { .. }
+            | Operation::Truncate { .. }
+            | Operation::Unlink { .. }
+            | Operation::Close { .. } => Some(Ok(())),
         }
     }
 }
@@ -222,7 +222,7 @@ fn advance_transfer(
 
 /// A slot of the table. Its generation changes on reuse, so that stale tokens are detected.
 #[derive(Default)]
-struct JobSlot {
+struct JobEntry {
     generation: u32,
     job: Option<Job>,
 }
@@ -230,7 +230,7 @@ struct JobSlot {
 /// All incomplete operations, and their submission order.
 #[derive(Default)]
 struct JobTable {
-    slots: Vec<JobSlot>,
+    slots: Vec<JobEntry>,
     free: Vec<u32>,
     queue: VecDeque<u32>,
     in_flight: usize,
@@ -239,7 +239,7 @@ struct JobTable {
 impl JobTable {
     fn insert(&mut self, job: Job) {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(JobSlot::default());
+            self.slots.push(JobEntry::default());
             u32::try_from(self.slots.len() - 1).expect("memory runs out before slots do")
         });
         let entry = &mut self.slots[slot as usize];
@@ -518,7 +518,7 @@ impl IoPort {
     }
 
     /// Queues an operation whose completion is delivered to `inbox`.
-    pub(super) fn start(&self, inbox: &Inbox, tag: u64, work: Work) {
+    pub(super) fn start(&self, inbox: &Inbox, tag: u64, work: Operation) {
         let inbox = Rc::downgrade(inbox);
         let job = Job { tag, work, inbox, transferred: 0, is_submitted: false };
         self.0.table.borrow_mut().insert(job);

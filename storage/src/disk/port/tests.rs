@@ -16,18 +16,18 @@ impl Fixture {
         Self { port: IoPort::new(), inbox: Inbox::default(), file }
     }
 
-    fn start(&self, tag: u64, work: Work) {
+    fn start(&self, tag: u64, work: Operation) {
         self.port.start(&self.inbox, tag, work);
     }
 
-    fn write(&self, len: usize, durable: Option<SyncMethod>) -> Work {
+    fn write(&self, len: usize, durable: Option<SyncMethod>) -> Operation {
         let fd = Rc::clone(&self.file);
-        Work::Write { fd, offset: 0, buffer: zeroed(len), durable }
+        Operation::Write { fd, offset: 0, buffer: zeroed(len), durable }
     }
 
-    fn read(&self, len: usize) -> Work {
+    fn read(&self, len: usize) -> Operation {
         let fd = Rc::clone(&self.file);
-        Work::Read { fd, offset: 0, buffer: zeroed(len) }
+        Operation::Read { fd, offset: 0, buffer: zeroed(len) }
     }
 
     fn next(&self) -> Submission {
@@ -54,7 +54,7 @@ fn callers_ring_runs_the_ports_operations() {
     buffer.fill(7);
     let fd = Rc::clone(&fixture.file);
     let durable = Some(SyncMethod::Fdatasync);
-    fixture.start(1, Work::Write { fd, offset: 4096, buffer, durable });
+    fixture.start(1, Operation::Write { fd, offset: 4096, buffer, durable });
     let mut uring = IoUring::new(8).unwrap();
     let mut submission_count = 0;
     while let Some(Submission { entry, token }) = fixture.port.next_submission() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gridkv_cluster::Mutation;
 
-use super::{CELL_BITS, Heap, HeapSlot, IS_LARGE, item_bytes};
+use super::{CELL_BITS, Heap, HeapRef, IS_LARGE, item_bytes};
 use crate::arena::{SharedExtent, UNIT_BYTES, VALUE_ALIGNMENT};
 use crate::backend::SHARED_VALUE_BYTES_MIN;
 use crate::table::item::indirect_item;
@@ -54,7 +54,7 @@ impl Heap {
     }
 
     /// Returns a reference to the value of a large item.
-    pub(crate) fn share(&mut self, slot: HeapSlot) -> Option<Bytes> {
+    pub(crate) fn share(&mut self, slot: HeapRef) -> Option<Bytes> {
         let value = self.item(slot).value().filter(|_| slot.is_large())?.as_ptr_range();
         let LargeItem { address, bytes, owner } = &mut self.large[slot.cell() as usize];
         // SAFETY: an item without an owner was allocated by `allocate_large`, and `free_large` does
@@ -69,7 +69,7 @@ impl Heap {
 
     /// Returns true if the item may be modified in place.
     #[inline]
-    pub(super) fn is_writable(&mut self, slot: HeapSlot) -> bool {
+    pub(super) fn is_writable(&mut self, slot: HeapRef) -> bool {
         if self.publisher.is_some() {
             return false;
         }
@@ -93,7 +93,7 @@ impl Heap {
     }
 
     /// Adds an item that refers to `value`, which must be the value of `mutation` itself.
-    pub(super) fn adopt(&mut self, mutation: &Mutation<'_>, value: Bytes) -> HeapSlot {
+    pub(super) fn adopt(&mut self, mutation: &Mutation<'_>, value: Bytes) -> HeapRef {
         let item = indirect_item(&Mutation { value: Some(&value), ..*mutation });
         let (address, bytes) = (item.as_ptr().expose_provenance(), item_bytes(mutation));
         self.adopted_bytes += bytes;
@@ -102,14 +102,14 @@ impl Heap {
     }
 
     /// Allocates an extent for an item of `bytes` bytes.
-    pub(super) fn allocate_large(&mut self, bytes: usize) -> HeapSlot {
+    pub(super) fn allocate_large(&mut self, bytes: usize) -> HeapRef {
         let bytes = bytes.next_multiple_of(UNIT_BYTES);
         self.arena.collect_returned();
         let address = self.arena.allocate(bytes);
         self.add_large(LargeItem { address, bytes, owner: None })
     }
 
-    fn add_large(&mut self, item: LargeItem) -> HeapSlot {
+    fn add_large(&mut self, item: LargeItem) -> HeapRef {
         let number = self.free_large.pop().unwrap_or_else(|| {
             assert!(
                 self.large.len() + 1 < 1 << CELL_BITS,
@@ -120,7 +120,7 @@ impl Heap {
         });
         self.publisher.iter().for_each(|it| it.set_large(number, item.address));
         self.large[number as usize] = item;
-        HeapSlot(u64::from(number) | IS_LARGE)
+        HeapRef(u64::from(number) | IS_LARGE)
     }
 
     pub(super) fn free_large(&mut self, number: u32) {

@@ -47,7 +47,7 @@ use self::large::LargeItem;
 use super::bucket::Bucket;
 use super::item::{Item, encoded_len, patch_item, write_item};
 use super::shared::{EPOCH_BYTES, Garbage, Publisher};
-use super::slot::{CELL_BITS, CELL_MASK, CELL_UNIT, HeapSlot, INDEX_BITS, IS_LARGE, Page};
+use super::slot::{CELL_BITS, CELL_MASK, CELL_UNIT, HeapRef, INDEX_BITS, IS_LARGE, Page};
 use crate::arena::{Arena, UNIT_BYTES, VALUE_ALIGNMENT};
 use crate::backend::Patch;
 use crate::cpu::prefetch_line;
@@ -230,7 +230,7 @@ impl Heap {
     }
 
     #[inline]
-    fn address(&self, slot: HeapSlot) -> usize {
+    fn address(&self, slot: HeapRef) -> usize {
         if slot.is_large() {
             self.large[slot.cell() as usize].address
         } else {
@@ -239,7 +239,7 @@ impl Heap {
     }
 
     #[inline]
-    pub(crate) fn item(&self, slot: HeapSlot) -> Item<'_> {
+    pub(crate) fn item(&self, slot: HeapRef) -> Item<'_> {
         // SAFETY: the slot's cell holds an item, which can change only while the heap is borrowed
         // exclusively.
         unsafe { Item::from_address(self.address(slot)) }
@@ -247,7 +247,7 @@ impl Heap {
 
     /// Prefetches up to the first three cache lines of an item.
     #[inline]
-    pub(super) fn prefetch(&self, slot: HeapSlot) {
+    pub(super) fn prefetch(&self, slot: HeapRef) {
         const LINE_BYTES: usize = 64;
         let address = self.address(slot);
         prefetch_line(address);
@@ -261,7 +261,7 @@ impl Heap {
 
     /// Returns the memory used by an item, in bytes.
     #[inline]
-    pub(crate) fn bytes_of(&self, slot: HeapSlot) -> usize {
+    pub(crate) fn bytes_of(&self, slot: HeapRef) -> usize {
         if slot.is_large() {
             self.large[slot.cell() as usize].bytes
         } else {
@@ -270,20 +270,20 @@ impl Heap {
     }
 
     /// Adds an item with stamp 0.
-    pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
+    pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapRef {
         if let Some(value) = self.adoptable(mutation) {
             return self.adopt(mutation, value);
         }
         let bytes = encoded_len(mutation);
         let slot = match self.allocate_cell(bytes) {
-            Some(cell) => HeapSlot(u64::from(cell)),
+            Some(cell) => HeapRef(u64::from(cell)),
             None => self.allocate_large(bytes),
         };
         self.write(slot, mutation)
     }
 
     #[inline]
-    fn write(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
+    fn write(&mut self, slot: HeapRef, mutation: &Mutation<'_>) -> HeapRef {
         assert!(encoded_len(mutation) <= self.bytes_of(slot), "an item fits its cell");
         let base = with_exposed_provenance_mut(self.address(slot));
         // SAFETY: only this slot refers to the cell, and the item fits. The heap is borrowed
@@ -293,7 +293,7 @@ impl Heap {
     }
 
     /// Replaces an item, in place if it fits its cell with little slack. The stamp is preserved.
-    pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
+    pub(super) fn overwrite(&mut self, slot: HeapRef, mutation: &Mutation<'_>) -> HeapRef {
         if fits_cell(encoded_len(mutation), self.bytes_of(slot))
             && self.is_writable(slot)
             && self.adoptable(mutation).is_none()
@@ -305,7 +305,7 @@ impl Heap {
     }
 
     /// Modifies a value in place. Returns false if the new value needs a different cell.
-    pub(super) fn patch(&mut self, slot: HeapSlot, patch: Patch<'_>) -> bool {
+    pub(super) fn patch(&mut self, slot: HeapRef, patch: Patch<'_>) -> bool {
         let cell_bytes = self.bytes_of(slot);
         assert!(!self.item(slot).is_tombstone(), "a tombstone cannot be patched");
         if !self.is_writable(slot) {
@@ -316,11 +316,11 @@ impl Heap {
         unsafe { patch_item(self.address(slot), patch, |bytes| fits_cell(bytes, cell_bytes)) }
     }
 
-    pub(super) fn free(&mut self, slot: HeapSlot) {
+    pub(super) fn free(&mut self, slot: HeapRef) {
         self.discard(Garbage::Item(slot), self.bytes_of(slot));
     }
 
-    fn free_now(&mut self, slot: HeapSlot) {
+    fn free_now(&mut self, slot: HeapRef) {
         let number = slot.cell();
         if slot.is_large() {
             return self.free_large(number);
@@ -485,15 +485,15 @@ impl Heap {
 
     /// Returns the item in the cell that [`Heap::compaction_step`] just returned.
     pub(super) fn item_to_move(&self, cell: u32) -> Item<'_> {
-        self.item(HeapSlot(u64::from(cell)))
+        self.item(HeapRef(u64::from(cell)))
     }
 
-    pub(super) const fn refers_to(slot: HeapSlot, cell: u32) -> bool {
+    pub(super) const fn refers_to(slot: HeapRef, cell: u32) -> bool {
         !slot.is_large() && slot.cell() == cell
     }
 
     /// Moves the item that [`Heap::compaction_step`] just chose into a hole. Returns its new slot.
-    pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
+    pub(super) fn relocate(&mut self, slot: HeapRef) -> HeapRef {
         let cell_bytes = self.bytes_of(slot);
         let class = class_of(cell_bytes);
         let last_cell = self.classes[class].last_cell();
@@ -506,7 +506,7 @@ impl Heap {
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
         self.classes[class].moved_epoch = self.publisher.as_deref().map(Publisher::epoch);
         self.pop_cell(class);
-        HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
+        HeapRef(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
     /// Discards all items, so that their memory can be released incrementally.

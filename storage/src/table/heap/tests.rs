@@ -10,7 +10,7 @@ use crate::table::slot::STAMP_COUNT;
 impl Heap {
     /// Performs every move that [`Heap::compaction_step`] requests, updating a model that maps each key
     /// to its slot.
-    fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, HeapSlot>) {
+    fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, HeapRef>) {
         loop {
             match self.compaction_step() {
                 CompactionStep::Done => return,
@@ -55,7 +55,7 @@ fn mutation<'a>(key: &'a [u8], value: Option<&'a [u8]>, expires: Option<u64>) ->
     Mutation::new(key, value, version).with_expiry(expires.map(WallTime::from_millis))
 }
 
-fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
+fn assert_holds(heap: &Heap, slot: HeapRef, mutation: &Mutation<'_>) {
     assert_eq!(&heap.item(slot).mutation(), mutation);
     assert_eq!(heap.item(slot).is_tombstone(), mutation.value.is_none());
     let payload_bytes = mutation.key.len() + mutation.value.map_or(0, <[u8]>::len);

@@ -30,7 +30,7 @@ use super::directory::SPLIT_BITS_MAX;
 use super::heap::{Heap, allocation_bytes};
 use super::item::Item;
 use super::shared::{Buckets, Garbage};
-use super::slot::{HeapSlot, STAMP_COUNT};
+use super::slot::{HeapRef, STAMP_COUNT};
 
 /// A segment with this many buckets splits instead of growing. Miri is too slow to fill that many.
 pub(super) const SPLIT_BUCKET_COUNT: usize = if cfg!(miri) { 3 } else { 127 };
@@ -81,7 +81,7 @@ impl Items {
         (self.locator.token_of)(item.key())
     }
 
-    pub(super) fn position_of(&self, slot: HeapSlot) -> u64 {
+    pub(super) fn position_of(&self, slot: HeapRef) -> u64 {
         self.locator.range.position(self.token_of(self.heap.item(slot)))
     }
 }
@@ -246,7 +246,7 @@ impl Segment {
         tag: Tag,
         key: &[u8],
         heap: &'h Heap,
-    ) -> Option<(Location, HeapSlot, Item<'h>)> {
+    ) -> Option<(Location, HeapRef, Item<'h>)> {
         let mut index = self.home(position);
         for _ in 0..self.buckets.len() {
             let bucket = &self.buckets[index];
@@ -301,7 +301,7 @@ impl Segment {
 
     /// Inserts an item and returns its probe distance, in buckets. The caller must have ensured
     /// capacity.
-    pub(super) fn insert(&mut self, position: u64, tag: Tag, item: HeapSlot, heap: &Heap) -> usize {
+    pub(super) fn insert(&mut self, position: u64, tag: Tag, item: HeapRef, heap: &Heap) -> usize {
         assert!((self.item_count as usize) < self.slot_count());
         let stored = heap.item(item);
         self.item_count += 1;
@@ -336,7 +336,7 @@ impl Segment {
     }
 
     /// Removes an item from the index and returns its slot. The caller frees the item.
-    pub(super) fn remove(&mut self, location: Location, items: &Items) -> HeapSlot {
+    pub(super) fn remove(&mut self, location: Location, items: &Items) -> HeapRef {
         let slot = self.buckets[location.bucket()].take(location.slot());
         let mut index = self.home(items.position_of(slot));
         while index != location.bucket() {
@@ -354,7 +354,7 @@ impl Segment {
         location: Location,
         mutation: &Mutation<'_>,
         heap: &mut Heap,
-    ) -> HeapSlot {
+    ) -> HeapRef {
         let previous = self.slot(location);
         let slot = heap.overwrite(previous, mutation);
         if slot != previous {
@@ -506,12 +506,12 @@ impl Segment {
     }
 
     #[inline]
-    pub(super) fn slot(&self, location: Location) -> HeapSlot {
+    pub(super) fn slot(&self, location: Location) -> HeapRef {
         self.buckets[location.bucket()].slot(location.slot())
     }
 
     #[inline]
-    pub(super) fn set_slot(&self, location: Location, slot: HeapSlot) {
+    pub(super) fn set_slot(&self, location: Location, slot: HeapRef) {
         self.buckets[location.bucket()].set_slot(location.slot(), slot);
     }
 
@@ -614,7 +614,7 @@ fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) 
 }
 
 /// Calls `visit` for every item, in storage order.
-fn for_each_slot(buckets: &[Bucket], heap: &Heap, mut visit: impl FnMut(Tag, HeapSlot)) {
+fn for_each_slot(buckets: &[Bucket], heap: &Heap, mut visit: impl FnMut(Tag, HeapRef)) {
     for (index, bucket) in buckets.iter().enumerate() {
         if let Some(ahead) = buckets.get(index + PREFETCH_AHEAD) {
             heap.prefetch_items(ahead);

@@ -18,13 +18,13 @@ const UNPINNED: u64 = 0;
 
 /// Padded to avoid false sharing.
 #[repr(align(128))]
-struct Slot(AtomicU64);
+struct ReaderEpoch(AtomicU64);
 
 pub(super) struct Epochs {
     current: AtomicU64,
     /// Only this many slots have ever been pinned.
     used_count: AtomicU64,
-    slots: Box<[Slot]>,
+    slots: Box<[ReaderEpoch]>,
 }
 
 /// Keeps everything that a reader can reach from being reused.
@@ -32,7 +32,7 @@ pub(super) struct Pin<'a>(&'a AtomicU64);
 
 impl Epochs {
     pub(super) fn new(slot_count: usize) -> Self {
-        let slots = (0..slot_count).map(|_| Slot(AtomicU64::new(UNPINNED))).collect();
+        let slots = (0..slot_count).map(|_| ReaderEpoch(AtomicU64::new(UNPINNED))).collect();
         Self { current: AtomicU64::new(UNPINNED + 1), used_count: AtomicU64::new(0), slots }
     }
 

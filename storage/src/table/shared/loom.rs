@@ -22,7 +22,7 @@ use ::loom::sync::atomic as sync;
 use self::bucket::{Bucket, Tag, find_shared};
 use self::epochs::Epochs;
 use self::stripe::Stripe;
-use crate::table::slot::{self, HeapSlot};
+use crate::table::slot::{self, HeapRef};
 
 const TAG: Tag = Tag::from_token(7);
 /// An item is a key and a value.
@@ -36,9 +36,9 @@ struct Model {
 }
 
 impl Model {
-    fn item(&self, cell: usize, item: (char, u8)) -> HeapSlot {
+    fn item(&self, cell: usize, item: (char, u8)) -> HeapRef {
         self.items[cell].set(item);
-        HeapSlot(cell as u64)
+        HeapRef(cell as u64)
     }
 
     fn find(&self, key: char) -> Option<u8> {

@@ -37,7 +37,7 @@ use self::epochs::Epochs;
 use self::routes::{Routes, Words};
 use super::bucket::{self, Bucket, SharedStamp, Tag};
 use super::item::Item;
-use super::slot::{HeapSlot, INDEX_BITS, Page};
+use super::slot::{HeapRef, INDEX_BITS, Page};
 use crate::cpu::prefetch_line;
 
 /// Maximum number of lookups in progress, including those of preempted threads.
@@ -165,7 +165,7 @@ impl Reader {
 
 /// Memory that is unlinked, but that readers may still be using.
 pub(super) enum Garbage {
-    Item(HeapSlot),
+    Item(HeapRef),
     Page { number: u32, bytes: usize },
     Array(Buckets),
 }

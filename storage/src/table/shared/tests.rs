@@ -19,7 +19,7 @@ const fn scaled<T: Copy>(native: T, interpreted: T) -> T {
 
 struct Writer {
     store: MemoryStorage,
-    gate: Rc<Gate>,
+    gate: Rc<ReadGate>,
     token_key: TokenKey,
     version: Version,
 }
@@ -36,7 +36,7 @@ impl Writer {
             tombstones: Tombstones::Drop,
             seed: 1,
         });
-        let gate = Rc::new(Gate::new(Durability::Commit));
+        let gate = Rc::new(ReadGate::new(Durability::Commit));
         // The table alone must be linearizable.
         gate.set_single_write(true);
         let reader = SharedReader::new(&gate, store.share_reads(Rc::clone(&gate)).unwrap());

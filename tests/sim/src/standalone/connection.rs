@@ -13,7 +13,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::{self, Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{PartOutcome, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
@@ -194,12 +194,12 @@ impl Connection {
     /// must wait for, or returns `None` if the reply will come later.
     fn send(
         &self,
-        begin: impl FnOnce(&mut Node, ReplySlot, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
+        begin: impl FnOnce(&mut Node, ReplyPosition, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
     ) {
         let (node, mut out) = (&mut *self.node(), Vec::new());
         let sequence = node.socket(self.id).replies.next_sequence();
         let offset = node.socket(self.id).replies.buffer().len();
-        let done = begin(node, ReplySlot { connection: self.id, sequence }, &mut out);
+        let done = begin(node, ReplyPosition { connection: self.id, sequence }, &mut out);
         let replies = &mut node.socket(self.id).replies;
         replies.buffer().extend(out);
         match done {

@@ -19,7 +19,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use gridkv_cluster::identity::Sender;
-use gridkv_cluster::swim::{Config, Input, LocalNode, Member, State, Stats, Swim, SwimOutput};
+use gridkv_cluster::swim::{Config, Input, LocalNode, State, Stats, Swim, SwimMember, SwimOutput};
 use gridkv_cluster::{Instant, MemberId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -419,7 +419,7 @@ impl Simulation {
         let local_entry = |node: &Node| node.swim.as_ref()?.member(node.local.id).copied();
         let expected: Vec<_> = self.nodes.iter().filter_map(local_entry).collect();
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).all(|swim| {
-            let is_live = |it: &&Member| it.state.is_live();
+            let is_live = |it: &&SwimMember| it.state.is_live();
             swim.members().filter(is_live).count() == expected.len()
                 && expected.iter().all(|it| swim.member(it.id) == Some(it))
         })

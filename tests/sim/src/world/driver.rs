@@ -18,7 +18,7 @@ use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
-use gridkv_core::reply_to::{LinkId, PartOutcome, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{LinkId, PartOutcome, ReplyPosition, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
@@ -207,7 +207,7 @@ impl Core {
         let command = resolve(args[0], || Some(args[1])).expect("the command is known");
         assert!(command.can_be_forwarded(args.len()), "the command must have a single key");
         let token = self.machine.shards.token_key().token(args[command.part_key_index()]);
-        let reply_slot = ReplySlot { connection: 0, sequence: tag };
+        let reply_position = ReplyPosition { connection: 0, sequence: tag };
         let header = RequestHeader {
             command,
             protocol: Protocol::Resp3,
@@ -219,7 +219,7 @@ impl Core {
         let has_capacity = self.machine.has_capacity_for(self.machine.shards.core_of(token));
         if has_capacity {
             let inline =
-                self.machine.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new());
+                self.machine.run(header, args, ReplyTo::Client(reply_position), &mut Vec::new());
             assert!(inline.is_none(), "a replicated request never completes inline");
         }
         has_capacity
@@ -271,8 +271,12 @@ impl Core {
             }
             Mail::Replies(batch) => {
                 for reply in batch.iter() {
-                    let reply_slot = self.machine.match_reply(&reply);
-                    self.effects.push_back(replied(reply_slot, reply.part, reply.bytes.to_vec()));
+                    let reply_position = self.machine.match_reply(&reply);
+                    self.effects.push_back(replied(
+                        reply_position,
+                        reply.part,
+                        reply.bytes.to_vec(),
+                    ));
                 }
                 self.machine.recycle(Mail::Replies(batch));
             }
@@ -360,7 +364,9 @@ impl Core {
         while let Some(output) = self.machine.poll_output() {
             self.effects.push_back(match output {
                 CoreOutput::Replication(output) => Effect::Replication(output),
-                CoreOutput::ReplyPart(reply_slot, part, bytes) => replied(reply_slot, part, bytes),
+                CoreOutput::ReplyPart(reply_position, part, bytes) => {
+                    replied(reply_position, part, bytes)
+                }
                 _ => unreachable!("a cluster runs only single-key requests"),
             });
         }
@@ -371,7 +377,7 @@ impl Core {
     }
 }
 
-fn replied(reply_slot: ReplySlot, part: PartOutcome, bytes: Vec<u8>) -> Effect {
+fn replied(reply_position: ReplyPosition, part: PartOutcome, bytes: Vec<u8>) -> Effect {
     let reply = match part {
         // Strip the array header of the `EXEC` reply.
         PartOutcome::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
@@ -379,7 +385,7 @@ fn replied(reply_slot: ReplySlot, part: PartOutcome, bytes: Vec<u8>) -> Effect {
         PartOutcome::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
         PartOutcome::Wait => unreachable!("a waiting request has no reply"),
     };
-    Effect::Replied { tag: reply_slot.sequence, reply }
+    Effect::Replied { tag: reply_position.sequence, reply }
 }
 
 /// An API call as a job that runs on its shard.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gridkv_cluster::member::{self, Member};
+use gridkv_cluster::member::{self, Membership};
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::consensus::{BootstrapMode, Consensus, LocalConfig};
 use gridkv_cluster::{Now, WallTime};
@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Creates the membership state machine for a starting process.
-    fn new_membership(&self, node: usize, now: Now) -> Member {
+    fn new_membership(&self, node: usize, now: Now) -> Membership {
         let (host, options) = (&self.nodes[node], &self.options);
         let seed = |name: &str| derive_seed(options.seed, name, (node as u64) << 32 | host.run);
         let id = host.id(node);
@@ -140,7 +140,7 @@ impl World {
         let consensus =
             Consensus::new(local, durable_state, seed("cluster"), seed("agreement"), self.now)
                 .expect("the persisted state is valid");
-        Member::new(now, swim, consensus, member::Config::default())
+        Membership::new(now, swim, consensus, member::Config::default())
     }
 
     /// Kills a process. Its unsynced writes survive.

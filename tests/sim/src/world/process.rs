@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::anti_entropy::{PeerProgress, Stats};
 use gridkv_cluster::identity::Sender;
-use gridkv_cluster::member::{self, Member, MemberOutput};
+use gridkv_cluster::member::{self, MemberOutput, Membership};
 use gridkv_cluster::quorum::{Level, PeerLag, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::consensus::Survey;
@@ -76,7 +76,7 @@ struct PendingSurvey {
 }
 
 pub(crate) struct Process {
-    pub(crate) member: Member,
+    pub(crate) member: Membership,
     cores: Vec<Core>,
     idle: Vec<IdleState>,
     layout: Layout,
@@ -110,7 +110,7 @@ impl Process {
         options: &Options,
         node: &Node,
         core_count: usize,
-        member: Member,
+        member: Membership,
         stores: Vec<Box<dyn Storage>>,
         seed: u64,
     ) -> Self {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Digest, TokenRange};
 use gridkv_cluster::leader::{
-    Ballot, Batch, Head, HeadState, Message, Receipt, Records, TENURE, Term, Witnesses,
+    Ballot, Head, HeadState, LeaderBatch, Message, Receipt, Records, TENURE, Term, Witnesses,
 };
 use gridkv_cluster::quorum::{RecordError, ReplicaState};
 use gridkv_cluster::wire::codec::{List, Packed};
@@ -150,7 +150,7 @@ impl SlotDriver<'_> {
     pub(super) fn accept(
         &mut self,
         ballot: Ballot,
-        batch: &Batch<'_>,
+        batch: &LeaderBatch<'_>,
         records: &[(Token, Mutation<'_>)],
     ) -> Result<Message<'static>> {
         self.raise_promise(ballot.term);
@@ -405,7 +405,7 @@ fn proves_commit(head: &HeadState<'_>, id: Ballot) -> bool {
     head.batch.follows(id) || (!head.is_open && head.batch.id == id)
 }
 
-fn role_of(batch: &Batch<'_>) -> Role {
+fn role_of(batch: &LeaderBatch<'_>) -> Role {
     let is_marked = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
     if is_marked { Role::Consumer } else { Role::Producer }
 }

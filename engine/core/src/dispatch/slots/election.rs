@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Batch, Decline, Group, HeadState, Message, Receipt, Term};
+use gridkv_cluster::leader::{
+    Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
+};
 use gridkv_cluster::quorum::{Level, OpError, RecordError};
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::wire::message::Reason;
@@ -197,7 +199,7 @@ impl SlotDriver<'_> {
             // A time that is too far ahead is from a wrong clock, and must not block the slot.
             let _ = self.observe(batch.time);
             let time = self.next_version().timestamp;
-            batch = Batch {
+            batch = LeaderBatch {
                 id: ballot,
                 time,
                 history: List::new(&history),

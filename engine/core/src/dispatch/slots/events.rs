@@ -19,7 +19,7 @@ use rkyv::util::AlignedVec;
 
 use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Sender};
-use super::state::{SlotRequest, SlotState, Work};
+use super::state::{SlotRequest, SlotRequests, SlotState};
 use crate::account::WorkBudget;
 use crate::dispatch::{PeerShard, Replication, ReplicationOutput};
 use crate::shards::Shards;
@@ -149,7 +149,7 @@ impl Replication {
         shards: &mut Shards,
         slot: Slot,
         mut state: Box<SlotState>,
-        mut work: Box<Work>,
+        mut work: Box<SlotRequests>,
     ) {
         // A step that has failed may have left a hold behind.
         shards.by_token(slot.first()).take_hold();
@@ -172,7 +172,7 @@ impl Replication {
     }
 
     /// Returns the work of a slot, which is advanced after all queued requests have been submitted.
-    fn schedule_slot(&mut self, slot: Slot) -> &mut Work {
+    fn schedule_slot(&mut self, slot: Slot) -> &mut SlotRequests {
         let mut state = self.slots.entry(slot).take().unwrap_or_default();
         let mut work = state.work.take().or_else(|| self.slots.spare.pop()).unwrap_or_default();
         if !std::mem::replace(&mut work.is_runnable, true) {

@@ -39,7 +39,7 @@ use gridkv_cluster::topology::replica_set::ReplicaSet;
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{NodeId, Now, Slot};
 
-use self::state::{SlotState, Work};
+use self::state::{SlotRequests, SlotState};
 use super::Replication;
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -53,7 +53,7 @@ struct SlotDriver<'a> {
     /// Zero, which is no replica, if this node is not a member.
     local: NodeId,
     state: &'a mut SlotState,
-    work: &'a mut Work,
+    work: &'a mut SlotRequests,
     node: &'a mut Replication,
     shards: &'a mut Shards,
 }

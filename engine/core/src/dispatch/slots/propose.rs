@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Batch, Decline, Message, Receipt, Records};
+use gridkv_cluster::leader::{Ballot, Decline, LeaderBatch, Message, Receipt, Records};
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::wire::frame::BODY_BYTES_MAX;
@@ -200,7 +200,7 @@ impl SlotDriver<'_> {
         }
         let previous = self.state.head.accepted();
         let id = Ballot { sequence: previous.sequence + 1, ..previous };
-        let batch = Batch {
+        let batch = LeaderBatch {
             id,
             time,
             history: List::new(history),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Batch, Decline, Message, Records, Witnesses};
+use gridkv_cluster::leader::{Ballot, Decline, LeaderBatch, Message, Records, Witnesses};
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::wire::message::Reason;
@@ -35,7 +35,7 @@ impl SlotDriver<'_> {
     pub(super) fn propose(
         &mut self,
         ballot: Ballot,
-        batch: &Batch<'_>,
+        batch: &LeaderBatch<'_>,
         records: &[(Token, Mutation<'_>)],
     ) -> Result {
         assert_eq!(

@@ -33,7 +33,7 @@ pub(in crate::dispatch) struct Slots {
     /// Indexed by slot number. Empty until a slot is first used.
     pub(super) table: Vec<Option<Box<SlotState>>>,
     #[expect(clippy::vec_box, reason = "the boxes move between slots")]
-    pub(super) spare: Vec<Box<Work>>,
+    pub(super) spare: Vec<Box<SlotRequests>>,
     /// Slots to advance in this event, and in the next event loop iteration.
     pub(super) runnable: VecDeque<Slot>,
     pub(super) deferred: Vec<Slot>,
@@ -135,7 +135,7 @@ pub(super) struct SlotState {
     pub(super) hint: Hint,
     /// True after a store has rejected a batch. Commands then run alone, to isolate the cause.
     pub(super) is_short_of_space: bool,
-    pub(super) work: Option<Box<Work>>,
+    pub(super) work: Option<Box<SlotRequests>>,
 }
 
 /// This node's term, as a candidate or as the leader.
@@ -158,7 +158,7 @@ pub(super) struct Leader {
 
 /// The requests in flight for a slot.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct SlotRequests {
     pub(super) origin: Origin,
     /// At the leader: the groups of the round in flight, followed by the waiting ones.
     pub(super) groups: VecDeque<PendingGroup>,
@@ -302,7 +302,7 @@ impl Origin {
     }
 }
 
-impl Work {
+impl SlotRequests {
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.origin.is_idle()

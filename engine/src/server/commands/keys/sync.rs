@@ -122,9 +122,9 @@ async fn read_batch(
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
 async fn send_chunk(call: &TaskCall, mut chunk: Vec<u8>) -> Result {
     loop {
-        let reply_slot = call.reply_slot;
+        let reply_position = call.reply_position;
         let stream =
-            move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_slot, chunk);
+            move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_position, chunk);
         match call.handle.caller().on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),

@@ -22,7 +22,7 @@ fn all_see(sim: &Simulation, other: usize, state: State) -> bool {
 fn deaths(observations: &[Observation]) -> usize {
     let outputs = observations.iter().map(|it| &it.output);
     outputs
-        .filter(|it| matches!(it, SwimOutput::Changed(Member { state: State::Dead, .. })))
+        .filter(|it| matches!(it, SwimOutput::Changed(SwimMember { state: State::Dead, .. })))
         .count()
 }
 

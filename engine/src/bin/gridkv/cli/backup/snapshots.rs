@@ -37,7 +37,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
 fn describe_state(store: &dyn Store, parts: &[UploadedPart]) -> Result<String, String> {
     let id = &parts[0].id;
     let damaged = parts.iter().find(|it| it.is_damaged);
-    let missing = parts[0].receipt(store)?.missing_members(id, parts).join(", ");
+    let missing = parts[0].manifest(store)?.missing_members(id, parts).join(", ");
     Ok(match (is_complete(store, id, parts)?, damaged) {
         (true, _) if missing.is_empty() => "complete".to_owned(),
         (true, _) => format!("complete without {missing}"),

@@ -1,4 +1,4 @@
-//! The names of snapshots in a remote store, and the receipts that mark them as complete.
+//! The names of snapshots in a remote store, and the manifests that mark them as complete.
 //!
 //! ```text
 //! format = 1
@@ -91,15 +91,16 @@ impl UploadedPart {
         format!("{}/{}/{path}", self.owner, self.id)
     }
 
-    pub(super) fn receipt_key(&self) -> String {
+    pub(super) fn manifest_key(&self) -> String {
         let folder = if self.is_damaged { DAMAGED_FOLDER } else { COMPLETE_FOLDER };
         format!("{folder}/{}/{}", self.id, self.owner)
     }
 
-    /// Downloads and parses the part's receipt.
-    pub fn receipt(&self, store: &dyn Store) -> Result<Receipt, String> {
-        let key = self.receipt_key();
-        Receipt::parse(&store.get(&key)?).map_err(|reason| format!("{key} is damaged: {reason}"))
+    /// Downloads and parses the part's manifest.
+    pub fn manifest(&self, store: &dyn Store) -> Result<UploadManifest, String> {
+        let key = self.manifest_key();
+        UploadManifest::parse(&store.get(&key)?)
+            .map_err(|reason| format!("{key} is damaged: {reason}"))
     }
 
     /// Downloads one of the part's files and verifies its checksum.
@@ -113,7 +114,7 @@ impl UploadedPart {
     }
 }
 
-/// Lists all parts in a store that have a receipt, oldest first. Ignores unrelated files.
+/// Lists all parts in a store that have a manifest, oldest first. Ignores unrelated files.
 pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
     let mut parts = Vec::new();
     for (folder, is_damaged) in [(COMPLETE_FOLDER, false), (DAMAGED_FOLDER, true)] {
@@ -142,13 +143,13 @@ pub fn is_complete(
     let [_, file_list] = SnapshotFiles::METADATA;
     let mut claims = Vec::new();
     for part in parts.iter().filter(|it| it.id == *id && !it.is_damaged) {
-        let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else {
+        let Ok(manifest) = UploadManifest::parse(&store.get(&part.manifest_key())?) else {
             return Ok(false);
         };
-        if receipt.missing_members(id, parts).is_empty() {
+        if manifest.missing_members(id, parts).is_empty() {
             return Ok(true);
         }
-        if receipt.files.iter().any(|it| it.path == file_list) {
+        if manifest.files.iter().any(|it| it.path == file_list) {
             claims.extend(ClusterPart::parse(&store.get(&part.file_key(file_list))?));
         }
     }
@@ -158,7 +159,7 @@ pub fn is_complete(
 /// The manifest of the files that a node has uploaded for a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Receipt {
+pub struct UploadManifest {
     format: u64,
     /// The names of all members of the cluster. Empty for a standalone node.
     pub members: Vec<String>,
@@ -184,7 +185,7 @@ impl UploadedFile {
     }
 }
 
-impl Receipt {
+impl UploadManifest {
     pub(super) const fn new(members: Vec<String>, files: Vec<UploadedFile>) -> Self {
         Self { format: FORMAT_VERSION, members, files }
     }
@@ -194,10 +195,10 @@ impl Receipt {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let receipt: Self = from_sealed_toml(bytes, FORMAT_VERSION)?;
+        let manifest: Self = from_sealed_toml(bytes, FORMAT_VERSION)?;
         // A restore writes to these paths, so they must not escape its directory.
-        if receipt.files.iter().all(|file| file.path.split('/').all(is_safe_component)) {
-            Ok(receipt)
+        if manifest.files.iter().all(|file| file.path.split('/').all(is_safe_component)) {
+            Ok(manifest)
         } else {
             Err("it lists a file outside of the snapshot".to_owned())
         }
