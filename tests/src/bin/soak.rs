@@ -45,7 +45,7 @@ fn command() -> Command {
     let out = option("out", "DIR", "keep logs and samples in DIR, even if the run passes");
     Command::new("soak")
         .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
-        .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Unavailable faults are reported as skipped.")
+        .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Without them, select other faults with --faults.")
         .arg(hours.value_parser(parse_positive))
         .arg(minutes.value_parser(parse_positive))
         .arg(time("fault-every", "time between faults", "1min"))

@@ -57,7 +57,7 @@ pub(super) const FAULTS: [(Fault, &str); 16] = [
 
 impl Fault {
     /// Returns the reason if this fault cannot be injected on this machine.
-    pub(super) fn skip_reason(self, testbed: &Testbed) -> Option<&String> {
+    pub(super) fn unavailable_reason(self, testbed: &Testbed) -> Option<&String> {
         let mut sites = testbed.sites.iter();
         match self {
             Self::Partition | Self::OneWayPartition | Self::BadNetwork => {

@@ -17,8 +17,8 @@
 //! | `monitor` | state shared between threads |
 //!
 //! A run fails on a wrong reply, an unexpected node exit, a leak, or an expected event that has not
-//! happened after three minutes. Slowness alone does not fail it. Faults that the machine cannot
-//! inject are reported as skipped.
+//! happened after three minutes. Slowness alone does not fail it. It does not start if the
+//! machine cannot inject a selected fault.
 
 mod certificate;
 mod clock;
@@ -104,18 +104,14 @@ pub fn run(
     let mut rng = Rng::with_seed(options.seed);
     let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
     let mut testbed = Testbed::build(options)?;
-    let (mut faults, mut skipped) = (Vec::new(), Vec::new());
     let is_selected = |name: &str| options.faults.iter().any(|it| it == name);
-    for (fault, name) in FAULTS.into_iter().filter(|(_, name)| is_selected(name)) {
-        if let Some(reason) = fault.skip_reason(&testbed) {
-            print_line(&format!("SKIPPED {name}: {reason}"));
-            skipped.push(name);
-        } else {
-            faults.push((fault, name));
+    let faults: Vec<_> = FAULTS.into_iter().filter(|(_, name)| is_selected(name)).collect();
+    for (fault, name) in &faults {
+        if let Some(reason) = fault.unavailable_reason(&testbed) {
+            return Err(format!(
+                "cannot inject {name}: {reason}; select other faults with --faults"
+            ));
         }
-    }
-    if faults.is_empty() {
-        return Err("none of the selected faults can be injected on this machine".to_owned());
     }
     for _ in 0..NODE_COUNT {
         testbed.add_node(&monitor)?;
@@ -148,7 +144,7 @@ pub fn run(
     }
     soak.kill_all()?;
     soak.check_all(&mut writers)?;
-    soak.report(&skipped)
+    soak.report()
 }
 
 struct Soak<'a> {
@@ -334,7 +330,7 @@ impl Soak<'_> {
         Ok(())
     }
 
-    fn report(&mut self, skipped: &[&str]) -> Result<(), String> {
+    fn report(&mut self) -> Result<(), String> {
         let (print_line, state) = (self.print_line, self.monitor.state());
         print_line(&format!("\nsucceeded or arrived: {:?}", state.succeeded));
         print_line(&format!("failed: {:?}\n", state.failed));
@@ -352,10 +348,8 @@ impl Soak<'_> {
         let names = self.faults.iter().map(|(_, name)| *name);
         let not_run: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
         let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", state.round);
-        for (reason, names) in [("SKIPPED", skipped), ("no time for", &not_run)] {
-            if !names.is_empty() {
-                verdict += &format!("; {reason}: {}", names.join(", "));
-            }
+        if !not_run.is_empty() {
+            verdict += &format!("; no time for: {}", not_run.join(", "));
         }
         print_line(&verdict);
         Ok(())
