@@ -1,73 +1,57 @@
 #!/usr/bin/env bash
-# Applies each mutant in tests/mutants/, one at a time, and reports what catches it: a unit test of cluster, storage
-# or core, a simulator seed, one of the simulator's scripted partitions, or nothing.
+# Applies each mutant in tests/mutants/ to a checkout of HEAD, and reports the first tier and test that catch it. Fails
+# if a mutant survives the full tier, or does not apply or compile.
 #
-#   tests/mutants.sh DIRECTORY [SEEDS] [NAME..]
+#   tests/mutants.sh [NAME..]      PART=2/6 selects every sixth mutant, starting with the second
 #
-# DIRECTORY receives a checkout of HEAD and its build output. The simulator runs up to SEEDS seeds (default: 5,000)
-# on THREADS threads (default: 2).
+# A mutant costs up to two builds and two test runs. Tests that need root or other programs are left out.
 set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+place=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}/mutants")
+export CARGO_TARGET_DIR=$place/target CARGO_INCREMENTAL=1
+IFS=/ read -r part part_count <<<"${PART:-1/1}"
 
-here=$(cd "$(dirname "$0")" && pwd)
-root=$(dirname "$here")
-place=${1:?"usage: $0 DIRECTORY [SEEDS] [NAME..]"}
-seeds=${2:-5000}
-shift $(($# < 2 ? $# : 2))
-names=("$@")
-threads=${THREADS:-2}
+patches=("$root"/tests/mutants/*.patch)
+if [ $# -gt 0 ]; then
+    patches=()
+    for name in "$@"; do patches+=("$root/tests/mutants/$name.patch"); done
+fi
+[ -d "$place/tree" ] || git clone --quiet "$root" "$place/tree"
+cd "$place/tree"
+git fetch --quiet "$root" HEAD
+git checkout --quiet --force --detach FETCH_HEAD
 
-mkdir -p "$place"
-place=$(cd "$place" && pwd)
-tree=$place/tree
-export CARGO_TARGET_DIR=$place/target
-[ -d "$tree" ] || git -C "$root" worktree add --detach --quiet "$tree"
-git -C "$tree" checkout --quiet --force --detach "$(git -C "$root" rev-parse HEAD)"
-
-# Prints the names of the failed tests on one line, or nothing if all pass.
-unit_tests() {
-    local log=$1
-    if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage -p gridkv-core --no-fail-fast >"$log" 2>&1; then
-        return
-    fi
-    sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log" | sort -u | paste -sd ' '
-    grep -q '^test .*FAILED$' "$log" || echo "build failed: $log"
+quick() {
+    cargo xtask test
 }
 
-simulator() {
-    local log=$1 kind=()
-    ! grep -q '^Breaks, on one node' "$2" || kind=(--standalone)
-    timeout 1200 cargo build --release --quiet -j2 -p gridkv-sim 2>"$log"
-    if timeout 7200 "$CARGO_TARGET_DIR/release/sim" "${kind[@]}" \
-        --first 0 --seeds "$seeds" --threads "$threads" --failures 1 >>"$log" 2>&1; then
-        timeout 1200 cargo test -j2 --lib -p gridkv-sim -- cuts failover schedules >>"$log" 2>&1 \
-            || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log"
-        return
-    fi
-    grep -m1 -o 'seed 0x[0-9a-f]* failed: .*' "$log" | cut -c1-160 || echo "failed without a message: $log"
+# The packages of the mutants, and those that test them without processes.
+full() {
+    SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 cargo test --config .cargo/full.toml --lib \
+        --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored \
+        --skip lock_reports_holder
 }
 
-survived=0
-for patch in "$here"/mutants/*.patch; do
-    name=$(basename "$patch" .patch)
-    if [ ${#names[@]} -gt 0 ] && [[ ! " ${names[*]} " == *" $name "* ]]; then
-        continue
-    fi
-    git -C "$tree" checkout --quiet --force .
-    if ! git -C "$tree" apply --recount -C1 "$patch"; then
-        echo "$name: the patch no longer applies"
-        survived=1
-        continue
-    fi
-    cd "$tree"
-    by_test=$(unit_tests "$place/$name.tests.log")
-    by_seed=$(simulator "$place/$name.sim.log" "$patch")
-    cd - >/dev/null
-    echo "$name"
-    echo "    unit tests: ${by_test:-survived}"
-    echo "    simulator:  ${by_seed:-survived $seeds seeds}"
-    # The simulator does not observe everything, such as the cost of copying or the events of a store.
-    ! grep -q '^Breaks, as only a unit test shows' "$patch" || by_seed=$by_test
-    [ -n "$by_seed" ] || survived=1
+# verdict TIER LOG: prints the first test that fails, or nothing. Fails if the tier fails without one.
+verdict() {
+    "$1" >"$2" 2>&1 || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p; s/.*\(signal: [0-9]*, SIG[A-Z]*\).*/\1/p' "$2" | grep -m1 .
+}
+
+for tier in quick full; do
+    "$tier" >"$place/$tier.log" 2>&1 || { echo "the $tier tier fails without a mutant: $place/$tier.log" >&2; exit 1; }
 done
-git -C "$tree" checkout --quiet --force .
-exit $survived
+status=0
+for ((index = part - 1; index < ${#patches[@]}; index += part_count)); do
+    name=$(basename "${patches[index]}" .patch)
+    git checkout --quiet --force .
+    git apply --recount -C1 "${patches[index]}"
+    result="SURVIVED"
+    for tier in quick full; do
+        test=$(verdict "$tier" "$place/$name.$tier.log") || { result="NOT BUILT: $place/$name.$tier.log"; break; }
+        [ -z "$test" ] || { result="$tier tier: $test"; break; }
+    done
+    echo "$name: $result"
+    [[ $result == *" tier: "* ]] || status=1
+done
+git checkout --quiet --force .
+exit $status

@@ -33,3 +33,6 @@ apt-get install -qq --no-install-recommends --no-upgrade "${debian[@]}" </dev/nu
 action=create
 [ ! -d "$2/conda-meta" ] || action=install
 micromamba "$action" --yes --quiet --prefix "$(realpath -m "$2")" --override-channels --channel conda-forge "${conda[@]}" </dev/null
+# Debian's Redis is too old for one test. Redis and Valkey cannot share an environment.
+micromamba create --yes --quiet --prefix "$(realpath -m "$2")/redis-8" --override-channels --channel conda-forge redis-server=8.8 </dev/null
+ln -sf ../redis-8/bin/redis-server "$2/bin/redis-server-8"

@@ -4,6 +4,20 @@
 
 use std::process::{Command, ExitCode};
 
+/// The quick tier. It leaves out the packages and targets that take longest to build. The arguments
+/// are those of `cargo test`.
+const TEST: &str = r#"
+if [ "${1:-}" = --full ]; then
+    [ $# = 1 ] || { echo "--full takes no further arguments" >&2; exit 2; }
+    exec tests/full.sh
+fi
+# A first build is faster without it. Set it to 1 while editing.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+cargo test --workspace --exclude gridkv-bench --exclude gridkv-benches --exclude gridkv-model --exclude gridkv-sim --tests "$@"
+echo "The quick tier has passed. Not built: the simulator, the model, gridkv-bench, examples and doc tests."
+echo "'cargo xtask test --full' runs those and the ignored tests."
+"#;
+
 const LINT: &str = r#"
 cargo clippy --workspace --all-targets -- -D warnings
 cargo clippy -p gridkv --lib --no-default-features --features embedded -- -D warnings
@@ -18,34 +32,43 @@ MIRIFLAGS="-Zmiri-permissive-provenance -Zmiri-disable-stacked-borrows $*" cargo
 "#;
 
 const SOAK: &str = r#"
-cargo test --workspace --no-run
+cargo test --workspace --config .cargo/full.toml --no-run
 built=$(realpath "${CARGO_TARGET_DIR:-target}")/debug
 TESTED_SERVER=$built/gridkv-tested "$built/soak" "$@"
 "#;
 
+/// The checker is outside the workspace. With the workspace's lock file it reuses the dependencies.
+const HISTORIES: &str = r#"
+cargo test --workspace --config .cargo/full.toml --no-run
+target=$(realpath "${CARGO_TARGET_DIR:-target}")
+cp Cargo.lock tests/histories/
+TESTED_SERVER=$target/debug/gridkv-tested cargo run --manifest-path tests/histories/Cargo.toml --target-dir "$target" -- "$@"
+"#;
+
 const BENCH: &str = r#"
-cargo build --profile dist -p gridkv -p gridkv-bench
+cargo build --profile dist
 PATH=$(realpath "${CARGO_TARGET_DIR:-target}")/dist:$PATH gridkv-bench "$@"
 "#;
 
 /// The name, description and shell script of each task.
-const TASKS: [(&str, &str, &str); 9] = [
+const TASKS: [(&str, &str, &str); 10] = [
     ("fmt", "formats the code; --check only reports", r#"cargo fmt --all "$@""#),
     ("lint", "runs Clippy and checks the documentation, including private links", LINT),
     ("spell", "checks the spelling; requires `typos`", r#"typos "$@""#),
-    ("test", "runs all tests", r#"cargo test --workspace "$@""#),
+    (
+        "test",
+        "runs the quick tier of tests; --full runs all, and needs root and other programs",
+        TEST,
+    ),
     (
         "sim",
         "runs the simulator; see --help",
         r#"cargo run --release -p gridkv-sim --bin sim -- "$@""#,
     ),
-    (
-        "mutants",
-        "checks that the tests catch each mutant: [SEEDS] [NAME..]",
-        r#"tests/mutants.sh "${CARGO_TARGET_DIR:-target}/mutants" "$@""#,
-    ),
+    ("mutants", "checks that the tests catch each mutant: [NAME..]", r#"tests/mutants.sh "$@""#),
     ("miri", "checks concurrent reads of the table; requires nightly with Miri", MIRI),
     ("soak", "runs real nodes under load and faults; see --help", SOAK),
+    ("histories", "checks the histories of real clusters with Porcupine; requires root", HISTORIES),
     ("bench", "runs gridkv-bench on a build with line tables; see --help", BENCH),
 ];
 
@@ -54,7 +77,7 @@ fn main() -> ExitCode {
     let wanted = arguments.next().unwrap_or_default();
     let Some((name, _, script)) = TASKS.iter().find(|(name, ..)| wanted == *name) else {
         eprintln!("usage: cargo xtask TASK [ARGUMENT..]\n");
-        TASKS.iter().for_each(|(name, about, _)| eprintln!("  {name:8} {about}"));
+        TASKS.iter().for_each(|(name, about, _)| eprintln!("  {name:9} {about}"));
         return ExitCode::from(2);
     };
     let mut shell = Command::new("sh");

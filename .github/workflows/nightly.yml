@@ -1,0 +1,72 @@
+# The tests that take hours, or that explore new seeds and may therefore fail without a change.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: seeds
+            tier: none
+            run: |
+              first=$((GITHUB_RUN_ID << 20))
+              cargo xtask sim --first "$first" --seeds 5000 --threads 4
+              cargo xtask sim --first "$first" --seeds 20000 --threads 4 --standalone
+              cargo xtask sim --first "$first" --seeds 50000 --threads 4 --schedules
+              SEEDS=50000 PROPTEST_RNG_SEED=$first PROPTEST_CASES=5000 \
+                FUZZ_SEED=$first FUZZ_SCALE=400 GRIDKV_MODEL_SEEDS=200000 \
+                cargo test --workspace --config .cargo/full.toml --lib -- --include-ignored
+          - name: fuzzing
+            tier: none
+            run: tests/fuzz.sh 300
+          - name: Miri
+            tier: none
+            run: |
+              rustup toolchain install nightly --profile minimal --component miri,rust-src
+              cargo xtask miri
+          - name: soak
+            tier: full
+            run: as-root cargo xtask soak --minutes 120
+          - name: histories
+            tier: full
+            run: as-root cargo xtask histories
+          - name: black box
+            tier: nightly
+            run: |
+              as-root cargo build --release --features gridkv/s3
+              as-root python3 tests/blackbox target/release/gridkv --tier nightly
+          - name: microbenchmarks
+            tier: none
+            run: |
+              cargo test --package gridkv-benches --benches
+              bench/features.sh
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          tier: ${{ matrix.tier }}
+      - run: ${{ matrix.run }}
+
+  mutants:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4, 5, 6]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: PART=${{ matrix.part }}/6 cargo xtask mutants

@@ -1,0 +1,75 @@
+#!/usr/bin/env bash
+# The full tier, `cargo xtask test --full`: all Rust tests including the ignored ones, the lints, the examples, a short
+# soak test and the black-box tests. Nothing is skipped: a missing program or privilege is a failure.
+#
+# It needs root and the programs that tests/blackbox/install-system-packages.sh installs. It installs the Python and
+# JavaScript libraries itself, from their lock files.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+# Everything is built once, so incremental compilation would only add overhead.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+server=$target/debug/gridkv-tested
+cargo_test=(cargo test --workspace --config .cargo/full.toml)
+
+step() {
+    echo "== $((SECONDS / 60)) min $((SECONDS % 60)) s: $1"
+}
+
+check_requirements() {
+    local program missing=()
+    [ "$(id -u)" = 0 ] || missing+=(root)
+    for program in actionlint chromium flock git ip prlimit redis-server redis-server-8 setpriv typos unshare; do
+        command -v "$program" >/dev/null || missing+=("$program")
+    done
+    if [ ${#missing[@]} -gt 0 ]; then
+        echo "the full tier needs: ${missing[*]}; see .github/CONTRIBUTING.md" >&2
+        exit 1
+    fi
+    python3 tests/blackbox --prepare
+}
+
+# These are CPU-bound, and run at a low priority concurrently with tests that mostly wait.
+lints() {
+    nice -n 19 cargo xtask lint
+    # This example is outside the workspace. With the workspace's lock file it reuses the dependencies that are built.
+    cp Cargo.lock engine/examples/custom_backend/
+    for task in test run; do
+        nice -n 19 cargo "$task" --manifest-path engine/examples/custom_backend/Cargo.toml --target-dir "$target"
+    done
+}
+
+step "requirements, formatting and spelling"
+check_requirements
+cargo xtask fmt --check
+cargo xtask spell
+actionlint
+bench/features.sh --check
+
+step "build"
+"${cargo_test[@]}" --no-run
+
+step "Rust tests"
+SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
+
+step "integration tests without io_uring"
+tests/without_io_uring.py "${cargo_test[@]}" --test={cluster,disk,embedding,leaks,serving,wake_ups} -- --include-ignored
+
+lints &
+lints=$!
+
+step "examples"
+# They were built with the tests, and check their own results. tokio_service never exits.
+for example in engine/examples/*.rs; do
+    name=$(basename "$example" .rs)
+    [ "$name" = tokio_service ] || timeout 120 "$target/debug/examples/$name"
+done
+
+step "soak test"
+# Two minutes are long enough to find wrong replies, but not leaks.
+TESTED_SERVER=$server "$target/debug/soak" --minutes 2 --fault-every 8s --seed 1
+wait "$lints"
+
+step "black-box tests"
+python3 tests/blackbox "$server"
+step "the full tier has passed"
