@@ -31,8 +31,8 @@
 //! # Running
 //!
 //! ```text
-//! cargo test -p gridkv-model
-//! GRIDKV_MODEL_SEEDS=1000000 cargo test -p gridkv-model
+//! cargo test --release -p gridkv-model -- --include-ignored
+//! GRIDKV_MODEL_SEEDS=1000000 cargo test --release -p gridkv-model -- --include-ignored
 //! cargo doc -p gridkv-model --document-private-items
 //! ```
 

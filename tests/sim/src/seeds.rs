@@ -5,9 +5,8 @@
 //! needs a unit test or a scripted case.
 //!
 //! ```text
-//! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   replays one run
-//! SIM_SECONDS=60 cargo test --workspace --lib seeds::             also runs new seeds
-//! cargo run --release -p gridkv-sim -- --seeds 10000              runs many seeds
+//! cargo xtask sim --seed 0x2a      replays one run
+//! cargo xtask sim --seeds 10000    runs many seeds
 //! ```
 
 use std::sync::Mutex;

@@ -2,7 +2,7 @@
 //! generated from the server itself:
 //!
 //! ```sh
-//! UPDATE_REFERENCE=1 cargo test --workspace --test cluster reference
+//! UPDATE_REFERENCE=1 cargo xtask test reference -- --include-ignored
 //! ```
 
 use std::fmt::Write;

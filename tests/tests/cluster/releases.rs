@@ -3,7 +3,7 @@
 //! samples of its inter-node messages.
 //!
 //! A release's archive never changes. To write the archive for the current version, run
-//! `UPDATE_RELEASE=1 cargo test --workspace --test cluster releases`.
+//! `UPDATE_RELEASE=1 cargo xtask test releases -- --include-ignored`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

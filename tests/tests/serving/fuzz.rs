@@ -2,7 +2,7 @@
 //!
 //! Commands are drawn from the node's own command list, with the required number of arguments or a
 //! few more. The arguments are tokens that are meaningful to some command. For longer runs:
-//! `FUZZ=1000 cargo test --release -p gridkv-tests fuzz`.
+//! `FUZZ=1000 cargo test --release -p gridkv-tests fuzz -- --include-ignored`.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};

@@ -558,7 +558,7 @@ fn run_seed(seed: u64) -> Coverage {
         let commit = option_env!("GITHUB_SHA").unwrap_or("this commit");
         eprintln!(
             "seed {seed:#018x} failed at {commit}. Replay it with:\n    \
-             SEED={seed:#x} cargo test -p gridkv-storage acknowledged_writes_survive -- --nocapture"
+             SEED={seed:#x} cargo xtask test acknowledged_writes_survive -- --include-ignored --nocapture"
         );
         std::panic::resume_unwind(panic)
     })

@@ -6,7 +6,7 @@
 //! or reject. This command writes the fixture of the current `FORMAT`:
 //!
 //! ```text
-//! UPDATE_FIXTURE=1 cargo test -p gridkv-storage written_log_matches_the_fixture
+//! UPDATE_FIXTURE=1 cargo xtask test written_log_matches_the_fixture -- --include-ignored
 //! ```
 //!
 //! # The fixture
