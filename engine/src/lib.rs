@@ -85,7 +85,9 @@
 #![deny(unsafe_code)]
 
 mod api;
-mod backup;
+/// Public only for the `gridkv` binary.
+#[doc(hidden)]
+pub mod backup;
 mod builder;
 mod clock;
 mod config;
@@ -105,8 +107,6 @@ mod server;
 mod standalone;
 mod telemetry;
 
-#[cfg(feature = "node")]
-pub use crate::runtime::identity_files;
 pub use gridkv_cluster::model::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::model::token::database::DatabaseZero;
 pub use gridkv_cluster::quorum::Level as Consistency;
@@ -116,12 +116,12 @@ pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
-#[cfg(feature = "node")]
-pub use gridkv_net::transport;
 pub use gridkv_storage as storage;
 pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
 pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause, Stats};
+#[cfg(feature = "node")]
+pub use {crate::runtime::identity_files, gridkv_net::transport};
 
 pub use crate::api::batch::{Batch, BatchResult};
 pub use crate::api::blocking::Blocking;
@@ -143,13 +143,6 @@ pub use crate::api::scan::{BlockingKeys, Entries, Keys, ScanPage};
 pub use crate::api::settings::ReloadReport;
 pub use crate::api::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::api::value::ValueGuard;
-/// Public only for the `gridkv` binary.
-#[doc(hidden)]
-pub use crate::backup::remote;
-/// Public only for the `gridkv` binary.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use crate::backup::restore;
 pub use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 pub use crate::builder::Builder;
 pub use crate::config::snapshot_target::SnapshotTarget;

@@ -3,5 +3,4 @@
 pub mod remote;
 #[cfg(feature = "server")]
 pub mod restore;
-pub(crate) mod settle;
 pub(crate) mod snapshot;

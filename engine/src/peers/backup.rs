@@ -22,8 +22,8 @@ use gridkv_core::error::Error;
 
 use super::calls::call;
 use crate::api::handle::Handle;
-use crate::backup::settle::{ClusterCut, wait_until_settled};
 use crate::backup::snapshot::Snapshots;
+use crate::backup::snapshot::settle::{ClusterCut, wait_until_settled};
 use crate::backup::snapshot::{SnapshotError, start};
 use crate::clock::wall_time;
 use crate::runtime::caller::Caller;

@@ -34,7 +34,7 @@ use super::redis_view::leaders::Leaders;
 use crate::api::census;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
-use crate::backup::settle::is_settled;
+use crate::backup::snapshot::settle::is_settled;
 use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::node::{CONTROL_CORE, Node};
 

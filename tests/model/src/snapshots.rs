@@ -1,4 +1,4 @@
-//! Snapshots, after `engine/src/backup/snapshot.rs`.
+//! Snapshots, after `engine/src/backup/snapshot/mod.rs`.
 //!
 //! A member's *part* holds the records of its write-ahead log up to a version, the *cut*. A restore
 //! merges the parts of all members.

@@ -94,7 +94,9 @@ fn modules(package: &str) -> BTreeMap<Module, String> {
     let all: BTreeMap<Module, String> = sources().into_iter().filter_map(module).collect();
     let is_compiled = |module: &Module, len: usize| {
         let (parent, name) = (&all[&module[..len - 1]], &module[len - 1]);
-        let is_test = |it: &str| it.contains("#[cfg(test)]") || it.contains("#[cfg(doctest)]");
+        let is_test = |it: &str| {
+            ["cfg(test)", "cfg(all(test", "cfg(doctest)"].iter().any(|cfg| it.contains(cfg))
+        };
         let declaration = parent.split(';').find(|it| it.ends_with(&format!("mod {name}")));
         declaration.is_some_and(|it| !is_test(it))
     };

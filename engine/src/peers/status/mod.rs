@@ -467,21 +467,32 @@ pub(crate) struct MetricRow {
     pub(crate) value: u64,
 }
 
+const fn gauge(name: &'static str, help: &'static str, value: u64) -> MetricRow {
+    MetricRow { name, kind: "gauge", help, value }
+}
+
+const fn counter(name: &'static str, help: &'static str, value: u64) -> MetricRow {
+    MetricRow { name, kind: "counter", help, value }
+}
+
 impl Status {
     /// Returns the cluster metrics for Prometheus.
     pub(crate) fn metric_rows(&self) -> Vec<MetricRow> {
-        let gauge = |name, help, value| MetricRow { name, kind: "gauge", help, value };
-        let counter = |name, help, value| MetricRow { name, kind: "counter", help, value };
+        let mut rows = self.membership_rows();
+        rows.extend(self.metrics.request_rows());
+        rows
+    }
+
+    fn membership_rows(&self) -> Vec<MetricRow> {
         let members = || self.members.iter().filter(|it| it.is_in_topology());
         let count = |state: MemberState| members().filter(|it| it.state == state).count() as u64;
-        let (metrics, stats) = (&self.metrics, &self.metrics.replication);
+        let metrics = &self.metrics;
         let skew = self.members.iter().filter_map(|it| it.clock_skew_ms).map(i64::unsigned_abs);
         let lag = self.lag.iter().map(|lag| lag.writes);
         let pending_members =
             self.anti_entropy.iter().filter(|it| it.compared < it.ranges).count() as u64;
         let recovering = self.recovering_ranges as u64;
         let comparisons = &metrics.anti_entropy;
-        let dropped_hints = metrics.dropped_hint_count;
         vec![
             gauge("epoch", "Topology epoch.", self.epoch),
             gauge("protocol_version", "Peer protocol version in use.", self.protocol.into()),
@@ -515,6 +526,14 @@ impl Status {
             ),
             gauge("clock_skew_ms", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
             gauge("local_health", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
+        ]
+    }
+}
+
+impl ClusterMetrics {
+    fn request_rows(&self) -> Vec<MetricRow> {
+        let stats = &self.replication;
+        vec![
             counter("operations_total", "Replicated operations started.", stats.started),
             counter("not_applied_total", "Operations rejected.", stats.not_applied),
             counter("unknown_total", "Operations with an unknown outcome.", stats.unknown),
@@ -527,30 +546,30 @@ impl Status {
             counter(
                 "catch_up_dropped_writes_total",
                 "Writes dropped from catch-up.",
-                dropped_hints,
+                self.dropped_hint_count,
             ),
             counter("consensus_rounds_total", "Consensus rounds.", stats.rounds),
             counter("leader_commands_total", "Commands run as a slot leader.", stats.round_ops),
             counter("elections_won_total", "Slot leader elections won.", stats.takeovers),
-            counter("forwarded_total", "Commands forwarded.", metrics.forwarded_count),
+            counter("forwarded_total", "Commands forwarded.", self.forwarded_count),
             counter("consensus_retries_total", "Consensus retries.", stats.retries),
             counter("lease_reads_total", "Reads under a lease.", stats.lease_reads),
             counter("leader_reads_total", "Plain reads repeated at a leader.", stats.slow_reads),
-            counter("link_bytes_in_total", "Bytes received from peers.", metrics.bytes_in),
-            counter("link_bytes_out_total", "Bytes sent to peers.", metrics.bytes_out),
-            counter("link_frames_in_total", "Frames from peers.", metrics.frames_in),
-            counter("link_frames_out_total", "Frames to peers.", metrics.frames_out),
-            counter("links_refused_total", "Connections refused.", metrics.refused_count),
+            counter("link_bytes_in_total", "Bytes received from peers.", self.bytes_in),
+            counter("link_bytes_out_total", "Bytes sent to peers.", self.bytes_out),
+            counter("link_frames_in_total", "Frames from peers.", self.frames_in),
+            counter("link_frames_out_total", "Frames to peers.", self.frames_out),
+            counter("links_refused_total", "Connections refused.", self.refused_count),
             counter(
                 "unauthenticated_disconnects_total",
                 "Evicted before auth.",
-                metrics.evicted_count,
+                self.evicted_count,
             ),
-            counter("datagrams_refused_total", "Datagrams refused.", metrics.datagrams_refused),
-            counter("probes_total", "SWIM probes sent.", metrics.swim.probe_count),
-            counter("probes_failed_total", "Failed probes.", metrics.swim.failed_probe_count),
-            counter("suspicions_total", "Suspicions raised.", metrics.swim.suspicion_count),
-            counter("refutations_total", "Suspicions refuted.", metrics.swim.refutation_count),
+            counter("datagrams_refused_total", "Datagrams refused.", self.datagrams_refused),
+            counter("probes_total", "SWIM probes sent.", self.swim.probe_count),
+            counter("probes_failed_total", "Failed probes.", self.swim.failed_probe_count),
+            counter("suspicions_total", "Suspicions raised.", self.swim.suspicion_count),
+            counter("refutations_total", "Suspicions refuted.", self.swim.refutation_count),
         ]
     }
 }

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use gridkv::backup::restore::random_bytes;
 use gridkv::migration::Source;
-use gridkv::restore::random_bytes;
 use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::model::token::database::{Database, is_reserved};

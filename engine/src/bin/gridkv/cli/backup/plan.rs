@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::{ArgMatches, Command};
-use gridkv::restore::{PlanOptions, write_plan};
+use gridkv::backup::restore::{PlanOptions, write_plan};
 use gridkv_cluster::topology::placement::Placement;
 
 use super::restore::{config_from, selection, selection_flags};

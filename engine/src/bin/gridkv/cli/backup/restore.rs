@@ -1,11 +1,13 @@
-//! `gridkv restore`: creates a data directory from a snapshot. See [`gridkv::restore`].
+//! `gridkv restore`: creates a data directory from a snapshot. See [`gridkv::backup::restore`].
 
 use std::path::Path;
 
 use bytesize::ByteSize;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use gridkv::Config;
-use gridkv::restore::{Plan, RestoreOptions, Restored, Selection, restore_all, restore_member};
+use gridkv::backup::restore::{
+    Plan, RestoreOptions, Restored, Selection, restore_all, restore_member,
+};
 use gridkv_cluster::topology::Member;
 
 use crate::cli::{flag, format_bytes, optional, print_line, required, switch};

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
 use gridkv::Config;
-use gridkv::remote::{Store, UploadedPart, is_complete, list_parts, open_store};
+use gridkv::backup::remote::{Store, UploadedPart, is_complete, list_parts, open_store};
 
 use super::restore;
 use crate::cli::{flag, print_line};

@@ -32,25 +32,21 @@
 //! - At most one snapshot is in progress at a time.
 //! - Pinned files are always unpinned, whether or not the snapshot succeeds.
 
-use std::collections::BTreeSet;
+mod coordinator;
+pub(crate) mod settle;
+
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::block_on;
-use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
-use gridkv_core::dispatch::readiness::UnreadyReason;
+use gridkv_cluster::{Timestamp, WallTime};
 use gridkv_core::error::Error;
-use gridkv_core::shard::Shard;
-use gridkv_core::shards::{Shards, roll_logs};
-use gridkv_storage::directory::{
-    ClusterPart, DirectoryError, NameError, SnapshotName, SnapshotSpec,
-};
+use gridkv_storage::directory::{DirectoryError, NameError, SnapshotName};
 
-use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
+use self::coordinator::Coordinator;
+use self::settle::ClusterCut;
 use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader, open_store};
 use crate::clock::wall_time;
 use crate::config::Config;
@@ -59,17 +55,6 @@ use crate::runtime::caller::Caller;
 use crate::runtime::data::DataDir;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
-use crate::runtime::state::CoreState;
-
-/// Polling interval while waiting for the wall clock to pass the cut.
-const CUT_POLL_INTERVAL: Duration = Duration::from_micros(200);
-
-/// Maximum wait for the wall clock, which passes the cut within a millisecond unless it was set
-/// back.
-const WALL_CLOCK_WAIT_MAX: Duration = Duration::from_millis(20);
-
-/// Maximum wait for a cut that is in the future.
-const CUT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum delay before retrying a scheduled snapshot that could not be started.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -440,260 +425,6 @@ fn scheduled_name() -> String {
 fn timestamp_name(time: WallTime) -> String {
     let time = std::time::UNIX_EPOCH + Duration::from_millis(time.as_millis());
     humantime::format_rfc3339_millis(time).to_string().replace(':', "-")
-}
-
-/// Coordinates a snapshot on a dedicated thread.
-struct Coordinator {
-    caller: Caller,
-    data: Arc<DataDir>,
-    name: SnapshotName,
-    /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
-    cluster_cut: Option<ClusterCut>,
-    created_at: WallTime,
-    started_at: Instant,
-}
-
-impl Coordinator {
-    /// Takes the snapshot, logs and records its result, and applies retention.
-    fn run(&self) -> Result<SnapshotInfo, SnapshotError> {
-        let result = self.take();
-        let took = self.started_at.elapsed();
-        let name = self.name.as_str();
-        match &result {
-            Ok((info, _)) => {
-                tracing::info!(
-                    name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
-                    ?took, "snapshot taken"
-                );
-                if self.is_scheduled() {
-                    self.prune();
-                }
-                if let Some(uploader) = &Snapshots::of(self.caller.node()).uploader {
-                    uploader.on_snapshot();
-                }
-            }
-            Err(error) => tracing::error!(name, %error, "snapshot failed"),
-        }
-        self.record(&result, took);
-        result.map(|(info, _)| SnapshotInfo { took, ..info })
-    }
-
-    fn is_scheduled(&self) -> bool {
-        self.name.as_str().starts_with(SCHEDULED_PREFIX)
-    }
-
-    /// Records the result of [`Self::take`], which allows the next snapshot to start.
-    fn record(&self, result: &Result<(SnapshotInfo, u64), SnapshotError>, took: Duration) {
-        let mut state = Snapshots::of(self.caller.node()).state();
-        if self.cluster_cut.is_some() {
-            state.needs_local_snapshot |= result.is_err() && self.is_scheduled();
-            if let Some(part) = &mut state.latest_part {
-                debug_assert!(part.name == self.name.as_str() && part.result.is_none());
-                let path = result.as_ref().map(|(info, _)| info.path.display().to_string());
-                part.result = Some(path.map_err(ToString::to_string));
-            }
-        }
-        let metrics = &mut state.metrics;
-        metrics.started_at = None;
-        metrics.duration = Some(took);
-        metrics.succeeded = result.is_ok();
-        if let Ok((_, record_count)) = result {
-            metrics.saved_at = self.created_at;
-            metrics.record_count = *record_count;
-            metrics.count += 1;
-        }
-    }
-
-    /// Removes the oldest scheduled snapshots beyond the retention count.
-    fn prune(&self) {
-        let mut completed = self.data.directory().list_snapshots(SCHEDULED_PREFIX);
-        let excess = completed.len().saturating_sub(self.caller.node().config.snapshot_keep);
-        // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
-        // period would never complete.
-        let uploader = Snapshots::of(self.caller.node()).uploader.as_ref();
-        let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_uploading(name));
-        for (name, _) in completed.drain(..excess).filter(|(name, _)| !is_uploading(name)) {
-            match self.data.directory().remove_snapshot(&name) {
-                Ok(()) => tracing::info!(name = name.as_str(), "removed an old snapshot"),
-                Err(error) => tracing::warn!(%error, "cannot remove an old snapshot"),
-            }
-        }
-    }
-
-    /// Returns the part of the cluster's data that this node currently holds, or `None` for a
-    /// standalone node.
-    fn ownership(&self) -> Result<Option<Ownership>, SnapshotError> {
-        if !self.caller.node().is_replicated() {
-            return Ok(None);
-        }
-        let state = block_on(self.caller.cluster_state())?;
-        let local = state.local.and_then(|local| state.topology.by_node(local));
-        let local = local.ok_or(Error::NotApplied { why: OpError::NoCluster })?;
-        let is_complete = block_on(self.caller.on_all_cores(is_complete))?.into_iter().all(|it| it);
-        if !is_complete && self.cluster_cut.is_some() {
-            return Err(SnapshotError::Recovering);
-        }
-        let is_replica_of = |slot: &Slot| {
-            state.placement.replica_set(slot.first()).current().contains(&local.node())
-        };
-        let quorums = self.caller.node().config.cluster.quorums();
-        let quorum_of = |slot: Slot| {
-            quorums.backup_size(state.placement.replica_set(slot.first()).current().len())
-        };
-        Ok(Some(Ownership {
-            quorum: Slot::all().map(quorum_of).max(),
-            member: local.name.to_string(),
-            members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
-            slots: Slot::all().filter(|slot| is_complete && is_replica_of(slot)).collect(),
-            flush_version: state.topology.flush_cutoff(),
-        }))
-    }
-
-    /// Returns the part of the cluster's data that this node held both at the start of the snapshot
-    /// and now.
-    fn part(
-        &self,
-        initial: Option<Ownership>,
-        cut: Timestamp,
-    ) -> Result<Option<ClusterPart>, SnapshotError> {
-        let Some((initial, current)) = initial.zip(self.ownership()?) else { return Ok(None) };
-        // A slot that moved in the meantime might be missing from every member's snapshot.
-        if initial.slots != current.slots && self.cluster_cut.is_some() {
-            return Err(SnapshotError::Rebalancing);
-        }
-        let mut slots: Vec<(u16, u16)> = Vec::new();
-        for slot in initial.slots.intersection(&current.slots) {
-            match slots.last_mut() {
-                Some((_, last)) if *last + 1 == slot.number() => *last += 1,
-                _ => slots.push((slot.number(), slot.number())),
-            }
-        }
-        // A flush that happened while the snapshot waited for its cut is also recorded in the
-        // pinned files, but a member of a new cluster reads only some of those files.
-        let cleared = if current.flush_version.timestamp <= cut {
-            current.flush_version
-        } else {
-            initial.flush_version
-        };
-        let Ownership { member, members, quorum, .. } = current;
-        Ok(Some(ClusterPart { member, members, slots, quorum, cleared }))
-    }
-
-    /// Waits, for a bounded time, until the wall clock has passed the cut.
-    fn wait_for_cut(&self, cut: Timestamp) {
-        let (wait_until, timeout) = if self.cluster_cut.is_some() {
-            // The clocks of other nodes may lag by up to the allowed drift.
-            (cut.wall() + self.caller.node().config.cluster.clock_drift_max, CUT_WAIT_MAX)
-        } else {
-            (cut.wall(), WALL_CLOCK_WAIT_MAX)
-        };
-        let started_at = Instant::now();
-        while wall_time() <= wait_until && started_at.elapsed() < timeout {
-            std::thread::sleep(CUT_POLL_INTERVAL);
-        }
-    }
-
-    /// Performs the steps in the module documentation. Returns the snapshot and the number of
-    /// records that the shards have written.
-    fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
-        let mut pins = PinGuard { caller: &self.caller, cores: Vec::new() };
-        let announce = |cut| {
-            let announce = move |state: &mut CoreState| {
-                state.core.with_replication(|it, _| it.announce_cut(cut))
-            };
-            block_on(self.caller.on_all_cores(announce))
-        };
-        self.cluster_cut.map(|it| announce(it.cut)).transpose()?;
-        let latest = pins.pin()?;
-        let ownership = self.ownership()?;
-        let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
-        let cut = self.cluster_cut.map_or(local_cut, |it| it.cut);
-        if latest > cut {
-            return Err(SnapshotError::ClockAhead);
-        }
-        announce(cut)?;
-        self.wait_for_cut(cut);
-        let advance_clocks = move |state: &mut CoreState| state.core.advance_clocks(cut);
-        block_on(self.caller.on_all_cores(advance_clocks))?;
-        let check =
-            self.cluster_cut.map_or::<SettleCheck, _>(is_node_settled, |it| it.are_members_settled);
-        wait_until_settled(&self.caller, check).ok_or(SnapshotError::Unsettled)?;
-        let (mut files, mut record_count) = (Vec::new(), 0);
-        for core in 0..self.caller.node().layout.core_count {
-            let rolled = block_on(self.caller.run_retryable(core, roll_logs()))?;
-            files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.caller))?);
-            record_count += rolled.record_count;
-        }
-        let created_ms = self.created_at.as_millis();
-        let part = self.part(ownership, cut)?;
-        let token_key = self.caller.node().token_keys.current();
-        let contents =
-            SnapshotSpec { name: &self.name, cut, created_ms, files: &files, token_key, part };
-        let is_cancelled = || self.caller.node().quit.load(Ordering::Acquire);
-        let (path, metadata) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
-        let info = SnapshotInfo {
-            name: self.name.as_str().to_owned(),
-            path,
-            cut,
-            created_at: self.created_at,
-            file_count: metadata.file_count,
-            bytes: metadata.bytes,
-            took: self.started_at.elapsed(),
-        };
-        Ok((info, record_count))
-    }
-}
-
-/// The part of the cluster's data that a member holds at one point in time.
-struct Ownership {
-    member: String,
-    members: Vec<String>,
-    /// The slots for which the member has complete replicas.
-    slots: BTreeSet<Slot>,
-    /// See [`ClusterPart::quorum`].
-    quorum: Option<usize>,
-    flush_version: Version,
-}
-
-/// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones
-/// the other replicas have already collected.
-fn is_complete(state: &mut CoreState) -> bool {
-    use UnreadyReason::{Empty, Recovering, Verifying};
-    let now = state.time();
-    let Some(replication) = &state.core.replication else { return true };
-    let reasons = replication.unready_reasons(now, &state.core.shards);
-    !reasons.iter().any(|reason| matches!(reason, Verifying | Empty | Recovering(..)))
-}
-
-/// A guard that unpins the WAL files of these cores when dropped.
-struct PinGuard<'a> {
-    caller: &'a Caller,
-    cores: Vec<usize>,
-}
-
-impl PinGuard<'_> {
-    /// Pins all shards. Returns the highest timestamp known to any of them.
-    fn pin(&mut self) -> Result<Timestamp, Error> {
-        let mut latest = Timestamp::ZERO;
-        for core in 0..self.caller.node().layout.core_count {
-            let pin = |shards: &mut Shards| {
-                shards.iter_mut().map(Shard::pin_files).max().unwrap_or(Timestamp::ZERO)
-            };
-            latest = latest.max(block_on(self.caller.on_shards(core, pin))?);
-            self.cores.push(core);
-        }
-        Ok(latest)
-    }
-}
-
-impl Drop for PinGuard<'_> {
-    fn drop(&mut self) {
-        for core in self.cores.drain(..) {
-            let unpin = |shards: &mut Shards| shards.iter_mut().for_each(Shard::unpin_files);
-            // This fails only if the core has stopped, which also releases its pins.
-            let _ = block_on(self.caller.on_shards(core, unpin));
-        }
-    }
 }
 
 #[cfg(test)]
