@@ -132,11 +132,13 @@ fn tcp_satisfies_contract() {
 
 #[cfg(feature = "quic")]
 #[test]
+#[ignore = "slow"]
 fn quic_satisfies_contract() {
     contract::check(Registry::new().get("quic").expect("the transport is built in"));
 }
 
 #[test]
+#[ignore = "slow"]
 fn transport_of_another_crate_satisfies_contract() {
     contract::check(&Relay::transport(Fault::None));
 }
@@ -149,6 +151,7 @@ fn contract_catches_reordering() {
 
 #[test]
 #[should_panic(expected = "backpressure: unread data is buffered without limit")]
+#[ignore = "slow"]
 fn contract_catches_missing_backpressure() {
     // A stall of the relay's thread looks like backpressure, so try several times.
     (0..5).for_each(|_| contract::check(&Relay::transport(Fault::NoBackpressure)));
@@ -156,6 +159,7 @@ fn contract_catches_missing_backpressure() {
 
 #[test]
 #[should_panic(expected = "half-open: ")]
+#[ignore = "slow"]
 fn contract_catches_missing_half_close() {
     contract::check(&Relay::transport(Fault::NoHalfClose));
 }

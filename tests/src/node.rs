@@ -24,10 +24,9 @@ pub fn any_port() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-/// Returns a builder for a listening in-memory node with the given shape.
+/// Returns a builder for a listening in-memory node with the given shape. Its cores are not pinned,
+/// so they may outnumber the CPUs.
 pub fn builder(shape: Shape) -> Builder {
-    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    assert!(shape.cores <= cpu_count, "this test needs {} CPUs", shape.cores);
     Engine::builder().cores(shape.cores).shards(shape.shards).storage("memory").listen(any_port())
 }
 

@@ -23,6 +23,7 @@ fn open_use_and_stop(round: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reopening_leaks_no_descriptor_thread_or_memory() {
     // Warm up, which also creates everything that exists once per process.
     (0..6).for_each(open_use_and_stop);

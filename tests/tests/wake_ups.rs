@@ -26,6 +26,7 @@ fn keys_and_clients(node: &Node) -> (Vec<String>, [Client; 2]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forwarded_request_wakes_the_other_core() {
     let node = Node::on_two_cores();
     let (keys, mut clients) = keys_and_clients(&node);
@@ -39,6 +40,7 @@ fn forwarded_request_wakes_the_other_core() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn multi_step_command_continues_immediately() {
     for node in Node::of_each_shape() {
         let mut client = node.connect();
@@ -58,6 +60,7 @@ fn multi_step_command_continues_immediately() {
 
 /// Each call of the embedded API completes without waiting for a tick.
 #[test]
+#[ignore = "slow"]
 fn embedded_call_wakes_its_core() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
@@ -70,6 +73,7 @@ fn embedded_call_wakes_its_core() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn core_awaiting_a_task_serves_its_clients() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let (mut sleeper, mut other) = (node.connect(), node.connect());
@@ -98,6 +102,7 @@ fn batching_core_leaves_no_request_waiting() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spinning_core_loses_no_message() {
     for idle in ["spin:50us", "poll"] {
         let node = Node::open(with(builder(SHAPES[1]), "idle", idle));

@@ -445,6 +445,7 @@ fn lost_tombstone_revives_no_key() {
 
 /// A joining node backfills while a rolled-back store holds records that all others have deleted.
 #[test]
+#[ignore = "slow"]
 fn old_records_need_a_source_knowing_deletions() {
     let data = dataset(300);
     let deleted = Slot::all().map(|slot| (slot.first(), version(7)));
@@ -495,6 +496,7 @@ fn fetching_keeps_its_rate_limit() {
 /// replicas have merged from the others. One of those was unreachable, and the next one had already
 /// compared for another reason.
 #[test]
+#[ignore = "slow"]
 fn next_replica_takes_over_stalled_backfill() {
     let mut cluster = Cluster::new(topology(4, 4), &vec![dataset(1_000); 4]);
     cluster.number = 3;

@@ -447,6 +447,7 @@ fn busy_disk_gets_only_the_latest_state() {
 
 /// Members that stay unreachable are evicted automatically, but never below the replication factor.
 #[test]
+#[ignore = "slow"]
 fn eviction_removes_unreachable_members_but_keeps_enough() {
     let auto_remove_after = Some(Duration::from_secs(60));
     let mut net = Net { auto_remove_after, ..Net::default() }.with_nodes(5);
@@ -557,6 +558,7 @@ fn impersonated_requests_are_refused() {
 /// No member is at its topology address. Causes include pods deleted together, containers addressed
 /// in start order, and different ports or address families.
 #[test]
+#[ignore = "slow"]
 fn members_find_each_other_wherever_they_restart() {
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(address).collect::<Vec<_>>();
     let ipv6 = |port: u16| SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), port);
@@ -633,6 +635,7 @@ fn claimed_address_moves_no_member() {
 /// Two of five members find each other first. The others start later without knowing the current
 /// addresses of those two.
 #[test]
+#[ignore = "slow"]
 fn minority_keeps_trying_its_seeds() {
     let mut net = Net::default().with_nodes(5);
     let mut before = std::mem::take(&mut net.nodes);

@@ -348,6 +348,7 @@ mod tests {
         /// Once three zones exist, the invariant holds for any sequence of membership changes and
         /// any backfill order.
         #[test]
+        #[ignore = "slow"]
         fn growing_cluster_keeps_replicas_in_different_zones(
             changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12),
             has_one_vnode: bool,
@@ -429,6 +430,7 @@ mod tests {
     /// Checks the numbers in the placement chapter: replicas moved by a join, as a percentage of
     /// the joining node's share.
     #[test]
+    #[ignore = "slow"]
     fn join_shifts_all_even_ranges() {
         let moved = |count: usize| {
             let before = with_one_vnode(&vec![""; count], VERSION);

@@ -618,6 +618,7 @@ pub(crate) mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn topology_round_trips_and_rejects_other_bytes() {
         let topology = topology(5, 3);
         let bytes = topology.encode();

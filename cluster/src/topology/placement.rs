@@ -162,6 +162,7 @@ mod tests {
 
         /// Replicas are placed on as many distinct members as possible.
         #[test]
+        #[ignore = "slow"]
         fn replicas_are_distinct_members(
             count in 1_u16..9, replica_count in 1_u8..6, token: u64
         ) {

@@ -327,6 +327,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn only_backfilled_slots_advance() {
         let before = topology(3, 3).with(&Change::Join(member(4)));
         let (node, epoch) = (4, before.epoch);

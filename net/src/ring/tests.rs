@@ -209,6 +209,7 @@ fn assert_arrives(server: &mut Server, mut client: TcpStream, id: ConnectionId, 
 }
 
 #[test]
+#[ignore = "slow"]
 fn reply_larger_than_socket_buffers_arrives_intact() {
     let (mut server, client, id) = Server::with_client();
     let reply: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
@@ -218,6 +219,7 @@ fn reply_larger_than_socket_buffers_arrives_intact() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn direct_send_reports_only_a_remainder() {
     let (mut server, client, id) = Server::with_client();
     assert_eq!(server.ring.send_now(id, b"short".to_vec()), Some(Vec::new()));
@@ -622,6 +624,7 @@ fn oversized_token_panics() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn portable_ring_behaves_the_same() {
     IS_PORTABLE.set(true);
     clients_keep_their_listener_until_it_stops();

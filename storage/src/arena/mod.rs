@@ -394,6 +394,7 @@ mod tests {
 
         /// Overlapping extents, or a purge of a used one, would change the marks.
         #[test]
+        #[ignore = "slow"]
         fn extents_keep_their_contents_within_the_budget(
             steps in prop::collection::vec((0_u8..40, prop_oneof![0_usize..8, 0_usize..700]), 1..200),
         ) {

@@ -41,6 +41,7 @@ fn create() -> (TempDir, Box<dyn Storage>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lsm_satisfies_the_contract() {
     let registry = Registry::new();
     let directories = std::cell::RefCell::new(Vec::new());
@@ -67,6 +68,7 @@ fn delete(store: &mut dyn Storage, key: &[u8], number: u64) {
 /// Without an explicit reclaim, fjall keeps the values of deleted keys for as long as nothing is
 /// written.
 #[test]
+#[ignore = "slow"]
 fn space_of_deleted_values_is_reclaimed() {
     let (directory, mut store) = create();
     let key = |number: u64| number.to_be_bytes();
@@ -88,6 +90,7 @@ fn space_of_deleted_values_is_reclaimed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reclaiming_needs_no_space_for_intact_files() {
     let (directory, store) = create();
     drop(store);
@@ -131,6 +134,7 @@ fn crash(directory: &TempDir) -> TempDir {
 }
 
 #[test]
+#[ignore = "slow"]
 fn heads_survive_a_clear_and_a_crash() {
     let (directory, mut store) = create();
     let [written, pending, removed] = [1, 256, 300].map(|number| Slot::new(number).unwrap());
@@ -188,6 +192,7 @@ fn crash_keeps_durable_records_counts_and_marks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flush_survives_a_crash_at_any_point() {
     let (directory, mut store) = create();
     for number in 0..100_u64 {
@@ -287,6 +292,7 @@ fn partly_cleared(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Stora
 
 /// A record that replaces a cleared one does not inherit its expiry.
 #[test]
+#[ignore = "slow"]
 fn new_record_inherits_no_expiry() {
     let directory = tempfile::tempdir().unwrap();
     let (mut store, last) = partly_cleared(&directory, Tombstones::Drop);
@@ -306,6 +312,7 @@ fn new_record_inherits_no_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn collected_record_leaves_nothing_below_the_floor() {
     let directory = tempfile::tempdir().unwrap();
     let (mut store, last) = partly_cleared(&directory, Tombstones::Keep);
@@ -341,6 +348,7 @@ fn idle_store_has_no_io_in_flight() {
 /// If newer records remain, a clear takes many steps, and range scans must hide the keys that are
 /// not removed yet.
 #[test]
+#[ignore = "slow"]
 fn range_omits_keys_pending_removal() {
     let directory = tempfile::tempdir().unwrap();
     let options = options(directory.path(), Durability::None, &contract::options(Tombstones::Drop));

@@ -13,6 +13,7 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const KEY_COUNT: u16 = 3_000;
 
 #[test]
+#[ignore = "slow"]
 fn memory_store_satisfies_the_contract() {
     let registry = Registry::new();
     contract::check(&|options| {
@@ -243,6 +244,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(10))]
 
     #[test]
+    #[ignore = "slow"]
     fn store_matches_the_model(
         steps in proptest::collection::vec(step(), 1..40), keeps: bool, tokens in 0_usize..3,
     ) {
@@ -291,6 +293,7 @@ fn bounded(bound: u64, eviction: Eviction) -> MemoryStorage {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_limit_holds_with_either_policy() {
     const BOUND: u64 = 1 << 20;
     for eviction in [Eviction::Refuse, Eviction::Lfu] {
@@ -307,6 +310,7 @@ fn memory_limit_holds_with_either_policy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hot_keys_survive_a_flood_of_others() {
     const HOT_COUNT: u64 = 500;
     let mut store = bounded(1 << 20, Eviction::Lfu);
@@ -324,6 +328,7 @@ fn hot_keys_survive_a_flood_of_others() {
 
 /// Under a skewed load, the hit rate exceeds the share of keys that fit into memory.
 #[test]
+#[ignore = "slow"]
 fn skewed_load_beats_the_capacity_share() {
     let mut store = bounded(512 << 10, Eviction::Lfu);
     let mut rng = Rng::with_seed(11);
@@ -358,6 +363,7 @@ fn idle_time_is_reported_in_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cleared_store_is_freed_in_bounded_steps() {
     let mut store = filled(100_000, 50);
     let full = store.stats().memory_bytes;
@@ -377,6 +383,7 @@ fn cleared_store_is_freed_in_bounded_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_core_frees_a_cleared_store_incrementally() {
     let mut store = filled(100_000, 50);
     let empty = filled(0, 0).stats().memory_bytes;

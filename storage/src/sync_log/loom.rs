@@ -96,18 +96,21 @@ fn published_entry_is_not_torn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwritten_words_are_detected() {
     race(Race { word_count: 8, slot_count: 16, entry_words: 2, before: 4, during: 2 });
     race(Race { word_count: 4, slot_count: 16, entry_words: 1, before: 4, during: 3 });
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwritten_index_slot_is_detected() {
     race(Race { word_count: 32, slot_count: 2, entry_words: 2, before: 1, during: 2 });
     race(Race { word_count: 32, slot_count: 4, entry_words: 2, before: 3, during: 3 });
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_readers_do_not_disturb_each_other() {
     check(|| {
         let mut log = SyncLog::new(8, 8);

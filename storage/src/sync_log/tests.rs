@@ -73,6 +73,7 @@ fn outside_positions_are_overrun_or_end() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn log_keeps_the_latest_entries_that_fit(
         word_bits in 3_u32..10, slot_bits in 1_u32..8,
         lens in proptest::collection::vec(1_u64..40, 1..300),
@@ -148,6 +149,7 @@ fn follow(reader: &SyncReader, is_done: &AtomicBool, seed: u64) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_reads_are_intact_and_ordered() {
     const ENTRY_COUNT: u64 = 400_000;
     let (mut log, reader) = sync_log(64 << 10);

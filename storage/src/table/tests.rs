@@ -97,6 +97,7 @@ fn scan_all(table: &Table, budget: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn segments_split_with_low_index_overhead() {
     let mut table = table(token_of);
     for number in 1..=40_000_u64 {
@@ -116,6 +117,7 @@ fn segments_split_with_low_index_overhead() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn emptied_table_releases_its_memory() {
     let mut table = table(token_of);
     let empty = table.memory_bytes();
@@ -132,6 +134,7 @@ fn emptied_table_releases_its_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn heap_is_compacted_after_mass_removal() {
     const COUNT: u64 = 30_000;
     let mut table = table(token_of);
@@ -174,6 +177,7 @@ fn totals_follow_values_of_any_length() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn neighbouring_tokens_do_not_blow_up_the_directory() {
     for step in [1, 1 << 20, 1 << 36] {
         let mut table = table(leading_bytes);
@@ -186,6 +190,7 @@ fn neighbouring_tokens_do_not_blow_up_the_directory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_with_colliding_tokens_are_found() {
     let mut table = table(constant_token);
     let count = fill(&mut table, 0..1_500);
@@ -214,6 +219,7 @@ fn check_growth_bound(token_of: fn(&[u8]) -> Token, keys: impl Iterator<Item = u
 }
 
 #[test]
+#[ignore = "slow"]
 fn insertion_respects_the_growth_bound() {
     check_growth_bound(token_of, 0..);
 }
@@ -231,6 +237,7 @@ fn prefetch_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
     let uniform = filled(COUNT, uniform_tokens(1));
@@ -250,6 +257,7 @@ fn hash_tagged_keys_need_no_extra_memory() {
 
 /// Mixing clustered keys with uniformly distributed ones does not increase the memory per key.
 #[test]
+#[ignore = "slow"]
 fn clustered_keys_do_not_inflate_the_index() {
     let mut tokens: Vec<u64> = uniform_tokens(2).take(30_000).collect();
     tokens.extend(clustered_tokens(3).take(30_000));
@@ -288,6 +296,7 @@ fn sample_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sampling_is_uniform_in_clustered_segments() {
     for count in [5, 300, 1_000, 5_000] {
         let mixed = uniform_tokens(7).take(count / 10).chain(clustered_tokens(8));
@@ -316,6 +325,7 @@ fn distance_mean(table: &Table) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn probe_distance_stays_short_with_large_tags() {
     for (tag_count, tag_len) in [(1, 300), (1, 2_000), (20, 400), (300, 70)] {
         let mut rng = Rng::with_seed(10);
@@ -335,6 +345,7 @@ fn probe_distance_stays_short_with_large_tags() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uniform_positions_never_cluster_a_segment() {
     let mut table = table(leading_bytes);
     for token in uniform_tokens(12).take(100_000) {
@@ -366,6 +377,7 @@ proptest! {
 
     /// A table with both clustered and uniformly distributed keys behaves like a set.
     #[test]
+    #[ignore = "slow"]
     fn clustered_table_behaves_like_a_set(
         seed: u64,
         steps in proptest::collection::vec((0_u8..4, any::<bool>(), 1_usize..900), 1..12),

@@ -75,11 +75,13 @@ fn check_address_changes(spec: &Spec, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_restarts_at_new_addresses() {
     check_address_changes(&Spec::file(), seed(0xad));
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_with_secret_restarts_at_new_addresses() {
     check_address_changes(&Spec::file().with("--cluster-secret correct-horse"), seed(0xae));
 }

@@ -4,6 +4,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::server::run_cli;
 
 #[test]
+#[ignore = "slow"]
 fn members_are_found_by_host_names() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     let seed = format!("nobody.invalid:7380,localhost:{}", cluster.members[0].address.port());

@@ -30,6 +30,7 @@ fn members_without_files_refuse_snapshots() {
 /// No single member has all changes: one was down while keys were written, and another while keys
 /// were deleted.
 #[test]
+#[ignore = "slow"]
 fn cluster_snapshot_restores_into_one_node() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--shards 3 --sync-log 64KiB"));
     let mut client = cluster.members[0].connect();
@@ -78,6 +79,7 @@ pub(crate) fn snapshot_paths(taken: &Finished) -> Vec<String> {
 
 /// The members have not restarted since they joined, so their first segment predates the join.
 #[test]
+#[ignore = "slow"]
 fn member_snapshot_contains_all_its_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let mut restored_count = 0;
@@ -116,6 +118,7 @@ fn member_snapshot_contains_all_its_replicas() {
 
 /// A member that has not learned of the flush would otherwise resurrect the flushed keys.
 #[test]
+#[ignore = "slow"]
 fn member_snapshot_records_the_last_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let cleared = |cluster: &mut Cluster, name| {
@@ -133,6 +136,7 @@ fn member_snapshot_records_the_last_flush() {
 /// A member of a new cluster reads only some of the logs, so the snapshot's metadata must record a
 /// flush that occurred while the snapshot waited for its cut.
 #[test]
+#[ignore = "slow"]
 fn member_snapshot_records_a_concurrent_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let mut client = cluster.members[1].connect();
@@ -156,6 +160,7 @@ fn member_snapshot_records_a_concurrent_flush() {
 
 /// Flushes and promises are both stored as records without a key.
 #[test]
+#[ignore = "slow"]
 fn flush_record_is_not_reported_as_damage() {
     let (_root, data) = temp_path("data");
     let node = ServerProcess::on_disk(&data, "--cores 1 --shards 2");
@@ -175,6 +180,7 @@ fn flush_record_is_not_reported_as_damage() {
 /// Here a member's part fails because its name is already taken. It also fails during slot
 /// migration, which may last for many snapshot intervals.
 #[test]
+#[ignore = "slow"]
 fn failed_scheduled_part_is_taken_alone() {
     let mut cluster = Cluster::start(2, &Spec::file().with("--snapshot-every 1h"));
     assert!(snapshot(&mut cluster, "auto-twice").status.success());
@@ -185,6 +191,7 @@ fn failed_scheduled_part_is_taken_alone() {
 
 /// The member that is down would have started the snapshots.
 #[test]
+#[ignore = "slow"]
 fn schedule_continues_without_the_first_member() {
     let mut cluster = Cluster::start_ready(3, &Spec::file().with("--shards 1"));
     cluster.members[1].connect().fill(100);

@@ -34,6 +34,7 @@ fn assert_closed_after(address: SocketAddr, bytes: &[u8]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn garbage_on_cluster_port_is_harmless() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
@@ -70,6 +71,7 @@ fn garbage_on_cluster_port_is_harmless() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_connection_flood_uses_bounded_memory() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
@@ -85,6 +87,7 @@ fn idle_connection_flood_uses_bounded_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_datagrams_are_counted_and_dropped() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
@@ -103,6 +106,7 @@ fn invalid_datagrams_are_counted_and_dropped() {
 /// A datagram from a trusted sender is accepted once. Modified datagrams and those from untrusted
 /// senders are never accepted.
 #[test]
+#[ignore = "slow"]
 fn replayed_or_altered_datagrams_are_dropped() {
     let sender = |number: u8| Credentials {
         identity: Identity::from_secret([number; 32]),

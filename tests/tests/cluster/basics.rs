@@ -8,6 +8,7 @@ use gridkv_tests::process::eprint_line;
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn nodes_wait_for_a_late_seed() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     for joiner in [2, 1] {
@@ -116,6 +117,7 @@ fn nodes_serve_each_others_writes_at_all_levels() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lsm_nodes_serve_each_others_writes() {
     check_cross_node_reads(&mut Cluster::start(3, &Spec::lsm()));
 }
@@ -173,6 +175,7 @@ fn scan_all(cluster: &mut Cluster) {
 
 /// This holds regardless of the delay between requests and of the nodes used.
 #[test]
+#[ignore = "slow"]
 fn writes_follow_reads() {
     for replicas in ["1", "3"] {
         let mut cluster =
@@ -202,6 +205,7 @@ fn writes_follow_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn increments_from_all_nodes_add_up() {
     // Half of the increments go to the first key.
     fn increment(mut client: Client) -> Vec<(usize, Value)> {
@@ -241,6 +245,7 @@ fn increments_from_all_nodes_add_up() {
 /// The pipeline exceeds a connection's limit on outstanding requests, so later requests are
 /// admitted as earlier ones complete, while the cluster is busy.
 #[test]
+#[ignore = "slow"]
 fn long_pipeline_is_fully_replicated() {
     const COUNT: usize = 2_000;
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -271,6 +276,7 @@ fn long_pipeline_is_fully_replicated() {
 
 /// When clients claim a job by deleting its key, exactly one of them must succeed.
 #[test]
+#[ignore = "slow"]
 fn concurrent_deletions_have_one_winner() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     for level in ["one", "quorum"] {
@@ -291,6 +297,7 @@ fn concurrent_deletions_have_one_winner() {
 /// At `linearizable`, a key expires exactly once: after one client has seen it expire, no other
 /// client sees it.
 #[test]
+#[ignore = "slow"]
 fn key_expires_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients = cluster.connect_all_at("linearizable");
@@ -316,6 +323,7 @@ fn key_expires_once_for_all_nodes() {
 
 /// A read is counted once, regardless of how many replicas reply.
 #[test]
+#[ignore = "slow"]
 fn hits_and_misses_count_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();

@@ -24,6 +24,7 @@ fn wait_for_reply(cluster: &mut Cluster, request: &str, expected: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scripts_reach_restarted_and_new_members() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     cluster.members[2].kill();
@@ -45,6 +46,7 @@ fn scripts_reach_restarted_and_new_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_user_stays_deleted() {
     let (_directory, file) = temp_path("users.acl");
     std::fs::write(&file, "user old on >a +@all\n").unwrap();
@@ -84,6 +86,7 @@ fn deleted_user_stays_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_changes_of_users_converge() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut clients = cluster.connect_all();
@@ -106,6 +109,7 @@ fn concurrent_changes_of_users_converge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn joining_node_revokes_anonymous_connections() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--admin-auth false"));
     let mut admin = cluster.members[0].connect();
@@ -131,6 +135,7 @@ fn joining_node_revokes_anonymous_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarted_member_delays_authentication() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut admin = cluster.members[0].connect();

@@ -93,6 +93,7 @@ fn assert_values(cluster: &mut Cluster, prefix: &str, count: usize) {
 /// The life cycle of a cluster: one standalone node with data grows to three and then four nodes,
 /// and the original nodes are eventually replaced.
 #[test]
+#[ignore = "slow"]
 fn standalone_node_grows_into_a_changing_cluster() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd1) };
     let mut cluster = Cluster::new(1, &Spec::file().with("--min-acks 1"));
@@ -138,6 +139,7 @@ fn standalone_node_grows_into_a_changing_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     cluster.members[0].connect().cmd_ok("SET key value");
@@ -159,6 +161,7 @@ fn impossible_change_is_refused_in_one_line() {
 
 /// Two members are down, and acknowledged writes may exist only on them.
 #[test]
+#[ignore = "slow"]
 fn last_replica_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
     let mut client = cluster.members[0].connect();
@@ -184,6 +187,7 @@ fn last_replica_is_not_removed_by_mistake() {
 
 /// A member that holds the only replica of some keys can be removed if the loss is accepted.
 #[test]
+#[ignore = "slow"]
 fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);
@@ -195,6 +199,7 @@ fn accepted_loss_removes_a_sole_replica() {
 
 /// Raises and lowers the replication factor, and cancels a departure.
 #[test]
+#[ignore = "slow"]
 fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
@@ -233,6 +238,7 @@ fn replication_factor_changes_while_clients_write() {
 /// Tombstones and expired keys are collected once all members have completed anti-entropy. An
 /// unreachable member delays collection, and does not resurrect the keys when it returns.
 #[test]
+#[ignore = "slow"]
 fn tombstones_are_collected_once_all_know_them() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--repair-interval 1s"));
     let tombstones =

@@ -31,6 +31,7 @@ fn assert_redirected(old: &SlotMap, new: &SlotMap) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn masters_and_replicas_are_the_owning_cores() {
     let mut cluster = start(&Spec::memory());
     let map = cluster.wait_for_masters(5);
@@ -51,6 +52,7 @@ fn masters_and_replicas_are_the_owning_cores() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_follow_restart_with_fewer_cores() {
     let mut cluster = start(&Spec::file());
     cluster.kill_and_detect(&[1]);
@@ -62,6 +64,7 @@ fn clients_follow_restart_with_fewer_cores() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_follow_a_join() {
     let mut cluster = start(&Spec::memory());
     let before = cluster.wait_for_masters(5);

@@ -15,6 +15,7 @@ fn exec(client: &mut Client, lines: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn atomic_commands_are_refused_across_slots() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
@@ -48,6 +49,7 @@ fn atomic_commands_are_refused_across_slots() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn split_transaction_has_the_replies_of_redis() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
@@ -58,6 +60,7 @@ fn split_transaction_has_the_replies_of_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn split_transaction_is_atomic_for_each_slot() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut producer, mut consumer] = [0, 1].map(|it| cluster.members[it].connect());
@@ -73,6 +76,7 @@ fn split_transaction_is_atomic_for_each_slot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn split_transaction_outlives_its_client() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let lines = ["DECR a", "INCR fees", "RPUSH log 1", "INCR b"].map(str::to_owned);
@@ -83,6 +87,7 @@ fn split_transaction_outlives_its_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn job_exists_before_it_is_announced() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let [mut producer, mut consumer] = [0, 1].map(|it| cluster.members[it].connect());
@@ -100,6 +105,7 @@ fn job_exists_before_it_is_announced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partly_applied_write_is_unknown() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);

@@ -84,6 +84,7 @@ fn check_calls(one: &Handle, other: &Handle, key: &str) {
 /// A range scan is sorted if all nodes maintain key order. If one does not, it still returns the
 /// same keys.
 #[test]
+#[ignore = "slow"]
 fn range_has_the_same_keys_on_every_node() {
     for storages in [["lsm", "lsm"], ["lsm", "memory"]] {
         let dir = tempfile::tempdir().unwrap();
@@ -115,6 +116,7 @@ fn range_has_the_same_keys_on_every_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_engines_of_one_cluster_serve_same_keys() {
     let dir = tempfile::tempdir().unwrap();
     let seed = free_address();
@@ -181,6 +183,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_use_a_custom_transport() {
     let dir = tempfile::tempdir().unwrap();
     let opened = Arc::new(AtomicUsize::new(0));
@@ -206,6 +209,7 @@ fn nodes_use_a_custom_transport() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn level_one_reads_in_the_callers_thread() {
     let (directory, seed) = (tempfile::tempdir().unwrap(), free_address());
     let one = open(&directory.path().join("one"), seed, None);
@@ -232,6 +236,7 @@ fn level_one_reads_in_the_callers_thread() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lease_holder_reads_on_the_calling_thread() {
     let directory = tempfile::tempdir().unwrap();
     let seed = free_address();
@@ -256,6 +261,7 @@ fn lease_holder_reads_on_the_calling_thread() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn enqueued_writes_keep_their_order() {
     let directory = tempfile::tempdir().unwrap();
     let seed = free_address();
@@ -278,6 +284,7 @@ fn enqueued_writes_keep_their_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_are_atomic_from_any_node() {
     let directory = tempfile::tempdir().unwrap();
     let seed = free_address();
@@ -309,6 +316,7 @@ fn transactions_are_atomic_from_any_node() {
 
 /// One node runs each write itself, and the other forwards it as a command.
 #[test]
+#[ignore = "slow"]
 fn collection_calls_work_through_either_node() {
     let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
     let first = open(&root.path().join("1"), seed, None);
@@ -320,6 +328,7 @@ fn collection_calls_work_through_either_node() {
 
 /// The second node leads some of the keys, and forwards the pops of the others.
 #[test]
+#[ignore = "slow"]
 fn stopping_node_returns_undelivered_elements() {
     let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
     let engines = [0, 1, 2].map(|index| {

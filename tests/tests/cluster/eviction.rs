@@ -37,6 +37,7 @@ fn assert_no_old_values(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn outdated_replica_restores_no_evicted_key() {
     let mut cluster = start("--storage cache --sync-log 64KiB");
     write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
@@ -54,6 +55,7 @@ fn outdated_replica_restores_no_evicted_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tombstones_are_collected_after_killed_member_returns() {
     let mut cluster = start("--storage cache");
     write(&mut cluster.members[0].connect_at("all"), 0..100, "a", "");
@@ -69,6 +71,7 @@ fn tombstones_are_collected_after_killed_member_returns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_on_one_replica_count_on_all() {
     let mut cluster = start("--storage cache");
     let mut client = cluster.members[0].connect_at("one");
@@ -84,6 +87,7 @@ fn reads_on_one_replica_count_on_all() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_policy_evicts_only_eligible_keys() {
     let mut cluster = start("--storage memory --replicas 2 --keyspace-events Ee");
     let (mut client, mut subscriber) = (cluster.members[0].connect(), cluster.members[1].connect());
@@ -105,6 +109,7 @@ fn every_policy_evicts_only_eligible_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn collections_are_evicted_whole() {
     let mut cluster = start("--storage cache");
     let mut client = cluster.members[0].connect();

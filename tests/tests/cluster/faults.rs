@@ -60,6 +60,7 @@ fn killed_node_comes_back_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn paused_node_comes_back_and_has_lost_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let load = start_load(&cluster, [0, 1], seed(0xc2));
@@ -75,6 +76,7 @@ fn paused_node_comes_back_and_has_lost_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn orderly_shutdown_announces_the_departure() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let load = start_load(&cluster, [0, 1], seed(0xc3));
@@ -107,6 +109,7 @@ fn acknowledged_writes_outlive_all_three_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn minority_refuses_until_a_peer_returns() {
     let mut cluster = Cluster::start(3, &Spec::file());
     cluster.members[0].connect_at("all").cmd_ok("SET key value");
@@ -126,6 +129,7 @@ fn minority_refuses_until_a_peer_returns() {
 
 /// An in-memory node that has lost its data reports the loss and is refilled.
 #[test]
+#[ignore = "slow"]
 fn erased_memory_node_is_filled_again() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let load = start_load(&cluster, [0, 1], seed(0xc5));

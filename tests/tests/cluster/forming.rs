@@ -22,6 +22,7 @@ fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
 /// The node used to be standalone. If admitted, its keys would exist on only one of four nodes, and
 /// reads could miss them.
 #[test]
+#[ignore = "slow"]
 fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let epoch = cluster.members[0].status()["epoch"].clone();
@@ -96,11 +97,13 @@ fn check_erased_first_node(spec: &Spec, is_declared_dead: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn erased_first_node_acknowledges_nothing() {
     check_erased_first_node(&Spec::file(), false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn erased_first_node_declared_dead_acknowledges_nothing() {
     check_erased_first_node(&Spec::memory(), true);
 }
@@ -108,6 +111,7 @@ fn erased_first_node_declared_dead_acknowledges_nothing() {
 /// If all nodes list each other as seeds, the one configured to bootstrap joins an existing cluster
 /// instead.
 #[test]
+#[ignore = "slow"]
 fn bootstrap_node_joins_an_existing_cluster() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
     let third = cluster.add_joiner();

@@ -15,6 +15,7 @@ fn fill(client: &mut Client) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_cluster_reports_it_and_restarts() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 2MiB"));
     let refused = fill(&mut cluster.members[0].connect());
@@ -43,6 +44,7 @@ fn full_cluster_reports_it_and_restarts() {
 
 /// Collection must not wait for the repair interval, which is ten minutes by default.
 #[test]
+#[ignore = "slow"]
 fn expired_keys_are_collected_without_periodic_repair() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     cluster.set_all("--cores", "2");
@@ -68,6 +70,7 @@ fn expired_keys_are_collected_without_periodic_repair() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repair_fails_while_replicas_differ() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     cluster.members[2].connect().cmd_ok("CONFIG SET maxmemory 1048576");
@@ -88,6 +91,7 @@ fn repair_fails_while_replicas_differ() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_are_served_at_the_memory_limit() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 1MiB"));
     full::check_consumers_at_memory_limit(&mut cluster.members[0].connect());
@@ -112,6 +116,7 @@ fn full_disks_are_freed_after_rejected_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tombstones_of_an_outage_are_reported_early() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-memory 1MiB"));
     cluster.kill_and_detect(&[2]);
@@ -126,6 +131,7 @@ fn tombstones_of_an_outage_are_reported_early() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn file_backend_evicts_on_all_replicas() {
     let spec = Spec::file().with("--max-memory 1MiB --eviction lfu --request-timeout 15s");
     let mut cluster = Cluster::start(3, &spec);

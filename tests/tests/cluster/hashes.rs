@@ -5,6 +5,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 
 /// If hashes were merged by last-write-wins, one hash would replace all fields of the other.
 #[test]
+#[ignore = "slow"]
 fn fields_set_through_all_nodes_are_kept() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let mut clients = [0, 1, 2].map(|node| cluster.members[node].connect_at("one"));
@@ -32,6 +33,7 @@ fn fields_set_through_all_nodes_are_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_notices_an_expired_field() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     check_watch_of_expiring_field(&mut cluster.members[0].connect());

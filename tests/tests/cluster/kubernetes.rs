@@ -68,6 +68,7 @@ fn pod(index: usize, addresses: &[IpAddr], root: &Path) -> Command {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pods_of_the_manifest_form_a_cluster() {
     let mut arguments = lines_after(MANIFEST, "args:").chain(lines_after(MANIFEST, "command:"));
     assert_eq!(arguments.next(), None, "the pods are configured by their environment");

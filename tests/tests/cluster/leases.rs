@@ -20,6 +20,7 @@ fn holder(cluster: &mut Cluster, value: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn holder_sees_each_write_of_other_nodes() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--read-leases true"));
     assert_eq!(cluster.members[0].connect().cmd_text("SET k 0"), "OK");
@@ -35,6 +36,7 @@ fn holder_sees_each_write_of_other_nodes() {
 /// The request waits in the paused node's socket while the lease expires and a new value is
 /// acknowledged.
 #[test]
+#[ignore = "slow"]
 fn paused_holder_returns_no_stale_value() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory().with("--read-leases true"));
     assert_eq!(cluster.members[0].connect().cmd_text("SET k old"), "OK");

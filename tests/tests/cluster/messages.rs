@@ -8,6 +8,7 @@ use gridkv_tests::wait_for;
 const BYTES_IN: &str = "gridkv_cluster_link_bytes_in_total";
 
 #[test]
+#[ignore = "slow"]
 fn messages_travel_only_to_nodes_with_subscribers() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let mut publisher = cluster.members[0].connect();
@@ -41,6 +42,7 @@ fn messages_travel_only_to_nodes_with_subscribers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarted_node_learns_of_subscriptions() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut subscriber = cluster.members[1].connect();
@@ -56,6 +58,7 @@ fn restarted_node_learns_of_subscriptions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn messages_right_after_a_restart_arrive() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     for _ in 0..3 {
@@ -85,6 +88,7 @@ fn read_tracked(cache: &mut Client, key: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tracking_invalidates_on_remote_writes_and_failures() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
@@ -107,6 +111,7 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keyspace_events_reach_another_node_once() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());

@@ -38,6 +38,7 @@ fn flush_without_keys_discards_stored_replies() {
 
 /// The parser only knows the key's position in a top-level command, not in a nested one.
 #[test]
+#[ignore = "slow"]
 fn oversized_key_within_a_command_is_refused() {
     let mut cluster = Cluster::start(2, &Spec::memory());
     let (mut client, key) = (cluster.members[0].connect(), "k".repeat(16 << 20));

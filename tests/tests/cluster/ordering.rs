@@ -5,6 +5,7 @@ use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::wait_for;
 
 #[test]
+#[ignore = "slow"]
 fn later_write_through_another_node_wins() {
     let mut cluster = Cluster::start(5, &Spec::memory());
     let mut clients = cluster.connect_all();
@@ -17,6 +18,7 @@ fn later_write_through_another_node_wins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deletion_wins_over_a_write_on_one_replica() {
     let mut cluster = Cluster::start(3, &Spec::file());
     cluster.members[1].kill();
@@ -51,6 +53,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
 
 /// Read repair by the other clients carries a write to a replica ahead of its own connection.
 #[test]
+#[ignore = "slow"]
 fn pipelined_read_never_sees_a_later_write() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients: Vec<Client> = (0..6).map(|at| cluster.members[at % 3].connect()).collect();

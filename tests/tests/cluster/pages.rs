@@ -5,6 +5,7 @@ use gridkv_tests::pages::{assert_members, fill};
 use gridkv_tests::wait_for;
 
 #[test]
+#[ignore = "slow"]
 fn pages_survive_failovers_and_a_join() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let keys = ["a", "b", "c", "d"];

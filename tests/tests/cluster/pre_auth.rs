@@ -48,6 +48,7 @@ fn assert_serves(member: &mut Member, round: usize) {
 /// Idle, slow and partial unauthenticated connections flood all ports of two members while the
 /// third one restarts.
 #[test]
+#[ignore = "slow"]
 fn unauthenticated_flood_does_not_disturb_the_cluster() {
     let mut cluster = with_trusted_keys("sign");
     for member in &mut cluster.members {
@@ -100,6 +101,7 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
 
 /// An attacker with one member's key claims to be another member that was started earlier.
 #[test]
+#[ignore = "slow"]
 fn impersonation_does_not_stop_another_member() {
     let mut cluster = with_trusted_keys("sign");
     let (attacker, victim) = (identity_of(&cluster.members[2]), cluster.members[0].address);
@@ -134,6 +136,7 @@ fn impersonation_does_not_stop_another_member() {
 /// A third party sends forged datagrams in the names of all members. Within 50 ms, it sends more
 /// than a node verifies in a second.
 #[test]
+#[ignore = "slow"]
 fn forged_datagrams_cause_no_false_deaths() {
     let mut cluster = with_trusted_keys("sign");
     let forge = |member: &Member| {

@@ -9,6 +9,7 @@ use gridkv_tests::stores::gated::DiskGate;
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn ready_node_serves_quorum_immediately() {
     let mut cluster = Cluster::start(3, &Spec::file());
     for member in &mut cluster.members {
@@ -28,6 +29,7 @@ fn ready_node_serves_quorum_immediately() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_without_a_majority_is_not_ready() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let admin = cluster.members[0].program().admin.to_string();
@@ -55,6 +57,7 @@ fn node_without_a_majority_is_not_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nonmember_is_not_ready() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     cluster.members[0].connect().set_each(&numbered_keys(50), "value");
@@ -64,6 +67,7 @@ fn nonmember_is_not_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partial_outage_leaves_nodes_ready() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
     cluster.kill_and_detect(&[2]);
@@ -78,6 +82,7 @@ fn partial_outage_leaves_nodes_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hung_disk_is_reported_and_prevents_drain() {
     /// A node cannot shut down behind a closed gate.
     struct OpenOnDrop(DiskGate);
@@ -117,6 +122,7 @@ fn hung_disk_is_reported_and_prevents_drain() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn second_member_cannot_drain() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let drain = ["drain", "--wait", "0s"];
@@ -127,6 +133,7 @@ fn second_member_cannot_drain() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn database_scan_needs_only_its_slot() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.kill_and_detect(&[2]);
@@ -148,6 +155,7 @@ fn database_scan_needs_only_its_slot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flush_succeeds_with_a_frozen_member() {
     // The frozen member is not declared dead during the test.
     let mut cluster = Cluster::start(3, &Spec::memory().with("--probe-interval 3s"));

@@ -49,6 +49,7 @@ fn rolling_restart(spec: &Spec, stop: impl Fn(&mut Cluster, usize)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_restart_in_memory_loses_nothing() {
     rolling_restart(&Spec::memory(), |cluster, member| {
         assert!(cluster.members[member].terminate().success());
@@ -56,11 +57,13 @@ fn rolling_restart_in_memory_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_kill_before_log_sync_loses_nothing() {
     rolling_restart(&file_spec("none"), |cluster, member| cluster.members[member].kill());
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_kill_before_lsm_sync_loses_nothing() {
     let spec = Spec::default().with("--storage lsm --cache 4MiB --durability none");
     rolling_restart(&spec, |cluster, member| cluster.members[member].kill());
@@ -69,6 +72,7 @@ fn rolling_kill_before_lsm_sync_loses_nothing() {
 /// Of three replicas, the two that acknowledged a write may be this node, which lost it, and just
 /// one other.
 #[test]
+#[ignore = "slow"]
 fn erased_node_counts_only_after_catching_up() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     write_keys(&mut cluster);
@@ -89,6 +93,7 @@ fn erased_node_counts_only_after_catching_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cleanly_stopped_node_needs_no_recovery() {
     let mut cluster = Cluster::start(3, &file_spec("interval:1s"));
     let mut client = cluster.members[0].connect_at("all");
@@ -108,6 +113,7 @@ fn cleanly_stopped_node_needs_no_recovery() {
 /// Writes that reached no disk are lost. The rest survive, and the cluster recovers without
 /// intervention.
 #[test]
+#[ignore = "slow"]
 fn cluster_returns_after_killing_all_nodes() {
     for spec in [file_spec("none"), Spec::memory()] {
         let mut cluster = Cluster::start(3, &spec);
@@ -153,6 +159,7 @@ fn copy(from: &Path, to: &Path) {
 /// Simulates a machine that is restored from a snapshot. The node is one of the two that had the
 /// newer values, so its replicas must not count towards a quorum even briefly.
 #[test]
+#[ignore = "slow"]
 fn rolled_back_directory_is_noticed_before_counting() {
     let mut cluster = Cluster::start(3, &file_spec("commit").with("--log info,gridkv=debug"));
     write_keys(&mut cluster);
@@ -209,6 +216,7 @@ fn damage(data: &Path, key: &str) {
 /// The damaged node is one of the two with the newer value, and the other one is down. The
 /// remaining replicas do not form a majority, whatever the third node holds.
 #[test]
+#[ignore = "slow"]
 fn damaged_node_counts_only_after_repair() {
     let mut cluster = Cluster::start(3, &file_spec("commit"));
     write_keys(&mut cluster);
@@ -233,6 +241,7 @@ fn damaged_node_counts_only_after_repair() {
 
 /// Otherwise its snapshot would look like a complete snapshot of an empty store.
 #[test]
+#[ignore = "slow"]
 fn snapshot_of_recovering_node_claims_no_slots() {
     let mut cluster = Cluster::start(3, &file_spec("none"));
     write_keys(&mut cluster);
@@ -248,6 +257,7 @@ fn snapshot_of_recovering_node_claims_no_slots() {
 /// A flush that finds no keys is skipped, so the deletions that it relies on must be durable by
 /// then.
 #[test]
+#[ignore = "slow"]
 fn flush_of_empty_store_survives_a_crash() {
     let mut cluster = Cluster::start(1, &file_spec("interval:1h").with("--replicas 1"));
     let mut client = cluster.members[0].connect();

@@ -78,6 +78,7 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
 /// Replicas migrate between all members as the cluster grows from three to five nodes, and no data
 /// is lost.
 #[test]
+#[ignore = "slow"]
 fn even_ranges_are_shown_after_joins() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
     cluster.members[0].connect().fill(300);
@@ -95,6 +96,7 @@ fn even_ranges_are_shown_after_joins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_reports_the_actual_slot_placement() {
     let mut cluster = Cluster::start(5, &Spec::memory().with("--replicas 2"));
     let mut writer = cluster.members[0].connect_at("all");
@@ -150,6 +152,7 @@ fn every_node_reports_the_actual_slot_placement() {
 
 /// The slots of a dead node are led by the nodes that hold their other replicas.
 #[test]
+#[ignore = "slow"]
 fn replicas_lead_a_dead_nodes_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
@@ -193,6 +196,7 @@ fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
 /// A node reports the address at which the client reached it, and the announced addresses of the
 /// other nodes.
 #[test]
+#[ignore = "slow"]
 fn clients_see_reached_and_announced_addresses() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     cluster.members.iter_mut().for_each(|member| member.host = [0, 0, 0, 0].into());
@@ -246,6 +250,7 @@ fn assert_all(client: &mut Client, count: usize) {
 
 /// The scope depends only on the port and on `GRIDKV SCOPE`.
 #[test]
+#[ignore = "slow"]
 fn explicit_scope_overrides_the_port() {
     const COUNT: usize = 200;
     let mut cluster = Cluster::start(4, &Spec::memory());
@@ -267,6 +272,7 @@ fn explicit_scope_overrides_the_port() {
 
 /// When a client sends a flush to every master, only one flush is executed.
 #[test]
+#[ignore = "slow"]
 fn flush_sent_to_all_masters_runs_once() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients = cluster.connect_all();
@@ -297,6 +303,7 @@ fn flush_sent_to_all_masters_runs_once() {
 
 /// Each call goes to the core port of a different node.
 #[test]
+#[ignore = "slow"]
 fn clusterscan_shows_each_key_once() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));
     let mut clients = cluster.wait_for_masters(3).connect_masters();

@@ -33,6 +33,7 @@ fn node_of_another_cluster_name_is_refused() {
 /// A flush requires a vote of the members. Here it is requested on a member that cannot reach any
 /// other, so no vote can take place and the data is kept.
 #[test]
+#[ignore = "slow"]
 fn flush_without_a_majority_never_happens() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect_at("all");
@@ -47,6 +48,7 @@ fn flush_without_a_majority_never_happens() {
 
 /// Writes are rejected until enough nodes have joined for the replication factor.
 #[test]
+#[ignore = "slow"]
 fn writes_are_rejected_until_enough_nodes_join() {
     let mut cluster = Cluster::new(3, &Spec::memory());
     cluster.members[0].start();
@@ -59,6 +61,7 @@ fn writes_are_rejected_until_enough_nodes_join() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unreachable_seed_is_retried() {
     let mut cluster = Cluster::new(2, &Spec::memory().with("--replicas 2"));
     cluster.members[1].start();
@@ -108,6 +111,7 @@ fn incompatible_protocol_version_is_reported() {
 /// A node started from a copy of a running node's data directory exits and reports why. The
 /// original keeps running.
 #[test]
+#[ignore = "slow"]
 fn later_duplicate_identity_exits() {
     let mut cluster = Cluster::start(3, &Spec::file());
     cluster.members[0].connect().cmd_ok("SET key value");

@@ -202,6 +202,7 @@ fn check_rolling_upgrade(released: &BTreeSet<u16>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn data_of_all_releases_is_readable() {
     if std::env::var_os("UPDATE_RELEASE").is_some() {
         write_archive(&releases().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz")));

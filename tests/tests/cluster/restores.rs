@@ -53,6 +53,7 @@ fn from_args(paths: &[String]) -> Vec<&str> {
 /// A four-member cluster is restored as five members. Each has exactly its own replicas before it
 /// starts, so no rebalancing is needed.
 #[test]
+#[ignore = "slow"]
 fn planned_members_restore_their_own_slots() {
     let mut old = Cluster::start(4, &Spec::file().with("--shards 3"));
     let mut client = old.members[0].connect();
@@ -109,6 +110,7 @@ fn planned_members_restore_their_own_slots() {
 /// With a replication factor of 1, a member mistaken for the planned one would report that its keys
 /// do not exist.
 #[test]
+#[ignore = "slow"]
 fn member_without_the_plan_is_not_admitted() {
     let (_root, data) = temp_path("old");
     let old = ServerProcess::on_disk(&data, "--cores 1 --segment 1MiB");

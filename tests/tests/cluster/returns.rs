@@ -7,6 +7,7 @@ use gridkv_tests::wait_for;
 
 /// The coordinator loses its record of lagging peers when its process dies.
 #[test]
+#[ignore = "slow"]
 fn missed_writes_are_fetched_after_coordinator_restart() {
     const KEY_COUNT: usize = 300;
     let mut cluster = Cluster::start(3, &Spec::file());

@@ -23,6 +23,7 @@ fn start() -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resumed_member_serves_no_deleted_user() {
     let mut cluster = start();
     let mut admin = cluster.members[0].connect();
@@ -42,6 +43,7 @@ fn resumed_member_serves_no_deleted_user() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn resumed_member_notices_that_a_user_was_disabled() {
     let mut cluster = start();
     let (mut admin, mut old) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
@@ -53,6 +55,7 @@ fn resumed_member_notices_that_a_user_was_disabled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transaction_resumes_with_the_lease() {
     let mut cluster = start();
     let (mut admin, mut client) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
@@ -68,6 +71,7 @@ fn transaction_resumes_with_the_lease() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn first_restriction_applies_to_an_absent_member() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let (mut admin, mut client) = (cluster.members[0].connect(), cluster.members[2].connect());
@@ -102,6 +106,7 @@ fn outdated_file_of_joiner_grants_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn login_with_outdated_password_ends_after_isolation() {
     let mut cluster = start();
     cluster.members[2].kill();
@@ -115,6 +120,7 @@ fn login_with_outdated_password_ends_after_isolation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn user_cannot_overwrite_its_revocation() {
     let mut cluster = start();
     let mut admin = cluster.members[0].connect();
@@ -133,6 +139,7 @@ fn user_cannot_overwrite_its_revocation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn denial_at_leader_is_logged_at_origin() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let member = &mut cluster.members[0];

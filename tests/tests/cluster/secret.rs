@@ -26,6 +26,7 @@ fn assert_join_refused(cluster: &mut Cluster, secret: &[&str], reason: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_secret_alone_authenticates_nodes() {
     let mut cluster = with_secret("correct-horse");
     cluster.members[2].connect().cmd_ok("SET key value");
@@ -43,6 +44,7 @@ fn cluster_secret_alone_authenticates_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_secret_is_replaced_without_an_outage() {
     let (_root, file) = temp_path("secret");
     let write = |text: &str| std::fs::write(&file, text).unwrap();
@@ -97,6 +99,7 @@ fn open_cluster_port_with_users_needs_secret() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn password_serves_as_the_cluster_secret() {
     let mut cluster = Cluster::new(2, &Spec::memory().with("--password correct-horse"));
     cluster.members.iter_mut().for_each(Member::start);

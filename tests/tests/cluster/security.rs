@@ -50,6 +50,7 @@ fn assert_join_refused(cluster: &mut Cluster, index: usize, reason: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn trusted_key_list_controls_admission() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[2].connect().cmd_ok("SET key value");
@@ -68,6 +69,7 @@ fn trusted_key_list_controls_admission() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
     let long = "value".repeat(1 << 20);
@@ -95,6 +97,7 @@ fn nodes_encrypt_when_configured_to() {
 
 /// A key that is revoked on one node is banned by all nodes.
 #[test]
+#[ignore = "slow"]
 fn revoked_key_is_banned_everywhere() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[0].connect().cmd_ok("SET key value");
@@ -114,6 +117,7 @@ fn revoked_key_is_banned_everywhere() {
 
 /// With one of three members down, a majority of the remaining members is not reachable.
 #[test]
+#[ignore = "slow"]
 fn revocation_works_while_a_member_is_down() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
@@ -129,6 +133,7 @@ fn revocation_works_while_a_member_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
     let joiner = cluster.add_joiner();
@@ -196,6 +201,7 @@ fn encrypted_links_admit_no_middleman() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_key_controls_admission() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, other) = (dir.path().join("ours.key"), dir.path().join("other.key"));

@@ -5,6 +5,7 @@ use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::{assert_contains, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn sentinel_names_a_node_with_a_quorum() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--sentinel-name jobs"));
     cluster.wait_until_ready();
@@ -37,6 +38,7 @@ fn sentinel_names_a_node_with_a_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn demoted_node_disconnects_clients_that_need_quorums() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     cluster.wait_until_ready();

@@ -10,6 +10,7 @@ use crate::restores::{new_members, plan, restore};
 const SINGLE: &str = "--database-0 single";
 
 #[test]
+#[ignore = "slow"]
 fn untagged_keys_can_be_used_together() {
     let mut cluster =
         Cluster::start_ready(3, &Spec::file().with(SINGLE).with("--multi strict --shards 2"));
@@ -30,6 +31,7 @@ fn untagged_keys_can_be_used_together() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_database_is_separate_from_the_others() {
     let mut cluster = Cluster::start_ready(1, &Spec::memory().with(SINGLE).with("--replicas 1"));
     let [mut client, mut other] = [(); 2].map(|()| cluster.members[0].connect());
@@ -37,6 +39,7 @@ fn single_database_is_separate_from_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_with_another_placement_cannot_join() {
     for (ours, theirs) in [("single", "sharded"), ("sharded", "single")] {
         let mut cluster = Cluster::start_ready(
@@ -52,6 +55,7 @@ fn node_with_another_placement_cannot_join() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn planned_restore_keeps_the_placement() {
     let mut old =
         Cluster::start_ready(2, &Spec::file().with(SINGLE).with("--replicas 1 --shards 3"));

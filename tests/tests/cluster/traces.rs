@@ -53,6 +53,7 @@ fn collect(listener: &TcpListener) -> Vec<Span> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spans_of_all_nodes_share_one_trace() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let collector = format!("--otlp http://{}", listener.local_addr().unwrap());

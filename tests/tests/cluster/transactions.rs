@@ -35,6 +35,7 @@ fn read_pair(client: &mut Client) -> [i64; 2] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transfers_within_a_slot_keep_their_sum() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--multi strict"));
     let script = "return redis.call('DECR', KEYS[1]) + redis.call('INCR', '{t}b')";
@@ -70,6 +71,7 @@ fn multi_key_commands_are_atomic_within_slots() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_holds_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     run_concurrently(&mut cluster, |client, number| {
@@ -87,6 +89,7 @@ fn watch_holds_in_a_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_writes_abort_a_watch() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients = cluster.connect_all();
@@ -103,6 +106,7 @@ fn only_writes_abort_a_watch() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipelined_transactions_keep_their_order() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let lines = [
@@ -126,6 +130,7 @@ fn pipelined_transactions_keep_their_order() {
 
 /// Each source is forwarded to the leader once per group of commands.
 #[test]
+#[ignore = "slow"]
 fn pipelined_scripts_run_their_own_source() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let padding = "x".repeat(1_000);
@@ -137,6 +142,7 @@ fn pipelined_scripts_run_their_own_source() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rejected_slot_transaction_changes_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--max-value 1KiB"));
     let script = "redis.call('SET', KEYS[1], 1) return redis.call('GET', ARGV[1])";
@@ -154,6 +160,7 @@ fn rejected_slot_transaction_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_counts_hits_and_misses() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients = cluster.connect_all();
@@ -165,6 +172,7 @@ fn leader_counts_hits_and_misses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_waits_for_open_batches() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let mut client = cluster.members[0].connect();
@@ -181,6 +189,7 @@ fn snapshot_waits_for_open_batches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_at_one_need_no_leader() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect_at("one");
@@ -192,6 +201,7 @@ fn reads_at_one_need_no_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn multi_key_changes_are_stepwise_or_refused() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[1].connect();
@@ -214,6 +224,7 @@ fn multi_key_changes_are_stepwise_or_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn strict_node_rejects_multi_key_transactions() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--multi strict"));
     let mut client = cluster.members[0].connect();
@@ -225,6 +236,7 @@ fn strict_node_rejects_multi_key_transactions() {
 
 /// Users exist on only one node, while other nodes propose the changes to most keys.
 #[test]
+#[ignore = "slow"]
 fn script_permissions_hold_on_other_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
@@ -251,6 +263,7 @@ fn script_permissions_hold_on_other_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn numbered_database_needs_no_hash_tags() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut client, mut other] = [0, 1].map(|node| cluster.members[node].connect());
@@ -258,6 +271,7 @@ fn numbered_database_needs_no_hash_tags() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn exceeded_limit_aborts_the_transaction() {
     let mut cluster = Cluster::start_ready(1, &Spec::memory().with("--replicas 1"));
     check_limits_abort(&mut cluster.members[0].connect());

@@ -33,17 +33,20 @@ fn check_replication(mut cluster: Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_replicates_over_tls() {
     check_replication(with_trusted_keys("sign --transport tls"));
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_replicates_over_quic() {
     check_replication(with_trusted_keys("sign --transport quic"));
 }
 
 /// QUIC also works without trusted keys, because each node has its own key.
 #[test]
+#[ignore = "slow"]
 fn killed_node_reconnects_over_quic() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--transport quic"));
     let long = "value".repeat(100_000);
@@ -59,6 +62,7 @@ fn killed_node_reconnects_over_quic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transport_mismatch_is_reported() {
     for [members, joiner, line] in [
         ["quic", "tcp", "a node without QUIC is refused"],

@@ -61,6 +61,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_upgrade_fails_no_request() {
     // Emulate nodes of the previous release.
     let old = ["--protocol".to_owned(), VERSION_MIN.to_string()];

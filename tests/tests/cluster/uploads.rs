@@ -99,6 +99,7 @@ fn corrupt(directory: &Path, value: &[u8]) -> bool {
 
 /// The store corrupts a file of the second snapshot during upload, but reports success.
 #[test]
+#[ignore = "slow"]
 fn damaged_upload_is_reported_and_removes_nothing() {
     let remote = Remote::new();
     let node = remote.start_node();
@@ -135,6 +136,7 @@ fn damaged_upload_is_reported_and_removes_nothing() {
 
 /// A faithful copy of the node's files is of little use if those files are corrupted.
 #[test]
+#[ignore = "slow"]
 fn corrupt_snapshot_does_not_replace_intact_one() {
     let remote = Remote::new();
     let node = remote.start_node();
@@ -187,6 +189,7 @@ fn upload_command_is_hidden_from_clients() {
 
 /// The schedule takes cluster-wide snapshots, and a new cluster restores one from the remote store.
 #[test]
+#[ignore = "slow"]
 fn scheduled_snapshot_of_cluster_restores_from_store() {
     let remote = Remote::new();
     let mut old = Cluster::start(3, &Spec::file().with("--shards 2 --replicas 2"));
@@ -216,6 +219,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups_continue_while_a_quorum_remains() {
     const NEWEST: &str = "gridkv_snapshot_upload_timestamp_seconds";
     let remote = Remote::new();

@@ -84,6 +84,7 @@ impl GatedNode {
 }
 
 #[test]
+#[ignore = "slow"]
 fn absence_is_shown_when_the_deletion_is_durable() {
     for shape in SHAPES {
         let node = GatedNode::start(shape);

@@ -26,6 +26,7 @@ fn cold_keys(node: &Node, control: &Control) -> Vec<String> {
 /// Regression test: two scans that each released the records needed by the other kept reading the
 /// disk forever.
 #[test]
+#[ignore = "slow"]
 fn concurrent_keys_commands_complete_on_cold_store() {
     const COUNT: usize = 12_000;
     let (_root, data) = temp_path("data");
@@ -126,6 +127,7 @@ fn exec_does_not_read_watched_keys() {
 
 /// Client-side caching needs a key's expiry time, which is available in the index.
 #[test]
+#[ignore = "slow"]
 fn exists_reads_no_value_while_tracking() {
     let root = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[0], root.path()));

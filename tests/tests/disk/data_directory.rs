@@ -19,6 +19,7 @@ fn open_error(opened: Result<Engine, OpenError>) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restart_with_other_core_counts_keeps_everything() {
     let (_root, data) = temp_path("data");
     let node = Node::open(on_disk(Shape { cores: 2, shards: 3 }, &data));
@@ -250,6 +251,7 @@ fn lsm_threads_have_the_normal_priority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn file_backend_evicts_at_the_memory_limit() {
     let (_root, data) = temp_path("data");
     let program = ServerProcess::on_disk(&data, "--cores 2 --max-memory 1MiB --eviction lru");

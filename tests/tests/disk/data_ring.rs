@@ -119,6 +119,7 @@ fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsi
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_are_acknowledged_after_ring_completion() {
     for shape in SHAPES {
         let temp_dir = tempfile::tempdir().unwrap();

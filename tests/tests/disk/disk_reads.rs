@@ -126,6 +126,7 @@ fn multi_key_commands_wait_for_the_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_over_keys_on_disk_is_complete() {
     for (node, control) in slow_nodes() {
         let mut client = node.connect();

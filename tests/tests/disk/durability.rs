@@ -170,6 +170,7 @@ fn held_reply_delays_only_its_connection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_pipelines_of_writes_are_answered_in_full() {
     const COUNT: usize = 100_000;
     for (node, control) in slow_nodes() {

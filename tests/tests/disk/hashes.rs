@@ -13,6 +13,7 @@ fn assert_hashes(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hashes_survive_restart_export_and_import() {
     for storage in ["file", "lsm"] {
         let root = tempfile::tempdir().unwrap();

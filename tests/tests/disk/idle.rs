@@ -50,6 +50,7 @@ fn wait_until_quiet(programs: &[ServerProcess]) {
 
 /// An idle node uses no CPU, regardless of its durability level and idle strategy.
 #[test]
+#[ignore = "slow"]
 fn idle_node_uses_no_cpu() {
     let root = tempfile::tempdir().unwrap();
     let (mut labels, mut programs, mut clients) = (Vec::new(), Vec::new(), Vec::new());

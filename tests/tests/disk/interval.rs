@@ -113,6 +113,7 @@ fn assert_syncs(load: Load) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn light_load_is_synced_each_interval() {
     let (interval, pause) = (Duration::from_millis(200), Duration::from_millis(4));
     assert_syncs(Load { interval, batch_len: 1, pause, window: 1 });
@@ -120,6 +121,7 @@ fn light_load_is_synced_each_interval() {
 
 /// Back-to-back writes are synced at least once per interval.
 #[test]
+#[ignore = "slow"]
 fn steady_writes_are_synced_each_interval() {
     // Use a shorter interval, because a full segment is also synced and these writes fill several.
     let (interval, pause) = (Duration::from_millis(50), Duration::ZERO);

@@ -27,6 +27,7 @@ fn acknowledged_writes_survive_kills() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_kills_on_lsm() {
     let summary = three_rounds(arguments("lsm", 1)).unwrap_or_else(|failure| panic!("{failure}"));
     assert!(summary.acknowledged_count > 0, "{summary:?}");

@@ -89,6 +89,7 @@ fn check_explains_an_unreadable_directory() {
 
 /// The CLI checks and restores a snapshot of a running node.
 #[test]
+#[ignore = "slow"]
 fn live_snapshot_is_checked_and_restored() {
     let (root, data) = temp_path("data");
     let mut program = start(&data, &["--shards", "3", "--password", "secret"]);

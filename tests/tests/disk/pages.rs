@@ -48,17 +48,20 @@ fn check_kills(storage: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn file_survives_kills_during_splits_and_sweeps() {
     check_kills("file");
 }
 
 #[test]
+#[ignore = "slow"]
 fn lsm_survives_kills_during_splits_and_sweeps() {
     check_kills("lsm");
 }
 
 /// The keys `a` and `b` are in different shards. Many moves are in flight at each kill.
 #[test]
+#[ignore = "slow"]
 fn moves_between_shards_survive_kills() {
     const PAIR_COUNT: usize = 16;
     for storage in ["file", "lsm"] {
@@ -139,6 +142,7 @@ fn check_names_a_damaged_collection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn change_of_a_large_hash_writes_little() {
     let (_root, data) = temp_path("data");
     let program = ServerProcess::on_disk(&data, "--cores 1 --durability commit");

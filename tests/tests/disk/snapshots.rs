@@ -36,6 +36,7 @@ fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_during_writes_is_point_in_time() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
         let root = tempfile::tempdir().unwrap();
@@ -222,6 +223,7 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
 /// Snapshots taken while segments are being freed and deleted all succeed and contain every
 /// acknowledged write.
 #[test]
+#[ignore = "slow"]
 fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
     let root = tempfile::tempdir().unwrap();

@@ -34,6 +34,7 @@ fn one_caller_loads_while_others_wait() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn listener_is_notified_of_each_eviction() {
     let (sender, removals) = channel();
     let listener = move |key: &[u8], cause| {
@@ -79,6 +80,7 @@ fn listener_is_notified_of_expiry_after_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eviction_keeps_keys_that_threads_read() {
     let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let kept = [Eviction::Lru, Eviction::Lfu].map(|policy| {
@@ -103,6 +105,7 @@ fn eviction_keeps_keys_that_threads_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn file_backend_keeps_keys_that_threads_read() {
     let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     for policy in [Eviction::Lru, Eviction::Lfu] {

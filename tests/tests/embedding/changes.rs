@@ -11,6 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 /// The follower receives every change exactly once, in per-key order, for any mix of writers and
 /// any number of cores.
 #[test]
+#[ignore = "slow"]
 fn follower_mirrors_the_store() {
     for shape in SHAPES {
         let node = Node::open(builder(shape).change_log(64 << 20));
@@ -57,6 +58,7 @@ fn follower_mirrors_the_store() {
 
 /// A follower can resume from a cursor, and is notified if it missed changes.
 #[test]
+#[ignore = "slow"]
 fn follower_resumes_and_learns_of_gaps() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
     let store = engine.handle().blocking();

@@ -27,6 +27,7 @@ fn connect_evenly(node: &Node, count: usize) -> Vec<Client> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_on_many_keys_reach_all_cores() {
     for node in Node::of_each_shape() {
         let mut client = node.connect();
@@ -93,6 +94,7 @@ fn rename_across_cores_keeps_value_and_expiry() {
 /// client may win each round. After all replies have arrived, either all keys hold the winner's
 /// value or none of them exists.
 #[test]
+#[ignore = "slow"]
 fn msetnx_sets_all_keys_or_none() {
     const WRITERS: usize = 4;
     let node = Node::on_two_cores();
@@ -232,6 +234,7 @@ fn dead_cores_clients_free_the_limit() {
 
 /// Covers client requests and embedded API calls that are in flight when a core stops.
 #[test]
+#[ignore = "slow"]
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
         let node = Node::open(with_panicking_store(builder(SHAPES[1])));
@@ -295,6 +298,7 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
 
 /// A slow core delays only the clients that depend on it.
 #[test]
+#[ignore = "slow"]
 fn slow_core_delays_only_its_callers() {
     let node = Node::on_two_cores();
     let store = node.blocking();

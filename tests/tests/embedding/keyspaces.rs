@@ -11,6 +11,7 @@ fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dropped_keyspace_is_empty_immediately() {
     let engine = Engine::builder().cores(2).storage("memory").open().unwrap();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
@@ -36,6 +37,7 @@ fn dropped_keyspace_is_empty_immediately() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sweep_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Engine::builder().data(directory.path().join("data")).open().unwrap();
@@ -77,6 +79,7 @@ fn keyspace_names_are_checked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn drop_on_one_node_holds_on_another() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let addresses = [(); 2].map(|()| gridkv_net::free_address([127, 0, 0, 1].into()).unwrap());

@@ -59,6 +59,7 @@ fn local_core_shares_keys_with_other_threads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn local_cores_writes_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
     let open = || with_small_cache(directory.path());

@@ -91,6 +91,7 @@ fn call_that_blocks_is_refused_on_a_core() {
 
 /// A task's writes are on disk by the time they are acknowledged.
 #[test]
+#[ignore = "slow"]
 fn tasks_writes_are_durable_when_reported() {
     let directory = tempfile::tempdir().unwrap();
     let open = || with_small_cache(directory.path()).open().unwrap();

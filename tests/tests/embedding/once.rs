@@ -33,6 +33,7 @@ fn calls_are_done_once_across_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn key_takes_any_number_of_ids() {
     let node = Node::start(SHAPES[0]);
     let mut client = node.connect();

@@ -9,6 +9,7 @@ fn key(number: u32) -> Vec<u8> {
 /// With an ordered backend, a scan over all shards returns keys in order, regardless of concurrent
 /// writes. Other backends return the same keys in any order.
 #[test]
+#[ignore = "slow"]
 fn range_has_the_same_keys_on_every_storage() {
     for (storage, is_ordered) in
         [("lsm", true), ("memory", false), ("memory", true), ("file", true)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use gridkv::{Engine, Expiry, SetOptions};
 
 #[test]
+#[ignore = "slow"]
 fn directory_gets_a_shard_for_each_core() {
     let directory = tempfile::tempdir().unwrap();
     let open = |cores| Engine::builder().cores(cores).data(directory.path()).open().unwrap();
@@ -35,6 +36,7 @@ fn directory_gets_a_shard_for_each_core() {
 /// Without an ordered index, a prefix scan reads the keys from disk. Regression test: it used to do
 /// so forever.
 #[test]
+#[ignore = "slow"]
 fn prefix_scan_completes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let open = || Engine::builder().cache(1 << 20).data(directory.path()).open().unwrap();

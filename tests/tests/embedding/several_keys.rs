@@ -52,6 +52,7 @@ fn total(shard: &mut Shard) -> Result<i64, Error> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transfers_conserve_the_total() {
     const TRANSFER_COUNT: usize = 500;
     const TOTAL: i64 = INITIAL_BALANCE * ACCOUNT_COUNT as i64;

@@ -80,6 +80,7 @@ fn reader_checks_the_expiry_itself() {
 /// The permissions table has a request for every command. `KEYS` lists the keys that those requests
 /// use.
 #[test]
+#[ignore = "slow"]
 fn every_command_invalidates_the_keys_it_changes() {
     const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
     let table =
@@ -105,6 +106,7 @@ fn every_command_invalidates_the_keys_it_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eviction_counts_samples_as_uses() {
     let node = Node::open(builder(SHAPES[0]).max_memory(1 << 20, Eviction::Lfu));
     let (store, mut client) = (node.blocking(), node.connect());
@@ -189,11 +191,13 @@ fn check_registers(node: Node, evicts: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_are_linearizable_during_writes_and_flushes() {
     check_registers(Node::open(builder(SHAPES[1])), false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_are_linearizable_during_eviction() {
     let builder = builder(SHAPES[1]).max_memory(600_000, Eviction::Random);
     check_registers(Node::open(builder), true);

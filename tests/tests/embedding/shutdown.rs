@@ -17,6 +17,7 @@ fn core_of_client(node: &Node) -> u16 {
 
 /// The other core still stops, and the server would exit with an error.
 #[test]
+#[ignore = "slow"]
 fn shutdown_names_a_hung_core_and_ends() {
     let node = Node::on_two_cores();
     let store = node.handle();

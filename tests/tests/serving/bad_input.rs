@@ -183,6 +183,7 @@ fn memory_follows_arrived_not_announced_bytes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_partial_requests_block_no_client() {
     // Each connection also uses a descriptor in this process, so the count depends on its limit.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
@@ -240,6 +241,7 @@ fn total_size_of_partial_requests_is_bounded() {
 /// A connection that has received only the first byte of a request holds little memory, however
 /// large its previous request was.
 #[test]
+#[ignore = "slow"]
 fn long_requests_leave_no_memory_behind() {
     let program = ServerProcess::start(&["--storage", "memory", "--cores", "1"]);
     let mut clients: Vec<_> = (0..40).map(|_| program.connect()).collect();

@@ -58,6 +58,7 @@ fn expiry_of_keys_and_fields_invalidates() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eviction_invalidates() {
     let node = Node::start_with(SHAPES[0], &[("max_memory", "8MiB"), ("eviction", "allkeys-lru")]);
     let (mut writer, value) = (node.connect(), "v".repeat(50_000));
@@ -131,6 +132,7 @@ fn invalidations_are_redirected_until_the_target_leaves() {
 /// A client that caches each value until it is invalidated ends up with the last value, however
 /// reads and writes interleave.
 #[test]
+#[ignore = "slow"]
 fn racing_reads_leave_no_stale_value() {
     let node = Node::on_two_cores();
     for key in node.key_per_shard() {

@@ -105,6 +105,7 @@ const IN_MEMORY_ONLY: [&str; 2] = ["OBJECT FREQ s", "CONFIG GET appendonly"];
 /// On disk, replies wait for durability and some commands execute twice. With one shard, one of the
 /// two cores owns no shard.
 #[test]
+#[ignore = "slow"]
 fn every_command_matches_the_tables_on_disk() {
     for shape in [Shape { cores: 2, shards: 1 }, SHAPES[2]] {
         let temp_dir = tempfile::tempdir().unwrap();

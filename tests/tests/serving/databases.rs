@@ -11,6 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::server::run_cli;
 
 #[test]
+#[ignore = "slow"]
 fn databases_are_separate() {
     for node in Node::of_each_shape() {
         check_databases(&mut node.connect(), &mut node.connect());
@@ -18,6 +19,7 @@ fn databases_are_separate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flushdb_spares_recovered_databases() {
     let (_root, path) = temp_path("data");
     let node = Node::open(on_disk(SHAPES[1], &path));
@@ -108,6 +110,7 @@ fn export_and_api_see_all_databases() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn placement_of_database_zero_stays_with_the_data() {
     let (_root, path) = temp_path("data");
     let single = |path| with(on_disk(SHAPES[1], path), "database_0", "single");

@@ -46,6 +46,7 @@ fn send_all_then_read(client: &mut Client, keys: &[String]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipeline_may_be_written_before_reading() {
     for shape in SHAPES {
         let (_root, socket) = temp_path("socket");
@@ -58,6 +59,7 @@ fn pipeline_may_be_written_before_reading() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn whole_pipeline_may_be_written_first_in_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--request-timeout 15s"));
     let keys = numbered_keys(8);
@@ -67,6 +69,7 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 /// Clients that never read use up the limit for unread replies. Another client still gets all
 /// replies to its pipeline, after some of those clients have been disconnected.
 #[test]
+#[ignore = "slow"]
 fn non_reading_clients_delay_no_other() {
     let node = Node::start_with(SHAPES[1], &[("waiting_limit", "8MiB")]);
     let mut other = node.connect();

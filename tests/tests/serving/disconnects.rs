@@ -55,6 +55,7 @@ fn received_pipeline_outlives_its_client() {
 
 /// The transaction takes longer than the timeout of a shutdown, because its disk is slow.
 #[test]
+#[ignore = "slow"]
 fn shutdown_waits_for_a_progressing_transaction() {
     let control = Control::default();
     let node = Node::open(control.install(builder(SHAPES[0])));

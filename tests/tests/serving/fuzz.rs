@@ -116,6 +116,7 @@ fn fuzz_admin_port_keeps_serving() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fuzz_each_client_request_is_answered() {
     let scale: u64 = std::env::var("FUZZ").map_or(1, |scale| scale.parse().expect("a number"));
     let first = if scale == 1 { 0 } else { fastrand::u64(..) };

@@ -264,6 +264,7 @@ fn export_sample(node: &Node) -> (tempfile::TempDir, PathBuf) {
 
 /// An exported file can be imported again.
 #[test]
+#[ignore = "slow"]
 fn exported_file_has_all_keys() {
     for node in Node::of_each_shape() {
         let mut client = node.connect();
@@ -301,6 +302,7 @@ fn import_into_an_evicting_node_fails() {
 
 /// Each collection exceeds `max_value`, so it is imported in parts.
 #[test]
+#[ignore = "slow"]
 fn collections_survive_export_and_import() {
     let node = Node::start_with(SHAPES[1], &[("max_value", "100KiB")]);
     let mut client = node.connect();

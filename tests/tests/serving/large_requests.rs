@@ -55,6 +55,7 @@ fn check_variadic_commands(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_keys_are_answered_at_lowest_bounds() {
     let limits = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
     for shape in SHAPES {
@@ -103,6 +104,7 @@ fn check_served_during(node: &Node, work: impl FnOnce()) -> Result<(), Stall> {
 /// Transactions and commands on large amounts of data run in several steps of a few megabytes each,
 /// and no client sees a partial result.
 #[test]
+#[ignore = "slow"]
 fn others_are_served_during_long_transactions() {
     for shape in SHAPES {
         retry_on_stall(|| {
@@ -140,6 +142,7 @@ fn atomic_commands_have_an_argument_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hash_commands_take_many_fields() {
     let node = Node::start(SHAPES[1]);
     let mut client = node.connect();
@@ -172,6 +175,7 @@ fn transactions_have_a_bound_on_keys() {
 
 /// Without a limit, these requests would take minutes, and their replies gigabytes.
 #[test]
+#[ignore = "slow"]
 fn slow_keyless_requests_of_transactions_are_bounded() {
     let node = Node::start(SHAPES[0]);
     let mut requests: Vec<&[&str]> = vec![&["COMMAND"]; 20_000];

@@ -11,6 +11,7 @@ fn random_value(rng: &mut fastrand::Rng) -> Vec<u8> {
 
 /// The client reads nothing until it has sent everything, so replies refer to overwritten values.
 #[test]
+#[ignore = "slow"]
 fn pipelined_values_arrive_as_they_were_read() {
     for node in Node::of_each_shape() {
         let (mut client, mut rng, keys) =

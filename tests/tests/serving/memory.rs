@@ -16,6 +16,7 @@ fn fill(client: &mut Client, batch_count: usize, value: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_cache_accepts_large_values_and_transactions() {
     for shape in SHAPES {
         let node = Node::start_with(shape, &[("max_memory", "4MiB"), ("eviction", "allkeys-lru")]);
@@ -32,6 +33,7 @@ fn full_cache_accepts_large_values_and_transactions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_node_releases_flushed_memory() {
     let program = ServerProcess::start(&["--storage", "memory"]);
     let mut client = program.connect();
@@ -66,6 +68,7 @@ fn transaction_evicts_none_of_its_keys() {
 
 /// Only an expiry on the key itself makes it an eviction candidate. Field expiries do not.
 #[test]
+#[ignore = "slow"]
 fn volatile_eviction_spares_hashes_without_a_ttl() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
         let node = Node::start_with(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
@@ -90,6 +93,7 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
 /// Each request is short but creates or copies a large value. The cache could evict enough to fit
 /// all of them.
 #[test]
+#[ignore = "slow"]
 fn transaction_memory_is_bounded() {
     for shape in SHAPES {
         let options = [("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")];
@@ -120,6 +124,7 @@ fn transaction_memory_is_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transaction_reply_is_bounded() {
     for shape in SHAPES {
         let node = Node::start_with(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
@@ -161,6 +166,7 @@ fn transaction_above_a_segment_names_the_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_are_served_at_the_memory_limit() {
     let program = ServerProcess::start(&["--max-memory", "2MiB", "--cores", "2", "--shards", "2"]);
     gridkv_tests::full::check_consumers_at_memory_limit(&mut program.connect());

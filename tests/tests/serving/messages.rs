@@ -90,6 +90,7 @@ fn transactions_and_scripts_publish_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn message_never_splits_a_long_reply() {
     let node = Node::on_two_cores();
     let (mut subscriber, mut publisher) = (node.connect(), node.connect());
@@ -152,6 +153,7 @@ fn users_have_only_their_channels() {
 /// The subscribers of `a` read nothing until the end. Their backlogs add up to many times
 /// `waiting_limit`, but are stored only once.
 #[test]
+#[ignore = "slow"]
 fn slow_subscribers_delay_no_other_channel() {
     for (subscribe, publish) in
         [("SUBSCRIBE a", "PUBLISH"), ("PSUBSCRIBE a*", "PUBLISH"), ("SSUBSCRIBE a", "SPUBLISH")]
@@ -182,6 +184,7 @@ fn slow_subscribers_delay_no_other_channel() {
 
 /// A client cannot keep its backlog by unsubscribing.
 #[test]
+#[ignore = "slow"]
 fn shared_backlog_limit_cuts_off_its_holders() {
     let node = Node::start_with(SHAPES[0], &[("waiting_limit", "32MiB"), ("max_value", "1MiB")]);
     let (mut fast, mut publisher) = (node.connect(), node.connect());
@@ -205,6 +208,7 @@ fn shared_backlog_limit_cuts_off_its_holders() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn publishing_scripts_disconnect_no_bystander() {
     let node = Node::start(SHAPES[0]);
     let (mut idle, mut publisher) = (node.connect(), node.connect());

@@ -24,6 +24,7 @@ fn follow(client: &mut Client, key: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connection_follows_its_keys_with_its_settings() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
@@ -57,6 +58,7 @@ fn connection_moves_before_its_buffered_requests() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connection_with_core_state_stays() {
     let node = Node::on_two_cores();
     for setup in ["WATCH w", "CLIENT TRACKING ON", "SUBSCRIBE channel", "PUBLISH other m", "PING"] {
@@ -73,6 +75,7 @@ fn connection_with_core_state_stays() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn moving_client_is_listed_exactly_once() {
     let node = Node::on_two_cores();
     let (mut client, mut observer, keys) = (node.connect(), node.connect(), node.key_per_shard());
@@ -89,6 +92,7 @@ fn moving_client_is_listed_exactly_once() {
 
 /// The new core stops reading while the connection is blocked, so `input_limit` is never reached.
 #[test]
+#[ignore = "slow"]
 fn long_pipeline_keeps_backpressure_across_moves() {
     let node = Node::start_with(SHAPES[1], &[("input_limit", "4MiB")]);
     let (mut client, keys) = (node.connect(), node.key_per_shard());

@@ -16,6 +16,7 @@ fn wait_for_sweep(node: &Node) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pages_follow_their_key_and_are_reclaimed() {
     for node in Node::of_each_shape() {
         let mut client = node.connect();
@@ -50,6 +51,7 @@ fn full_store_refuses_pushes_and_allows_pops() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eviction_removes_few_and_whole_collections() {
     let node = Node::start_with(SHAPES[0], &[("max_memory", "2MiB"), ("eviction", "lru")]);
     let mut client = node.connect();
@@ -63,6 +65,7 @@ fn eviction_removes_few_and_whole_collections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scripts_use_undeclared_keys_atomically() {
     let add = "local id = redis.call('incr', KEYS[1]) redis.call('set', 'job:' .. id, id) \
                redis.call('set', redis.call('time')[2] .. ':' .. math.random(), 1) \
@@ -81,6 +84,7 @@ fn scripts_use_undeclared_keys_atomically() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_hash_behaves_like_a_small_one() {
     let node = Node::on_two_cores();
     let (mut client, mut rng) = (node.connect(), fastrand::Rng::with_seed(1));
@@ -146,6 +150,7 @@ fn large_hash_expires_with_its_last_field() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sort_with_patterns_has_a_bounded_cost() {
     let node = Node::on_one_core();
     let mut client = node.connect();

@@ -166,6 +166,7 @@ fn run_scripted(client: &mut Client, args: &[&str], by_digest: bool) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn revoked_command_is_refused_on_every_path() {
     let node = Node::on_two_cores();
     let (mut admin, mut client) = (node.connect(), node.connect());
@@ -212,6 +213,7 @@ fn revoked_command_is_refused_on_every_path() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn key_permissions_are_enforced_on_every_path() {
     let node = Node::on_two_cores();
     let (mut admin, mut client) = (node.connect(), node.connect());

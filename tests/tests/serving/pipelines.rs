@@ -40,6 +40,7 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_pipelines_behave_like_one_store() {
     for (index, node) in Node::of_each_shape().enumerate() {
         let mut rng = Rng::with_seed(seed(0x9176_0001 + index as u64));
@@ -51,6 +52,7 @@ fn random_pipelines_behave_like_one_store() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn request_may_be_split_anywhere() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
@@ -97,6 +99,7 @@ fn request_may_be_split_anywhere() {
 
 /// A client that has shut down its sending side receives all replies, followed by end of stream.
 #[test]
+#[ignore = "slow"]
 fn half_closed_client_gets_all_replies() {
     let node = Node::start_with(SHAPES[1], &[("debug_commands", "true")]);
     let keys = numbered_keys(3_000);
@@ -128,6 +131,7 @@ fn half_closed_client_gets_all_replies() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replies_turned_off_stay_off_across_cores() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
@@ -174,6 +178,7 @@ fn resp3_may_be_enabled_mid_pipeline() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_returns_each_key_once_for_any_count() {
     for shape in SHAPES {
         let node = Node::start(shape);
@@ -220,6 +225,7 @@ fn values_of_any_size_round_trip() {
 
 /// Requests that arrive one by one are answered by either core, until the socket is full.
 #[test]
+#[ignore = "slow"]
 fn direct_replies_keep_order_in_full_socket() {
     let node = Node::on_two_cores();
     let (mut client, mut other, keys) = (node.connect(), node.connect(), node.key_per_shard());

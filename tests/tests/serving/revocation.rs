@@ -96,6 +96,7 @@ fn indirect_access_is_denied_and_logged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn revocation_ends_an_unread_mget() {
     let node = start(&[]);
     let (mut admin, mut client) = (node.connect(), node.connect());

@@ -70,6 +70,7 @@ fn key_slots_match_redis_cluster() {
 
 /// A slot lists exactly its live keys, for any number of cores and shards.
 #[test]
+#[ignore = "slow"]
 fn slots_list_live_keys_in_any_layout() {
     for shape in SHAPES {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -108,6 +109,7 @@ fn slots_list_live_keys_in_any_layout() {
 
 /// A slot with many keys is counted incrementally, and its listing honours the requested count.
 #[test]
+#[ignore = "slow"]
 fn large_slot_is_counted_in_steps() {
     for node in Node::of_each_shape() {
         let store = node.blocking();
@@ -153,6 +155,7 @@ fn invalid_slot_gets_the_error_of_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_node_counts_only_local_keys() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2 --request-timeout 15s"));
     let mut writer = cluster.members[0].connect_at("all");

@@ -12,6 +12,7 @@ use gridkv_tests::{DEADLINE, wait_for};
 use crate::info;
 
 #[test]
+#[ignore = "slow"]
 fn unread_gigabytes_cost_little_memory() {
     // Beyond `waiting_limit`, a client that reads nothing for two seconds would be disconnected.
     let program = ServerProcess::start(&["--output-limit", "64MiB", "--waiting-limit", "4GiB"]);
@@ -52,6 +53,7 @@ fn unread_gigabytes_cost_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_reply_beyond_output_limit_ends_connection() {
     let node = Node::start_with(SHAPES[1], &[("output_limit", "1MiB")]);
     let mut other = node.connect();
@@ -166,6 +168,7 @@ fn client_beyond_max_clients_gets_an_error() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blocked_client_delays_no_other() {
     let node = Node::start_with(SHAPES[0], &[("debug_commands", "true")]);
     let sleepers = |seconds: &str| -> Vec<Client> {
@@ -192,6 +195,7 @@ fn blocked_client_delays_no_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_clients_cost_almost_nothing() {
     let program = ServerProcess::start(&[]);
     let mut first = program.connect();

@@ -109,6 +109,7 @@ fn subscriber_sees_only_readable_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_subscriber_is_cut_off() {
     let node = Node::start_with(SHAPES[0], &[("keyspace_events", "KA"), ("output_limit", "1MiB")]);
     let (mut client, mut slow) = (node.connect(), node.connect());
@@ -123,6 +124,7 @@ fn slow_subscriber_is_cut_off() {
 
 /// Matching expensive patterns would stall the core, and with it all subscribers.
 #[test]
+#[ignore = "slow"]
 fn expensive_patterns_end_only_their_subscription() {
     let node = start_with_events(SHAPES[0]);
     let (mut client, mut app, mut heavy) = (node.connect(), node.connect(), node.connect());

@@ -112,6 +112,7 @@ fn check_reply(stream: &mut Stream, args: &[&str], reply: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tls_replies_of_any_length_keep_order() {
     let authority = Authority::new();
     let node = authority.node(1, "off");

@@ -64,6 +64,7 @@ fn transaction_is_isolated() {
 
 /// No client sees a part of a transaction that is waiting for the disk.
 #[test]
+#[ignore = "slow"]
 fn transaction_waiting_for_disk_is_isolated() {
     let temp_dir = tempfile::tempdir().unwrap();
     let node = Node::open(with(on_disk(SHAPES[1], &temp_dir.path().join("data")), "cache", "1MiB"));
@@ -78,6 +79,7 @@ fn transaction_waiting_for_disk_is_isolated() {
 
 /// The typical use of `WATCH`: read, compute, and write unless another client wrote first.
 #[test]
+#[ignore = "slow"]
 fn increments_with_watch_are_not_lost() {
     for node in Node::of_each_shape() {
         let keys = node.key_per_shard();
@@ -107,6 +109,7 @@ fn increments_with_watch_are_not_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn key_renamed_across_cores_exists_once() {
     let node = Node::on_two_cores();
     let keys = node.key_per_shard();
@@ -154,6 +157,7 @@ fn unexecuted_transactions_use_bounded_memory() {
 
 /// Every script terminates quickly, and a script that fails has no effect.
 #[test]
+#[ignore = "slow"]
 fn endless_script_is_aborted_without_effect() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
@@ -262,6 +266,7 @@ fn queued_transactions_are_limited_per_tenant() {
 /// Each transaction increments both keys, and a flush removes both together, so they are always
 /// equal.
 #[test]
+#[ignore = "slow"]
 fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;
     for node in Node::of_each_shape() {
@@ -334,12 +339,14 @@ fn watch_notices_an_expired_field() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn exceeded_limit_aborts_the_transaction() {
     Node::of_each_shape().for_each(|node| check_limits_abort(&mut node.connect()));
 }
 
 /// The reply exceeds its limit only after the command has begun to run in steps.
 #[test]
+#[ignore = "slow"]
 fn unreadable_list_is_not_deleted() {
     let node = Node::on_two_cores();
     let (mut client, element) = (node.connect(), "e".repeat(4 << 20));

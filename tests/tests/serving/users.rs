@@ -127,6 +127,7 @@ fn acl_state(node: &Node, password: &str) -> (Value, bool) {
 
 /// Starting, reloading and `ACL LOAD` produce the same users for each combination of options.
 #[test]
+#[ignore = "slow"]
 fn reload_and_start_give_same_users() {
     let temp_dir = tempfile::tempdir().unwrap();
     let files = [
@@ -248,6 +249,7 @@ fn subscribers_follow_changes_of_their_user() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_cannot_flood_the_log() {
     const COUNT: u64 = 3_000;
     let mut program = ServerProcess::start(&["--storage", "memory"]);

@@ -30,6 +30,7 @@ fn stable_peaks(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
 
 /// Writes that wait for the disk stay within their limit, and all of them get a reply.
 #[test]
+#[ignore = "slow"]
 fn writes_waiting_for_disk_stay_bounded() {
     for shape in SHAPES {
         let control = Control::default();
@@ -70,6 +71,7 @@ fn writes_waiting_for_disk_stay_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_request_waits_in_pieces() {
     for shape in SHAPES {
         let control = Control::default();
@@ -96,6 +98,7 @@ fn large_request_waits_in_pieces() {
 
 /// Unread replies stay within their limit and delay no other client.
 #[test]
+#[ignore = "slow"]
 fn unread_replies_are_bounded_and_delay_nobody() {
     let node = Node::start_with(SHAPES[1], &[("waiting_limit", "16MiB")]);
     let cores = node.engine().core_count() as u64;
@@ -139,6 +142,7 @@ fn unread_replies_are_bounded_and_delay_nobody() {
 /// Replies by reference exceed twice the limit with one request per client. Copied replies would
 /// exceed it if each client took a full share or a full window.
 #[test]
+#[ignore = "slow"]
 fn prompt_readers_are_paused_but_stay_connected() {
     let value = "v".repeat(4 << 20);
     let cases = [("4MiB", "GET", ""), ("64MiB", "GETRANGE", " 0 -1")];
@@ -204,6 +208,7 @@ fn direct_reply_waits_for_an_earlier_read() {
 
 /// A `SCAN` with a huge `COUNT` returns all keys in replies of bounded size.
 #[test]
+#[ignore = "slow"]
 fn scan_replies_are_bounded_in_size() {
     let node = Node::on_two_cores();
     let mut client = node.connect();

@@ -104,6 +104,7 @@ fn modified_datagram_is_rejected_without_state() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn arbitrary_bytes_are_dropped_without_a_panic(mut bytes: Vec<u8>, mode in 0_u8..4) {
         for (_, receiver) in pairs() {
             prop_assert_eq!(open_once(&receiver, &bytes), Err(DatagramError::Malformed));

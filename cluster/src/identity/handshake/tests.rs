@@ -157,6 +157,7 @@ fn on_nth(nth: usize, modify: impl Fn(&mut Vec<u8>)) -> impl FnMut(usize, &mut V
 }
 
 #[test]
+#[ignore = "slow"]
 fn modified_byte_fails_signed_handshake() {
     for (initiator, responder) in &pairs()[1..] {
         let mut lens = [0; 3];

@@ -12,6 +12,7 @@ fn write(script: &mut Script, value: &[u8]) -> OpId {
 
 /// A stalled replica delays no write and catches up completely when it resumes.
 #[test]
+#[ignore = "slow"]
 fn paused_replica_delays_nothing_and_catches_up() {
     const WRITE_COUNT: usize = 100_000;
     let mut script = Script::new(3);

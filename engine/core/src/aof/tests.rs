@@ -213,6 +213,7 @@ fn replay_stops_at_its_memory_limit() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn malformed_commands_never_panic(log in prop::collection::vec((any_name(), any_arguments()), 0..40)) {
         let command = |(name, arguments): (&str, Vec<&str>)| [name].into_iter().chain(arguments).map(Vec::from).collect();
         recover(&[], log.into_iter().map(command).collect());

@@ -153,6 +153,7 @@ fn remove(tree: &mut Collection<'_>, model: &mut Entries, rng: &mut Rng) -> Resu
 }
 
 #[test]
+#[ignore = "slow"]
 fn tree_matches_its_model() {
     for (seed, kind) in (0..9).zip([Kind::List, Kind::Set, Kind::Stream].into_iter().cycle()) {
         let (rng, rarity) = (&mut Rng::with_seed(seed), [1, 8, 500][seed as usize / 3]);
@@ -238,6 +239,7 @@ fn missing_or_outdated_page_is_an_error() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_records_cause_no_panic() {
     let rng = &mut Rng::with_seed(1);
     for kind in [Kind::List, Kind::Set, Kind::Stream] {

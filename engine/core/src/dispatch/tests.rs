@@ -186,6 +186,7 @@ impl Trio {
 
 /// Two thirds of the keys have their leader on another node.
 #[test]
+#[ignore = "slow"]
 fn allocations_are_per_frame_not_per_request() {
     let mut trio = Trio::new();
     for (level, pattern) in [

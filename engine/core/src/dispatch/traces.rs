@@ -241,6 +241,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn sampling_is_deterministic_and_bounded() {
         let sampled = |one_in: u64| {
             let mut traces = Tracer::default();

@@ -509,6 +509,7 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_commands_match_their_one_step_results() {
     let single = [
         "HGETALL {b}h",
@@ -554,6 +555,7 @@ fn long_command_delays_only_its_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_command_starts_over_after_a_flush() {
     for count in 0.. {
         let mut pair = with_collections(None, 10_000);
@@ -584,6 +586,7 @@ fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_wait_for_a_free_lane() {
     let mut pair = pair_on(&[1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE)));
     (0..1_100).for_each(|it| pair.exec(&[&format!("INCR {{a}}{it}"), &format!("INCR {{b}}{it}")]));

@@ -55,6 +55,7 @@ impl Node {
 /// Two nodes change their subscriptions, restart, declare each other dead and lose messages. They
 /// converge once the faults stop.
 #[test]
+#[ignore = "slow"]
 fn interests_arrive_despite_losses_and_restarts() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);

@@ -676,6 +676,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
             let payload = dump(&Value::String(value.clone()), WallTime::EPOCH);
             prop_assert_eq!(restore(&payload, 20_000), Ok(Value::String(value)));

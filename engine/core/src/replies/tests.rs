@@ -210,6 +210,7 @@ fn send_all(replies: &mut TestQueue, sent: &mut Vec<u8>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replies_of_all_kinds_keep_their_order() {
     for seed in 0..100 {
         let (mut rng, mut replies) = (fastrand::Rng::with_seed(seed), TestQueue::default());

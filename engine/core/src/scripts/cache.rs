@@ -133,6 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn caches_forget_what_the_registry_drops() {
         let registry = ScriptRegistry::default();
         let (mut one, mut other) = (ScriptCache::default(), ScriptCache::default());

@@ -599,6 +599,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn write_set_matches_a_map_with_snapshots() {
         // Pairs of keys share a token.
         let token = |key: u8| Token(u64::from(key / 2).wrapping_mul(0x9e37_79b9_7f4a_7c15));

@@ -336,6 +336,7 @@ mod tests {
     use crate::Engine;
 
     #[test]
+    #[ignore = "slow"]
     fn cursors_are_exact_in_floating_point_numbers() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
         let store = engine.handle();

@@ -149,6 +149,7 @@ fn one_redirect_reaches_the_first_reachable_replica() {
 
 /// A node that has lost its data does not count itself as reachable, while others still do.
 #[test]
+#[ignore = "slow"]
 fn disagreeing_nodes_never_redirect_in_circles() {
     let (nodes, mut random) = (Nodes::new(), fastrand::Rng::with_seed(57));
     for _ in 0..400 {

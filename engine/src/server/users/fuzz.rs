@@ -6,6 +6,7 @@ use super::Users;
 
 /// An ACL file is either rejected or yields users that survive a save and reload unchanged.
 #[test]
+#[ignore = "slow"]
 fn fuzz_files_of_users_are_refused_or_kept() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("users.acl");

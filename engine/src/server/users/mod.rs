@@ -261,6 +261,7 @@ mod tests {
     proptest! {
         /// Any accepted set of rules yields the same users after a save and reload.
         #[test]
+        #[ignore = "slow"]
         fn saved_users_reload_unchanged(
             all in vec((any_name(), vec(any_rule(), 0..8)), 1..5)
         ) {

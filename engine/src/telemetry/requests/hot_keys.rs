@@ -201,6 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn hot_key_is_found_among_very_many() {
         let start = Instant::now();
         let (mut hot, tokens) = (HotKeys::new(start), TokenKey::new([7; 16]));

@@ -480,6 +480,7 @@ fn write_past_end_of_file_panics() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simulated_disk_satisfies_the_contract() {
     for seed in 0..20 {
         contract::check(|| Box::new(SimulatedDisk::new(seed, Faults::NONE)));

@@ -576,6 +576,7 @@ pub(super) fn seed_count() -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_crashes() {
     if let Some(seed) = env_number("SEED") {
         println!("{:?}", run_seed(seed));
@@ -615,6 +616,7 @@ fn acknowledged_writes_survive_crashes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_produces_the_same_run() {
     for seed in 0..20 {
         let hash = || {

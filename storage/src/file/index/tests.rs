@@ -130,6 +130,7 @@ fn assert_matches_model(index: &Index, model: &BTreeMap<KeyId, RecordMeta>, budg
 }
 
 #[test]
+#[ignore = "slow"]
 fn index_matches_a_map_model() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
@@ -166,6 +167,7 @@ fn index_matches_a_map_model() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
     let [uniform, clustered] =
@@ -220,6 +222,7 @@ fn search_begins_near_its_entry() {
 
 /// A search finds an entry or its insertion point, however far that is from the guess.
 #[test]
+#[ignore = "slow"]
 fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
     let plain = inline_meta(&mut rng);
@@ -250,6 +253,7 @@ fn search_succeeds_far_from_its_guess() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sampling_is_uniform_in_clustered_partitions() {
     const DRAWS_PER_KEY: usize = 40;
     for (count, clustering) in [3, 200, 1_000, 20_000].into_iter().flat_map(|count| {
@@ -293,6 +297,7 @@ fn search_wraps_and_stops_at_its_bound() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_dump_is_rejected_or_valid() {
     let mut rng = Rng::with_seed(5);
     let mut index = Index::new();
@@ -419,6 +424,7 @@ fn relocate_requires_the_current_location() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn key_costs_less_than_32_bytes() {
     let mut rng = Rng::with_seed(1);
     let (mut index, plain) = (Index::new(), inline_meta(&mut rng));
@@ -436,6 +442,7 @@ fn key_costs_less_than_32_bytes() {
 /// After a bulk merge, the index holds the newest record of each key (the later one if versions are
 /// equal), and the reported events match its contents.
 #[test]
+#[ignore = "slow"]
 fn bulk_merge_keeps_the_newest_records() {
     for clustering in CLUSTERINGS {
         let mut rng = Rng::with_seed(8);

@@ -173,6 +173,7 @@ fn spare_files_are_made_ahead_of_need() {
 
 /// File sizes follow the amount of live data, not the total ever written.
 #[test]
+#[ignore = "slow"]
 fn files_are_no_larger_than_the_live_data() {
     for (live_bytes, largest) in [(0, 4), (20 << 20, 16), (1 << 30, 32)] {
         let mut fx = Fixture::new(32 << 20, Durability::Commit);

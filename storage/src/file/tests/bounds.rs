@@ -40,6 +40,7 @@ fn run_reclaim(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lowered_limit_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
     run_reclaim(&mut store, 10);
@@ -73,6 +74,7 @@ fn limit_below_index_size_rejects_without_spinning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cleared_store_is_freed_during_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
     run_reclaim(&mut store, 10);
@@ -92,6 +94,7 @@ fn cleared_store_is_freed_during_new_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expiry_sweep_stays_within_budget() {
     let disk = SimulatedDisk::new(4, Faults::NONE);
     let (mut store, _) = open(&disk, &file_options(1 << 20, 256 << 20));

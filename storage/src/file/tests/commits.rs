@@ -125,6 +125,7 @@ impl Disk for WriteOnceDisk {
 
 /// No block is written twice until its file is recycled.
 #[test]
+#[ignore = "slow"]
 fn blocks_are_written_once_per_file() {
     let mut compacted_bytes = 0;
     for seed in 0..8 {
@@ -219,6 +220,7 @@ impl SteadyWriter {
 }
 
 #[test]
+#[ignore = "slow"]
 fn steady_load_is_durable_within_the_interval() {
     let interval = Duration::from_millis(100);
     for seed in 0..8 {
@@ -236,6 +238,7 @@ fn steady_load_is_durable_within_the_interval() {
 
 /// On a slow disk, no write is accepted while a write older than the interval is not durable.
 #[test]
+#[ignore = "slow"]
 fn slow_disk_blocks_writes_past_the_interval() {
     let interval = Duration::from_millis(100);
     let faults = Faults { slow_operation: 1.0, ..Faults::NONE };

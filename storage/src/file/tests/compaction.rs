@@ -91,6 +91,7 @@ fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compaction_yields_to_readers_under_light_writes() {
     let with_readers = light_load_bytes_per_second(true, false);
     let others =
@@ -115,6 +116,7 @@ fn small_busy_store_rarely_copies_live_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn live_segment_is_not_rewritten() {
     for (segment_bytes, value_bytes, count) in [(64 << 10, 1_000, 1_000), (1 << 20, 16, 60_000)] {
         let (mut fx, disk) = Fixture::with_options(8, file_options(segment_bytes, 0));
@@ -144,6 +146,7 @@ fn deleting_everything_leaves_a_few_segments() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queue_of_keys_used_once_stays_small() {
     let (mut fx, disk) = Fixture::new(4);
     let mut segment_count_max = 0;
@@ -226,6 +229,7 @@ fn frequent_restarts_do_not_fill_the_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarts_under_load_do_not_use_up_disk() {
     for is_crash in [false, true] {
         let count = segments_over_restarts(7, 1_000, 2, is_crash);

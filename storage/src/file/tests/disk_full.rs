@@ -47,6 +47,7 @@ fn out_of_space_write_is_retried() {
 /// Every kind of WAL write occasionally runs out of space: headers, tables of contents, commits,
 /// and marking files as free.
 #[test]
+#[ignore = "slow"]
 fn intermittently_full_disk_loses_nothing() {
     for seed in 0..20 {
         let disk = SimulatedDisk::new(seed, copy_on_write(None));

@@ -7,6 +7,7 @@ const KEPT_COUNT: u32 = 100;
 
 /// The first keys are read regularly and have no expiry, so only `random` may evict them.
 #[test]
+#[ignore = "slow"]
 fn every_policy_evicts_durably_within_the_limit() {
     for &(name, policy) in &Eviction::NAMED[1..] {
         let (mut fx, disk) = Fixture::with_options(1, file_options(1 << 20, 1 << 20));

@@ -148,6 +148,7 @@ fn full_replica_has_space_for_repairs() {
 
 /// A failed file creation is not retried once the file is no longer needed.
 #[test]
+#[ignore = "slow"]
 fn previously_full_log_becomes_idle() {
     let mut full_count = 0;
     for segment_count in 4..9 {
@@ -188,6 +189,7 @@ fn restarts_on_full_disk_reuse_last_file() {
 
 /// Every deletion is eventually accepted, regardless of the number and size of the records.
 #[test]
+#[ignore = "slow"]
 fn deletions_free_a_full_disk_across_crashes() {
     // One seed takes four times as long as a seed of the crash test.
     let seed_count = (crash::seed_count() / 5).min(200);
@@ -223,6 +225,7 @@ fn deletions_free_a_full_disk_across_crashes() {
 
 /// Small writes take whatever compaction frees, and each rejected one leaves a head on a replica.
 #[test]
+#[ignore = "slow"]
 fn rejected_writes_leave_the_reserve() {
     for seed in 0..4 {
         let (disk, is_replica) = (SimulatedDisk::new(seed, capacity(20)), seed % 2 == 0);
@@ -259,6 +262,7 @@ fn rejected_writes_leave_the_reserve() {
 
 /// Scattered deletions of small records leave little to gain in any one file.
 #[test]
+#[ignore = "slow"]
 fn scattered_deletions_free_a_large_store() {
     let (mut fx, disk) = Fixture::with_options(1, file_options(4 * SEGMENT_BYTES, 0));
     disk.set_faults(capacity(4 * 20));

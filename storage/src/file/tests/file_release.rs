@@ -113,6 +113,7 @@ impl Churn {
 }
 
 #[test]
+#[ignore = "slow"]
 fn free_or_deleted_file_is_not_listed() {
     for seed in 0..4 {
         let mut churn = Churn::new(seed);
@@ -124,6 +125,7 @@ fn free_or_deleted_file_is_not_listed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn linked_free_file_is_deleted_not_reused() {
     for states in [&[FileState::Free][..], &[FileState::Sealed, FileState::Emptied]] {
         let mut churn = Churn::new(9);

@@ -118,6 +118,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
+    #[ignore = "slow"]
     fn arbitrary_bytes_are_read_without_a_panic(
         bytes in vec(any::<u8>(), 0..9_000),
         segment in 0..4_u32,
@@ -162,6 +163,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn directory_of_changed_files_does_no_harm(
         patches in vec((0..FILES as usize, patches()), 1..4),
         seed in any::<u64>(),

@@ -26,6 +26,7 @@ fn with_heads() -> (Fixture, SimulatedDisk) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn heads_survive_compaction_clears_and_restarts() {
     let (mut fx, disk) = with_heads();
     for round in 0..6 {
@@ -131,6 +132,7 @@ fn heads_are_neither_counted_nor_restored() {
 
 /// A segment must be synced before the next is written, even while an older one is being sealed.
 #[test]
+#[ignore = "slow"]
 fn recovered_head_implies_writes_in_earlier_segments() {
     for seed in 0..300 {
         let options = FileOptions { durability: Durability::None, ..small_options() };

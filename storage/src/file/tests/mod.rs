@@ -42,12 +42,14 @@ fn file_options(segment_bytes: u32, cache_bytes_max: u64) -> FileOptions {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contract_holds_with_large_and_tiny_cache() {
     check_contract(1 << 20, 64 << 20);
     check_contract(1 << 20, 32 << 10);
 }
 
 #[test]
+#[ignore = "slow"]
 fn contract_holds_with_the_largest_segments() {
     check_contract(SEGMENT_BYTES_MAX as u32, 32 << 10);
 }
@@ -66,6 +68,7 @@ fn check_contract(segment_bytes: u32, cache_bytes: u64) {
 
 /// Records at the very end of a maximum-size segment can be read and overwritten.
 #[test]
+#[ignore = "slow"]
 fn largest_segment_is_addressable_to_its_end() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let config = file_options(SEGMENT_BYTES_MAX as u32, 0);

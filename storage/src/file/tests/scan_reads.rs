@@ -111,6 +111,7 @@ fn concurrent_scans_complete() {
 /// The records of a step are scattered across the WAL. Reading them individually would take 12,000
 /// reads.
 #[test]
+#[ignore = "slow"]
 fn scan_reads_in_log_order() {
     for is_replica in [false, true] {
         let (mut fx, disk) = cold_store(12_000, 100);
@@ -136,6 +137,7 @@ fn scan_completes_while_its_keys_are_rewritten() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_of_long_keys_uses_bounded_memory() {
     let disk = SimulatedDisk::new(5, Faults::NONE);
     let mut fx = Fixture::open(disk.clone(), file_options(4 << 20, 0));

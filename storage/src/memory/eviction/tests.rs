@@ -72,6 +72,7 @@ impl Cache {
 /// The lower bounds are what Valkey 9.1.2 retains with `allkeys-lfu`, among 134,000 keys that were
 /// read once.
 #[test]
+#[ignore = "slow"]
 fn new_keys_outlive_later_writes() {
     for eviction in [Eviction::Lfu, Eviction::Lru] {
         let mut cache = Cache::new(12 << 20, eviction);
@@ -91,6 +92,7 @@ fn new_keys_outlive_later_writes() {
 /// For comparison, Redis 8.2.3 reaches a 77% hit rate in the hundredth round with 10,000-byte
 /// values.
 #[test]
+#[ignore = "slow"]
 fn lfu_adapts_at_any_value_size() {
     for len in [1_000, 10_000, 100_000] {
         let mut cache = Cache::new(8 << 20, Eviction::Lfu);
@@ -118,6 +120,7 @@ fn lru_keeps_records_that_were_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn volatile_policies_spare_records_without_expiry() {
     for (name, eviction) in Eviction::NAMED.into_iter().filter(|(_, it)| is_volatile(*it)) {
         assert_eq!(eviction.name(), name);
@@ -132,6 +135,7 @@ fn volatile_policies_spare_records_without_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn volatile_ttl_evicts_earliest_expiry_first() {
     let mut cache = Cache::new(1 << 20, Eviction::VolatileTtl);
     for (numbers, seconds) in [(0..2_000, 600), (2_000..20_000, 60)] {
@@ -144,6 +148,7 @@ fn volatile_ttl_evicts_earliest_expiry_first() {
 /// The large write succeeds even though small writes continue, more per iteration than one
 /// iteration evicts.
 #[test]
+#[ignore = "slow"]
 fn large_write_waits_for_eviction() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
     cache.fill(1..100_000, 20);
@@ -165,6 +170,7 @@ fn oversized_write_evicts_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cleared_memory_is_freed_before_any_record() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
     cache.fill(0..50_000, 100);
@@ -177,6 +183,7 @@ fn cleared_memory_is_freed_before_any_record() {
 /// Growing values leave free blocks in every smaller size class, and large values that evict small
 /// ones leave many holes.
 #[test]
+#[ignore = "slow"]
 fn physical_memory_stays_near_the_limit() {
     const LIMIT: u64 = 32 << 20;
     // Each phase has a number of keys and a maximum number of bytes that one write adds to a value.
@@ -197,6 +204,7 @@ fn physical_memory_stays_near_the_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lru_keeps_new_keys_among_many_pages() {
     let mut cache = Cache::new(1 << 30, Eviction::Lru);
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };

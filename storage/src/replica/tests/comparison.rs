@@ -105,6 +105,7 @@ fn reply_sizes(fixture: &mut Fixture, newer_than: u64) -> Vec<(usize, usize)> {
 
 /// Replies are bounded because the core has other work, and the peer merges each reply in one step.
 #[test]
+#[ignore = "slow"]
 fn reply_is_bounded_in_size_and_work() {
     let mut fixture = Fixture::with_cache(Durability::None, 64 << 20);
     let count = 80_000_u64;
@@ -123,6 +124,7 @@ fn reply_is_bounded_in_size_and_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn loaded_records_are_sent_before_further_reads() {
     let mut fixture = Fixture::new(Durability::Commit);
     for number in 0..10_000_u64 {

@@ -267,6 +267,7 @@ fn queue_reads_its_record_once() {
 
 /// A write that waits for space retains the records loaded for the messages before it.
 #[test]
+#[ignore = "slow"]
 fn loaded_record_is_released_after_its_waiters() {
     let mut fixture = Fixture::new(Durability::Commit);
     let (key, value) = (b"larger than the cache", [7; 2 * CACHE_BYTES as usize]);

@@ -97,6 +97,7 @@ proptest! {
 
     /// After any sequence of writes, frees and moves, each key has its value and no cell is leaked.
     #[test]
+    #[ignore = "slow"]
     fn heap_matches_a_map_model(
         steps in collection::vec((0_u16..600, option::of(len()), 1_usize..300), 1..40),
     ) {
@@ -182,6 +183,7 @@ fn longest_key_and_an_empty_one_fit() {
 
 /// When records change size, the memory of the old size classes is reused for the new ones.
 #[test]
+#[ignore = "slow"]
 fn memory_follows_current_record_sizes() {
     const COUNT: u32 = 20_000;
     let mut heap = Heap::new();

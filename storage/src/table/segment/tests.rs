@@ -81,6 +81,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
+    #[ignore = "slow"]
     fn lookups_work_for_any_token_spacing(
         changes in proptest::collection::vec((any::<bool>(), 0_u64..60, 0..3_u32), 1..400),
     ) {

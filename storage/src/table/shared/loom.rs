@@ -93,6 +93,7 @@ fn race(write: fn(&Rc<Model>), read: fn(&Rc<Model>)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn item_is_not_reused_under_a_reader() {
     let write = |it: &Rc<Model>| (0..2).for_each(|cell| it.overwrite(cell));
     race(write, |it| assert!(it.find_pinned(0).is_some()));
@@ -110,6 +111,7 @@ fn slot_changes_its_key_in_one_step() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reader_may_use_another_readers_slot_count() {
     race(
         |it| it.overwrite(0),

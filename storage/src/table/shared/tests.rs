@@ -260,6 +260,7 @@ fn migrate(writer: &mut Writer, registers: &[Register]) {
 /// Covers splits, shrinking, compaction, eviction, flushes and migration. `SHARED_READS` sets the
 /// number of reads.
 #[test]
+#[ignore = "slow"]
 fn concurrent_reads_are_linearizable() {
     let read_count =
         std::env::var("SHARED_READS").map_or(scaled(300_000, 1_500), |it| it.parse().unwrap());

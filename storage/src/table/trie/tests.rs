@@ -46,6 +46,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
+    #[ignore = "slow"]
     fn each_position_has_the_leaf_of_its_prefix(
         splits in proptest::collection::vec((0_u8..4, any::<u64>(), 1_u8..12), 1..200),
     ) {

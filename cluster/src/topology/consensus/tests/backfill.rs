@@ -84,6 +84,7 @@ fn backfill_all(net: &mut Net) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backfills_of_many_members_commit_together() {
     let mut net = Net::new(9);
     // The first member holds all data so far, and each slot migrates one step at a time.

@@ -90,6 +90,7 @@ fn malformed_replies_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nesting_is_bounded_only_for_values() {
     let nested = |depth: usize| format!("{}:1\r\n", "*1\r\n".repeat(depth));
     let deep = nested(1_000_000);

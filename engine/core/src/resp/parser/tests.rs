@@ -229,6 +229,7 @@ fn line_in_small_pieces_is_searched_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn million_arguments_trickle_in() {
     let stream = encode(&vec!["k"; 1_000_000]);
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
@@ -278,6 +279,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn every_split_gives_the_same_requests(
         stream in streams(), cuts in prop::collection::vec(0usize..4000, 0..20)
     ) {

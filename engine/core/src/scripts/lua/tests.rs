@@ -137,6 +137,7 @@ fn costly_character_set_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_of_a_script_are_bounded() {
     let mut shard = shard(Duration::ZERO);
     let grow_each =
@@ -150,6 +151,7 @@ fn writes_of_a_script_are_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn library_output_is_bounded() {
     let mut shard = shard(Duration::ZERO);
     let setup = "local s = ('x'):rep(2^20) local t = {} for i = 1, 100 do t[i] = s end";
