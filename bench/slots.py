@@ -10,7 +10,8 @@ with socket.create_connection(sys.argv[1:] if len(sys.argv) == 3 else sys.exit(_
     reply = client.makefile("rb").read()
 stored, led = collections.Counter(), collections.Counter()
 for first, last, nodes in re.findall(rb":(\d+)\r\n:(\d+)\r\n((?:\*3\r\n\$\d+\r\n\S+\r\n:\d+\r\n\$40\r\n\w+\r\n)+)", reply):
-    ids, count = re.findall(rb"\w{40}", nodes), int(last) - int(first) + 1
+    # The first 16 digits of an ID identify the node, and the others its core and role.
+    ids, count = re.findall(rb"(\w{16})\w{24}", nodes), int(last) - int(first) + 1
     stored.update(dict.fromkeys(ids, count))
     led[ids[0]] += count
 excess = [max(it.values()) * len(stored) / it.total() - 1 for it in (stored, led)]
