@@ -32,7 +32,7 @@ def slots():
 
 
 def summarize():
-    values = dict(gridkv=binary, redis="valkey-server", pairs=2, duration="100ms")
+    values = dict(gridkv=binary, redis="valkey-server", duration="100ms")
     values |= dict.fromkeys(["keys", "durable_keys", "cluster_keys"], 1000)
     settings = [f"--set={name}={value}" for name, value in values.items()]
     report, sections = directory / "report.md", ["memory", "durable", "replicated"]
