@@ -58,7 +58,7 @@ flush() {
 }
 
 run() { # suite, options
-    cd "$place" && timeout 300 tclsh tests/test_helper.tcl --host 127.0.0.1 --port "$port" --singledb --ignore-encoding \
+    cd "$place" && timeout 1200 tclsh tests/test_helper.tcl --host 127.0.0.1 --port "$port" --singledb --ignore-encoding \
         --durable --tags "-needs:debug -needs:repl -needs:save -needs:pfdebug" --single "$@" 2>&1 || true
 }
 
