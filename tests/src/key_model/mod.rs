@@ -93,7 +93,7 @@ impl KeyModel {
         let span = Span::since(sent_at);
         match &outcome {
             CallOutcome::Value(reply) => {
-                self.check_reply(key, request, reply, span, consistency)?
+                self.check_reply(key, request, reply, span, consistency)?;
             }
             _ if request.is_read() => {}
             CallOutcome::Refused(_) => self.refused_count += 1,

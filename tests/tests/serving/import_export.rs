@@ -272,7 +272,7 @@ fn exported_file_has_all_keys() {
         client.cmd_ok("FLUSHALL");
         assert_eq!(import(&node, &path).stdout, "5001 keys were written\n");
         assert_eq!(client.cmd("GET key:4999"), bulk("4999"));
-        assert!(client.cmd("GET large") == bulk(&"v".repeat(10 << 20)));
+        assert!(client.cmd("GET large") == bulk("v".repeat(10 << 20)));
         assert_eq!(client.cmd("PEXPIRETIME large"), Value::Integer(4_102_444_800_000));
     }
 }

@@ -53,10 +53,10 @@ fn invalid_acl_file_names_its_line() {
 
 /// Returns a non-loopback address of this machine.
 pub(crate) fn external_address() -> std::net::IpAddr {
-    let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+    let socket = std::net::UdpSocket::bind("0.0.0.0:0").expect("a socket can be bound");
     // Nothing is sent: this only looks up the route.
     socket.connect("192.0.2.1:9").expect("this machine has a default route");
-    let address = socket.local_addr().unwrap().ip();
+    let address = socket.local_addr().expect("the socket has an address").ip();
     assert!(!address.is_loopback(), "the default route is through the loopback interface");
     address
 }

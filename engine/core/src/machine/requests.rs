@@ -388,7 +388,7 @@ impl Core {
         match (work, error) {
             (QueuedWork::Branch(..), _) => unreachable!("branches are woken, not retried"),
             (QueuedWork::Request(request), Some(error)) => {
-                self.fail(request.reply_to, &error.into())
+                self.fail(request.reply_to, &error.into());
             }
             (QueuedWork::Request(request), None) => {
                 let mut out = Vec::new();

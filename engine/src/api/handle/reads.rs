@@ -154,7 +154,7 @@ impl Handle {
         key: &[u8],
         extract: impl Fn(Option<&Record<'_>>) -> T,
     ) -> Option<T> {
-        let node = &*self.node();
+        let node = self.node();
         if !self.allows_shared_reads() {
             return None;
         }

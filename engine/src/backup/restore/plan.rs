@@ -249,9 +249,7 @@ mod tests {
     }
 
     fn defaults() -> Config {
-        let mut config = Config::default();
-        config.shards = Some(2);
-        config
+        Config { shards: Some(2), ..Config::default() }
     }
 
     #[test]

@@ -262,7 +262,7 @@ impl Snapshots {
         }
         let cluster_wide_count = state.cluster_wide_count;
         let request_snapshot = move || {
-            let (node, snapshots) = (caller.node(), Snapshots::of(caller.node()));
+            let (node, snapshots) = (caller.node(), Self::of(caller.node()));
             let should_stop = || {
                 node.quit.load(Ordering::Acquire)
                     || snapshots.state().cluster_wide_count != cluster_wide_count
