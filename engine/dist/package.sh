@@ -49,7 +49,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: GridKV <gridkv@localhost>
 Installed-Size: $(du -sk "$root" | cut -f1)
-Depends: libc6 (>= 2.36), libgcc-s1, libstdc++6
+Depends: libc6 (>= 2.36), libgcc-s1, libstdc++6, procps
 Recommends: systemd
 Section: database
 Priority: optional
