@@ -20,7 +20,7 @@ const BACKLOG: i32 = 1_024;
 /// Builds a socket name from its purpose, the node's address, and a number that distinguishes
 /// outgoing connections.
 fn name(purpose: &str, address: SocketAddr, number: u64) -> io::Result<SocketAddrUnix> {
-    let text = format!("own-parts {purpose} {address} {number}");
+    let text = format!("custom-backend {purpose} {address} {number}");
     Ok(SocketAddrUnix::new_abstract_name(text.as_bytes())?)
 }
 

@@ -39,7 +39,7 @@ fn open(
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let root = std::env::temp_dir().join(format!("own-parts-{}", std::process::id()));
+    let root = std::env::temp_dir().join(format!("custom-backend-{}", std::process::id()));
     let counts: Vec<Arc<Counts>> = (0..3).map(|_| Arc::default()).collect();
     let nodes = (1..=3).zip(&counts).map(|(number, counts)| open(&root, number, counts));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;

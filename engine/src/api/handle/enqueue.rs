@@ -153,7 +153,7 @@ impl<T> Future for WriteTicket<T> {
 
 impl<T> std::fmt::Debug for WriteTicket<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Receipt").finish_non_exhaustive()
+        f.debug_struct("WriteTicket").finish_non_exhaustive()
     }
 }
 
