@@ -21,6 +21,14 @@ fn http_status(admin: SocketAddr, line: &str, headers: &str) -> String {
     response.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
+/// An operation must not succeed without a setting that the operator has misspelled.
+#[test]
+fn admin_port_refuses_unknown_parameters() {
+    let server = ServerProcess::start(&[]);
+    assert_eq!(http_status(server.admin, "POST /drain?undo=true&forced=true", ""), "400");
+    assert_eq!(http_status(server.admin, "POST /drain?undo=true&force=true", ""), "200");
+}
+
 #[test]
 fn admin_port_requires_the_client_password() {
     let program = ServerProcess::start(&["--password", "secret"]);

@@ -77,9 +77,18 @@ fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
     }
 }
 
+/// The query parameters of [`post`].
+const PARAMETERS: [&str; 8] =
+    ["accept_loss", "count", "force", "id", "member", "min_acks", "name", "undo"];
+
 /// Executes an operator command sent by `gridkv drain`, `leave`, `remove` and similar subcommands.
 pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let mut names = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |it| it.0));
+    if names.any(|name| !name.is_empty() && !PARAMETERS.contains(&name)) {
+        let known = PARAMETERS.join(", ");
+        return Ok(Response::line(400, format!("unknown parameter; expected some of: {known}")));
+    }
     let param = |name: &str| {
         let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         let (_, value) = pairs.find(|(key, _)| *key == name)?;
