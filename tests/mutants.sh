@@ -4,54 +4,59 @@
 #
 #   tests/mutants.sh [NAME..]      PART=2/6 selects every sixth mutant, starting with the second
 #
-# A mutant costs up to two builds and two test runs. Tests that need root or other programs are left out.
+# A mutant costs up to two builds and two test runs. Of the full tier, only the unit tests and the simulator run.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 place=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}/mutants")
 export CARGO_TARGET_DIR=$place/target CARGO_INCREMENTAL=1
 IFS=/ read -r part part_count <<<"${PART:-1/1}"
 
-patches=("$root"/tests/mutants/*.patch)
-if [ $# -gt 0 ]; then
-    patches=()
-    for name in "$@"; do patches+=("$root/tests/mutants/$name.patch"); done
+names=("$@")
+if [ $# = 0 ]; then
+    mapfile -t names < <(basename -s .patch "$root"/tests/mutants/*.patch)
 fi
 [ -d "$place/tree" ] || git clone --quiet "$root" "$place/tree"
 cd "$place/tree"
 git fetch --quiet "$root" HEAD
 git checkout --quiet --force --detach FETCH_HEAD
 
-quick() {
-    cargo xtask test
+# run TIER [OPTION..]. A mutant may cause an endless loop.
+run() {
+    if [ "$1" = quick ]; then
+        timeout 30m cargo xtask test "${@:2}"
+    else
+        # The packages of the mutants, and the simulator.
+        SEEDS=5000 timeout 60m cargo test --config .cargo/full.toml --lib "${@:2}" \
+            --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored
+    fi
 }
 
-# The packages of the mutants, and those that test them without processes.
-full() {
-    SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 cargo test --config .cargo/full.toml --lib \
-        --package={gridkv-cluster,gridkv-core,gridkv-sim,gridkv-storage} -- --include-ignored \
-        --skip lock_reports_holder
-}
-
-# verdict TIER LOG: prints the first test that fails, or nothing. Fails if the tier fails without one.
+# verdict NAME: prints the first tier and test that fail. Fails if there is none.
 verdict() {
-    "$1" >"$2" 2>&1 || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p; s/.*\(signal: [0-9]*, SIG[A-Z]*\).*/\1/p' "$2" | grep -m1 .
+    local tier log test
+    git apply --recount -C1 "$root/tests/mutants/$1.patch" || { echo "DOES NOT APPLY"; return 1; }
+    for tier in quick full; do
+        log=$place/$1.$tier.log
+        run "$tier" --no-run >"$log" 2>&1 || { echo "DOES NOT COMPILE: $log"; return 1; }
+        if ! run "$tier" >"$log" 2>&1; then
+            test=$(sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log" | head -n 1)
+            echo "$tier tier: ${test:-a test crashed or did not end: $log}"
+            return 0
+        fi
+    done
+    echo "SURVIVED"
+    return 1
 }
 
 for tier in quick full; do
-    "$tier" >"$place/$tier.log" 2>&1 || { echo "the $tier tier fails without a mutant: $place/$tier.log" >&2; exit 1; }
+    run "$tier" >"$place/$tier.log" 2>&1 || { echo "the $tier tier fails without a mutant: $place/$tier.log" >&2; exit 1; }
 done
 status=0
-for ((index = part - 1; index < ${#patches[@]}; index += part_count)); do
-    name=$(basename "${patches[index]}" .patch)
+for ((index = part - 1; index < ${#names[@]}; index += part_count)); do
+    name=${names[index]}
     git checkout --quiet --force .
-    git apply --recount -C1 "${patches[index]}"
-    result="SURVIVED"
-    for tier in quick full; do
-        test=$(verdict "$tier" "$place/$name.$tier.log") || { result="NOT BUILT: $place/$name.$tier.log"; break; }
-        [ -z "$test" ] || { result="$tier tier: $test"; break; }
-    done
+    result=$(verdict "$name") || status=1
     echo "$name: $result"
-    [[ $result == *" tier: "* ]] || status=1
 done
 git checkout --quiet --force .
 exit $status

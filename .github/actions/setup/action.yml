@@ -8,7 +8,10 @@ runs:
   using: composite
   steps:
     - shell: bash
-      run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      # Pinned, because the lints of a new release would fail unrelated changes.
+      run: |
+        rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
+        rustup default 1.95.0
     - if: inputs.tier != 'none'
       uses: mamba-org/setup-micromamba@v2
     - if: inputs.tier != 'none'

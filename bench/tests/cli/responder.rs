@@ -37,10 +37,15 @@ pub(crate) fn running_pids(tag: &str) -> Vec<u32> {
     ids.filter(has_tag).collect()
 }
 
-/// Runs a responder if the environment requests one. Otherwise this test does nothing.
+/// Runs a responder if the environment requests one. Otherwise, checks that a child process
+/// which is started in this way runs one.
 #[test]
 fn serves_when_asked() {
-    let Ok(port) = std::env::var(PORT) else { return };
+    let Ok(port) = std::env::var(PORT) else {
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        child.args(["--exact", "responder::serves_when_asked"]).env(PORT, "0").env(MODE, "exit");
+        return assert_eq!(child.output().unwrap().status.code(), Some(3));
+    };
     let mode = std::env::var(MODE).unwrap();
     let number = |name: &str| -> Option<u64> { mode.strip_prefix(name)?.parse().ok() };
     match mode.as_str() {

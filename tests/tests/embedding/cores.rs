@@ -238,9 +238,6 @@ fn dead_cores_clients_free_the_limit() {
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
         let node = Node::open(with_panicking_store(builder(SHAPES[1])));
-        if node.engine().core_count() < 2 {
-            return;
-        }
         let dead = node.shard_keys(1, 1)[0].clone();
         let callers: [_; 8] = std::array::from_fn(|caller| {
             let (handle, dead) = (node.handle(), dead.clone());

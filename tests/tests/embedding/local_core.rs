@@ -125,13 +125,11 @@ fn local_cores_panic_spares_the_others() {
     assert!(matches!(stopped, Error::CoreStopped { .. }));
     assert_eq!(caller.join().unwrap(), Err(Error::Interrupted));
     assert_eq!(core.engine().handle().stopped_cores().len(), 1);
-    if core.engine().core_count() > 1 {
-        let mut keys = (0..).map(|number: usize| format!("key:{number}"));
-        let remote_key = keys.find(|key| !core.local().owns(key)).unwrap();
-        assert_eq!(store.blocking().set(&remote_key, "goes on"), Err(Error::OnCore));
-        let set = std::thread::spawn(move || store.blocking().set(remote_key, "goes on"));
-        assert_eq!(set.join().unwrap(), Ok(()));
-    }
+    let mut keys = (0..).map(|number: usize| format!("key:{number}"));
+    let remote_key = keys.find(|key| !core.local().owns(key)).unwrap();
+    assert_eq!(store.blocking().set(&remote_key, "goes on"), Err(Error::OnCore));
+    let set = std::thread::spawn(move || store.blocking().set(remote_key, "goes on"));
+    assert_eq!(set.join().unwrap(), Ok(()));
     assert!(core.shutdown().is_err());
 }
 
