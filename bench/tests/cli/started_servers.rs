@@ -52,7 +52,7 @@ fn both_sides_of_comparison_are_started_and_stopped() {
     assert_eq!(comparison["ratios"]["rate"]["count"], 5);
     assert_ne!(comparison["a"]["target"], comparison["b"]["target"]);
     let name = comparison["b"]["name"].as_str().unwrap();
-    assert!(name.starts_with("whole") && name.ends_with(" #2"), "{name}");
+    assert!(name.starts_with("cli-") && name.ends_with(" #2"), "{name}");
 }
 
 fn is_suspended(id: u32) -> bool {

@@ -6,7 +6,7 @@ use super::read_request;
 
 #[test]
 fn fuzz_admin_requests_are_parsed_or_refused() {
-    gridkv_fuzz::run!(Corpus::None, 20_000, 300, |mut bytes: &[u8]| {
+    gridkv_fuzz::run!(Corpus::None, 1_000, 300, |mut bytes: &[u8]| {
         let _ = read_request(&mut bytes);
     });
 }

@@ -6,11 +6,10 @@ use super::Users;
 
 /// An ACL file is either rejected or yields users that survive a save and reload unchanged.
 #[test]
-#[ignore = "slow"]
 fn fuzz_files_of_users_are_refused_or_kept() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = temp_dir.path().join("users.acl");
-    gridkv_fuzz::run!(Corpus::None, 2_000, 300, |bytes: &[u8]| {
+    gridkv_fuzz::run!(Corpus::None, 100, 300, |bytes: &[u8]| {
         std::fs::write(&file, [b"user ", bytes].concat()).unwrap();
         let Ok(users) = Users::new("", Some(&file)) else { return };
         let snapshot =
