@@ -38,7 +38,13 @@ fn restart_with_other_core_counts_keeps_everything() {
 
     // With more cores than shards, some cores own no shard and forward their clients' requests.
     for cores in [4, 1, 2, 3] {
-        let node = Node::open(reopened(cores, &data));
+        // By default, more cores would reshard the directory.
+        let options = if cores > 3 {
+            on_disk(Shape { cores, shards: 3 }, &data)
+        } else {
+            reopened(cores, &data)
+        };
+        let node = Node::open(options);
         assert_eq!(node.handle().shard_count(), 3);
         let mut clients: Vec<_> = (0..node.engine().core_count()).map(|_| node.connect()).collect();
         for (number, client) in (0..300).zip((0..clients.len()).cycle()) {

@@ -128,7 +128,12 @@ fn table_of_permissions_matches_redis() {
     let mut client = Client::connect(redis.address);
     USERS.iter().for_each(|(user, rules)| set_user(&mut client, &user.to_string(), rules));
     for line in Case::all().iter().filter(|line| !line.is_gridkv_only) {
-        let in_redis = query_permissions(&mut client, line, &line.command(&containers));
+        let mut command = line.command(&containers);
+        // Redis has the category `@stream` on the `HELP` subcommand, and GridKV on its container.
+        if ["xgroup", "xinfo"].contains(&command.as_str()) {
+            command += "|help";
+        }
+        let in_redis = query_permissions(&mut client, line, &command);
         assert_eq!(
             in_redis,
             (line.allowed.to_owned(), line.categories.clone()),

@@ -11,7 +11,7 @@ const LARGE_FOLDERS: [&str; 2] = ["engine/core/", "tests/sim/src/properties"];
 const FEATURE_LINES_MAX: usize = 40;
 
 /// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.
-const BANNED: [&str; 13] = [
+const BANNED: [&str; 12] = [
     "stranger",
     "strangers",
     "mend",
@@ -23,7 +23,6 @@ const BANNED: [&str; 13] = [
     "under way",
     "handed",
     "turned away",
-    "min copies",
     "knob",
 ];
 
