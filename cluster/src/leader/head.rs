@@ -89,7 +89,7 @@ impl Head {
     }
 
     /// Replaces the state. `records` are those of its batch. If that batch
-    /// [follows](Batch::follows) the open one, the caller must have applied the open one.
+    /// [follows](LeaderBatch::follows) the open one, the caller must have applied the open one.
     pub fn install(
         &mut self,
         now: Instant,

@@ -41,7 +41,7 @@ use crate::model::time::{Instant, Now};
 use crate::quorum::ReplicaState;
 use crate::state::ClusterState;
 use crate::swim::{self, Swim, SwimOutput};
-use crate::topology::consensus::Survey;
+use crate::topology::Survey;
 use crate::topology::consensus::{
     self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
 };

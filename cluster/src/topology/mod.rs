@@ -14,6 +14,7 @@ mod loss;
 pub mod placement;
 pub mod replica_set;
 pub mod slots;
+mod survey;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -28,6 +29,7 @@ pub use self::change::{Change, Refusal, is_placeholder_address};
 use self::gc::GcState;
 use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;
+pub use self::survey::Survey;
 use crate::model::endpoint::Endpoint;
 use crate::model::token::SLOT_COUNT;
 use crate::model::{MemberId, NodeId, Timestamp, Version};

@@ -11,7 +11,7 @@
 //! | [`frame`] | the envelope of a body: kind, integrity check, sequence number |
 //! | [`body`] | bodies other than messages: a length and a request or reply tag |
 //! | [`message`] | replication requests and replies between coordinators and replicas |
-//! | [`comparison`] | anti-entropy requests and replies |
+//! | [`anti_entropy`] | anti-entropy requests and replies |
 //! | [`codec`] | the encoding of the messages of [slot leaders](crate::leader) |
 //! | [`call`] | remote calls other than replication |
 //! | [`ports`] | the client ports of a node |

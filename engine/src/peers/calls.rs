@@ -12,7 +12,7 @@ use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::topology::consensus::Survey;
+use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::call::{Call, CallReply};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::request::{Request, Response};
 use crate::model::Timestamp;
 use crate::topology::slots::Backfill;
-use crate::topology::{Change, Epoch, Refusal, Topology};
+use crate::topology::{Change, Epoch, Refusal, Survey, Topology};
 
 /// Identifies where to send a reply. Assigned by the driver, except for [`ReplyTo::LOCAL_SURVEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,14 +98,4 @@ pub enum BootstrapMode {
     AfterListening,
     /// Immediately. The node is configured to bootstrap and has no other node to contact.
     Immediately,
-}
-
-/// A summary of the data that a node holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Survey {
-    /// True if the node has no keys and no tombstones.
-    pub is_empty: bool,
-    /// The latest timestamp that any of the node's clocks has issued or observed. The node has
-    /// accepted no writes since.
-    pub latest: u64,
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::model::MemberId;
 use crate::model::time::Instant;
 use crate::model::token::database::DatabaseZero;
-use crate::topology::consensus::Survey;
+use crate::topology::Survey;
 use crate::topology::{Change, Member, Refusal, Topology, placeholder_address};
 
 /// What a node states about itself in a [`Request::Join`].

@@ -76,12 +76,12 @@ use self::joining::{JoinClaim, initial_topology};
 use self::proposal::{Promise, Proposal};
 use self::proposer::ChangeOptions;
 use self::update::{History, Stamp, TopologyUpdate};
-use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
+use super::{Change, DecodeError, Epoch, Member, Refusal, Survey, Topology};
 use crate::model::MemberId;
 use crate::model::time::{Instant, WallTime};
 
 pub use self::acceptor::{Ballot, encode_durable_state, persisted_token_secret, persisted_version};
-pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Survey, Tag};
+pub use self::events::{BootstrapMode, ConsensusOutput, Failure, Input, ReplyTo, Tag};
 pub use self::request::{Request, Response};
 
 /// Time for which a node listens for an existing cluster with its name before bootstrapping one. If

@@ -64,7 +64,7 @@ use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
 };
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::consensus::Survey;
+use gridkv_cluster::topology::Survey;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,

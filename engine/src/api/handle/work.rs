@@ -8,7 +8,6 @@ use gridkv_core::shards::Shards;
 
 use super::Handle;
 use crate::api::local::{JoinHandle, Local, run_and_report};
-use crate::runtime::caller::Caller;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
@@ -195,7 +194,7 @@ impl Handle {
         let core = self.node().layout.core_of(self.token_of(key.as_ref()));
         let (sender, receiver) = oneshot::async_channel();
         // The task's calls keep working while the engine shuts down.
-        let handle = Self { caller: Caller::surviving_shutdown(self.node()), ..self.clone() };
+        let handle = Self { caller: Self::for_command(self.node()).caller, ..self.clone() };
         let start = move |state: &mut CoreState| {
             let local = Local::new(handle, state.shard_access());
             state.tasks.spawn_service(run_and_report(async { task(local).await }, sender));

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::quorum::{Config, Level, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::consensus::Survey;
+use gridkv_cluster::topology::Survey;
 use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::resolve;

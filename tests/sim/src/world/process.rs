@@ -19,7 +19,7 @@ use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, MemberOutput, Membership};
 use gridkv_cluster::quorum::{Level, PeerLag, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::consensus::Survey;
+use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Refusal, Topology};
