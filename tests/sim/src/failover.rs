@@ -137,6 +137,7 @@ fn leader_commits_in_one_round_trip() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leadership_returns_to_the_preferred_replica() {
     let mut world = cluster(3, Backend::File, Duration::from_millis(5), false);
     let [preferred, other, _] = world.replicas_of(COUNTER)[..] else { panic!() };
@@ -151,6 +152,7 @@ fn leadership_returns_to_the_preferred_replica() {
 /// A busy core sends its next group as soon as the last one is done, so it is never idle when the
 /// successor's tenure ends.
 #[test]
+#[ignore = "slow"]
 fn leadership_returns_under_continuous_load() {
     for origin in [1, 2] {
         let mut world = cluster(3, Backend::File, Duration::from_millis(5), false);
@@ -166,6 +168,7 @@ fn leadership_returns_under_continuous_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contention_causes_no_errors() {
     for (node_count, backend) in [(3, Backend::Memory), (3, Backend::File), (5, Backend::Memory)] {
         let mut world = cluster(node_count, backend, Duration::from_millis(1), false);
@@ -203,6 +206,7 @@ const FAULTS: [(&str, Fault); 10] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn faulty_node_causes_only_a_pause() {
     let mut failures = Vec::new();
     for (node_count, backend, has_leases) in

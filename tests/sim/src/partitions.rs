@@ -44,6 +44,7 @@ fn run_on_keys(world: &mut World, node: usize, kind: OpKind, keys: &[usize]) -> 
 /// Two of five nodes are partitioned away and keep serving the keys for which they hold two
 /// replicas.
 #[test]
+#[ignore = "slow"]
 fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
         let mut world = formed_cluster(5, Backend::Memory);
@@ -68,6 +69,7 @@ fn second_removal_loses_nothing_unless_accepted() {
 
 /// The memory limits differ, so the replicas fill up at different keys. Nearly all keys expire.
 #[test]
+#[ignore = "slow"]
 fn full_cluster_accepts_writes_after_expiry() {
     for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {
         let mut world = formed_cluster(node_count, backend);

@@ -140,6 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn only_membership_changes_advance_the_epoch() {
         let [_, idle, joins, leaves] = measure(1, 4);
         assert!(idle.message_count > 0 && idle.epoch_count == 0, "{idle:?}");

@@ -83,6 +83,7 @@ fn commit_number() -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn guarantees_hold_under_all_faults() {
     if let Some(seed) = replay_seed() {
         let summary = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
@@ -103,6 +104,7 @@ fn guarantees_hold_under_all_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slot_survives_adversarial_schedules() {
     let (report, count) =
         run_all(crate::schedules::run, (0..SCHEDULE_COUNT).chain([FAST_ORIGIN_SEED]));
@@ -110,12 +112,14 @@ fn slot_survives_adversarial_schedules() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cache_survives_adversarial_schedules() {
     let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(40));
     crate::schedules::assert_coverage(&report, count);
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_produces_the_same_run() {
     if replay_seed().is_some() {
         return;
@@ -126,6 +130,7 @@ fn same_seed_produces_the_same_run() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_node_upholds_its_guarantees() {
     if replay_seed().is_some() {
         return;

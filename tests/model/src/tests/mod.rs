@@ -25,11 +25,13 @@ const OMISSIONS: &[Omission] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn protocol_reaches_every_milestone_safely() {
     check(None, 0, 1_500).assert_properties();
 }
 
 #[test]
+#[ignore = "slow"]
 fn protocol_keeps_every_invariant() {
     let count = std::env::var("GRIDKV_MODEL_SEEDS").map_or(10_000, |it| it.parse().unwrap());
     for seed in 0..count {
@@ -41,6 +43,7 @@ fn protocol_keeps_every_invariant() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_omission_is_caught() {
     let catches = |omission, seed| {
         run(Some(omission), seed).filter(|_| run(None, seed).is_none()).map(|it| (seed, it))

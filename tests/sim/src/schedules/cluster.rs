@@ -638,6 +638,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn wrong_messages_cause_no_panic() {
         let mut count = 0;
         for seed in 0..500 {

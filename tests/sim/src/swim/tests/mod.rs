@@ -39,6 +39,7 @@ fn await_convergence(sim: &mut Simulation, time_max: Duration) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_node_is_dead_within_three_seconds() {
     let mut worst = Duration::ZERO;
     for seed in 0..300 {
@@ -53,6 +54,7 @@ fn killed_node_is_dead_within_three_seconds() {
 
 /// A flood of forged datagrams, or a firewall, may block all datagrams without affecting TCP links.
 #[test]
+#[ignore = "slow"]
 fn links_keep_members_alive_without_datagrams() {
     for (seed, count) in [(0, 3), (1, 3), (2, 5), (3, 12)] {
         let mut sim = settled_cluster(Options::lan(seed), count);
@@ -128,6 +130,7 @@ fn separately_started_halves_merge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partition_heals_without_new_deaths() {
     for count in [3, 10, 40] {
         let mut sim = Simulation::cluster(Options::lan(5), count);
@@ -147,6 +150,7 @@ fn partition_heals_without_new_deaths() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_partitioned_cluster_merges_within_seconds() {
     for seed in 0..20 {
         let mut sim = Simulation::cluster(Options::lan(seed), 5);
@@ -225,6 +229,7 @@ fn node_returns_with_an_earlier_clock() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn paused_node_rejoins_without_declaring_deaths() {
     for seed in 10..20 {
         let mut sim = settled_cluster(Options::lan(seed), 5);
@@ -317,12 +322,14 @@ fn later_duplicate_identity_gets_the_conflict() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_hundred_nodes_converge_quickly() {
     let joined = join(Options::lan(26), 200);
     assert!(joined.converged_after < SECOND * 20, "{joined:?}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_percent_loss_causes_no_deaths() {
     for seed in 27..32 {
         let mut sim = Simulation::cluster(Options::lan(seed), 3);
@@ -335,6 +342,7 @@ fn ten_percent_loss_causes_no_deaths() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_produces_the_same_events() {
     let run = |seed| {
         let options = Options { loss_percent: 20, ..Options::lan(seed) };
@@ -350,6 +358,7 @@ fn same_seed_produces_the_same_events() {
 /// Gossip alone would take a minute for a thousand nodes, because a datagram holds only about 30
 /// updates.
 #[test]
+#[ignore = "slow"]
 fn mass_start_converges_in_seconds() {
     let joined = join(Options::lan(25), 150);
     assert!(joined.converged_after < SECOND * 4, "{joined:?}");

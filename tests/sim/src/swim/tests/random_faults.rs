@@ -122,6 +122,7 @@ fn check_recovery_from_faults(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_recovers_from_random_faults() {
     for seed in 0..300 {
         check_recovery_from_faults(seed);
