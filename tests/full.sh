@@ -68,8 +68,8 @@ done
 step "soak test"
 # Two minutes are long enough to find wrong replies, but not leaks.
 TESTED_SERVER=$server "$target/debug/soak" --minutes 2 --fault-every 8s --seed 1
-wait "$lints"
 
 step "black-box tests"
 python3 tests/blackbox "$server"
+wait "$lints"
 step "the full tier has passed"
