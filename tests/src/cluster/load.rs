@@ -101,13 +101,21 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// Panics on a timeout, or if a client detects a wrong reply.
+    /// Panics if the slowest client stops making progress, or if a client detects a wrong reply.
     pub fn wait_for_streak(&self, description: &str, count: u64) {
         for progress in &self.clients {
             progress.streak.store(0, Ordering::Release);
         }
-        let deadline = Instant::now() + crate::DEADLINE;
-        while self.clients.iter().any(|it| it.streak.load(Ordering::Acquire) < count) {
+        let (mut best, mut deadline) = (0, Instant::now() + crate::DEADLINE);
+        loop {
+            let streaks = self.clients.iter().map(|it| it.streak.load(Ordering::Acquire));
+            let shortest = streaks.min().unwrap_or(count);
+            if shortest >= count {
+                return;
+            }
+            if shortest > best {
+                (best, deadline) = (shortest, Instant::now() + crate::DEADLINE);
+            }
             assert!(!self.has_failed(), "a client received a wrong reply");
             assert!(Instant::now() < deadline, "{description}: timed out: {}", self.last_errors());
             std::thread::sleep(RETRY_DELAY);

@@ -14,6 +14,9 @@ use crate::data::utf8;
 use crate::server::{self, ServerProcess};
 use crate::{eventually, wait_for, wait_for_some};
 
+/// How often a wait for a status may use up its time limit.
+const TIME_LIMIT_COUNT_MAX: usize = 5;
+
 /// The client address of a node, or `None` while the node is down.
 #[derive(Clone, Debug, Default)]
 pub struct Endpoint(Arc<Mutex<Option<SocketAddr>>>);
@@ -238,10 +241,19 @@ impl Member {
         mut condition: impl FnMut(&Json) -> bool,
     ) -> Json {
         let mut status = Json::Null;
-        let is_met = eventually(|| {
-            status = self.status();
-            condition(&status)
-        });
+        let mut is_met = false;
+        // A migration takes many epochs, so the time limit starts again while it advances.
+        for _ in 0..TIME_LIMIT_COUNT_MAX {
+            let mut initial = None;
+            is_met = eventually(|| {
+                status = self.status();
+                initial.get_or_insert_with(|| status["migrating_slots"].clone());
+                condition(&status)
+            });
+            if is_met || initial.as_ref() == Some(&status["migrating_slots"]) {
+                break;
+            }
+        }
         if !is_met {
             let program = self.program();
             program.read_log();

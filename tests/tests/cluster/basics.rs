@@ -126,11 +126,15 @@ fn lsm_nodes_serve_each_others_writes() {
 pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
     for level in ["quorum", "all", "linearizable", "2"] {
         let mut clients = cluster.connect_all_at(level);
+        let started_at = std::time::Instant::now();
         for (index, (request, expected)) in SCRIPT.iter().enumerate() {
             let reply = format_reply(request, &clients[index % 3].cmd(request));
-            let is_ttl_rounded =
-                request.starts_with("TTL") && reply == "999" && *expected == "1000";
-            let is_expected = reply == *expected || is_ttl_rounded;
+            // A TTL decreases by at most the time that has passed, rounded up.
+            let ttl_min = 999_u64.saturating_sub(started_at.elapsed().as_secs());
+            let is_ttl_in_range = request.starts_with("TTL")
+                && *expected == "1000"
+                && reply.parse().is_ok_and(|ttl: u64| (ttl_min..1000).contains(&ttl));
+            let is_expected = reply == *expected || is_ttl_in_range;
             assert!(is_expected, "{level}: {request}: {reply}, not {expected}");
         }
     }
