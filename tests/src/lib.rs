@@ -37,6 +37,7 @@ pub mod durability;
 pub mod flood;
 pub mod full;
 pub mod key_model;
+pub mod long_requests;
 pub mod model;
 pub mod network;
 pub mod node;

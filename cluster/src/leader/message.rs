@@ -332,6 +332,9 @@ pub enum Message<'a> {
     Working,
     /// Clients have read the keys with these tokens, of any slots. There is no response.
     Accessed(List<'a, u64>),
+    /// Like `Working`. The group's deadline is now this one (F4), and the leader may be silent for
+    /// this much longer than usual.
+    Extended { deadline: WallTime, patience_ms: u32 },
 }
 packed!(enum Message<'a> {
     0 => Prepare(term),
@@ -353,6 +356,7 @@ packed!(enum Message<'a> {
     16 => Declined { reason, is_in_doubt },
     17 => Working,
     18 => Accessed(tokens),
+    19 => Extended { deadline, patience_ms },
 });
 
 packed!(Digest { count, sum });

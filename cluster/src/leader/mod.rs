@@ -45,6 +45,9 @@
 //!   passes the group's deadline. No group runs after its deadline or in spite of a receipt.
 //! - **F3.** A core that lacks the outcome sends the ID without commands. The leader returns the
 //!   receipt, or commits an empty one.
+//! - **F4.** A leader that makes progress extends the deadline of a group that could still run, and
+//!   reports that. It declines such a group when its term ends. A core keeps the deadline of a group
+//!   that is in doubt, because the receipt that it asks for is not extended.
 //!
 //! # Membership, garbage collection and snapshots
 //!

@@ -113,6 +113,7 @@ fn messages() -> Vec<Message<'static>> {
         declined(Decline::Expired),
         Message::Working,
         Message::Accessed(List::new(&[1; 8])),
+        Message::Extended { deadline: WallTime::from_millis(7), patience_ms: 8 },
     ]
 }
 

@@ -42,6 +42,8 @@ pub enum Call {
     IsSettled(u32),
     /// Merge these users and scripts, and return those that the caller lacks.
     Catalog(Box<Delta>),
+    /// Stop the scripts that have run for long, and return true if there were any.
+    KillScripts,
 }
 
 /// A node's health report.

@@ -52,7 +52,7 @@ pub mod pubsub;
 mod samples;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 23;
+pub const VERSION: u16 = 24;
 
 /// The oldest inter-node protocol version that this build supports.
 pub const VERSION_MIN: u16 = 22;
@@ -63,6 +63,9 @@ pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
 /// The first version in which members understand a database 0 that is placed as one slot.
 pub const VERSION_SINGLE_DATABASE: u16 = 23;
+/// The first version in which a leader extends deadlines, lists keys in a transaction, and stops
+/// scripts on request.
+pub const VERSION_LONG_REQUESTS: u16 = 24;
 
 /// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -225,6 +225,7 @@ fn samples() -> String {
         ("ports", ports()),
         ("catalog", catalog()),
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
+        ("scripts", vec![Call::KillScripts.encode(6)]),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

@@ -2,15 +2,19 @@
 //! one event loop iteration.
 
 use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use crate::clock::Clock;
+use crate::error::Error;
 
 /// One connection may use the core's limit for client state divided by this, so that it cannot
 /// starve the others.
-const CONNECTION_DIVISOR: usize = 8;
+const CONNECTION_DIVISOR: usize = 2;
 /// Like [`CONNECTION_DIVISOR`], for all connections of a restricted user together.
 const USER_DIVISOR: usize = 2;
 
@@ -53,6 +57,54 @@ impl Account {
     }
 }
 
+/// The budgets of one request or transaction. Exceeding one aborts it.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestLimits {
+    /// The memory for each of its replies, its writes, its messages and its Lua values.
+    pub bytes: usize,
+    /// The CPU time of a script.
+    pub script_time: Duration,
+}
+
+impl RequestLimits {
+    /// The limits of a node without a memory limit.
+    pub const DEFAULT: Self = Self { bytes: 1 << 30, script_time: Duration::from_secs(5) };
+}
+
+/// The memory that one request has used of its budget.
+#[derive(Clone)]
+pub(crate) struct Quota {
+    used_bytes: u64,
+    max_bytes: usize,
+}
+
+impl Quota {
+    /// The amount charged for an element in addition to its length.
+    const ELEMENT_BYTES: u64 = 32;
+
+    pub(crate) const fn new(max_bytes: usize) -> Self {
+        Self { used_bytes: 0, max_bytes }
+    }
+
+    /// Charges for one element of `len` bytes. The first is accepted regardless of its length.
+    #[inline]
+    pub(crate) fn charge_len(&mut self, len: usize) -> Result<(), Error> {
+        self.charge_count(1).map(|()| self.used_bytes += len as u64)
+    }
+
+    /// Charges for `count` empty elements.
+    #[inline]
+    pub(crate) fn charge_count(&mut self, count: u64) -> Result<(), Error> {
+        let Self { used_bytes, max_bytes } = self;
+        *used_bytes = used_bytes.saturating_add(count.saturating_mul(Self::ELEMENT_BYTES));
+        if *used_bytes <= *max_bytes as u64 {
+            Ok(())
+        } else {
+            Err(Error::RequestMemory { max_bytes: *max_bytes })
+        }
+    }
+}
+
 /// The work that a core has done since it last yielded, measured in bytes of requests, replies and
 /// values. Once it reaches [`WorkBudget::PER_ITERATION`], the core yields to other work and resumes
 /// later.
@@ -60,7 +112,8 @@ impl Account {
 pub struct WorkBudget {
     spent: Account,
     clock: Rc<dyn Clock>,
-    script_time_max: Rc<Cell<Duration>>,
+    limits: Rc<Cell<RequestLimits>>,
+    long_scripts: Rc<RefCell<Arc<LongScripts>>>,
 }
 
 impl WorkBudget {
@@ -68,19 +121,26 @@ impl WorkBudget {
     pub const PER_ITERATION: usize = 8 << 20;
     /// The fixed cost of a request, in addition to its bytes.
     pub const REQUEST: usize = 4 << 10;
-    /// The default of [`WorkBudget::script_time_max`], so that no script blocks a core for 100 ms.
-    pub const SCRIPT_TIME_DEFAULT: Duration = Duration::from_millis(90);
 
     /// Creates a counter at zero. `clock` measures long-running work.
     pub fn new(clock: Rc<dyn Clock>) -> Self {
-        let script_time_max = Rc::new(Cell::new(Self::SCRIPT_TIME_DEFAULT));
-        Self { spent: Account::default(), clock, script_time_max }
+        let limits = Rc::new(Cell::new(RequestLimits::DEFAULT));
+        Self { spent: Account::default(), clock, limits, long_scripts: Rc::default() }
     }
 
-    /// Returns the CPU time limit of a script, or of a transaction that cannot yield. Clones share
-    /// it.
-    pub fn script_time_max(&self) -> &Cell<Duration> {
-        &self.script_time_max
+    /// Returns a counter at zero with the same clock and limits.
+    pub(crate) fn separate(&self) -> Self {
+        Self { spent: Account::default(), ..self.clone() }
+    }
+
+    /// Returns the registry of the node's long scripts.
+    pub fn long_scripts(&self) -> &RefCell<Arc<LongScripts>> {
+        &self.long_scripts
+    }
+
+    /// Returns the limits of one request. Clones share them.
+    pub fn limits(&self) -> &Cell<RequestLimits> {
+        &self.limits
     }
 
     /// Returns the clock that measures long-running work.
@@ -118,6 +178,31 @@ impl WorkBudget {
     /// Resets the counter to zero.
     pub fn reset(&self) {
         self.spent.replace(self.spent.bytes(), 0);
+    }
+}
+
+/// The scripts of a node that have run for more than a time slice, for `SCRIPT KILL`.
+#[derive(Debug, Default)]
+pub struct LongScripts(Mutex<Vec<Weak<AtomicBool>>>);
+
+impl LongScripts {
+    /// Adds a script until the result is dropped. The result is set if the script must stop.
+    pub(crate) fn register(&self) -> Arc<AtomicBool> {
+        let (is_killed, mut scripts) = (Arc::default(), self.scripts());
+        scripts.retain(|it| it.strong_count() > 0);
+        scripts.push(Arc::downgrade(&is_killed));
+        is_killed
+    }
+
+    /// Stops all of them. Returns false if there were none.
+    pub fn kill(&self) -> bool {
+        let running: Vec<_> = self.scripts().iter().filter_map(Weak::upgrade).collect();
+        running.iter().for_each(|is_killed| is_killed.store(true, Ordering::Relaxed));
+        !running.is_empty()
+    }
+
+    fn scripts(&self) -> MutexGuard<'_, Vec<Weak<AtomicBool>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -275,14 +360,13 @@ mod tests {
             (charge, limit_name)
         };
         let (first, limit_name) = fill(memory.accounts(Some("a"), 800));
-        assert_eq!((first.total.bytes(), limit_name), (100, "one connection"));
-        let others: Vec<_> = (0..4).map(|_| fill(memory.accounts(Some("a"), 800))).collect();
-        assert_eq!(others[2].1, "one connection");
-        assert_eq!((others[3].0.total.bytes(), others[3].1), (0, "one user"));
-        let unrestricted: Vec<_> = (0..5).map(|_| fill(memory.accounts(None, 800))).collect();
-        assert_eq!((unrestricted[3].0.total.bytes(), unrestricted[3].1), (100, "one connection"));
-        assert_eq!((unrestricted[4].0.total.bytes(), unrestricted[4].1), (0, "all clients"));
-        drop((first, others, unrestricted));
+        assert_eq!((first.total.bytes(), limit_name), (400, "one connection"));
+        let (second, limit_name) = fill(memory.accounts(Some("a"), 800));
+        assert_eq!((second.total.bytes(), limit_name), (0, "one user"));
+        let others: Vec<_> = (0..2).map(|_| fill(memory.accounts(None, 800))).collect();
+        assert_eq!((others[0].0.total.bytes(), others[0].1), (400, "one connection"));
+        assert_eq!((others[1].0.total.bytes(), others[1].1), (0, "all clients"));
+        drop((first, second, others));
         assert_eq!(memory.total.bytes(), 0);
         drop(memory.accounts(Some("b"), 800));
         assert_eq!(memory.users.len(), 1, "users without bytes are forgotten");

@@ -6,6 +6,7 @@
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use crate::account::Quota;
 use crate::collections::Direction;
 use crate::equivalent::{EquivalentCommand, to_bool, to_integer, to_value};
 use crate::error::{Error, Result};
@@ -13,8 +14,7 @@ use crate::resp::Value;
 use crate::shard::{Key, Role, Shard};
 use crate::types::{Cut, List, Set, SortedSet, Stream, StreamId, window};
 
-/// Limit on the elements that one call returns, in bytes, and the overhead charged for each.
-const RESULT_BYTES_MAX: usize = 256 << 20;
+/// The memory charged for a field of a stream entry, in addition to its length.
 const ELEMENT_BYTES: usize = 32;
 
 /// An end of a list or sorted set. The front of a sorted set has the lowest score.
@@ -100,15 +100,9 @@ impl<T> Call<T> {
         })
     }
 
-    /// Returns the work of a retryable job on a key. After an error, the key is unchanged. On a
-    /// standalone node, a long call runs in steps.
-    pub fn into_work(self) -> impl Fn(&mut Shard, &[u8]) -> Result<T> + Send + Sync
-    where
-        T: Send + 'static,
-    {
-        Shard::in_steps(move |shard, key| {
-            shard.with_role(self.role, |it| (self.work)(it, it.key(key), &self.args))
-        })
+    /// Returns the work of a retryable job on a key. After an error, the key is unchanged.
+    pub fn into_work(self) -> impl Fn(&mut Shard, &[u8]) -> Result<T> + Send + Sync {
+        move |shard, key| shard.with_role(self.role, |it| (self.work)(it, it.key(key), &self.args))
     }
 }
 
@@ -134,14 +128,12 @@ macro_rules! call {
 
 /// Returns the items that `visit` passes to its argument, each with its size in bytes.
 fn collect<T>(
+    mut quota: Quota,
     visit: impl FnOnce(&mut dyn FnMut(usize, T) -> Result<()>) -> Result<()>,
 ) -> Result<Vec<T>> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
     visit(&mut |len, item| {
-        if bytes > RESULT_BYTES_MAX {
-            return Err(Error::SelectionTooLarge { max_bytes: RESULT_BYTES_MAX });
-        }
-        bytes += len + ELEMENT_BYTES;
+        quota.charge_len(len)?;
         items.push(item);
         Ok(())
     })?;
@@ -165,7 +157,7 @@ fn clamp(ranks: &Range<u64>, len: u64) -> Range<u64> {
 }
 
 fn scored(set: &mut SortedSet<'_, '_>, ranks: Range<u64>) -> Result<Vec<Scored>> {
-    collect(|add| {
+    collect(set.0.quota(), |add| {
         set.for_each(ranks, Direction::Forward, |it, score| add(it.len(), (it.to_vec(), score)))
     })
 }
@@ -190,7 +182,8 @@ pub fn list_restore(end: End, element: Vec<u8>) -> Call<u64> {
 /// `LPOP` or `RPOP`
 pub fn list_pop(end: End) -> Call<Option<Vec<u8>>> {
     call!(List, end.choose("LPOP", "RPOP"), Vec::new(), to_value, |list, _| {
-        Ok(collect(|add| list.pop(end.direction(), 1, |it| add(0, it.to_vec())))?.pop())
+        Ok(collect(list.0.quota(), |add| list.pop(end.direction(), 1, |it| add(0, it.to_vec())))?
+            .pop())
     })
     .consuming()
 }
@@ -199,7 +192,9 @@ pub fn list_pop(end: End) -> Call<Option<Vec<u8>>> {
 pub fn list_range(indexes: Range<u64>) -> Call<Vec<Vec<u8>>> {
     call!(List, |list| {
         let indexes = clamp(&indexes, list.len());
-        collect(|add| list.for_each(indexes, Direction::Forward, |it| add(it.len(), it.to_vec())))
+        collect(list.0.quota(), |add| {
+            list.for_each(indexes, Direction::Forward, |it| add(it.len(), it.to_vec()))
+        })
     })
 }
 
@@ -228,7 +223,9 @@ pub fn set_scan(cursor: u64, count: u64) -> Call<(Vec<Vec<u8>>, u64)> {
     call!(Set, |set| {
         let (positions, next) = set.members().scan(cursor, count.max(1))?;
         Ok((
-            collect(|add| set.members().for_each(positions, |it, _| add(it.len(), it.to_vec())))?,
+            collect(set.0.quota(), |add| {
+                set.members().for_each(positions, |it, _| add(it.len(), it.to_vec()))
+            })?,
             next,
         ))
     })
@@ -346,7 +343,7 @@ pub fn stream_read(after: EntryId, count: u64) -> Call<Option<Vec<StreamEntry>>>
     call!(Stream, |stream| {
         let ranks = stream.ranks(StreamId::new(after.millis, after.sequence).successors())?;
         let ranks = window(ranks, Direction::Forward, 0, count);
-        let entries = collect(|add| {
+        let entries = collect(stream.0.quota(), |add| {
             stream.for_each(ranks, Direction::Forward, |id, mut items| {
                 let bytes = items.clone().map(|it| it.len() + ELEMENT_BYTES).sum();
                 let fields =

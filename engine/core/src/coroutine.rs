@@ -3,7 +3,7 @@
 //! A coroutine runs on its caller's thread, and only while it is resumed. Outside a coroutine the
 //! functions that pause do nothing, so a command needs only one implementation.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
 use std::ptr::NonNull;
 
@@ -11,7 +11,9 @@ use corosensei::Yielder;
 use corosensei::stack::DefaultStack;
 
 /// Only the pages that are used become resident.
-const STACK_BYTES: usize = 1 << 20;
+const STACK_BYTES: usize = 8 << 20;
+/// The number of stacks that a thread keeps for reuse.
+const SPARE_COUNT_MAX: usize = 32;
 /// [`checkpoint`] pauses once in this many calls.
 const CHECKPOINT_INTERVAL: u32 = 256;
 const LONG_VALUE_BYTES: usize = 8 << 10;
@@ -20,10 +22,15 @@ thread_local! {
     /// Set only while this thread runs on the stack of the coroutine that owns the yielder.
     static CURRENT: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
     static CHECKPOINT_COUNT: Cell<u32> = const { Cell::new(0) };
+    static SPARE_STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
+    /// True while the running code is within a closure of the application. Each coroutine has its
+    /// own value.
+    pub static IS_IN_CLOSURE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A function that runs in steps. Dropping it drops its local variables.
-pub(crate) struct Coroutine<T>(corosensei::Coroutine<(), (), T>);
+/// A function that runs in steps. Dropping it runs the function to its end, because unwinding
+/// through an interpreter or an application's closure could be caught.
+pub(crate) struct Coroutine<T>(Option<corosensei::Coroutine<(), (), T>>);
 
 impl<T: 'static> Coroutine<T> {
     /// Returns `None` if no stack can be allocated.
@@ -36,12 +43,14 @@ impl<T: 'static> Coroutine<T> {
         }
         // The library accepts only small closures.
         let body = Box::new(body);
-        let stack = DefaultStack::new(STACK_BYTES).ok()?;
-        Some(Self(corosensei::Coroutine::with_stack(stack, |yielder: &Yielder<(), ()>, ()| {
+        let spare = SPARE_STACKS.with_borrow_mut(Vec::pop);
+        let stack = spare.or_else(|| DefaultStack::new(STACK_BYTES).ok())?;
+        let run = |yielder: &Yielder<(), ()>, ()| {
             let _guard = ClearOnExit;
             CURRENT.set(Some(yielder.into()));
             body()
-        })))
+        };
+        Some(Self(Some(corosensei::Coroutine::with_stack(stack, run))))
     }
 }
 
@@ -50,28 +59,34 @@ impl<T> Coroutine<T> {
     pub(crate) fn resume(&mut self) -> Option<T> {
         assert!(CURRENT.get().is_none(), "coroutines are not nested");
         CHECKPOINT_COUNT.set(0);
-        self.0.resume(()).as_return()
+        self.0.as_mut().expect("the coroutine has not been dropped").resume(()).as_return()
     }
 }
 
 impl<T> Drop for Coroutine<T> {
     fn drop(&mut self) {
-        // The stack of this coroutine is about to be used, so no other may appear to be running.
-        CURRENT.set(None);
-        // Without unwinding, the only way to clean up a stack is to return from it.
-        while cfg!(not(panic = "unwind")) && !self.0.done() {
+        while self.0.as_ref().is_some_and(|it| !it.done()) {
             self.resume();
         }
+        let stack = self.0.take().map(corosensei::Coroutine::into_stack);
+        // The thread may be exiting.
+        let _ = SPARE_STACKS.try_with(|spare| {
+            let mut spare = spare.borrow_mut();
+            spare.truncate(SPARE_COUNT_MAX - 1);
+            spare.extend(stack);
+        });
     }
 }
 
 /// Pauses the running coroutine, if any.
 pub(crate) fn pause() {
     if let Some(yielder) = CURRENT.take() {
+        let was_in_closure = IS_IN_CLOSURE.replace(false);
         // SAFETY: the yielder outlives the body of its coroutine. `CURRENT` is cleared whenever that
         // body pauses, returns or unwinds, so the body is among the callers of this function.
         unsafe { yielder.as_ref() }.suspend(());
         CURRENT.set(Some(yielder));
+        IS_IN_CLOSURE.set(was_in_closure);
     }
 }
 
@@ -119,7 +134,7 @@ mod tests {
         assert_eq!((first.resume(), second.resume(), count.get()), (None, None, 2 * 255));
         pause();
         drop(second);
-        assert_eq!((first.resume(), count.get(), Rc::strong_count(&count)), (Some(()), 555, 1));
+        assert_eq!((first.resume(), count.get(), Rc::strong_count(&count)), (Some(()), 600, 1));
         pause();
     }
 }

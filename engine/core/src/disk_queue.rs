@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::locks::BranchId;
 use crate::request::Request;
+use crate::shard::attempt::Attempt;
 use crate::wait::{Wait, Waits};
 
 /// While this many entries are queued, no new work is started, however small.
@@ -37,8 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that can be retried.
 pub(crate) enum QueuedWork {
-    Request(Request),
-    Job(Box<dyn Job>),
+    Request(Request, Attempt),
+    Job(Box<dyn Job>, Attempt),
     /// A transaction branch that waits to lock the key of its queue or, in a keyless queue, for
     /// tickets.
     Branch(BranchId, Access),
@@ -47,29 +48,29 @@ pub(crate) enum QueuedWork {
 impl QueuedWork {
     pub(crate) fn access(&self) -> Access {
         match self {
-            Self::Request(request) => request.access(),
-            Self::Job(job) => job.access(),
+            Self::Request(request, _) => request.access(),
+            Self::Job(job, _) => job.access(),
             Self::Branch(_, access) => *access,
         }
     }
 
     fn memory_bytes(&self) -> usize {
         match self {
-            Self::Request(request) => request.memory_bytes(),
-            Self::Job(job) => job.memory_bytes(),
+            Self::Request(request, _) => request.memory_bytes(),
+            Self::Job(job, _) => job.memory_bytes(),
             Self::Branch(..) => 0,
         }
     }
 
     /// Returns the bytes that the queue must charge. A request carries its own charge.
     fn uncharged_bytes(&self) -> usize {
-        if let Self::Job(job) = self { job.memory_bytes() } else { 0 }
+        if let Self::Job(job, _) = self { job.memory_bytes() } else { 0 }
     }
 
     fn name(&self) -> &'static str {
         match self {
-            Self::Request(request) => request.name(),
-            Self::Job(job) => job.name(),
+            Self::Request(request, _) => request.name(),
+            Self::Job(job, _) => job.name(),
             Self::Branch(..) => "a transaction",
         }
     }
@@ -146,6 +147,11 @@ impl DiskQueue {
     #[inline]
     pub(crate) fn contains(&self, token: Token) -> bool {
         self.len > 0 && self.queues.contains_key(&QueueId::Key(token))
+    }
+
+    /// Returns the queues of all keys.
+    pub(crate) fn key_queues(&self) -> Vec<QueueId> {
+        self.queues.keys().copied().filter(|it| matches!(it, QueueId::Key(_))).collect()
     }
 
     /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it

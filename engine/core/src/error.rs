@@ -39,14 +39,11 @@ pub enum Error {
         /// The maximum value length in bytes.
         max_bytes: usize,
     },
-    /// The values that a transaction reads and writes need more memory than is available to it. Not
+    /// A request or transaction needs more memory than its budget, for its result or its writes. Not
     /// applied.
-    #[error(
-        "the transaction needs more than the {max_bytes} bytes of memory available to it: split it"
-    )]
-    TransactionOutOfMemory {
-        /// The bytes that were available. They depend on `max_memory`, the free memory and
-        /// concurrent transactions.
+    #[error("the request needs more than {max_bytes} bytes of memory (request_memory)")]
+    RequestMemory {
+        /// The option `request_memory`, in bytes.
         max_bytes: usize,
     },
     /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log.
@@ -58,15 +55,7 @@ pub enum Error {
         /// The size of the transaction's log records in that shard, in bytes.
         bytes: usize,
     },
-    /// A call would copy too many fields or elements of a collection at once. Not applied.
-    #[error("the fields need more than the {max_bytes} bytes allowed: read them in parts")]
-    SelectionTooLarge {
-        /// The limit in bytes.
-        max_bytes: usize,
-    },
-    /// A script, or a transaction with a script, ran out of time within a command. Not applied.
-    #[error("the command exceeded the time limit of its script or transaction")]
-    TimeLimit,
+
     /// A request exceeded the limit on its memory or time that the message names. Not applied.
     #[error("{0}")]
     Limit(Box<str>),
@@ -245,10 +234,8 @@ impl Error {
             Self::OutOfMemory { .. }
                 | Self::KeyTooLarge { .. }
                 | Self::ValueTooLarge { .. }
-                | Self::TransactionOutOfMemory { .. }
+                | Self::RequestMemory { .. }
                 | Self::TransactionTooLarge { .. }
-                | Self::SelectionTooLarge { .. }
-                | Self::TimeLimit
                 | Self::Limit(_)
                 | Self::Read(_)
                 | Self::Corrupt
@@ -271,7 +258,7 @@ impl Error {
             | Self::KeyTooLarge { .. }
             | Self::ReservedKey
             | Self::ValueTooLarge { .. }
-            | Self::TransactionOutOfMemory { .. }
+            | Self::RequestMemory { .. }
             | Self::TransactionTooLarge { .. }
             | Self::InvalidArgument(_)
             | Self::NotAnInteger
@@ -288,8 +275,6 @@ impl Error {
             | Self::Busy
             | Self::Read(_)
             | Self::Corrupt
-            | Self::SelectionTooLarge { .. }
-            | Self::TimeLimit
             | Self::Limit(_)
             | Self::DiskFull
             | Self::LogFailed

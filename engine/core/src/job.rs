@@ -1,15 +1,17 @@
 //! Jobs: closures that run on a core and return a result to a waiting caller. Embedded API calls
 //! and the steps of task commands are jobs.
 //!
-//! A job whose value is on disk waits for the read and is then restarted from the beginning. Its
-//! result is returned once its writes are durable.
+//! A job whose value is on disk waits for the read and is then repeated. One that cannot know its
+//! reads in advance, or takes long, is repeated as a [task](crate::shard::task). Its result is returned once its writes are durable.
 
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
 
 use crate::equivalent::{EquivalentCommand, OwnedArgs};
 use crate::error::Error;
+use crate::reply_to::PartOutcome;
 use crate::resp::Value;
+use crate::shard::attempt::{Detached, Work};
 use crate::shards::Shards;
 
 /// How a job accesses keys. This determines whether it goes through replication.
@@ -73,6 +75,12 @@ pub trait Job: Send {
     /// Runs the job and stores its result.
     fn run(&mut self, shards: &mut Shards);
 
+    /// Lends the work of a retryable job to a task, which must call it. Until that call has
+    /// returned, the job may only be asked for its properties.
+    fn lend(&mut self) -> Option<Box<dyn FnOnce(&mut Shards)>> {
+        None
+    }
+
     /// Sets the version that the job read, which may be that of a tombstone, or the version
     /// assigned to its write. For replicated keys this is called before `finish`, because the
     /// version is not final while the job runs.
@@ -90,6 +98,21 @@ pub trait Job: Send {
 
     /// Sends the caller the result of the last run, or the error in `outcome`.
     fn finish(self: Box<Self>, outcome: Result<(), Error>);
+}
+
+impl Work for dyn Job {
+    fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
+        self.run(shards);
+        PartOutcome::Reply
+    }
+
+    fn detach(&mut self) -> Option<Detached> {
+        let work = self.lend()?;
+        Some(Box::new(|shards, _| {
+            work(shards);
+            PartOutcome::Reply
+        }))
+    }
 }
 
 /// The key that a job accesses, and how.
@@ -183,7 +206,10 @@ struct ClosureJob<T, F, C> {
     token: Option<Token>,
     header: JobHeader,
     kind: JobKind,
-    work: F,
+    /// `None` while it is lent.
+    work: Option<F>,
+    /// Returns the work and its result from a task.
+    lent: Option<oneshot::Receiver<(F, Result<T, Error>)>>,
     hooks: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
     sender: C,
@@ -192,8 +218,21 @@ struct ClosureJob<T, F, C> {
 /// Receives the result of a job. Fails if the job's core stops.
 pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
-impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send, C: Completion<T>> Job
-    for ClosureJob<T, F, C>
+impl<T, F, C> ClosureJob<T, F, C> {
+    /// Takes back the work and the result from a task that has ended.
+    #[inline]
+    fn reclaim(&mut self) {
+        if let Some((work, result)) = self.lent.take().and_then(|it| it.try_recv().ok()) {
+            (self.work, self.result) = (Some(work), Some(result));
+        }
+    }
+}
+
+impl<T, F, C> Job for ClosureJob<T, F, C>
+where
+    T: Send + 'static,
+    F: FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    C: Completion<T>,
 {
     fn access(&self) -> Access {
         self.header.access
@@ -234,10 +273,24 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send, C: Completion<T>
     }
 
     fn run(&mut self, shards: &mut Shards) {
-        self.result = Some((self.work)(shards));
+        self.reclaim();
+        self.result = Some(self.work.as_mut().expect("the work is not lent")(shards));
+    }
+
+    fn lend(&mut self) -> Option<Box<dyn FnOnce(&mut Shards)>> {
+        self.reclaim();
+        let (mut work, (sender, receiver)) =
+            (self.work.take().expect("the work is not lent"), oneshot::channel());
+        self.lent = Some(receiver);
+        Some(Box::new(move |shards| {
+            let result = work(shards);
+            // The job may have been dropped.
+            let _ = sender.send((work, result));
+        }))
     }
 
     fn on_version(&mut self, version: Version) {
+        self.reclaim();
         if let (Some(set_version), Some(Ok(result))) = (self.hooks.set_version, &mut self.result) {
             set_version(result, version);
         }
@@ -248,11 +301,13 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send, C: Completion<T>
     }
 
     fn on_reply(&mut self, reply: Value) -> bool {
+        self.reclaim();
         self.result = self.hooks.equivalent.as_ref().and_then(|it| (it.decode)(reply)).map(Ok);
         self.result.is_some()
     }
 
-    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
+    fn finish(mut self: Box<Self>, outcome: Result<(), Error>) {
+        self.reclaim();
         let Self { result, sender, work, .. } = *self;
         // The caller may rely on the release of what the closure holds.
         drop(work);
@@ -288,7 +343,16 @@ pub fn with_completion<T: Send + 'static>(
     sender: impl Completion<T> + 'static,
 ) -> Box<dyn Job> {
     let kind = JobKind::Retryable;
-    Box::new(ClosureJob { token, header, kind, work, hooks, result: None, sender })
+    Box::new(ClosureJob {
+        token,
+        header,
+        kind,
+        work: Some(work),
+        lent: None,
+        hooks,
+        result: None,
+        sender,
+    })
 }
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
@@ -317,6 +381,15 @@ fn keyless<T: Send + 'static>(
     let (sender, receiver) = oneshot::async_channel();
     let header = JobHeader { access, ..JobHeader::KEYLESS };
     let hooks = ReplicationHooks::default();
-    let job = ClosureJob { token: None, header, kind, work, hooks, result: None, sender };
+    let job = ClosureJob {
+        token: None,
+        header,
+        kind,
+        work: Some(work),
+        lent: None,
+        hooks,
+        result: None,
+        sender,
+    };
     (Box::new(job), receiver)
 }

@@ -70,9 +70,11 @@ pub mod scripts;
 pub mod shard;
 pub mod shards;
 pub mod simple_batch;
-mod time_limit;
+
 pub mod transaction;
 mod types;
 pub mod views;
 pub mod wait;
 pub mod write_order;
+
+pub use self::coroutine::IS_IN_CLOSURE;

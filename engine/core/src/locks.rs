@@ -1,14 +1,16 @@
 //! The key locks that transactions hold on one core.
 //!
 //! Work that needs a locked key waits in that key's queue, as it would for the disk. Work that may
-//! access any key (a flush, or an application closure) has no such queue. It waits in the *admission queue*
-//! until no key is locked or waited for, and later transactions queue behind it.
+//! access any key (an exclusive transaction, or an application closure) has no such queue. It waits in
+//! the *admission queue* until no key is locked or waited for, and later transactions queue behind it.
+//! A transaction that lists keys also *freezes* their range, which locks it against all writes.
 //!
 //! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
 //! record had been removed afterwards.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
 use gridkv_cluster::Token;
 
@@ -41,6 +43,7 @@ pub(crate) struct Locks {
     admitted_count: usize,
     /// True if the transaction that has been admitted uses all keys.
     is_core_locked: bool,
+    frozen: Option<RangeInclusive<Token>>,
     admission_queue: VecDeque<Waiter>,
 }
 
@@ -61,7 +64,33 @@ impl Locks {
     #[inline]
     pub(crate) fn conflicts(&self, token: Token, access: Access) -> bool {
         let conflicts = |lock| access != Access::Read || lock == &KeyLock::Exclusive;
-        !self.keys.is_empty() && self.keys.get(&token).is_some_and(conflicts)
+        let is_frozen = || self.frozen.as_ref().is_some_and(|it| it.contains(&token));
+        self.admitted_count > 0
+            && (self.keys.get(&token).is_some_and(conflicts)
+                || (access != Access::Read && is_frozen()))
+    }
+
+    /// Returns true if only one transaction has been admitted.
+    pub(crate) const fn has_one_holder(&self) -> bool {
+        self.admitted_count == 1
+    }
+
+    /// Locks the tokens from `first` to `last` against writes, until the exclusive transaction leaves.
+    pub(crate) fn freeze(&mut self, first: Token, last: Token) {
+        let old = self.frozen.take().unwrap_or(first..=last);
+        self.frozen = Some(first.min(*old.start())..=last.max(*old.end()));
+    }
+
+    /// Admits a transaction that is running elsewhere, ahead of the queue. It waits for no lock, and
+    /// an exclusive transaction cannot start before it has ended.
+    pub(crate) const fn admit_running(&mut self) {
+        self.admitted_count += 1;
+    }
+
+    /// Ends the exclusive transaction. Returns true if it has frozen any keys.
+    pub(crate) fn unlock_core(&mut self) -> bool {
+        self.is_core_locked = false;
+        self.frozen.take().is_some()
     }
 
     pub(crate) fn lock(&mut self, token: Token, access: Access) {
@@ -107,7 +136,6 @@ impl Locks {
     /// Records that a transaction has unlocked its keys.
     pub(crate) fn leave(&mut self) {
         self.admitted_count -= 1;
-        self.is_core_locked = false;
         assert!(self.admitted_count > 0 || self.keys.is_empty(), "each lock has a holder");
     }
 }
@@ -147,6 +175,7 @@ mod tests {
             };
             assert_eq!(id, BranchId(number));
             assert!(locks.admit().is_none());
+            locks.unlock_core();
             locks.leave();
         }
         assert!(locks.is_idle());

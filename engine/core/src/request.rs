@@ -8,10 +8,13 @@ use crate::account::{Account, ChargeGuard};
 use crate::commands::Command;
 use crate::commands::effects::Effects;
 use crate::commands::events;
+use crate::commands::requests::KeyRequest;
 use crate::job::Access;
 use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::Protocol;
 use crate::shard::Shard;
+use crate::shard::attempt::Attempt;
+use crate::shards::Shards;
 
 /// The metadata of a single-key request, without its arguments.
 #[derive(Clone, Copy, Debug)]
@@ -119,12 +122,16 @@ impl Request {
         })
     }
 
-    /// See [`Command::run_queued`].
-    pub(crate) fn run_queued(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
+    /// See [`KeyRequest::run`].
+    pub(crate) fn run_queued(
+        &self,
+        shards: &mut Shards,
+        attempt: &mut Attempt,
+        out: &mut Vec<u8>,
+    ) -> PartOutcome {
+        let Self { command, token, protocol, .. } = *self;
         self.with_args(|args| {
-            events::with_part(shard, self.command, args, out, |shard, out| {
-                self.command.run_queued(shard, self.token, args, out, self.protocol)
-            })
+            KeyRequest { command, token, args, protocol }.run(shards, attempt, out)
         })
     }
 

@@ -140,24 +140,11 @@ impl Shards {
         if self.layout.core_count == 1 { self.local_core } else { self.layout.core_of(token) }
     }
 
-    /// Runs `work` and applies all its writes atomically, or none if it fails or has to wait. After
-    /// a crash, each shard has either all of its writes or none. Fails like [`Shard::set`].
-    pub(crate) fn in_transaction<T>(
-        &mut self,
-        work: impl FnOnce(&mut Self) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        self.shards.iter_mut().for_each(Shard::open_write_set);
-        let mut result = work(self);
-        if result.is_ok() {
-            if let [shard] = &mut self.shards[..] {
-                return shard.commit_write_set().and(result);
-            }
-            // Every shard must admit its writes before any shard applies them.
-            result = self.shards.iter_mut().try_for_each(Shard::admit_write_set).and(result);
-        }
-        let close = if result.is_ok() { Shard::apply_write_set } else { Shard::discard_write_set };
-        self.shards.iter_mut().for_each(close);
-        result
+    /// Returns the shards on which a [task](crate::shard::task) of `shard` runs: one for all tokens.
+    pub(crate) fn private(shard: &Shard) -> Self {
+        let (store, options) = shard.private_setup();
+        let layout = Layout { shard_count: 1, core_count: 1 };
+        Self::new(layout, 0, vec![store], options, shard.budget().separate())
     }
 
     /// Returns the work budget of the current event loop iteration.

@@ -13,7 +13,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const DYNAMIC_OPTIONS: [&str; 18] = [
+const DYNAMIC_OPTIONS: [&str; 20] = [
     "client_timeout",
     "cluster_secret",
     "durability",
@@ -27,6 +27,8 @@ const DYNAMIC_OPTIONS: [&str; 18] = [
     "max_memory",
     "password",
     "protected_mode",
+    "request_memory",
+    "request_timeout",
     "script_timeout",
     "slowlog_len",
     "slowlog_threshold",
@@ -156,6 +158,11 @@ fn rejection_reason(initial: &Config, requested: &Config) -> Option<String> {
     {
         return Some(error.to_string());
     }
+    if requested.cluster.has_read_leases
+        && requested.cluster.request_timeout <= requested.cluster.clock_drift_max
+    {
+        return Some("with `read_leases`, it must be longer than `max_clock_drift`".to_owned());
+    }
     // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (initial.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
@@ -176,8 +183,9 @@ fn apply(state: &mut CoreState, changes: &OptionChanges) {
     }
     if let Some(replication) = &mut state.core.replication {
         replication.set_trace_sample(settings.cluster.trace_sample);
+        replication.set_request_timeout(settings.cluster.request_timeout);
     }
-    state.core.budget().script_time_max().set(settings.script_timeout);
+    state.core.budget().limits().set(settings.request_limits());
     state.recorder.stalls.spike_min.set(settings.latency_threshold);
     for shard in state.core.shards.iter_mut() {
         shard.set_durability(settings.durability);

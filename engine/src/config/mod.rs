@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::database::DatabaseZero;
+use gridkv_core::account::RequestLimits;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
@@ -133,7 +134,10 @@ pub struct Config {
     pub eviction: Eviction,
     /// Maximum value size, in bytes.
     pub max_value: usize,
-    /// CPU time limit of a script, and of a transaction in a cluster.
+    /// Memory budget of one request or transaction in bytes, or `None` to derive it from
+    /// [`Config::max_memory`].
+    pub request_memory: Option<usize>,
+    /// CPU time limit of a script.
     pub script_timeout: Duration,
     /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
@@ -232,6 +236,7 @@ impl Default for Config {
             max_memory: None,
             eviction: Eviction::Refuse,
             max_value: 0,
+            request_memory: None,
             script_timeout: Duration::ZERO,
             change_log: None,
             keyspace_events: EventFlags::default(),
@@ -277,6 +282,15 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Returns the limits of one request.
+    pub(crate) fn request_limits(&self) -> RequestLimits {
+        let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
+        let automatic = memory.clamp(256 << 20, RequestLimits::DEFAULT.bytes);
+        // A request can always copy a value of the maximum size.
+        let bytes = self.request_memory.unwrap_or(automatic.max(self.max_value.saturating_mul(3)));
+        RequestLimits { bytes, script_time: self.script_timeout }
+    }
+
     /// Records the backend's retention and applies its defaults. A cache needs a memory limit.
     pub(crate) fn set_retention(&mut self, retention: Retention) -> Result<(), OpenError> {
         self.retention = retention;

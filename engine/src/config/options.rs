@@ -150,15 +150,17 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "timeout for uploading or downloading one snapshot file";
     Memory "max_memory": "SIZE|none" = "none", max_memory: Or("none", Size(1 << 20, u64::MAX)),
         "memory limit for records and index";
+    Memory "request_memory": "SIZE|auto" = "auto", request_memory: Or("auto", Size(1 << 20, 2 << 30)),
+        "memory for the reply, the writes or the Lua values of one request or transaction; auto is \
+         `max_memory`, but between 256MiB and 1GiB";
     Memory "eviction": "POLICY" = "noeviction", eviction: EVICTION,
         "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; \
          volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with an \
          expiry";
     Memory "max_value": "SIZE" = "16MiB", max_value: Size(1, 512 << 20),
         "maximum value size, at most 512MiB";
-    CPU "script_timeout": "TIME" = "90ms", script_timeout: POSITIVE_TIME,
-        "CPU time after which a script, or a transaction in a cluster, is rolled back; its core \
-         serves no other request meanwhile";
+    CPU "script_timeout": "TIME" = "5s", script_timeout: POSITIVE_TIME,
+        "CPU time after which a script is rolled back; other keys are served meanwhile";
     Memory "change_log": "SIZE|off" = "off", change_log: Or("off", Size(64 << 10, 16 << 30)),
         "buffer of recent changes, for the change stream of the API";
     Network "keyspace_events": "FLAGS|off" = "off",
@@ -248,7 +250,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "this node's positions on the token ring, which is its weight; 1 on all nodes gives each \
          one equal range";
     Cluster "request_timeout": "TIME" = "1s", cluster.request_timeout: POSITIVE_TIME,
-        "how long an operation may wait for replicas";
+        "how long a request may wait for replicas without a sign of progress";
     Cluster "max_clock_drift": "TIME" = "500ms", cluster.clock_drift_max: POSITIVE_TIME,
         "how far ahead another node's clock may be";
     Cluster "read_leases": "true|false" = "false", cluster.has_read_leases: BOOLEAN,

@@ -265,6 +265,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
         }
         Call::Count => key_count(handle).await,
+        Call::KillScripts => Ok(CallReply::Bool(handle.node().long_scripts.kill())),
         Call::Catalog(delta) => Ok(super::catalog::on_delta(handle, *delta)
             .await
             .map_or_else(|error| CallReply::Failed(error.to_string()), CallReply::Catalog)),

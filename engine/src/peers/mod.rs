@@ -26,7 +26,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod backup;
-mod calls;
+pub(crate) mod calls;
 pub(crate) mod catalog;
 pub(crate) mod control;
 pub(crate) mod host;

@@ -2,10 +2,10 @@
 //! would deadlock the core.
 
 use std::any::Any;
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use gridkv_core::IS_IN_CLOSURE;
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_storage::RemovalCause;
@@ -13,21 +13,17 @@ use gridkv_storage::RemovalCause;
 /// The application's listener for expired and evicted keys.
 pub(crate) type OnRemoval = Arc<dyn Fn(&[u8], RemovalCause) + Send + Sync>;
 
-thread_local! {
-    static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
-}
-
 /// Returns true if this thread is inside an application closure.
 #[inline]
 pub(crate) fn is_running() -> bool {
-    IS_RUNNING.get()
+    IS_IN_CLOSURE.get()
 }
 
 /// Runs a closure and converts a panic into an error with the given outcome.
 pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
-    let was_running = IS_RUNNING.replace(true);
+    let was_running = IS_IN_CLOSURE.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
-    IS_RUNNING.set(was_running);
+    IS_IN_CLOSURE.set(was_running);
     result.map_err(|panic| {
         let error = panic_error(&*panic, outcome);
         // The payload is the application's too, and so would be that of a second panic.

@@ -129,7 +129,7 @@ impl ServerState {
     /// Returns the accounts that are charged for memory a client holds between requests.
     pub(crate) fn accounts_for(&mut self, user: &User) -> ClientAccounts {
         let name = (!user.is_unrestricted()).then_some(&user.name[..]);
-        self.client_memory.accounts(name, self.settings.input_limit)
+        self.client_memory.accounts(name, self.settings.request_limits().bytes.saturating_mul(2))
     }
 
     /// Adds a slow or large request to the slow log.

@@ -183,12 +183,6 @@ KNOWN = {
         and type(it.theirs) is list
         and any(is_refusal(reply) for reply in it.theirs)
     ),
-    "A debug build can reach GridKV's time limits with a large collection.": (
-        lambda it: IS_DEBUG_BUILD
-        and type(it.ours) is Error
-        and re.search("time limit|of CPU time|takes too long|too many keys", it.ours)
-        and max(len(it.before), *map(len, [*it.before, it.words])) > 100
-    ),
     "With a negative offset, Valkey's range depends on the encoding. GridKV's is empty.": (
         lambda it: re.match(r"Z\w*RANGE.* LIMIT -\d", " ".join(it.words), re.S) and it.ours in ([], 0)
     ),

@@ -261,6 +261,17 @@ fn no_write_commits_during_a_lease() {
     }
 }
 
+/// An earlier term's batch may still be adopted, and was computed without that write.
+#[test]
+fn candidate_acknowledges_no_plain_write() {
+    let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), false);
+    let leader = world.replicas_of(COUNTER)[0];
+    world.begin(leader, COUNTER, OpKind::Read, Level::Linearizable);
+    // The replicas have promised, and the opening batch commits after 20 ms.
+    world.run_for(Duration::from_millis(6));
+    assert!(6 + world.latency(leader, OpKind::Write, Level::Quorum) >= 20);
+}
+
 #[test]
 fn delayed_witness_resurrects_nothing() {
     let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), false);

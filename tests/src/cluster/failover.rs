@@ -16,9 +16,6 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Error codes which guarantee that nothing was written.
 const REFUSALS: [&str; 4] = ["NOQUORUM", "LOADING", "DISKFULL", "TRYAGAIN"];
-/// Fragments of the errors for transactions and scripts that timed out on a slow machine.
-const TIMEOUT_ERRORS: [&str; 2] =
-    ["of CPU time and changed nothing", "exceeded its time limit and was rolled back"];
 
 /// The failure reason if no connection could be established.
 pub const NO_CONNECTION: &str = "no connection";
@@ -139,9 +136,7 @@ fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutco
 /// Returns the outcome that an error reply stands for.
 pub(crate) fn classify_error(text: &str) -> CallOutcome {
     let text = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
-    if REFUSALS.iter().any(|code| text.starts_with(code))
-        || TIMEOUT_ERRORS.iter().any(|fragment| text.contains(fragment))
-    {
+    if REFUSALS.iter().any(|code| text.starts_with(code)) {
         CallOutcome::Refused(text.to_owned())
     } else {
         CallOutcome::Unknown(text.to_owned())

@@ -40,6 +40,7 @@ mod secret;
 mod security;
 mod sentinel;
 mod single_database;
+mod suspension;
 mod traces;
 mod transactions;
 mod transports;

@@ -131,13 +131,11 @@ fn others_are_served_during_long_transactions() {
 }
 
 #[test]
-fn atomic_commands_have_an_argument_limit() {
+fn atomic_commands_take_any_number_of_arguments() {
     let node = Node::start(SHAPES[0]);
     let mut client = node.connect();
     let mut call = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());
-    assert_eq!(call(&["BITOP", "OR"], 32_766), Value::Integer(0));
-    let error = Value::Error(b"ERR an atomic command has at most 32768 arguments".to_vec());
-    assert_eq!(call(&["BITOP", "OR"], 32_767), error);
+    assert_eq!(call(&["BITOP", "OR"], 40_000), Value::Integer(0));
     assert_eq!(call(&["DEL"], 40_000), Value::Integer(0));
 }
 
@@ -159,18 +157,11 @@ fn hash_commands_take_many_fields() {
 }
 
 #[test]
-fn transactions_have_a_bound_on_keys() {
+fn transactions_take_any_number_of_keys() {
     let node = Node::start(SHAPES[0]);
-    let mut client = node.connect();
-    let many = [&["DEL"][..], &vec!["k"; 99_999]].concat();
-    let replies = client.exec(&[&many, &["INCR", "count"]]);
+    let many = [&["DEL"][..], &vec!["k"; 120_000]].concat();
+    let replies = node.connect().exec(&[&many, &["INCR", "count"]]);
     assert_eq!(replies, Some(vec![Value::Integer(0), Value::Integer(1)]));
-    client.cmd_ok("MULTI");
-    client.call(&many);
-    client.cmd("INCR count");
-    assert_eq!(client.cmd_error("PING"), "ERR a transaction has at most 100000 requests or keys");
-    client.assert_error("EXEC", "EXECABORT ");
-    assert_eq!(client.cmd("INCR count"), Value::Integer(2));
 }
 
 /// Without a limit, these requests would take minutes, and their replies gigabytes.

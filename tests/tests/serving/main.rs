@@ -32,6 +32,7 @@ mod slots;
 mod slow_clients;
 mod sockets;
 mod subscriptions;
+mod suspension;
 mod tls;
 mod transactions;
 mod users;

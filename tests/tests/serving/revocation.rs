@@ -113,6 +113,8 @@ fn revocation_ends_an_unread_mget() {
 
 #[test]
 fn revocation_ends_a_transaction_that_runs_in_parts() {
+    /// A command that is a part of its own.
+    const STEP: &[&str] = &["SLOWLOG", "LEN"];
     let node = start(&[]);
     let mut admin = node.connect();
     for revocation in ["ACL DELUSER app", "ACL SETUSER app resetkeys", "ACL SETUSER app -set"] {
@@ -121,13 +123,13 @@ fn revocation_ends_a_transaction_that_runs_in_parts() {
         client.cmd_ok("AUTH app a");
         // This stands for another client's revocation during the first part.
         let revocation: Vec<_> = revocation.split(' ').collect();
-        let reply = client.try_exec(&[&["DBSIZE"], &revocation, &["DBSIZE"], &["SET", "k", "v"]]);
+        let reply = client.try_exec(&[STEP, &revocation, STEP, &["SET", "k", "v"]]);
         assert!(flatten(&reply).contains("NOPERM"), "{reply:?}");
         check_replies(&mut admin, "GET k => -");
     }
     // As in Valkey, the commands that are still permitted run.
     let requests: [&[&str]; 4] =
-        [&["ACL", "SETUSER", "default", "-get"], &["DBSIZE"], &["GET", "k"], &["INCR", "k"]];
+        [&["ACL", "SETUSER", "default", "-get"], STEP, &["GET", "k"], &["INCR", "k"]];
     let reply = flatten(&admin.try_exec(&requests));
     assert!(reply.starts_with("OK 0 NOPERM") && reply.ends_with(" 1"), "{reply}");
 }

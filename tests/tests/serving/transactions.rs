@@ -136,7 +136,7 @@ fn key_renamed_across_cores_exists_once() {
 /// The queued requests of a client are bounded, and dropped when it disconnects.
 #[test]
 fn unexecuted_transactions_use_bounded_memory() {
-    let node = Node::start_with(SHAPES[0], &[("input_limit", "8MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("request_memory", "1MiB")]);
     let mut client = node.connect();
     client.cmd_ok("MULTI");
     let value = "v".repeat(100_000);
@@ -159,33 +159,29 @@ fn unexecuted_transactions_use_bounded_memory() {
 #[test]
 #[ignore = "slow"]
 fn endless_script_is_aborted_without_effect() {
-    let node = Node::on_two_cores();
+    let node = Node::start_with(SHAPES[1], &[("request_memory", "32MiB")]);
     let mut client = node.connect();
     let keys = node.key_per_shard();
     let prefix = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
     let timeout = "ERR the script exceeded its time limit";
+    let memory = "OOM the request needs more than";
     for (body, error) in [
         ("while true do end", timeout),
         ("pcall(function() for i = 1, 1e8 do end end) for i = 1, 1e8 do end", timeout),
         ("for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end", timeout),
-        ("local t = {} while true do t[#t + 1] = string.format('%s', #t) end", "ERR the script "),
-        ("local s = 'x' while true do s = s .. s end", "ERR the script needs too much memory"),
+        ("local t = {} while true do t[#t + 1] = string.format('%s', #t) end", memory),
+        ("local s = 'x' while true do s = s .. s end", memory),
         (
-            "return (function(f) return f(f) end)(function(f) return f(f) end)",
+            "return (function(f) return 1 + f(f) end)(function(f) return 1 + f(f) end)",
             "ERR user_script:1: ",
         ),
     ] {
         let script = format!("{prefix}{body}");
-        let mut found = String::new();
-        // On a busy machine, the script may hit its time limit before its memory limit.
-        let has_matched = (0..10).any(|_| {
-            let reply = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]]);
-            let Value::Error(text) = reply else { panic!("{body} was not aborted") };
-            assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
-            found = String::from_utf8(text).unwrap();
-            found.starts_with(error)
-        });
-        assert!(has_matched, "{body}: {found}");
+        let limit = if error == timeout { "50ms" } else { "1h" };
+        client.call_ok(&["CONFIG", "SET", "script-timeout", limit]);
+        let found = error_text(&client.call(&["EVAL", &script, "2", &keys[0], &keys[1]]));
+        assert!(found.starts_with(error), "{body}: {found}");
+        assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
     }
     // The failed scripts have left the Lua state intact.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);
@@ -194,9 +190,8 @@ fn endless_script_is_aborted_without_effect() {
 
 #[test]
 fn script_timeout_is_configurable() {
-    let default = gridkv_core::account::WorkBudget::SCRIPT_TIME_DEFAULT;
     let reported = Node::on_one_core().connect().cmd_text("CONFIG GET script-timeout");
-    assert_eq!(reported, format!("script-timeout {default:?}"));
+    assert_eq!(reported, "script-timeout 5s");
     let node = Node::start_with(SHAPES[1], &[("script_timeout", "5ms")]);
     let mut client = node.connect();
     // `os.clock` is CPU time, like the limit.
@@ -210,27 +205,24 @@ fn script_timeout_is_configurable() {
 
 /// A short request can name a large value many times.
 #[test]
-fn script_reads_are_limited_in_size() {
-    let node = Node::on_one_core();
+fn script_reads_count_against_the_budget() {
+    let node =
+        Node::start_with(SHAPES[0], &[("request_memory", "32MiB"), ("script_timeout", "1h")]);
     let mut client = node.connect();
     client.call_ok(&["SET", "key", &"v".repeat(4 << 20)]);
     let mut read = |times: usize| {
         let args = ["KEYS[1]"].repeat(times).join(", ");
-        let script = format!("return #redis.call('MGET', {args})");
-        // On a slow machine, page faults alone can exhaust a script's time limit.
-        let mut replies = (0..100).map(|_| client.call(&["EVAL", &script, "1", "key"]));
-        let timeout = b"ERR the script exceeded its time limit";
-        replies.find(|it| !matches!(it, Value::Error(text) if text.starts_with(timeout))).unwrap()
+        client.call(&["EVAL", &format!("return #redis.call('MGET', {args})"), "1", "key"])
     };
     assert_eq!(read(2), Value::Integer(2));
-    let Value::Error(found) = read(20) else { panic!("80 MiB fit into 32") };
-    assert!(found.starts_with(b"ERR the reply to a script's request"), "{}", found.escape_ascii());
+    let found = error_text(&read(20));
+    assert!(found.contains("(request_memory)"), "{found}");
 }
 
 /// The queued requests of one tenant leave capacity for the others.
 #[test]
 fn queued_transactions_are_limited_per_tenant() {
-    let node = Node::start_with(SHAPES[0], &[("input_limit", "8MiB")]);
+    let node = Node::start_with(SHAPES[0], &[("request_memory", "2MiB")]);
     let mut admin = node.connect();
     for tenant in ["a", "b"] {
         admin.cmd_ok(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall"));
@@ -252,13 +244,11 @@ fn queued_transactions_are_limited_per_tenant() {
     assert!(!refusals.is_empty());
     let mut other = connect("b");
     assert_eq!(other.exec(&[&["SET", "key", value.as_str()][..]; 2]), Some(vec![ok(), ok()]));
-    // The number of watched keys is also limited, and they are found by lookup instead of a linear
-    // search.
-    let keys: Vec<String> = (0..10_001).map(|number| format!("k{number}")).collect();
-    let watch = |keys: &[String]| variadic("WATCH", keys);
-    other.call_ok(&watch(&keys[..10_000]));
-    other.call_ok(&watch(&keys[..10_000]));
-    assert!(matches!(other.call(&watch(&keys)), Value::Error(_)));
+    // Watched keys count against the same budget, but only once.
+    let keys: Vec<String> = (0..40_000).map(|number| format!("k{number}")).collect();
+    (0..8).for_each(|_| other.call_ok(&variadic("WATCH", &keys[..2_000])));
+    assert!(error_text(&other.call(&variadic("WATCH", &keys))).contains("(request_memory)"));
+    other.cmd_ok("UNWATCH");
     assert_eq!(other.exec(&[&["GET", "k1"]]), Some(vec![Value::Null]));
     node.stop();
 }

@@ -230,11 +230,11 @@ fn scan_replies_are_bounded_in_size() {
 }
 
 #[test]
-fn table_too_large_for_lcs_is_refused() {
-    let node = Node::on_two_cores();
+fn table_of_lcs_counts_against_the_budget() {
+    let node = Node::start_with(SHAPES[1], &[("request_memory", "32MiB")]);
     let mut client = node.connect();
     client.call_ok(&["MSET", "a", &"a".repeat(5_000), "b", &"b".repeat(5_000)]);
-    client.assert_error("LCS a b", "ERR Insufficient memory");
+    client.assert_error("LCS a b", "OOM the request needs more than");
     client.call_ok(&["SET", "b", &"a".repeat(1_000)]);
     assert_eq!(client.cmd("LCS a b LEN"), Value::Integer(1_000));
     node.stop();

@@ -32,6 +32,16 @@ impl Coordinator {
         self.skew.round_trip(node)
     }
 
+    /// Returns the time of a round trip to the most distant peer, without the delay in queues.
+    pub fn base_round_trip(&self) -> Duration {
+        self.skew.base_round_trip()
+    }
+
+    /// Sets the timeout of later operations. None of them expires before the earlier ones.
+    pub const fn set_request_timeout(&mut self, timeout: Duration) {
+        self.config.request_timeout = timeout;
+    }
+
     /// Returns true if the last reply from `node` was so slow that it would time out as a leader.
     pub fn is_slow(&self, node: NodeId) -> bool {
         let last = self.skew.last_round_trip(node);

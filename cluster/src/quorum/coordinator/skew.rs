@@ -63,6 +63,8 @@ struct PeerClock {
     upper: Option<(Offset, Instant)>,
     /// The time that the last reply took.
     round_trip: Duration,
+    /// The least time that any reply took.
+    shortest_round_trip: Option<Duration>,
     /// True if a read has stopped waiting for the peer since that reply.
     is_overdue: bool,
 }
@@ -143,11 +145,18 @@ impl ClockSkew {
         peer.is_overdue = false;
         peer.upper = Some((offset(peer.last_reading, sent_at), now));
         peer.round_trip = now.saturating_since(sent_at);
+        peer.shortest_round_trip =
+            Some(peer.round_trip.min(peer.shortest_round_trip.unwrap_or(Duration::MAX)));
     }
 
     /// Returns the time that the last reply from `node` took.
     pub(super) fn last_round_trip(&self, node: NodeId) -> Duration {
         self.peers.get(&node).map_or(Duration::ZERO, |it| it.round_trip)
+    }
+
+    /// Returns the shortest round trip to the most distant peer.
+    pub(super) fn base_round_trip(&self) -> Duration {
+        self.peers.values().filter_map(|it| it.shortest_round_trip).max().unwrap_or_default()
     }
 
     /// Returns the time to allow for a round trip to `node`, which is at least the median of all peers.

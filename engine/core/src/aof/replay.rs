@@ -17,6 +17,7 @@ use super::operation::{Operation, Transfer, restored_type};
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::failure::Failure;
+use crate::commands::scope::Reach;
 use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::{Command, Run, is_keyword, parse_number, text};
 use crate::error::Error;
@@ -374,7 +375,7 @@ impl Replay {
         }
         let mut request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
-        let mut scope = TxnScope::for_shard(&mut self.shard);
+        let mut scope = TxnScope::new(&mut self.shard, Reach::None);
         let mut reply = Vec::new();
         run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
             .expect("a store in memory never waits");

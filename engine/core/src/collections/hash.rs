@@ -20,15 +20,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::node::intact;
 use super::root::{Kind, meta_range};
 use super::{Collection, Direction};
+use crate::account::Quota;
 use crate::error::{Error, Result};
 
 const FIELDS: usize = 0;
 const EXPIRIES: usize = 1;
 /// A write removes this many expired fields, and one more for each of its edits.
 const PURGE_COUNT: u64 = 16;
-/// Maximum memory for the fields that one command reads, and the share of each field's bookkeeping.
-const SELECTION_BYTES_MAX: usize = 256 << 20;
-const FIELD_OVERHEAD_BYTES: usize = 128;
 /// One more than the highest [`position`].
 pub(crate) const POSITION_END: u64 = 1 << 32;
 
@@ -113,18 +111,20 @@ pub(crate) fn record_expiry(root: &mut [u8], key_expiry: Option<WallTime>) -> Op
 }
 
 /// Copies of entries, with the offsets of each key and the end of its value.
-#[derive(Default)]
 struct Copies {
+    quota: Quota,
     bytes: Bytes,
     entries: SmallVec<[[usize; 3]; 4]>,
 }
 
 impl Copies {
+    fn new(quota: Quota) -> Self {
+        Self { quota, bytes: Bytes::default(), entries: SmallVec::new() }
+    }
+
     fn push(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let start = self.bytes.len();
-        if start + self.entries.len() * FIELD_OVERHEAD_BYTES > SELECTION_BYTES_MAX {
-            return Err(Error::SelectionTooLarge { max_bytes: SELECTION_BYTES_MAX });
-        }
+        self.quota.charge_len(key.len() + value.len())?;
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
         self.entries.push([start, start + key.len(), self.bytes.len()]);
@@ -197,7 +197,7 @@ pub(crate) fn read(
 ) -> Result<Summary> {
     let (len, expired_count) = (hash.len(FIELDS), expired_count(hash)?);
     let live_count = intact(len.checked_sub(expired_count))?;
-    let (mut copies, mut page_end) = (Copies::default(), POSITION_END);
+    let (mut copies, mut page_end) = (Copies::new(hash.quota()), POSITION_END);
     match selection {
         Selection::Names(names) => {
             let mut names = SmallVec::<[_; 4]>::from(names);
@@ -242,21 +242,22 @@ fn sample(
     mut count: u64,
     copies: &mut Copies,
 ) -> Result<()> {
-    let (len, now, mut ranks, mut result) = (hash.len(FIELDS), hash.now, BTreeSet::new(), Ok(()));
-    hash.source.charge(count as usize * FIELD_OVERHEAD_BYTES)?;
+    let (len, now, mut ranks) = (hash.len(FIELDS), hash.now, BTreeSet::new());
+    hash.source.charge((count.min(len) as usize).saturating_mul(128))?;
+    let mut ahead = rng.clone();
+    let expected = (0..count.min(len)).map(|_| ahead.u64(..len));
+    hash.preload_with(FIELDS, expected, |it, rank| it.at(FIELDS, *rank).map(drop))?;
     while count > 0 && (ranks.len() as u64) < len {
         let rank = rng.u64(..len);
-        match hash.at(FIELDS, rank) {
-            _ if !ranks.insert(rank) => continue,
-            Ok(Some((key, value))) if decode(key, value)?.is_live(now) => {
-                copies.push(key, value)?;
-            }
-            Ok(_) => continue,
-            Err(error) => result = Err(error),
+        if ranks.insert(rank)
+            && let Some((key, value)) = hash.at(FIELDS, rank)?
+            && decode(key, value)?.is_live(now)
+        {
+            copies.push(key, value)?;
+            count -= 1;
         }
-        count -= 1;
     }
-    result
+    Ok(())
 }
 
 /// Applies edits of distinct fields. Returns the absolute change in the number of live fields.
@@ -307,7 +308,7 @@ pub(crate) fn edit(hash: &mut Collection<'_>, edits: &[Edit<'_>]) -> Result<usiz
 
 /// Removes up to `count_max` expired fields, and makes the record expire with its last field.
 fn expire_fields(hash: &mut Collection<'_>, count_max: u64) -> Result<()> {
-    let (range, mut expired) = (0..expired_count(hash)?.min(count_max), Copies::default());
+    let (range, mut expired) = (0..expired_count(hash)?.min(count_max), Copies::new(hash.quota()));
     expired.push_range(hash, EXPIRIES, range.clone())?;
     let keys = || expired.iter().filter_map(|(key, _)| key.get(8..));
     hash.preload(FIELDS, keys())?;

@@ -41,7 +41,9 @@ use self::tree::{INLINE_KEY_BYTES, INLINE_VALUE_BYTES};
 pub use self::verify::is_intact;
 pub use self::visit::Direction;
 use self::visit::within;
+use crate::account::Quota;
 use crate::error::{Error, Result};
+use crate::shards::try_map_all;
 
 /// The number of trees in a collection.
 pub const TREE_COUNT: usize = 3;
@@ -82,6 +84,11 @@ impl Collection<'_> {
     /// Returns true if the collection has more records than its root.
     pub const fn is_paged(&self) -> bool {
         self.pager.paging.page_count > 0
+    }
+
+    /// Returns an unused memory budget of the command.
+    pub(crate) fn quota(&self) -> Quota {
+        self.source.quota()
     }
 
     /// Returns the time of the command.
@@ -268,47 +275,42 @@ impl Collection<'_> {
         self.visit_parts(tree, &range, direction, Some(&mut visitor))
     }
 
-    /// Requests the missing pages of all `keys` together, so that the command is restarted once per
-    /// level instead of once per key. Does nothing if all pages are always in memory.
+    /// Fetches the missing pages of all `keys` together, with one wait per level instead of one per
+    /// key. Does nothing unless the command is suspended and may have to wait.
     pub fn preload<K: AsRef<[u8]>>(
         &mut self,
         tree: usize,
         keys: impl IntoIterator<Item = K>,
     ) -> Result<()> {
-        let mut keys = keys.into_iter();
-        if !self.is_paged() || keys.size_hint().1 == Some(1) || !self.source.may_wait() {
+        self.preload_with(tree, keys, |it, key| it.get(tree, key.as_ref()).map(drop))
+    }
+
+    /// Like [`Collection::preload`], for the pages that `look_up` reads for each item.
+    pub(crate) fn preload_with<T>(
+        &mut self,
+        tree: usize,
+        items: impl IntoIterator<Item = T>,
+        look_up: impl Fn(&mut Self, &T) -> Result<()>,
+    ) -> Result<()> {
+        let mut items = items.into_iter();
+        if !self.is_paged() || items.size_hint().1 == Some(1) || !self.source.may_wait() {
             return Ok(());
         }
-        if !self.source.defer_reads() {
-            return self.look_up_all(tree, keys);
-        }
-        self.source.fetch_deferred();
         loop {
-            let chunk: Vec<K> = keys.by_ref().take(PRELOAD_KEY_COUNT).collect();
+            let chunk: Vec<T> = items.by_ref().take(PRELOAD_KEY_COUNT).collect();
             if chunk.is_empty() {
                 return Ok(());
             }
-            // A task does not restart, so it repeats the lookups for each level and for overflow pages.
+            // The last pass is for overflow pages.
             for _ in 0..=self.pager[tree].level() {
                 self.source.defer_reads();
-                let result = self.look_up_all(tree, chunk.iter());
+                let result = try_map_all(&chunk, |item| look_up(self, item));
                 self.source.fetch_deferred();
                 if result != Err(Error::Busy) {
                     break;
                 }
             }
         }
-    }
-
-    fn look_up_all(&mut self, tree: usize, keys: impl Iterator<Item: AsRef<[u8]>>) -> Result<()> {
-        let mut result = Ok(());
-        for key in keys {
-            match self.get(tree, key.as_ref()) {
-                Err(Error::Busy) => result = Err(Error::Busy),
-                found => drop(found?),
-            }
-        }
-        result
     }
 
     /// Returns the parts of the root that make up a tree, in order.

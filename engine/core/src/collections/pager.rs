@@ -17,6 +17,7 @@ use rustc_hash::FxHashMap;
 use super::TREE_COUNT;
 use super::node::{Link, Node, intact, short};
 use super::root::{Kind, PageKey, Paging, take};
+use crate::account::Quota;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
 
@@ -49,13 +50,18 @@ pub(crate) trait PageSource {
         Err(Error::Corrupt)
     }
 
+    /// Returns an unused memory budget of the command.
+    fn quota(&self) -> Quota {
+        Quota::new(usize::MAX)
+    }
+
     /// Accounts for work other than reading a small page, in approximate nanoseconds.
     fn charge(&mut self, _work: usize) -> Result<()> {
         Ok(())
     }
 
-    /// Returns true if this source would wait within each read. Until [`PageSource::fetch_deferred`],
-    /// it then fails with [`Error::Busy`] instead.
+    /// Makes the reads of missing pages fail with [`Error::Busy`] until
+    /// [`PageSource::fetch_deferred`]. Returns false if they already do, or if reads never wait.
     fn defer_reads(&mut self) -> bool {
         false
     }
@@ -63,17 +69,17 @@ pub(crate) trait PageSource {
     /// Waits for the pages of all deferred reads.
     fn fetch_deferred(&mut self) {}
 
+    /// Returns true if this source would wait within a read, so that reading ahead pays off.
+    fn may_wait(&self) -> bool {
+        false
+    }
+
     /// Reads pages together that would otherwise be waited for one at a time.
     fn read_ahead(&mut self, keys: &mut dyn Iterator<Item = PageKey>) {
         if self.defer_reads() {
             keys.for_each(|key| _ = self.read_page(&key));
             self.fetch_deferred();
         }
-    }
-
-    /// Returns true if reads can fail with [`Error::Busy`].
-    fn may_wait(&self) -> bool {
-        false
     }
 }
 

@@ -13,9 +13,10 @@ type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 struct Store {
     root: Option<Vec<u8>>,
     pages: BTreeMap<PageKey, Vec<u8>>,
-    /// The pages that must be waited for, and those that the last command has requested.
+    /// The pages that must be waited for, and those whose reads are deferred.
     cold: BTreeSet<PageKey>,
-    requested: Vec<PageKey>,
+    deferred: Option<Vec<PageKey>>,
+    wait_count: usize,
     stamp: u32,
     written_bytes: usize,
     page_write_count: usize,
@@ -24,11 +25,22 @@ struct Store {
 
 impl PageSource for Store {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
-        if self.cold.contains(key) {
-            self.requested.push(*key);
+        if let Some(deferred) = self.deferred.as_mut().filter(|_| self.cold.contains(key)) {
+            deferred.push(*key);
             return Err(Error::Busy);
         }
+        self.wait_count += usize::from(self.cold.remove(key));
         Ok(self.pages.get(key).map(Vec::as_slice))
+    }
+
+    fn defer_reads(&mut self) -> bool {
+        self.may_wait() && self.deferred.replace(Vec::new()).is_none()
+    }
+
+    fn fetch_deferred(&mut self) {
+        let keys = self.deferred.take().unwrap_or_default();
+        self.wait_count += usize::from(!keys.is_empty());
+        self.cold.retain(|key| !keys.contains(key));
     }
 
     fn may_wait(&self) -> bool {
@@ -211,15 +223,18 @@ fn large_tree_is_compact_and_changes_little() {
 }
 
 #[test]
-fn cold_range_restarts_only_a_few_times() {
+fn cold_pages_are_fetched_together() {
     let mut store = large_set();
     store.cold = store.pages.keys().copied().collect();
-    let mut restart_count = 0;
-    while store.entries(Kind::Set).map(|all| assert_eq!(all.len(), 30_000)) == Err(Error::Busy) {
-        store.cold.retain(|key| !store.requested.contains(key));
-        restart_count += 1;
-    }
-    assert!(store.cold.is_empty() && restart_count < 8, "{restart_count}");
+    let entries = store.entries(Kind::Set).unwrap();
+    assert!(store.cold.is_empty() && store.wait_count < 12, "{}", store.wait_count);
+    (store.cold, store.wait_count) = (store.pages.keys().copied().collect(), 0);
+    store.run(Kind::Set, |it| it.preload(0, entries.iter().step_by(100).map(|it| &it.0))).unwrap();
+    assert!(
+        store.cold.len() < store.pages.len() / 2 && store.wait_count < 4,
+        "{}",
+        store.wait_count
+    );
 }
 
 #[test]

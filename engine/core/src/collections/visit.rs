@@ -1,17 +1,12 @@
-//! Visits a range of entries with one page per level in memory.
-//!
-//! A command restarts after each wait for a page. A visit that meets a missing page therefore goes
-//! on without its visitor, and requests more pages in proportion to those that it has already read.
-//! The number of restarts is logarithmic, and a visitor that stops early wastes a bounded share.
+//! Visits a range of entries with one page per level in memory. A suspended command fetches the
+//! children of a node together.
 
 use std::ops::Range;
 
 use super::Collection;
 use super::node::{Cell, Link, Node, intact};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
-/// The number of missing pages that a visit may always request.
-const READ_AHEAD_MIN: usize = 8;
 /// A task reads longer overflow pages one at a time.
 const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
 
@@ -37,22 +32,8 @@ struct Visit<'v> {
     direction: Direction,
     /// `None` only loads the nodes.
     visitor: Option<Visitor<'v>>,
-    read_count: usize,
-    missing_count: usize,
-    is_done: bool,
-}
 
-impl Visit<'_> {
-    /// Counts a read. Returns `None` if the page is missing.
-    fn on_read<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
-        if matches!(read, Err(Error::Busy)) {
-            self.missing_count += 1;
-            self.is_done = self.missing_count >= READ_AHEAD_MIN + 2 * self.read_count;
-            return Ok(None);
-        }
-        self.read_count += 1;
-        read.map(Some)
-    }
+    is_done: bool,
 }
 
 /// Returns the part of `range` within the `size` entries from `start`, relative to `start`.
@@ -68,8 +49,7 @@ impl Collection<'_> {
         direction: Direction,
         visitor: Option<Visitor<'_>>,
     ) -> Result<()> {
-        let mut visit =
-            Visit { direction, visitor, read_count: 0, missing_count: 0, is_done: false };
+        let mut visit = Visit { direction, visitor, is_done: false };
         let parts = Self::parts(tree);
         for part in direction.order(0..parts.len()).map(|index| parts[index]) {
             let range = within(range, self.start_of(part), self.size(part));
@@ -77,7 +57,7 @@ impl Collection<'_> {
                 self.visit_node(part, self.size(part), &range, &mut visit)?;
             }
         }
-        if visit.missing_count > 0 { Err(Error::Busy) } else { Ok(()) }
+        Ok(())
     }
 
     fn visit_node(
@@ -114,9 +94,8 @@ impl Collection<'_> {
                 ranks.end -= size;
                 ranks.end
             };
-            if let Some(child) = visit.on_read(self.load_child(frame, index))? {
-                self.visit_node(child, size, &within(range, start, size), visit)?;
-            }
+            let child = self.load_child(frame, index)?;
+            self.visit_node(child, size, &within(range, start, size), visit)?;
             self.pager.release_from(first_unused);
             if visit.is_done {
                 break;
@@ -162,16 +141,9 @@ impl Collection<'_> {
             }
             let Cell { key, value } = self.pager[frame].cell(index)?;
             let has_overflow = key.overflow.is_some() || value.overflow.is_some();
-            let entry = if has_overflow {
-                visit.on_read(self.entry((frame, index)))?
-            } else {
-                Some((key.bytes, value.bytes))
-            };
-            if let (Some((key, value)), Some(visitor), 0) =
-                (entry, &mut visit.visitor, visit.missing_count)
-            {
-                visit.is_done = !visitor(key, value);
-            }
+            let (key, value) =
+                if has_overflow { self.entry((frame, index))? } else { (key.bytes, value.bytes) };
+            visit.is_done = visit.visitor.as_mut().is_some_and(|visitor| !visitor(key, value));
             if has_overflow {
                 self.pager.release_from(first_unused);
             }

@@ -6,7 +6,6 @@ use super::key_use::{KeyUses, READS, UPDATES};
 use super::scope::TxnScope;
 use super::strings::{check_len, clamp_range, len_to_i64};
 use super::{KeyCall, integer, is_keyword, parse_number};
-use crate::error::Error;
 use crate::resp::Reply;
 
 /// Maximum number of bits in a value, as in Redis (512 MiB).
@@ -179,8 +178,6 @@ pub struct BitAccumulator {
     bits: Vec<u8>,
     /// The bits that are set in more than one value.
     repeated: Vec<u8>,
-    /// True once `bits` holds the final result.
-    is_finished: bool,
 }
 
 /// The operation of a `BITOP`.
@@ -246,13 +243,9 @@ impl BitAccumulator {
         }
     }
 
-    /// Returns the result once all sources have been added. Idempotent, because a request that has
-    /// to wait before it writes the result calls this again.
+    /// Returns the result once all sources have been added.
     pub fn finish(&mut self, operation: BitOp) -> &[u8] {
-        if std::mem::replace(&mut self.is_finished, true) {
-            return &self.bits;
-        }
-        let Self { first, bits, repeated, .. } = self;
+        let Self { first, bits, repeated } = self;
         match operation {
             BitOp::And | BitOp::Or | BitOp::Xor => {}
             BitOp::Not => merge(bits, &[], |bits, _| !bits),
@@ -287,27 +280,20 @@ fn merge(target: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key ...]`
 pub(crate) fn bitop(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let operation = BitOp::parse(args)?;
-    let sources = &args[3..];
-    let mut progress = scope.take_progress();
-    scope.run_parts(&mut progress, sources.len(), |scope, progress, index| {
-        let key = scope.key(sources[index]);
-        let record = scope.shard_mut(key.token).read(key)?;
-        let value = record.as_ref().map_or(&[][..], |record| record.value);
-        progress.bitop.add(operation, index, value);
-        Ok(true)
-    })?;
-    let combined = progress.bitop.finish(operation);
-    let (len, target) = (combined.len(), scope.key(args[2]));
-    let shard = scope.shard_mut(target.token);
-    let written = match combined {
-        [] => shard.remove(target),
-        combined => shard.write(target, combined, None),
-    };
-    if written == Err(Error::Busy) {
-        scope.save_progress(progress);
+    let mut bits = BitAccumulator::default();
+    for (index, source) in args[3..].iter().enumerate() {
+        scope.shard.run_paced(|shard| -> Result {
+            let record = shard.read(shard.key(source))?;
+            bits.add(operation, index, record.map_or(&[][..], |record| record.value));
+            Ok(())
+        })?;
     }
-    written?;
-    reply.integer(len_to_i64(len));
+    let (combined, target) = (bits.finish(operation), scope.key(args[2]));
+    match combined {
+        [] => scope.shard.remove(target),
+        combined => scope.shard.write(target, combined, None),
+    }?;
+    reply.integer(len_to_i64(combined.len()));
     Ok(())
 }
 
@@ -569,7 +555,6 @@ mod tests {
                 combined.add(operation, index, value);
             }
             assert_eq!(combined.finish(operation), expected, "{name}");
-            assert_eq!(combined.finish(operation), expected, "{name}, asked again");
         }
     }
 

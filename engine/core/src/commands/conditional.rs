@@ -242,8 +242,7 @@ pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Repl
     let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
     let pairs = count.checked_mul(2).and_then(|len| args[2..].split_at_checked(len));
     let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
-    let first = scope.key(pairs[0]);
-    let now = scope.shard_mut(first.token).now();
+    let now = scope.now();
     let (mut condition, mut expires_at, mut keeps_ttl) = (None, None, false);
     let mut rest = options.iter().copied();
     while let Some(arg) = rest.next() {
@@ -259,25 +258,24 @@ pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Repl
             expires_at = Some(parse_expiry_option(arg, rest.next(), now, "msetex")?);
         }
     }
-    let mut is_allowed = true;
-    let mut progress = scope.take_progress();
-    // The first pass checks all keys, and the second writes them.
-    scope.run_parts(&mut progress, 2 * count, |scope, _, index| {
-        let pair = &pairs[index % count * 2..][..2];
+    for pair in pairs.chunks(2) {
         let key = scope.key(pair[0]);
-        let shard = scope.shard_mut(key.token);
-        if index < count {
-            shard.check_sizes(key, pair[1])?;
-            if let Some(must_exist) = condition {
-                is_allowed = shard.contains(key)? == must_exist;
-            }
-            return Ok(is_allowed);
+        scope.shard.check_sizes(key, pair[1])?;
+        if let Some(must_exist) = condition
+            && scope.shard.run_paced(|shard| shard.contains(key))? != must_exist
+        {
+            reply.integer(0);
+            return Ok(());
         }
-        let previous_expiry =
-            if keeps_ttl { shard.peek(key)?.and_then(|record| record.expires_at) } else { None };
-        shard.write_or_remove(key, pair[1], expires_at.or(previous_expiry))?;
-        Ok(true)
-    })?;
-    reply.integer(i64::from(is_allowed));
+    }
+    for pair in pairs.chunks(2) {
+        let key = scope.key(pair[0]);
+        scope.shard.run_paced(|shard| {
+            let previous =
+                if keeps_ttl { shard.peek(key)?.and_then(|it| it.expires_at) } else { None };
+            shard.write_or_remove(key, pair[1], expires_at.or(previous))
+        })?;
+    }
+    reply.integer(1);
     Ok(())
 }

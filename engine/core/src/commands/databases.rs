@@ -24,6 +24,11 @@ pub(crate) fn is_anchor(key: &[u8]) -> bool {
     name_of(key) == ANCHOR || key == NAMELESS_KEY
 }
 
+/// Returns the anchor of a database.
+pub(crate) fn anchor(database: Database) -> Vec<u8> {
+    if database == Database::ZERO { NAMELESS_KEY.to_vec() } else { database.key(ANCHOR) }
+}
+
 /// Parses the number of a database.
 pub fn parse_database(arg: &[u8]) -> Result<Database> {
     Database::new(integer(arg)?).ok_or_else(|| Failure::text("ERR DB index is out of range"))

@@ -90,16 +90,27 @@ pub(crate) fn with_part(
 ) -> PartOutcome {
     let (has_events, start) = (start(shard.changed_keys(), command), out.len());
     let part = run(shard, out);
-    if !has_events {
-        return part;
+    if has_events {
+        finish_part(shard, command, args, part, (out, start));
     }
+    part
+}
+
+/// Sends the events of a part whose reply starts at offset `start` of `out`.
+#[cold]
+pub(super) fn finish_part(
+    shard: &Shard,
+    command: &Command,
+    args: &[&[u8]],
+    part: PartOutcome,
+    (out, start): (&mut Vec<u8>, usize),
+) {
     let entries = finish(shard.changed_keys(), command, args, reply_of(part, &out[start..]));
     if shard.is_in_batch() || shard.is_dry_run() {
         published::attach(out, &entries);
     } else {
         shard.changed_keys().events.borrow_mut().extend(entries);
     }
-    part
 }
 
 fn reply_of(part: PartOutcome, out: &[u8]) -> Option<&[u8]> {

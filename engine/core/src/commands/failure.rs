@@ -110,7 +110,7 @@ fn write_store_error(error: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         | Error::NotApplied { why: OpError::Refused(Reason::OutOfMemory) } => {
             f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
         }
-        Error::TransactionOutOfMemory { .. } => write!(f, "OOM {error}"),
+        Error::RequestMemory { .. } => write!(f, "OOM {error}"),
         Error::WrongType => {
             f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
         }

@@ -119,9 +119,17 @@ impl Command {
     /// one such request in flight.
     #[inline]
     pub fn may_outgrow_values(&self, args: &[&[u8]]) -> bool {
-        !self.has(Flag::Fast)
-            && matches!(self.name, "hrandfield" | "srandmember" | "zrandmember")
-            && args.get(2).is_some_and(|count| count.starts_with(b"-"))
+        let repeats_names = || {
+            let mut names = args.to_vec();
+            names.sort_unstable();
+            names.windows(2).any(|pair| pair[0] == pair[1])
+        };
+        match self.name {
+            _ if args.len() <= 2 || (args.len() <= 16 && self.has(Flag::Fast)) => false,
+            "hrandfield" | "srandmember" | "zrandmember" => args[2].starts_with(b"-"),
+            "hmget" | "hgetex" => repeats_names(),
+            _ => false,
+        }
     }
 
     /// Returns true if the reply can hold a whole collection. A client may have only a few such

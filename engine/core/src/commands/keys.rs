@@ -208,7 +208,8 @@ pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
 /// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
     call.shard.contains(call.key)?;
-    call.reply.integer_or_null(call.shard.idle_time(call.key).map(|it| it.as_secs().cast_signed()));
+    call.reply
+        .integer_or_null(call.shard.idle_time(call.key)?.map(|it| it.as_secs().cast_signed()));
     Ok(())
 }
 
@@ -218,7 +219,7 @@ pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
         call.reply.null();
         return Ok(());
     }
-    let Some(frequency) = call.shard.frequency(call.key) else {
+    let Some(frequency) = call.shard.frequency(call.key)? else {
         return Err(Failure::text(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \
@@ -238,7 +239,8 @@ pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
         _ => return Err(Failure::Syntax),
     }
     let paging = call.shard.peek(call.key)?.and_then(Paging::of).unwrap_or_default();
-    let bytes = call.shard.record_bytes(call.key).map(|it| it.saturating_add(paging.bytes));
+    let bytes = call.shard.inspect(call.key, crate::shard::Shard::record_bytes)?;
+    let bytes = bytes.map(|it| it.saturating_add(paging.bytes));
     call.reply.integer_or_null(bytes.map(u64::cast_signed));
     Ok(())
 }

@@ -33,8 +33,11 @@ pub mod key_use;
 #[cfg(feature = "commands")]
 pub(crate) mod keys;
 #[cfg(feature = "commands")]
+pub mod listing;
+#[cfg(feature = "commands")]
 pub(crate) mod multi_key;
 pub(crate) mod per_key;
+pub(crate) mod requests;
 pub mod scope;
 #[cfg(feature = "commands")]
 pub mod slot_transaction;
@@ -59,6 +62,7 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
+use crate::shard::task_reads::Usage;
 use crate::shard::{KEY_BYTES_MAX, Key, Role, Shard};
 
 /// The Redis version that the server reports to clients and scripts. redis-py disables its
@@ -186,6 +190,10 @@ pub enum Flag {
     Secret,
     /// Sent only between nodes. Clients cannot use it.
     Internal,
+    /// It may use keys that are not among its arguments.
+    FindsKeys,
+    /// It runs in the driver, except as part of a transaction. See [`listing`].
+    ListsKeys,
 }
 
 impl Flag {
@@ -202,7 +210,7 @@ impl Flag {
             Self::NoAuth => "no_auth",
             Self::NoScript => "noscript",
             Self::Blocking => "blocking",
-            Self::Secret | Self::Internal => return None,
+            Self::Secret | Self::Internal | Self::FindsKeys | Self::ListsKeys => return None,
         })
     }
 }
@@ -242,11 +250,14 @@ impl Command {
         self.flag_bits & 1 << flag as u16 != 0
     }
 
-    /// Returns false if a request with `arg_count` arguments only checks that its keys exist or
-    /// overwrites them without reading.
-    pub(crate) fn needs_values(&self, arg_count: usize) -> bool {
-        let is_plain_set = arg_count == 3 && self.name == "set";
-        !is_plain_set && !matches!(self.run, Run::PerKey(KeyOp::Count(_) | KeyOp::Set))
+    /// Returns what a request with `arg_count` arguments needs of the records of its keys.
+    pub(crate) fn usage(&self, arg_count: usize) -> Usage {
+        match self.run {
+            Run::PerKey(KeyOp::Count(_)) => Usage::Touch,
+            Run::PerKey(KeyOp::Set) => Usage::Version,
+            _ if arg_count == 3 && self.name == "set" => Usage::Version,
+            _ => Usage::Access,
+        }
     }
 
     /// Returns true for a read-only command that runs once per key.
@@ -393,8 +404,8 @@ impl Command {
     /// Runs the part of a request that concerns one key, on the core that owns the key. Appends the
     /// reply or the error text to `out`.
     ///
-    /// A command that has to wait for a disk read or for space in the write-ahead log is restarted
-    /// from the beginning. It must therefore change nothing before the last step that can wait.
+    /// A command that has to wait is repeated, inline or as a [task](crate::shard::task). It must
+    /// therefore change nothing before the last step that can wait.
     #[inline]
     pub(crate) fn run_part(
         &self,
@@ -405,32 +416,6 @@ impl Command {
         protocol: Protocol,
     ) -> PartOutcome {
         self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
-    }
-
-    /// Like [`Command::run_part`], for a queued request that [`Shard::seed_retries`] has identified.
-    /// A long command runs [in steps](crate::shard::steps). Time is charged to the work budget.
-    pub(crate) fn run_queued(
-        &'static self,
-        shard: &mut Shard,
-        token: Token,
-        args: &[&[u8]],
-        out: &mut Vec<u8>,
-        protocol: Protocol,
-    ) -> PartOutcome {
-        let handler = move |shard: &mut Shard, args: &[&[u8]], out: &mut Vec<u8>| {
-            self.run_part(shard, token, args, out, protocol)
-        };
-        if let Some(result) = shard.resume_task(args, out, handler) {
-            return result.unwrap_or_else(|error| fail_part(&error.into(), out, out.len()));
-        }
-        let started_at = (!self.has(Flag::Fast)).then(|| shard.budget().clock().monotonic());
-        shard.steps.start_limit();
-        let part = handler(shard, args, out);
-        shard.steps.end_attempt(args);
-        if let Some(started_at) = started_at {
-            shard.budget().add_since(started_at);
-        }
-        part
     }
 
     /// Like [`Command::run_part`], for a caller that may accept a value by reference. The value is

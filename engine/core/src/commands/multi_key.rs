@@ -12,7 +12,6 @@ use crate::collections::root::{Owner, Paging};
 use crate::error::Error;
 use crate::resp::Reply;
 use crate::shard::{Key, Versioned};
-use crate::shards::try_map_all;
 
 /// The number of pages that a long copy requests together.
 const READ_AHEAD_COUNT: u32 = 128;
@@ -110,13 +109,11 @@ pub(super) fn move_to_database(
     reply: &mut Reply<'_>,
 ) -> Result {
     let target = move_target(args[1], args[2])?;
-    // This discards the placeholder for a target that is not locked yet.
-    let outcome = scope.atomically(|scope| match scope.claim(&target) {
-        Ok(true) => move_key(scope, args[1], &target, RENAME_IF_ABSENT),
-        Ok(false) => Err(Error::Busy.into()),
-        Err(Failure::Text(_)) => Err(Failure::CrossDatabase),
-        Err(failure) => Err(failure),
+    scope.claim(&target).map_err(|failure| match failure {
+        Failure::Text(_) => Failure::CrossDatabase,
+        other => other,
     })?;
+    let outcome = move_key(scope, args[1], &target, RENAME_IF_ABSENT)?;
     reply.integer(i64::from(outcome == MoveOutcome::Done));
     Ok(())
 }
@@ -128,23 +125,23 @@ fn move_key(
     options: MoveOptions,
 ) -> Result<MoveOutcome> {
     let (from, to) = (scope.key(source), scope.key(target));
-    let Some(record) = scope.shard_mut(from.token).read_any(from)? else {
+    let Some(record) = scope.shard.read_any(from)? else {
         return Ok(MoveOutcome::NoSource);
     };
     let paging = Paging::of(record);
     let Versioned { mut value, value_type, expires_at, .. } = Versioned::from(record);
-    if !options.replaces_target && scope.shard_mut(to.token).contains(to)? {
+    if !options.replaces_target && scope.shard.contains(to)? {
         return Ok(MoveOutcome::TargetExists);
     }
     if source != target {
-        scope.shard_mut(to.token).check_sizes(to, &[])?;
+        scope.shard.check_sizes(to, &[])?;
         scope.atomically(|scope| {
             if let Some(mut paging) = paging {
                 move_pages(scope, [from, to], options, &mut paging)?;
                 value[1..=Paging::BYTES].copy_from_slice(&paging.encode());
             }
-            scope.shard_mut(to.token).write_as(to, value_type, &value, expires_at)?;
-            Ok::<_, Error>(options.removes_source && scope.shard_mut(from.token).remove(from)?)
+            scope.shard.write_as(to, value_type, &value, expires_at)?;
+            Ok::<_, Error>(options.removes_source && scope.shard.remove(from)?)
         })?;
     }
     Ok(MoveOutcome::Done)
@@ -165,9 +162,9 @@ fn move_pages(
     let mut copies = Vec::new();
     if !options.removes_source || from.token.slot() != to.token.slot() {
         let bytes = usize::try_from(bytes.max(u64::from(page_count) * 64)).unwrap_or(usize::MAX);
-        scope.shard_mut(to.token).check_transaction_bytes(bytes, 0)?;
-        scope.shard_mut(to.token).assign_id(to, paging)?;
-        let shard = scope.shard_mut(from.token);
+        scope.shard.check_transaction_bytes(bytes)?;
+        scope.shard.assign_id(to, paging)?;
+        let shard = &mut *scope.shard;
         let copy = |number: u32| {
             if number.is_multiple_of(READ_AHEAD_COUNT) {
                 shard.read_ahead(
@@ -179,14 +176,14 @@ fn move_pages(
             let copy = shard.read_page(&id.page_key(number))?.map(<[u8]>::to_vec);
             shard.charge(copy.as_ref().map_or(0, Vec::len)).map(|()| copy)
         };
-        copies = try_map_all(0..page_count, copy)?;
+        copies = (0..page_count).map(copy).collect::<std::result::Result<_, _>>()?;
     }
     let mut owner = Vec::new();
     Owner { root_key: to.bytes, page_count }.encode(&mut owner);
     let used = copies.iter().zip(0..).filter(|(copy, _)| copy.is_some());
     let mut pages: Vec<_> = used.map(|(it, at)| (paging.id.page_key(at), it.as_deref())).collect();
     pages.push((paging.id.owner_key(), Some(&owner)));
-    scope.shard_mut(to.token).write_pages(&pages, None)
+    scope.shard.write_pages(&pages, None)
 }
 
 /// `MSETNX key value [key value ...]`
@@ -199,21 +196,17 @@ pub(super) fn set_all_if_absent(
         return Err(Failure::Arity("msetnx".to_owned()));
     }
     let (pairs, _) = args[1..].as_chunks::<2>();
-    let mut are_absent = true;
-    let mut progress = scope.take_progress();
-    // The first pass checks all keys, and the second writes them.
-    scope.run_parts(&mut progress, 2 * pairs.len(), |scope, _, index| {
-        let [key, value] = pairs[index % pairs.len()];
+    for [key, value] in pairs {
         let key = scope.key(key);
-        let shard = scope.shard_mut(key.token);
-        if index < pairs.len() {
-            shard.check_sizes(key, value)?;
-            are_absent = !shard.contains(key)?;
-        } else {
-            shard.write(key, value, None)?;
+        scope.shard.check_sizes(key, value)?;
+        if scope.shard.run_paced(|shard| shard.contains(key))? {
+            reply.integer(0);
+            return Ok(());
         }
-        Ok(are_absent)
-    })?;
-    reply.integer(i64::from(are_absent));
+    }
+    for [key, value] in pairs {
+        scope.shard.run_paced(|shard| shard.write(shard.key(key), value, None))?;
+    }
+    reply.integer(1);
     Ok(())
 }

@@ -9,29 +9,26 @@
 //! already known. `key` selects the slot. `BLOCK_RO` does not write, so its outcome is never unknown.
 
 use std::borrow::Cow;
-use std::rc::Rc;
 
 use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
-use super::collections::sort::has_patterns;
+use super::Run;
 use super::failure::{Failure, Result};
-use super::scope::{PermissionCheck, TxnScope, run_request};
+use super::requests::{Grouping, Request, run_requests};
+use super::scope::Reach;
+use super::scope::{PermissionCheck, TxnScope};
 use super::table::lookup;
-use super::{Command, Flag, KeyCall, KeyOp, Run, text};
+use super::{Flag, KeyCall, text};
 use crate::acl::User;
 use crate::acl::denied::Denial;
-use crate::coroutine;
 use crate::error::Error;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::Protocol;
 use crate::resp::Reply;
+use crate::shard::task_reads::Usage;
 use crate::shard::{RequestId, Shard};
-use crate::time_limit::TimeLimit;
 use crate::transaction::{Transaction, Watch};
-
-/// Reply size in bytes beyond which a transaction reads no more values.
-const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// Precedes a watched key and its state.
 const WATCH: &[u8] = b"watch";
@@ -71,10 +68,7 @@ pub fn encode<'t>(
     for watch in &transaction.watches {
         args.extend([WATCH.into(), watch.key[..].into(), owned(format_watch(watch))]);
     }
-    let is_sort = |index| transaction.command(index).name.starts_with("sort");
-    if !user.has_all_permissions()
-        && (transaction.has_scripts() || (0..transaction.request_count()).any(is_sort))
-    {
+    if !user.has_all_permissions() && transaction.may_find_keys() {
         args.extend([PERMISSIONS.into(), owned(user.name.clone()), owned(user.permissions())]);
     }
     for index in 0..transaction.request_count() {
@@ -134,7 +128,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         args => (None, args),
     };
-    if !call.shard.is_replicating() && once.is_none() {
+    if call.shard.leader_slot().is_none() && once.is_none() {
         return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
     }
     let mut watches = Vec::new();
@@ -144,27 +138,28 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let user = take_user(&mut args)?;
     let requests = parse_requests(args)?;
-    call.shard.load_for_batch(declared_keys(&watches, &requests))?;
-    for watch in &watches {
-        if !watch.is_unchanged(call.shard, call.shard.key(&watch.key))? {
-            call.reply.null_array();
-            return Ok(());
-        }
+    call.shard.read_ahead_keys(declared_keys(&watches, &requests))?;
+    if call.shard.batch.is_lookahead {
+        return Err(Error::Busy.into());
     }
-    let protocol = call.reply.protocol();
-    if *kind == b"multi" {
-        call.reply.array(requests.len());
-    }
-    let out = call.reply.buffer();
+    let grouping = if *kind == b"multi" { Grouping::Multi(&watches) } else { Grouping::Merged };
+    let (protocol, out) = (call.reply.protocol(), call.reply.buffer());
     let mut messages = Vec::new();
     let mut run = |shard: &mut Shard, out: &mut Vec<u8>| {
-        let start = out.len();
-        messages = run_requests(shard, &requests, user.as_ref(), protocol, out).map_err(|it| {
-            if *kind == b"multi" && it != Error::Busy.into() { it.for_exec() } else { it }
-        })?;
-        match &out[start..] {
+        let (start, reach) = (out.len(), shard.leader_slot().map_or(Reach::None, Reach::Slot));
+        let permissions = user.as_ref().map(|user| -> &dyn PermissionCheck { user });
+        let mut scope = TxnScope::new(shard, reach).with_permissions(permissions);
+
+        let result = run_requests(&mut scope, requests.iter().copied(), grouping, protocol, out);
+        messages = scope.published;
+        shard.suspend_if_waiting();
+        match (result, grouping, &out[start..]) {
+            (Err(error), Grouping::Multi(_), _) if error != Error::Busy => {
+                Err(Failure::from(error).for_exec())
+            }
+            (Err(error), ..) => Err(error.into()),
             // A failure undoes the writes of a command such as `MSET` to its earlier keys.
-            [b'-', error @ .., b'\r', b'\n'] if *kind != b"multi" => {
+            (_, Grouping::Merged, [b'-', error @ .., b'\r', b'\n']) => {
                 Err(Failure::Text(text(error)))
             }
             _ => Ok(()),
@@ -185,7 +180,9 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     };
     match result {
         // A failed script has undone its own writes, and its denials must reach the client's node.
-        Err(failure @ Failure::Text(_)) if Denial::decode_all(&messages).next().is_some() => {
+        Err(failure @ Failure::Text(_))
+            if *kind != b"multi" && Denial::decode_all(&messages).next().is_some() =>
+        {
             out.truncate(start);
             Reply::new(out, protocol).error(failure);
         }
@@ -195,75 +192,20 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Returns the keys that are known in advance, each with a flag that is true if it may be read.
+/// Returns the keys that are known in advance.
 fn declared_keys<'a>(
     watches: &'a [Watch],
     requests: &'a [Step<'a>],
-) -> impl Iterator<Item = (&'a [u8], bool)> {
+) -> impl Iterator<Item = (&'a [u8], Usage)> {
     let used = requests.iter().filter_map(|request| {
         let Step::Run(command, args) = request else { return None };
-        let is_read =
-            command.needs_values(args.len()) || matches!(command.run, Run::PerKey(KeyOp::Count(_)));
-        Some(command.key_args(args).into_iter().map(move |key| (key, is_read)))
+        let usage = command.usage(args.len());
+        Some(command.key_args(args).into_iter().map(move |key| (key, usage)))
     });
-    watches.iter().map(|watch| (&watch.key[..], true)).chain(used.flatten())
+    watches.iter().map(|watch| (&watch.key[..], Usage::Value)).chain(used.flatten())
 }
 
-/// Runs the requests, appends their replies to `out`, and returns the encoded entries of the
-/// published messages.
-fn run_requests(
-    shard: &mut Shard,
-    requests: &[Step<'_>],
-    user: Option<&User>,
-    protocol: Protocol,
-    out: &mut Vec<u8>,
-) -> Result<Vec<u8>> {
-    let limit = (!shard.is_in_task()).then(Rc::<TimeLimit>::default);
-    let is_one_step = requests.iter().any(Step::needs_one_step);
-    let mut scope = TxnScope::for_shard(shard)
-        .with_permissions(user.map(|user| -> &dyn PermissionCheck { user }));
-    limit.iter().for_each(|limit| limit.start(scope.budget()));
-    scope.time_limit.clone_from(&limit);
-    scope.reply_bytes_max = REPLY_BYTES_MAX;
-    for request in requests {
-        scope.check_time()?;
-        if let Some(failure) = scope.size_error(out.len()) {
-            return Err(failure);
-        }
-        match request {
-            Step::Reply(reply) => out.extend_from_slice(reply),
-            Step::Run(command, args) if is_one_step => {
-                scope.run_in_one_step(limit.as_ref());
-                let result = run_request(command, args, &mut scope, protocol, out);
-                scope.run_in_one_step(None);
-                result?;
-            }
-            Step::Run(command, args) => run_request(command, args, &mut scope, protocol, out)?,
-        }
-        if let Some(error) = scope.abort_reason.take() {
-            return Err(error.into());
-        }
-        coroutine::pause();
-    }
-    Ok(scope.published)
-}
-
-/// A request of a transaction: either a reply that is already known, or a command to run.
-enum Step<'w> {
-    Reply(&'w [u8]),
-    Run(&'static Command, &'w [&'w [u8]]),
-}
-
-impl Step<'_> {
-    /// Returns true if the request cannot be part of a task. A core has one Lua interpreter, and a task
-    /// does not know the versions that its writes will get.
-    fn needs_one_step(&self) -> bool {
-        let Self::Run(command, args) = self else { return false };
-        command.is_script()
-            || command.name.starts_with("gridkv")
-            || (command.name.starts_with("sort") && has_patterns(args))
-    }
-}
+type Step<'w> = Request<'w, &'w [&'w [u8]]>;
 
 /// Parses the requests of a transaction.
 fn parse_requests<'w>(mut args: &'w [&'w [u8]]) -> Result<Vec<Step<'w>>> {
@@ -273,11 +215,11 @@ fn parse_requests<'w>(mut args: &'w [&'w [u8]]) -> Result<Vec<Step<'w>>> {
         let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
         args = rest;
         if count == 0 {
-            requests.push(Step::Reply(request[0]));
+            requests.push(Step::Replied(request[0]));
             continue;
         }
         let command = lookup(request).ok_or(Failure::Syntax)?;
-        let is_nested = command.has(Flag::Internal);
+        let is_nested = command.has(Flag::Internal) && matches!(command.run, Run::Key(_));
         if !command.runs_in_transaction() || is_nested || !command.accepts_arity(request.len()) {
             return Err(Failure::Syntax);
         }

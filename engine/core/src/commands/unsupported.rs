@@ -39,7 +39,7 @@ const OTHER_NAMES: &str = "\
     failover fcall fcall_ro function|delete function|dump function|kill function|load \
     function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
     memory|purge memory|stats migrate module|load module|loadex module|unload monitor \
-    pfselftest psync replicaof restore-asking script|debug script|kill script|show slaveof \
+    pfselftest psync replicaof restore-asking script|debug script|show slaveof \
     pfdebug swapdb trimslots xackdel xcfgset xdelex xidmprecord xnack @array @bloom @cms @cuckoo \
     @geo @json @search @tdigest @timeseries @topk";
 

@@ -193,6 +193,7 @@ impl Replication {
         self.traces.begin(now.at, SpanPart::Operation(op), request.name(), request.key());
         self.slots.request_count += 1;
         let request = SlotRequest {
+            attempt: Default::default(),
             request,
             path,
             awaited_level,
@@ -211,9 +212,10 @@ impl Replication {
     pub(super) fn finish_slot_request(
         &mut self,
         now: Now,
-        SlotRequest { request, path, awaited_level, op, .. }: SlotRequest,
+        SlotRequest { attempt, request, path, awaited_level, op, .. }: SlotRequest,
         result: Result<Version, Error>,
     ) {
+        drop(attempt);
         self.slots.request_count -= 1;
         match result.as_ref().map_err(Error::outcome) {
             Ok(_) => {}

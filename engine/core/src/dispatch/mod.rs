@@ -101,6 +101,13 @@ const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 /// Time within which all other nodes almost always learn that a node has started.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
+/// The load that a core may have in flight, and the addition per millisecond of a round trip. Peers
+/// work it off well within a leader timeout. Further requests wait in the sockets of their clients.
+const LOAD_MAX: usize = 1_024;
+const LOAD_PER_MILLISECOND: usize = 32;
+/// This many commands for a leader count as one, because they share their slot's rounds.
+const COMMANDS_PER_LOAD: usize = 16;
+
 /// A completed request or job of this node.
 pub(crate) enum CompletedRequest {
     Client { reply_to: ReplyTo, part: PartOutcome, bytes: Vec<u8> },
@@ -265,6 +272,27 @@ impl Replication {
     /// Returns the number of requests that wait for replicas or for a leader.
     pub fn request_count(&self) -> usize {
         self.coordinator.op_count() + self.speculative.count() + self.slots.request_count
+    }
+
+    /// Returns true if so much is in flight that no new request may start.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        let command_count = self.slots.request_count;
+        let load = self.queued.len()
+            + self.coordinator.op_count()
+            + self.speculative.count()
+            + self.slots.active_count().min(command_count)
+            + command_count / COMMANDS_PER_LOAD;
+        load >= LOAD_MAX && {
+            let millis = self.coordinator.base_round_trip().as_millis() as usize;
+            load >= (LOAD_MAX + LOAD_PER_MILLISECOND * millis).min(self.config.op_count_max / 2)
+        }
+    }
+
+    /// Sets how long a request may wait without a sign of progress.
+    pub fn set_request_timeout(&mut self, timeout: Duration) {
+        self.config.request_timeout = timeout;
+        self.coordinator.set_request_timeout(timeout);
     }
 
     /// Returns true if a vote is waiting for a write-ahead log.

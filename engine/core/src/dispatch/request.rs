@@ -8,6 +8,7 @@ use super::client_order::OrderingKey;
 use crate::job::{Access, Job};
 use crate::reply_to::PartOutcome;
 use crate::request::Request;
+use crate::shard::attempt::Attempt;
 use crate::shard::dry_run::{DryRun, Effect};
 use crate::shards::Shards;
 
@@ -106,21 +107,31 @@ impl ReplicatedRequest {
             || matches!(self.name(), "set" | "setex" | "psetex" | "mset" | "restore")
     }
 
-    /// Runs the request on its shard's overlay. Returns true if its writes must be discarded.
-    pub(super) fn run(&mut self, shards: &mut Shards) -> bool {
+    /// Runs the request in one step on its shard's overlay.
+    pub(super) fn run(&mut self, shards: &mut Shards) {
         match self {
             Self::Client { request, part, out } => {
                 out.clear();
-                let shard = shards.by_token(request.token);
-                *part = if shard.is_in_batch() {
-                    request.run_queued(shard, out)
-                } else {
-                    request.run(shard, out)
-                };
+                *part = request.run(shards.by_token(request.token), out);
+            }
+            Self::Job(job) => job.run(shards),
+        }
+    }
+
+    /// Runs the request or its next step in a leader's batch. Returns true if its writes must be
+    /// discarded.
+    pub(super) fn run_in_batch(&mut self, shards: &mut Shards, attempt: &mut Attempt) -> bool {
+        let token = self.token();
+        match self {
+            Self::Client { request, part, out } => {
+                out.clear();
+                *part = request.run_queued(shards, attempt, out);
                 *part == PartOutcome::Failed
             }
             Self::Job(job) => {
-                job.run(shards);
+                if let Err(error) = attempt.run(shards, token, &mut **job, &mut Vec::new()) {
+                    shards.by_token(token).fail_write_set(error);
+                }
                 false
             }
         }

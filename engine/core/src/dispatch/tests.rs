@@ -5,8 +5,10 @@ use std::rc::Rc;
 use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Member, Topology};
+use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{self, Message, PeerRequestKind};
 use gridkv_cluster::{Mutation, TokenKey};
+use gridkv_cluster::{Slot, leader};
 use gridkv_storage::{MemoryStorage, Options, Tombstones};
 
 use super::*;
@@ -70,6 +72,8 @@ struct Trio {
     read_count: usize,
     /// The node that receives nothing.
     frozen: Option<u16>,
+    /// Selects further messages to drop, by their sender, their receiver and their first entry.
+    is_lost: fn(u16, u16, &leader::Message<'_>) -> bool,
 }
 
 impl Trio {
@@ -98,7 +102,14 @@ impl Trio {
             core.with_replication(|it, shards| it.on_state(now, shards, state));
             core
         });
-        let mut trio = Self { cores, now, replies: String::new(), read_count: 0, frozen: None };
+        let mut trio = Self {
+            cores,
+            now,
+            replies: String::new(),
+            read_count: 0,
+            frozen: None,
+            is_lost: |_, _, _| false,
+        };
         (0..100).for_each(|_| trio.advance(20));
         trio
     }
@@ -111,7 +122,10 @@ impl Trio {
             let mut parsed = None;
             allocation_counter::opt_out(|| {
                 let (command, args) = parse(line.as_ref());
-                parsed = Some((RequestHeader { level, ..header(command, args[1]) }, args));
+                parsed = Some((
+                    RequestHeader { level, ..header(command, args[command.keys.first]) },
+                    args,
+                ));
             });
             let (header, args) = parsed.unwrap();
             let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
@@ -135,6 +149,7 @@ impl Trio {
         {
             match output {
                 CoreOutput::Replication(output) => self.deliver(from, output),
+                CoreOutput::ReplyPart(..) if from != 1 => {}
                 CoreOutput::ReplyPart(_, _, bytes) => {
                     self.replies.push_str(str::from_utf8(&bytes).unwrap());
                     self.cores[0].recycle_reply(bytes);
@@ -163,7 +178,23 @@ impl Trio {
             matches!(it, Message::PeerRequest(PeerRequest { kind: PeerRequestKind::Read, .. }, _))
         };
         self.read_count += message::read(&body).flatten().filter(is_read).count();
-        if self.frozen != Some(to) {
+        let is_lost = message::read(&body).flatten().any(|message| {
+            let Message::PeerRequest(PeerRequest { kind: PeerRequestKind::Slots, .. }, carrier) =
+                message
+            else {
+                return false;
+            };
+            let entries = &mut carrier.value.unwrap_or_default();
+            let next = || {
+                Some((
+                    Slot::unpack(entries)?,
+                    u64::unpack(entries)?,
+                    leader::Message::unpack(entries)?,
+                ))
+            };
+            std::iter::from_fn(next).any(|(.., it)| (self.is_lost)(from, to, &it))
+        });
+        if self.frozen != Some(to) && !is_lost {
             self.cores[usize::from(to) - 1].with_replication(|it, shards| {
                 it.on_peer_clock(self.now, NodeId(from), self.now.wall);
                 it.on_messages(self.now, shards, NodeId(from), LinkId(from.into()), &body).unwrap();
@@ -275,4 +306,117 @@ fn leader_fetches_lost_pages_from_replicas() {
     assert_eq!(hidden_count(&trio), 5);
     assert_eq!(trio.run(Level::One, &["HSTRLEN h f"]), ":9000\r\n");
     assert_eq!(hidden_count(&trio), 6);
+}
+
+impl Trio {
+    /// Returns a hash tag whose replicas are preferred in this order.
+    fn tag(&self, order: [u16; 3]) -> String {
+        let view = self.cores[0].replication.as_ref().unwrap().coordinator.view().unwrap();
+        let is_match = |tag: &String| {
+            view.placement.replicas(token_key().token(tag.as_bytes())) == order.map(NodeId)
+        };
+        (0..1_000).map(|it| format!("{{{it}}}")).find(is_match).unwrap()
+    }
+
+    /// Sends a request, and lets time pass until it has its reply.
+    fn call(&mut self, line: &str) -> &str {
+        self.run(Level::Quorum, &[line]);
+        for _ in 0..10_000 {
+            if !self.replies.is_empty() {
+                break;
+            }
+            self.advance(1);
+        }
+        self.replies.trim_end()
+    }
+
+    fn takeover_count(&self) -> u64 {
+        self.cores
+            .iter()
+            .map(|it| it.replication.as_ref().unwrap().coordinator.stats().takeovers)
+            .sum()
+    }
+}
+
+/// Only node 3 has the first write, in its open batch. Node 1 adopts the batch after it.
+#[test]
+fn fetch_sees_a_batch_before_the_adopted_one() {
+    use leader::Message::{Accept, Commit, Fetch, Forward, Prepare};
+    let mut trio = Trio::new();
+    let tag = trio.tag([2, 1, 3]);
+    trio.call(&format!("INCR {tag}a"));
+    trio.is_lost = |_, to, it| matches!((to, it), (1, Accept { .. }) | (_, Commit(_)));
+    assert_eq!(trio.call(&format!("INCR {tag}a")), ":2");
+    trio.is_lost = |_, to, it| matches!((to, it), (3, Accept { .. }) | (_, Commit(_)));
+    trio.frozen = Some(2);
+    let (command, args) = parse(format!("INCR {tag}b").leak());
+    let reply_to = ReplyTo::Client(ReplyPosition { connection: 0, sequence: 0 });
+    trio.cores[1].forward_or_queue(header(command, args[1]), &args, reply_to);
+    trio.advance(1);
+    trio.frozen = None;
+    trio.is_lost = |from, to, it| {
+        matches!(
+            (from, to, it),
+            (_, 2, Forward(_) | Fetch { .. })
+                | (_, 3, Prepare(_))
+                | (1 | 2, 3, Accept { .. })
+                | (2, _, Commit(_))
+        )
+    };
+    assert_eq!(trio.call(&format!("INCR {tag}a")), ":3");
+}
+
+/// Only the leader has the write that replaced the hash.
+#[test]
+fn sweep_replicates_the_write_that_replaced_a_root() {
+    let mut trio = Trio::new();
+    trio.call(&format!("HSET k f {}", "v".repeat(9_000)));
+    let token = token_key().token(b"k");
+    let leader = trio.cores.iter().position(|it| it.replication.as_ref().unwrap().leads(token));
+    trio.advance(5);
+    trio.store(leader.unwrap() + 1, Some(b"v"));
+    (0..20).for_each(|_| trio.advance(1));
+    for shard in trio.cores.iter_mut().flat_map(|it| it.shards.iter_mut()) {
+        assert_eq!((shard.stats().hidden_count, shard.get(b"k")), (0, Ok(Some(&b"v"[..]))));
+    }
+}
+
+#[test]
+fn leader_that_makes_progress_is_not_timed_out() {
+    for order in [[1, 2, 3], [2, 1, 3]] {
+        let mut trio = Trio::new();
+        let tag = trio.tag(order);
+        trio.cores
+            .iter_mut()
+            .flat_map(|it| it.shards.iter_mut())
+            .for_each(|it| it.set_step_work(1));
+        // This takes a step for each request, and so twice the request timeout.
+        let started_at = trio.now.at;
+        let reply = trio
+            .call(&format!("GRIDKV BLOCK {tag} multi{}", format!(" 2 INCR {tag}").repeat(4_000)));
+        assert!(reply.ends_with(":4000"), "{reply}");
+        assert!(trio.now.at > started_at + CONFIG.request_timeout);
+        assert_eq!(trio.takeover_count(), 1);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_leader_fetches_undeclared_keys_together() {
+    let mut trio = Trio::new();
+    let tag = trio.tag([2, 1, 3]);
+    let script = |count| {
+        let source = format!(
+            "local\ts=0;for\ti=1,{count}\tdo\ts=s+redis.call('incr',KEYS[1]..i)end;return\ts"
+        );
+        format!("GRIDKV BLOCK {tag} one 4 EVAL {source} 1 {tag}")
+    };
+    assert_eq!(trio.call(&script(5_000)), ":5000");
+    trio.frozen = Some(2);
+    let _ = gridkv_cluster::probe::take();
+    assert_eq!(trio.call(&script(1_000)), ":2000");
+    let probes = gridkv_cluster::probe::take();
+    let count = |name| probes.iter().find(|it| *it.0 == name).map_or(0, |it| *it.1);
+    assert!((1..=3).contains(&count("a leader fetches keys")), "{probes:?}");
+    assert_eq!((count("a task starts over"), trio.takeover_count()), (0, 2));
 }

@@ -26,18 +26,17 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::locks::{BranchId, Locks, Waiter};
 use crate::shard::Shard;
-use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shard::prepared::{Lane, Lanes};
+use crate::shard::task_reads::Query;
 use crate::shards::Shards;
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
     BranchAddress, CoreIds, Execution, Report, TransactionId, TxnMessage, Vote,
 };
+use crate::transaction::execution::{Next, TransactionTask};
+use crate::wait::DurablePoint;
 use crate::wait::{DurablePoints, Wait, Waits};
 
-/// Transactions with larger replies run one at a time, so that a core never builds many such
-/// replies concurrently.
-const LARGE_REPLY_BYTES: usize = 1 << 20;
 /// The number of keys whose records a new branch prefetches.
 const PREFETCH_COUNT_MAX: usize = 32;
 
@@ -45,8 +44,8 @@ const PREFETCH_COUNT_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
     Copying,
-    /// Waits until the copied records are durable. A write on another core must not depend on a
-    /// record that a crash could undo.
+    /// Waits until the copied records are durable, if the transaction spans shards. A write to
+    /// another log must not depend on a record that a crash could undo.
     Copied,
     Running,
     /// Waits for a lane.
@@ -69,7 +68,12 @@ struct Branch {
     participants: CoreIds,
     state: BranchState,
     access: Access,
+    is_exclusive: bool,
     tokens: SmallVec<[Token; 8]>,
+    /// The undeclared keys that an exclusive transaction has yet to lock.
+    unlocked: SmallVec<[Token; 8]>,
+
+    task: Option<TransactionTask>,
     /// Set while the transaction is on this core.
     execution: Option<Box<Execution>>,
     commit: Commit,
@@ -86,6 +90,31 @@ struct Branch {
     failure: Option<Failure>,
 }
 
+impl Branch {
+    fn new(execution: Box<Execution>, state: BranchState) -> Box<Self> {
+        Box::new(Self {
+            transaction: execution.id,
+            participants: execution.core_ids(),
+            state,
+            access: execution.access,
+            is_exclusive: execution.is_exclusive,
+            tokens: SmallVec::new(),
+            unlocked: SmallVec::new(),
+            task: None,
+            execution: Some(execution),
+            commit: Commit::default(),
+            lane: None,
+            coordinator: None,
+            votes_needed: 0,
+            // It first waits for admission, or for the log.
+            pending_count: 1,
+            tickets: Vec::new(),
+            holds: DurablePoints::new(),
+            failure: None,
+        })
+    }
+}
+
 /// The transaction branches of one core.
 #[derive(Default)]
 pub(super) struct Branches {
@@ -95,26 +124,19 @@ pub(super) struct Branches {
     /// Another core may free a lane without a message, so the first of these is polled.
     lane_waiters: VecDeque<BranchId>,
     runnable: VecDeque<BranchId>,
-    /// The bytes of values held by each large transaction. They count until its branch unlocks.
-    large_bytes: BTreeMap<BranchId, usize>,
 }
 
 impl Branches {
-    /// Runs a transaction step that may copy or write values, limited to the part of the core's
-    /// memory budget that other transactions do not use.
-    fn with_memory_budget<T>(
-        &mut self,
-        id: BranchId,
-        execution: &mut Execution,
-        step: impl FnOnce(&mut Execution) -> T,
-    ) -> T {
-        let others = self.large_bytes.iter().filter(|(other_id, _)| **other_id != id);
-        execution.concurrent_bytes = others.map(|(_, bytes)| bytes).sum();
-        let result = step(execution);
-        if execution.value_bytes() > SMALL_TRANSACTION_BYTES {
-            self.large_bytes.insert(id, execution.value_bytes());
-        }
-        result
+    fn next_id(&mut self) -> BranchId {
+        self.last_id.0 += 1;
+        self.last_id
+    }
+
+    /// Adds a branch that only reports a transaction which has run inline, once it is woken.
+    pub(super) fn add_completed(&mut self, execution: Box<Execution>) -> BranchId {
+        let id = self.next_id();
+        self.by_id.insert(id, Branch::new(execution, BranchState::Reporting));
+        id
     }
 
     pub(super) fn has_runnable(&self) -> bool {
@@ -196,6 +218,14 @@ impl Branches {
     }
 }
 
+/// Adds a hold, and keeps only the latest one of each shard.
+fn add_hold(holds: &mut DurablePoints, hold: DurablePoint) {
+    match holds.iter_mut().find(|it| it.shard == hold.shard) {
+        Some(earlier) => *earlier = hold.max(*earlier),
+        None => holds.push(hold),
+    }
+}
+
 /// Locks a key and hides it from other threads. A thread that has seen the transaction's write
 /// on another core must wait for it on this core as well.
 pub(super) fn lock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
@@ -203,6 +233,11 @@ pub(super) fn lock_key(locks: &mut Locks, shards: &mut Shards, token: Token, acc
     if access != Access::Read {
         shards.by_token(token).with_gate(|gate| gate.lock(token));
     }
+}
+
+fn lock_late_keys(locks: &mut Locks, shards: &mut Shards, branch: &mut Branch) {
+    branch.unlocked.iter().for_each(|token| lock_key(locks, shards, *token, branch.access));
+    branch.tokens.append(&mut branch.unlocked);
 }
 
 fn unlock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
@@ -213,67 +248,72 @@ fn unlock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Acce
 }
 
 impl Core {
-    /// Starts a branch for a transaction that has arrived at this core.
+    /// Starts a branch for a transaction that has arrived at this core, and has not run yet.
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
-        let (access, tokens) = (execution.access, execution.tokens(self.id));
+        execution.plan(&self.shards);
+        let (access, tokens) = (execution.access, execution.take_tokens(self.id, &self.shards));
         let must_wait = self.locks.is_admission_closed()
             || tokens.iter().any(|it| self.is_blocked(*it, access));
-        if must_wait && let Some((core, id)) = execution.back_off(self.id) {
+        if must_wait && let Some((core, id)) = execution.back_off(self.id, &self.shards) {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
         self.shards.prefetch(&tokens[..tokens.len().min(PREFETCH_COUNT_MAX)]);
-        self.branches.last_id.0 += 1;
-        let id = self.branches.last_id;
+        let id = self.branches.next_id();
         execution.participant(self.id).branch = Some(id);
-        let branch = Branch {
-            transaction: execution.id,
-            participants: execution.core_ids(),
-            state: BranchState::Copying,
-            access,
-            tokens,
-            execution: Some(execution),
-            commit: Commit::default(),
-            lane: None,
-            coordinator: None,
-            votes_needed: 0,
-            // The branch first waits for admission.
-            pending_count: 1,
-            tickets: Vec::new(),
-            holds: DurablePoints::new(),
-            failure: None,
-        };
-        self.branches.by_id.insert(id, Box::new(branch));
-        self.locks.enqueue(if access == Access::Any {
-            Waiter::AllKeys(id)
-        } else {
-            Waiter::Keys(id)
-        });
+        let waiter = if execution.is_exclusive { Waiter::AllKeys(id) } else { Waiter::Keys(id) };
+        let mut branch = Branch::new(execution, BranchState::Copying);
+        branch.tokens = tokens;
+        self.branches.by_id.insert(id, branch);
+        self.locks.enqueue(waiter);
         self.admit_waiters();
     }
 
-    /// Handles a transaction that has found that it needs further records of this core. It holds
-    /// locks in no particular order, so it must not wait for another one.
+    /// Handles a running transaction that needs further records of this core, or returns to its
+    /// task. It holds locks in no particular order, so it must not wait for another transaction.
     pub(super) fn on_late_visit(&mut self, mut execution: Box<Execution>) {
-        let (access, tokens) = (execution.access, execution.tokens(self.id));
-        let own = execution.participant(self.id).branch;
-        if execution.is_outdated()
-            || (own.is_none() && self.locks.is_admission_closed())
-            || tokens.iter().any(|it| self.is_blocked(*it, access))
-        {
-            for participant in &execution.participants {
-                if let Some(id) = participant.branch {
-                    self.send(participant.core, TxnMessage::Commit(id, Commit::default()));
-                }
-            }
-            let execution = execution.restart(&self.shards);
-            return self.send(execution.first_core(), TxnMessage::Visit(execution));
+        let (access, tokens) = (execution.access, execution.take_tokens(self.id, &self.shards));
+        let is_blocked = || tokens.iter().any(|it| self.is_blocked(*it, access));
+        if execution.is_outdated() || (!execution.is_exclusive && is_blocked()) {
+            return self.restart(execution);
         }
-        let Some(id) = own else { return self.on_visit(execution) };
-        let Some(branch) = self.branches.in_state(id, BranchState::Locked) else { return };
-        tokens.iter().for_each(|it| lock_key(&mut self.locks, &mut self.shards, *it, access));
-        branch.tokens.extend(tokens);
-        (branch.state, branch.execution) = (BranchState::Copying, Some(execution));
+        let own = execution.participant(self.id).branch;
+        let id = own.unwrap_or_else(|| self.branches.next_id());
+        let branch = if own.is_some() {
+            let Some(branch) = self.branches.in_state(id, BranchState::Locked) else { return };
+            (branch.state, branch.execution) = (BranchState::Copying, Some(execution));
+            branch
+        } else {
+            self.locks.admit_running();
+            execution.participant(self.id).branch = Some(id);
+            let mut branch = Branch::new(execution, BranchState::Copying);
+            branch.pending_count = 0;
+            self.branches.by_id.entry(id).or_insert(branch)
+        };
+        branch.unlocked = tokens;
+        if !branch.is_exclusive {
+            lock_late_keys(&mut self.locks, &mut self.shards, branch);
+        }
         self.branches.runnable.push_back(id);
+    }
+
+    /// Releases the locks and the task of a transaction, and runs it again as an exclusive one.
+    fn restart(&mut self, mut execution: Box<Execution>) {
+        let branches: SmallVec<[_; 2]> = execution
+            .participants
+            .iter_mut()
+            .filter_map(|it| Some((it.core, it.branch.take()?)))
+            .collect();
+        for (core, id) in branches {
+            // The closure of a job has to be back before it can run again.
+            if core == self.id
+                && let Some(branch) = self.branches.by_id.get_mut(&id)
+            {
+                branch.task = None;
+            }
+            self.send(core, TxnMessage::Commit(id, Commit::default()));
+        }
+        let execution = execution.restart(&self.shards);
+        self.send(execution.first_core(), TxnMessage::Visit(execution));
     }
 
     /// Starts all work that may be admitted.
@@ -316,9 +356,11 @@ impl Core {
             if let Some(mut branch) = self.advance_branch(id, branch) {
                 let leaving = branch.execution.take_if(|_| branch.state == BranchState::Locked);
                 self.branches.by_id.insert(id, branch);
-                if let Some(execution) = leaving {
-                    let core = execution.next_core(self.id).expect("a core is left to visit");
-                    self.send(core, TxnMessage::Visit(execution));
+                match leaving.map(|it| (it.next_core(self.id), it)) {
+                    Some((Some(core), execution)) => self.send(core, TxnMessage::Visit(execution)),
+                    // Only a transaction that lists keys stops without a core to visit.
+                    Some((None, execution)) => self.restart(execution),
+                    None => {}
                 }
             }
             if self.branches.lane_waiters.len() == 1 {
@@ -344,7 +386,7 @@ impl Core {
                 return None;
             }
             let next = branch.failure.take().map_or_else(|| self.step_branch(id, &mut branch), Err);
-            branch.holds.extend(self.shards.take_holds());
+            self.shards.take_holds().into_iter().for_each(|hold| add_hold(&mut branch.holds, hold));
             if next == Err(Failure::Store(Error::Busy)) {
                 self.pause_branch(id, &mut branch);
                 break;
@@ -364,14 +406,17 @@ impl Core {
             branch.state = *next.as_ref().unwrap_or(&after_failure);
             branch.failure = next.err();
             if branch.state == BranchState::Reporting {
-                self.branches.large_bytes.remove(&id);
                 self.unlock_branch(&mut branch);
             }
             if branch.state == BranchState::Voting {
                 break;
             }
-            branch.pending_count += branch.holds.len();
-            branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
+            // On one shard, the order of the log suffices, and only the reply waits.
+            let is_one_shard = branch.execution.as_ref().is_some_and(|it| !it.spans_shards());
+            if !is_one_shard || branch.state == BranchState::Reporting {
+                branch.pending_count += branch.holds.len();
+                branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
+            }
         }
         Some(branch)
     }
@@ -390,29 +435,36 @@ impl Core {
         if branch.state == BranchState::Proposing {
             return self.propose(id, branch);
         }
+        // An exclusive transaction waits for those that were admitted while running. They are ending.
+        let needs_core = branch.state == BranchState::Writing
+            || branch.execution.as_ref().is_some_and(|it| it.has_run());
+        if branch.is_exclusive && needs_core && !self.locks.has_one_holder() {
+            return Err(Error::Busy.into());
+        }
+        // It passes queued requests, which may be waiting for keys that it has frozen.
+        lock_late_keys(&mut self.locks, &mut self.shards, branch);
         let is_writing = branch.state == BranchState::Writing;
         let (Some(execution), false) = (&mut branch.execution, is_writing) else {
             branch.commit.resume(&mut self.shards)?;
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {
-            let copy = |it: &mut Execution| it.copy_records(self.id, &mut self.shards);
-            self.branches.with_memory_budget(id, execution, copy)?;
+            let query = execution.query.as_ref().filter(|it| self.shards.owns(it.token));
+            if let Some(Query { token, frozen_through: Some(last), .. }) = query {
+                self.locks.freeze(*token, *last);
+            }
+            execution.serve(self.id, &mut self.shards)?;
+            branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));
             return Ok(BranchState::Copied);
         }
         if execution.next_core(self.id).is_some() {
             return Ok(BranchState::Locked);
         }
         branch.state = BranchState::Running;
-        let is_large = |it: &Execution| it.progress.out.len() > LARGE_REPLY_BYTES;
-        let older = self.branches.by_id.range(..id).map(|(_, other)| other);
-        let running = older.filter(|other| other.state == BranchState::Running);
-        if is_large(execution) && running.filter_map(|it| it.execution.as_deref()).any(is_large) {
-            return Err(Error::Busy.into());
-        }
-        self.branches.with_memory_budget(id, execution, |it| it.run(&mut self.shards))?;
-        if execution.next_core(self.id).is_some() {
-            return Ok(BranchState::Copied);
+        match execution.run(&mut branch.task, &mut self.shards)? {
+            Next::Visits => return Ok(BranchState::Copied),
+            Next::Restart => return Ok(BranchState::Locked),
+            Next::Commit => {}
         }
         if execution.needs_lane(&self.shards) {
             // The holders of lanes have all their locks, so this wait cannot deadlock.
@@ -470,6 +522,7 @@ impl Core {
     /// Releases the locks on this core. The last core also sends the other cores their writes, or
     /// an empty commit if its own writes failed.
     fn unlock_branch(&mut self, branch: &mut Branch) {
+        branch.task = None;
         if let Some(execution) = &mut branch.execution {
             for participant in execution.participants.iter_mut().filter(|it| it.core != self.id) {
                 let Some(id) = participant.branch else { continue };
@@ -490,7 +543,9 @@ impl Core {
             .tokens
             .iter()
             .for_each(|it| unlock_key(&mut self.locks, &mut self.shards, *it, branch.access));
-        if self.disk_queue.len() > 0 {
+        if branch.is_exclusive && self.locks.unlock_core() {
+            self.disk_queue.key_queues().into_iter().for_each(|queue| self.run_queue(queue));
+        } else if self.disk_queue.len() > 0 {
             branch.tokens.iter().for_each(|token| self.run_queue(QueueId::Key(*token)));
         }
         branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));

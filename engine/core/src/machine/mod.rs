@@ -6,11 +6,14 @@ mod requests;
 mod slot_order;
 mod sweep;
 #[cfg(test)]
+mod task_tests;
+#[cfg(test)]
 pub(crate) mod tests;
 mod transactions;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
@@ -62,7 +65,7 @@ pub enum CoreOutput {
     /// Deliver the reply of a transaction to a client.
     Reply(ReplyPosition, Vec<u8>),
     /// Retry these requests individually. See [`Transaction::fallback_bytes`].
-    Declined(ReplyPosition, Box<Transaction>),
+    Declined(ReplyPosition, Arc<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
     HoldResolved(u64),
     /// Send a message to a peer, or notify the membership protocol.
@@ -328,8 +331,8 @@ impl Core {
 
     /// Returns true if so much work is queued that no new work on keys may start.
     #[inline]
-    pub const fn is_full(&self) -> bool {
-        self.disk_queue.is_full()
+    pub fn is_full(&self) -> bool {
+        self.disk_queue.is_full() || self.replication.as_ref().is_some_and(|it| it.is_full())
     }
 
     /// Returns true if more requests may be sent to `core`. Always true for this core.

@@ -22,6 +22,7 @@ use crate::locks::{Locks, Waiter};
 use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::resp::Reply;
+use crate::shard::attempt::{Attempt, Work};
 use crate::shard::{Key, Shard};
 use crate::shards::Shards;
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
@@ -72,12 +73,7 @@ impl Core {
             token,
             command.access(),
             #[inline(always)]
-            |shard| {
-                shard.steps.start_limit();
-                let part = command.run_part_into(shard, token, args, sink);
-                shard.steps.end_limit();
-                part
-            },
+            |shard| command.run_part_into(shard, token, args, sink),
         );
         if !matches!(done, Some(Completed { result: PartOutcome::Reply, hold: None }))
             && let Some(value) = value.and_then(Option::take)
@@ -114,10 +110,7 @@ impl Core {
         {
             let run = |shard: &mut Shard| {
                 events::with_part(shard, command, args, sink.out, |shard, out| {
-                    shard.steps.start_limit();
-                    let part = command.run_part(shard, token, args, out, sink.protocol);
-                    shard.steps.end_limit();
-                    part
+                    command.run_part(shard, token, args, out, sink.protocol)
                 })
             };
             return self.try_run(token, Access::Write, run);
@@ -175,17 +168,18 @@ impl Core {
         if self.slot_order.must_park(&header) {
             self.slot_order.park(request);
         } else {
-            self.queue_request(request);
+            let attempt = Attempt::after_wait(self.shards.by_token(header.token));
+            self.queue_request(request, attempt);
         }
     }
 
-    fn queue_request(&mut self, request: Request) {
+    fn queue_request(&mut self, request: Request, attempt: Attempt) {
         if let Some(id) = delayed_by(&request) {
             self.slot_order.on_write_queued(id);
         }
         self.disk_queue.push(
             Some(request.token),
-            QueuedWork::Request(request),
+            QueuedWork::Request(request, attempt),
             self.shards.take_waits(),
         );
     }
@@ -196,11 +190,11 @@ impl Core {
         let has_work = self.slot_order.has_work();
         while let Some(request) = self.slot_order.poll() {
             if self.is_blocked(request.token, request.access()) {
-                self.queue_request(request);
-            } else if let Some(QueuedWork::Request(request)) =
-                self.retry_queued(QueuedWork::Request(request), None)
+                self.queue_request(request, Attempt::default());
+            } else if let Some(QueuedWork::Request(request, attempt)) =
+                self.retry_queued(QueuedWork::Request(request, Attempt::default()), None)
             {
-                self.queue_request(request);
+                self.queue_request(request, attempt);
             }
             self.budget().add(WorkBudget::REQUEST);
             if self.budget().is_spent() {
@@ -228,32 +222,59 @@ impl Core {
             (Some(replication), Access::Read | Access::Write) => {
                 replication.enqueue(QueuedRequest::job(job));
             }
-            _ => self.disk_queue.push(job.token(), QueuedWork::Job(job), self.shards.take_waits()),
+            _ => {
+                let attempt = job.token().map(|it| Attempt::after_wait(self.shards.by_token(it)));
+                self.queue_job(job, attempt.unwrap_or_default());
+            }
         }
+    }
+
+    fn queue_job(&mut self, job: Box<dyn Job>, attempt: Attempt) {
+        if job.access() == Access::Any && attempt.is_suspended() {
+            self.shards.discard_waits();
+            return self.begin_job(job);
+        }
+        self.disk_queue.push(job.token(), QueuedWork::Job(job, attempt), self.shards.take_waits());
     }
 
     /// Runs a job, now or later. Its key, if any, must belong to this core.
     pub fn start_job(&mut self, job: Box<dyn Job>) {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer_job(job),
-            Access::Any if self.has_locks() => self.locks.enqueue(Waiter::Job(job)),
+            Access::Any if self.has_locks() => self.wait_for_locks(job),
             _ => self.start_admitted(job),
         }
+    }
+
+    /// Starts a job that may access any key, while some are locked.
+    fn wait_for_locks(&mut self, job: Box<dyn Job>) {
+        if job.is_retryable() { self.begin_job(job) } else { self.locks.enqueue(Waiter::Job(job)) }
     }
 
     /// Runs a job that need not wait for all locks to be released, or queues it behind earlier work
     /// on its key.
     pub(super) fn start_admitted(&mut self, mut job: Box<dyn Job>) {
         let is_blocked = job.token().is_some_and(|token| self.is_blocked(token, job.access()));
-        let holds = if is_blocked { None } else { self.run_job(&mut *job) };
-        match holds {
-            Some(holds) => self.finish_when_durable(job, holds),
-            None => self.defer_job(job),
+        let mut attempt = Attempt::default();
+        match if is_blocked { None } else { self.run_job(&mut *job, &mut attempt) } {
+            Some(result) => self.finish_job(job, result),
+            None => self.queue_job(job, attempt),
+        }
+    }
+
+    fn finish_job(&mut self, job: Box<dyn Job>, result: Result<DurablePoints, Error>) {
+        match result {
+            Ok(holds) => self.finish_when_durable(job, holds),
+            Err(error) => job.finish(Err(error)),
         }
     }
 
     /// Runs a job. Returns `None` if it must be retried.
-    fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
+    fn run_job(
+        &mut self,
+        job: &mut (dyn Job + 'static),
+        attempt: &mut Attempt,
+    ) -> Option<Result<DurablePoints, Error>> {
         let written = job.token().filter(|_| job.access() == Access::Write);
         let set_single_write = |shards: &mut Shards, is_single| {
             written.inspect(|it| {
@@ -261,13 +282,16 @@ impl Core {
             });
         };
         set_single_write(&mut self.shards, true);
-        job.run(&mut self.shards);
+        let result = match job.token() {
+            Some(token) => attempt.run(&mut self.shards, token, job, &mut Vec::new()),
+            None => Ok(job.run_inline(&mut self.shards, &mut Vec::new())),
+        };
         set_single_write(&mut self.shards, false);
         if !job.is_retryable() {
             self.shards.discard_waits();
         }
         let holds = self.shards.take_holds();
-        (!self.shards.iter().any(Shard::must_retry)).then_some(holds)
+        (!self.shards.iter().any(Shard::must_retry)).then(|| result.map(|_| holds))
     }
 
     /// Serves a batch from another core until it is done or the work budget is exhausted. The
@@ -359,7 +383,7 @@ impl Core {
             QueueId::Keyless(_) => true,
         }) {
             let delayed =
-                if let QueuedWork::Request(it) = &entry.work { delayed_by(it) } else { None };
+                if let QueuedWork::Request(it, _) = &entry.work { delayed_by(it) } else { None };
             if let QueuedWork::Branch(id, access) = entry.work {
                 if let QueueId::Key(token) = queue {
                     lock_key(&mut self.locks, &mut self.shards, token, access);
@@ -387,17 +411,17 @@ impl Core {
     fn retry_queued(&mut self, work: QueuedWork, error: Option<Error>) -> Option<QueuedWork> {
         match (work, error) {
             (QueuedWork::Branch(..), _) => unreachable!("branches are woken, not retried"),
-            (QueuedWork::Request(request), Some(error)) => {
+            (QueuedWork::Request(request, _), Some(error)) => {
                 self.fail(request.reply_to, &error.into());
             }
-            (QueuedWork::Request(request), None) => {
+            (QueuedWork::Request(request, mut attempt), None) => {
                 let mut out = Vec::new();
-                self.shards.by_token(request.token).seed_retries(request.reply_to);
-                let done = self
-                    .shards
-                    .by_token(request.token)
-                    .try_run(|it| request.run_queued(it, &mut out));
-                let Some(done) = done else { return Some(QueuedWork::Request(request)) };
+                let result = request.run_queued(&mut self.shards, &mut attempt, &mut out);
+                let shard = self.shards.by_token(request.token);
+                let done = Completed { result, hold: shard.take_hold() };
+                if shard.must_retry() {
+                    return Some(QueuedWork::Request(request, attempt));
+                }
                 match request.reply_to {
                     ReplyTo::Client(slot) if done.hold.is_none() => {
                         self.outputs.push_back(CoreOutput::ReplyPart(slot, done.result, out));
@@ -405,16 +429,23 @@ impl Core {
                     reply_to => self.reply_when_durable(reply_to, &done, &out),
                 }
             }
-            (QueuedWork::Job(job), Some(error)) => job.finish(Err(error)),
-            (QueuedWork::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
-            // Keys that the job may access were locked while it waited.
-            (QueuedWork::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
-                self.locks.enqueue(Waiter::Job(job));
+            (QueuedWork::Job(job, attempt), error) if error.is_some() || !job.is_wanted() => {
+                drop(attempt);
+                job.finish(Err(error.unwrap_or(Error::Interrupted)));
             }
-            (QueuedWork::Job(mut job), None) => match self.run_job(&mut *job) {
-                Some(holds) => self.finish_when_durable(job, holds),
-                None => return Some(QueuedWork::Job(job)),
-            },
+            // Keys that the job may access were locked while it waited.
+            (QueuedWork::Job(job, _), _) if job.access() == Access::Any && self.has_locks() => {
+                self.wait_for_locks(job);
+            }
+            (QueuedWork::Job(mut job, mut attempt), _) => {
+                match self.run_job(&mut *job, &mut attempt) {
+                    Some(result) => self.finish_job(job, result),
+                    None if job.access() == Access::Any && attempt.is_suspended() => {
+                        self.queue_job(job, attempt)
+                    }
+                    None => return Some(QueuedWork::Job(job, attempt)),
+                }
+            }
         }
         None
     }

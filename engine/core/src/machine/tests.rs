@@ -15,12 +15,10 @@ use crate::clock::{Clock, ManualClock};
 use crate::commands::{Command, table};
 use crate::request::RequestHeader;
 use crate::resp::Protocol;
-use crate::shard::batch::Current;
 use crate::shard::dry_run::{DryRun, Effect};
-use crate::shard::overlay::WriteSet;
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
-const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
+pub(super) const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
 
 pub(crate) fn token_key() -> TokenKey {
     TokenKey::new([1; TokenKey::BYTES])
@@ -88,15 +86,15 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
 }
 
 /// Core 0 serves the clients and owns the keys `b` and `c`. Core 1 owns `a`.
-struct Pair {
-    cores: [Core; 2],
+pub(super) struct Pair {
+    pub(super) cores: [Core; 2],
     /// One reply per request, with line endings replaced by spaces. Empty while the request is
     /// pending.
-    replies: Vec<String>,
+    pub(super) replies: Vec<String>,
 }
 
 impl Pair {
-    fn new(disk_of_first: Option<&SimulatedDisk>) -> Self {
+    pub(super) fn new(disk_of_first: Option<&SimulatedDisk>) -> Self {
         Self { cores: [core(0, disk_of_first), core(1, None)], replies: Vec::new() }
     }
 
@@ -105,7 +103,7 @@ impl Pair {
         ReplyPosition { connection: 0, sequence: self.replies.len() as u64 - 1 }
     }
 
-    fn send(&mut self, line: &str) {
+    pub(super) fn send(&mut self, line: &str) {
         let (command, args) = parse(line);
 
         let header = header(command, args[1]);
@@ -116,11 +114,11 @@ impl Pair {
         self.drain_outputs();
     }
 
-    fn send_all(&mut self, lines: &[&str]) {
+    pub(super) fn send_all(&mut self, lines: &[&str]) {
         lines.iter().for_each(|line| self.send(line));
     }
 
-    fn exec(&mut self, lines: &[&str]) {
+    pub(super) fn exec(&mut self, lines: &[&str]) {
         let mut transaction = Transaction::multi();
         for (command, args) in lines.iter().map(|line| parse(line)) {
             transaction.push(command, command, &args);
@@ -148,7 +146,7 @@ impl Pair {
 
     /// Runs one iteration of a core and delivers its mail to the other core. Returns the number of
     /// batches.
-    fn run_iteration(&mut self, id: usize) -> usize {
+    pub(super) fn run_iteration(&mut self, id: usize) -> usize {
         self.cores[id].run_iteration(NOW);
         let mut batches = Vec::new();
         self.cores[id].post(|_, mail| {
@@ -172,7 +170,7 @@ impl Pair {
         count
     }
 
-    fn run_until_idle(&mut self) -> usize {
+    pub(super) fn run_until_idle(&mut self) -> usize {
         let count = (0..400).map(|index| self.run_iteration(index % 2)).sum();
         assert!(self.cores.iter().all(Core::is_idle));
         count
@@ -286,40 +284,6 @@ fn set_that_has_expired_reads_no_record() {
     command.run_part(shard, token, &args, &mut Vec::new(), Protocol::Resp2);
     let effect = shard.end_dry_run();
     assert!(matches!(&effect, Effect::Write(it) if it.mutation().value.is_none()), "{effect:?}");
-}
-
-/// The clocks of a thread that never gets any CPU time.
-#[derive(Debug)]
-struct StarvedClock(ManualClock);
-
-impl Clock for StarvedClock {
-    fn wall(&self) -> WallTime {
-        self.0.wall()
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.0.monotonic()
-    }
-
-    fn cpu_time(&self) -> Duration {
-        Duration::ZERO
-    }
-}
-
-/// An overloaded machine or a process pause does not fail a short MULTI in a cluster.
-#[test]
-fn slot_transaction_is_limited_by_cpu_time() {
-    let reply = |clock| {
-        let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
-        let (command, args) = parse("GRIDKV BLOCK b multi 2 INCR b 2 INCR b");
-        let (shard, mut out) = (core.shards.by_token(token), Vec::new());
-        shard.begin_batch(token.slot(), Current::All, WriteSet::default());
-        command.run_part(shard, token, &args, &mut out, Protocol::Resp2);
-        String::from_utf8(out).unwrap()
-    };
-    let slow = || ManualClock { step: Duration::from_millis(100), ..ManualClock::default() };
-    assert_eq!(reply(Rc::new(StarvedClock(slow()))), "*2\r\n:1\r\n:2\r\n");
-    assert!(reply(Rc::new(slow())).contains("because of: ERR the transaction exceeded its limit"));
 }
 
 #[test]
@@ -442,7 +406,7 @@ fn only_completely_sent_batches_are_answered() {
         for (line, space) in requests {
             pair.send(line);
             if let Some(space) = space {
-                pair.cores[0].attach_return_path(1, std::sync::Arc::new(Socket(*space)));
+                pair.cores[0].attach_return_path(1, Arc::new(Socket(*space)));
             }
         }
         pair.run_iteration(0);
@@ -498,7 +462,7 @@ fn with_collections(disk: Option<&SimulatedDisk>, step_work: usize) -> Pair {
 
 impl Pair {
     /// Returns the number of iterations.
-    fn run_until_replied(&mut self) -> usize {
+    pub(super) fn run_until_replied(&mut self) -> usize {
         (0..100_000)
             .find(|index| {
                 self.run_iteration(index % 2);
@@ -581,7 +545,7 @@ fn copy_may_be_larger_than_a_segment() {
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
 }
 
-fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
+pub(super) fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
     Pair { cores: [0, 1].map(|id| core(id, Some(&disks[id]))), replies: Vec::new() }
 }
 

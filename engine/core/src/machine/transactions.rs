@@ -1,9 +1,9 @@
 //! The transactions of this core's clients, from start to reply. See
 //! [`transaction`](crate::transaction).
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
@@ -13,18 +13,21 @@ use super::{Core, CoreOutput};
 use crate::account::ChargeGuard;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{PermissionCheck, TxnScope, Undeclared, run_in_steps};
+use crate::commands::scope::{PermissionCheck, TxnScope};
+use crate::commands::scope::{Reach, run_request};
 use crate::core_forwarding::TransactionBatch;
 use crate::error::{Error, Outcome};
 use crate::job::Access;
+use crate::job::Job;
 use crate::pubsub::published;
 use crate::reply_to::ReplyPosition;
 use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
 use crate::shard::Key;
-use crate::shards::Shards;
+use crate::shard::Shard;
+use crate::transaction::Replies;
+use crate::transaction::Transaction;
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
-use crate::transaction::{Transaction, TransactionProgress};
 use crate::wait::Completed;
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
@@ -36,8 +39,14 @@ pub type ReplyCallback = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 /// The destination of a transaction's reply.
 enum ReplyTarget {
-    Client { reply_position: ReplyPosition, is_multi: bool, reply_count: usize },
+    Client {
+        reply_position: ReplyPosition,
+        is_multi: bool,
+        reply_count: usize,
+    },
     Callback(ReplyCallback),
+    /// The job of the transaction.
+    Job,
 }
 
 /// A transaction that has not been replied to yet.
@@ -75,14 +84,6 @@ pub struct AtomicRequest<'a> {
     pub permissions: Option<&'a dyn PermissionCheck>,
 }
 
-/// Tells whether a further key can be used without a lock. `None` if keys are replicated.
-type Availability<'a> = Option<&'a dyn Fn(Token) -> bool>;
-
-fn local_scope<'s>(shards: &'s mut Shards, is_available: Availability<'s>) -> TxnScope<'s> {
-    TxnScope::for_core(shards)
-        .with_undeclared(is_available.map_or(Undeclared::None, Undeclared::Available))
-}
-
 impl Core {
     /// Runs a transaction on unreplicated keys. Returns the reply if the transaction completes
     /// immediately. Otherwise a [`CoreOutput::Reply`] follows.
@@ -99,21 +100,20 @@ impl Core {
             return None;
         };
         let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
-        Some(Completed { result: result.map_or_else(to_reply, |progress| progress.out), hold })
+        Some(Completed { result: result.map_or_else(to_reply, |replies| replies.out), hold })
     }
 
     /// Runs an entire transaction through [`Core::try_run_on_keys`].
     fn try_run_transaction(
         &mut self,
         transaction: &Transaction,
-    ) -> Option<Completed<Result<TransactionProgress, Error>>> {
-        let mut progress = TransactionProgress::default();
-        let keys = transaction.keys().map(|(key, _)| key);
-        let run = |it: &mut Shards, _: &[Token], is_available: Availability<'_>| {
-            transaction.resume(local_scope(it, is_available), &mut progress)
-        };
-        let Completed { result, hold } = self.try_run_on_keys(keys, transaction.access(), run)?;
-        Some(Completed { result: result.map(|()| progress), hold })
+    ) -> Option<Completed<Result<Replies, Error>>> {
+        self.try_run_on_keys(transaction.keys(), transaction.access(), |shard, _, reach| {
+            let replies = transaction.run(shard, reach)?;
+            let bytes = replies.out.len().max(shard.write_set_bytes());
+            let fits = transaction.fallback_bytes.is_none_or(|max| bytes <= max);
+            if fits { Ok(replies) } else { Err(Error::Busy) }
+        })
     }
 
     /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
@@ -126,12 +126,12 @@ impl Core {
         let AtomicRequest { command, args, protocol, permissions } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
-        let run = |shards: &mut Shards, tokens: &[Token], is_available: Availability<'_>| {
-            let scope = &mut local_scope(shards, is_available).with_permissions(permissions);
-            scope.may_pause = true;
-            scope.known_key = keys.first().map(|bytes| Key { bytes, token: tokens[0] });
-            run_in_steps(command, args, scope, protocol, out)
-                .map(|()| published::attach(out, &scope.published))
+        let run = |shard: &mut Shard, token: Option<Token>, reach: Reach<'_>| {
+            let scope = &mut TxnScope::new(shard, reach).with_permissions(permissions);
+            scope.known_key = keys.first().zip(token).map(|(bytes, token)| Key { bytes, token });
+            run_request(command, args, scope, protocol, out)?;
+            published::attach(out, &scope.published);
+            Ok(())
         };
         let done = self.try_run_on_keys(keys.iter().copied(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {
@@ -144,52 +144,54 @@ impl Core {
         Some(Completed { result: (), hold })
     }
 
-    /// Like [`Core::try_run`], for work that writes several keys atomically. It needs no locks,
-    /// because nothing else runs in between. `work` receives the tokens of the keys.
-    fn try_run_on_keys<'k>(
+    /// Like [`Core::try_run`], for work that writes several keys of one shard atomically. It needs
+    /// no locks, because nothing else runs in between. `work` receives the token of the first key.
+    fn try_run_on_keys<'k, T>(
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut Shards, &[Token], Availability<'_>) -> Result<(), Error>,
-    ) -> Option<Completed<Result<(), Error>>> {
-        let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
-        for token in keys.map(|key| self.shards.token_key().token(key)) {
+        work: impl FnOnce(&mut Shard, Option<Token>, Reach<'_>) -> Result<T, Error>,
+    ) -> Option<Completed<Result<T, Error>>> {
+        let mut tokens = keys.map(|key| self.shards.token_key().token(key)).peekable();
+        let first = tokens.peek().copied();
+        let home =
+            first.or_else(|| self.shards.first_token()).filter(|it| self.shards.owns(*it))?;
+        let (layout, disk_queue, locks) = (self.shards.layout(), &self.disk_queue, &self.locks);
+        let is_available = |token| {
+            layout.shard_of(token) == layout.shard_of(home)
+                && !must_wait(disk_queue, locks, token, access)
+        };
+        let mut declared: SmallVec<[Token; 32]> = SmallVec::new();
+        for token in tokens {
             assert!(self.replication.is_none(), "replicated keys are modified one at a time");
-            let is_available = self.shards.owns(token) && !self.is_blocked(token, access);
-            if !is_available || tokens.len() == FAST_PATH_KEY_COUNT_MAX {
+            if !is_available(token) || declared.len() == FAST_PATH_KEY_COUNT_MAX {
                 return None;
             }
-            tokens.push(token);
+            declared.push(token);
         }
-        // A reply in a connection's queue can wait for at most one log.
-        let shard = |token: &Token| self.shards.layout().shard_of(*token);
-        let spans_logs =
-            self.shards.have_logs() && tokens.iter().any(|it| shard(it) != shard(&tokens[0]));
-        if spans_logs || self.locks.is_admission_closed() {
+        if locks.is_admission_closed() {
             return None;
         }
-        if tokens.len() > 1 {
-            self.shards.prefetch(&tokens);
+        let shard = self.shards.by_token(home);
+        if declared.len() > 1 {
+            shard.prefetch(&declared);
         }
-        let (layout, has_logs) = (self.shards.layout(), self.shards.have_logs());
-        let logged_shard = Cell::new(tokens.first().map(|it| layout.shard_of(*it)));
-        let is_available = |token| {
-            let shard = layout.shard_of(token);
-            logged_shard.set(logged_shard.get().or(Some(shard)));
-            layout.core_of(token) == self.id
-                && !must_wait(&self.disk_queue, &self.locks, token, access)
-                && (!has_logs || logged_shard.get() == Some(shard))
-        };
-        let is_available: Availability<'_> = self.replication.is_none().then_some(&is_available);
-        let result = if access == Access::Read {
-            work(&mut self.shards, &tokens, is_available)
-        } else {
-            self.shards.in_transaction(|shards| work(shards, &tokens, is_available))
-        };
-        self.shards.discard_waits();
-        // All keys share one log, so there is at most one hold.
-        let hold = self.shards.take_holds().pop();
-        (result != Err(Error::Busy)).then_some(Completed { result, hold })
+        let reach =
+            if self.replication.is_none() { Reach::Unlocked(&is_available) } else { Reach::None };
+        if access != Access::Read {
+            shard.open_write_set();
+        }
+        shard.steps.start_slice();
+        let mut result = work(shard, first, reach);
+        shard.steps.end_slice();
+        match result {
+            _ if access == Access::Read => {}
+            Ok(_) => result = shard.commit_write_set().and(result),
+            Err(_) => shard.discard_write_set(),
+        }
+        shard.discard_waits();
+        let hold = shard.take_hold();
+        (!matches!(result, Err(Error::Busy))).then_some(Completed { result, hold })
     }
 
     /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
@@ -198,7 +200,8 @@ impl Core {
     pub fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
-        let execution = Execution::new(self.next_transaction_id(), transaction, &self.shards);
+        let execution =
+            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
         self.open_transaction(
             execution,
             ReplyTarget::Client { reply_position, is_multi, reply_count },
@@ -207,8 +210,21 @@ impl Core {
 
     /// Like [`Core::begin`], for a caller without a connection.
     pub fn begin_with_callback(&mut self, transaction: Transaction, callback: ReplyCallback) {
-        let execution = Execution::new(self.next_transaction_id(), transaction, &self.shards);
+        let execution =
+            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
         self.open_transaction(execution, ReplyTarget::Callback(callback));
+    }
+
+    /// Runs the closure of a job as a transaction, which locks its keys as it uses them.
+    pub(super) fn begin_job(&mut self, job: Box<dyn Job>) {
+        let mut transaction = Transaction::default();
+        transaction.inner_keys.push(job.key().to_vec());
+        let mut execution =
+            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
+        (execution.job, execution.access) = (Some(job), Access::Write);
+        execution.reachable.push(self.id);
+        // This may be called while a branch advances, so the new one waits for its turn.
+        self.register_transaction(execution, ReplyTarget::Job);
     }
 
     /// Removes all keys of a standalone node. The reply is empty.
@@ -229,8 +245,13 @@ impl Core {
         TransactionId { origin: self.id, number: self.transactions.started_count }
     }
 
+    fn open_transaction(&mut self, execution: Box<Execution>, target: ReplyTarget) {
+        self.register_transaction(execution, target);
+        self.advance_transactions();
+    }
+
     /// Registers a transaction and sends it to its first core.
-    fn open_transaction(&mut self, mut execution: Box<Execution>, target: ReplyTarget) {
+    fn register_transaction(&mut self, mut execution: Box<Execution>, target: ReplyTarget) {
         if execution.transaction.may_find_keys() && self.replication.is_none() {
             let cores = 0..self.shards.layout().core_count;
             execution.reachable = cores.filter(|core| !self.links.is_stopped(*core)).collect();
@@ -250,7 +271,6 @@ impl Core {
         }
         self.transactions.open.insert(number, open);
         self.send(execution.first_core(), TxnMessage::Visit(execution));
-        self.advance_transactions();
     }
 
     /// Handles transaction messages from another core. They release locks, so the driver must never
@@ -266,7 +286,7 @@ impl Core {
             message if core != self.id => self.links.send_txn_message(core, message),
             TxnMessage::Visit(execution) if execution.has_run() => self.on_late_visit(execution),
             TxnMessage::Visit(execution) => match self.try_run_forwarded(&execution) {
-                Some(progress) => self.report_done(execution, progress),
+                Some(completed) => self.report_inline(execution, completed),
                 None => self.on_visit(execution),
             },
             TxnMessage::Prepare(id, commit, from, lane) => {
@@ -278,22 +298,28 @@ impl Core {
         }
     }
 
-    /// Runs another core's transaction immediately, like a local client's, if all its keys are on
-    /// this core and have no write-ahead log.
-    fn try_run_forwarded(&mut self, execution: &Execution) -> Option<TransactionProgress> {
-        let Execution { id, transaction, access, participants, .. } = execution;
-        let is_plain = *access != Access::Any && transaction.fallback_bytes.is_none();
-        if id.origin == self.id || participants.len() > 1 || !is_plain || self.shards.have_logs() {
-            return None;
-        }
-        self.try_run_transaction(transaction)?.result.ok()
+    /// Attempts another core's transaction inline, like a local client's, if its keys are here.
+    fn try_run_forwarded(
+        &mut self,
+        execution: &Execution,
+    ) -> Option<Completed<Result<Replies, Error>>> {
+        let Execution { id, transaction, is_exclusive, participants, .. } = execution;
+        let is_first_attempt = id.origin != self.id && participants.len() == 1 && !is_exclusive;
+        is_first_attempt.then(|| self.try_run_transaction(transaction))?
     }
 
-    fn report_done(&mut self, mut execution: Box<Execution>, progress: TransactionProgress) {
-        execution.progress = progress;
+    /// Reports the result of [`Core::try_run_forwarded`], once it is durable.
+    fn report_inline(
+        &mut self,
+        mut execution: Box<Execution>,
+        Completed { result, hold }: Completed<Result<Replies, Error>>,
+    ) {
+        let failure = result.map(|replies| execution.replies = replies).err().map(Failure::from);
+        if let (Some(hold), None) = (hold, &failure) {
+            return self.commit_queue.hold_branch(hold, self.branches.add_completed(execution));
+        }
         let TransactionId { origin, number } = execution.id;
-        let report =
-            Report { number, failure: None, has_written: true, execution: Some(execution) };
+        let report = Report { number, failure, has_written: false, execution: Some(execution) };
         self.send(origin, TxnMessage::Report(report));
     }
 
@@ -317,7 +343,7 @@ impl Core {
         let result = match merged.failure {
             None => {
                 let execution = merged.execution.as_mut().expect("the last core has reported");
-                Ok(std::mem::take(&mut execution.progress.out))
+                Ok(std::mem::take(&mut execution.replies.out))
             }
             Some(Failure::Store(error))
                 if merged.has_written && error.outcome() == Outcome::NotApplied =>
@@ -328,6 +354,14 @@ impl Core {
         };
         let (reply_position, is_multi, reply_count) = match target {
             ReplyTarget::Callback(callback) => return callback(result),
+            ReplyTarget::Job => {
+                let outcome = result.map(drop).map_err(|failure| match failure {
+                    Failure::Store(error) => error,
+                    other => Error::Limit(other.to_string().into()),
+                });
+                let job = merged.execution.and_then(|it| it.job);
+                return job.into_iter().for_each(|job| self.complete_job(job, outcome.clone()));
+            }
             ReplyTarget::Client { reply_position, is_multi, reply_count } => {
                 (reply_position, is_multi, reply_count)
             }
@@ -341,13 +375,13 @@ impl Core {
             (Ok(mut out), execution) => {
                 let execution = execution.expect("the last core has reported");
                 let mut start = 0;
-                for (index, &end) in execution.progress.boundaries.iter().enumerate() {
+                for (index, &end) in execution.replies.boundaries.iter().enumerate() {
                     self.outputs.push_back(reply(index, out[start..end].to_vec()));
                     start = end;
                 }
                 // The published messages of all requests are attached to the last reply.
                 out.drain(..start);
-                let done_count = execution.progress.boundaries.len() + 1;
+                let done_count = execution.replies.boundaries.len() + 1;
                 self.outputs.push_back(reply(done_count - 1, out));
                 if done_count < reply_count {
                     self.begin(execution.transaction.skip(done_count), slot(done_count));
@@ -356,8 +390,7 @@ impl Core {
             (Err(failure), Some(execution))
                 if !merged.has_written && can_retry(&execution, &failure) =>
             {
-                let declined = Box::new(execution.transaction);
-                self.outputs.push_back(CoreOutput::Declined(reply_position, declined));
+                self.outputs.push_back(CoreOutput::Declined(reply_position, execution.transaction));
             }
             (Err(failure), _) => {
                 let error = error_reply(&failure, is_multi);

@@ -9,9 +9,6 @@
 //! applied. That core therefore sends the messages. The trailer is unambiguous, because a RESP
 //! reply ends with a line feed and never with a zero.
 
-/// Maximum total size of the messages of one transaction, in bytes.
-pub(crate) const BYTES_MAX: usize = 32 << 20;
-
 /// Appends a batch of entries to a complete reply. Does nothing if the batch is empty.
 pub(crate) fn attach(reply: &mut Vec<u8>, entries: &[u8]) {
     if !entries.is_empty() {

@@ -208,7 +208,7 @@ impl<C: Copy> Subscriptions<C> {
         });
         if let Err(limit_name) = subscriber.charge.add(memory_bytes(name)) {
             self.prune(client);
-            let text = format!("ERR too many bytes are held for {limit_name} (input_limit)");
+            let text = format!("ERR too many bytes are held for {limit_name} (request_memory)");
             return Err(Failure::Text(text));
         }
         subscriber.names[kind as usize].insert(name.to_vec());

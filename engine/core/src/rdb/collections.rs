@@ -21,7 +21,6 @@ use super::streams::{StreamContents, TYPE_STREAM};
 use super::writer::{write_len, write_string};
 use super::{Decoder, Value, invalid};
 use crate::collections::{Collection, Direction, Kind};
-use crate::commands::collections::Quota;
 use crate::commands::failure::{Failure, Result};
 use crate::coroutine::{checkpoint, paced};
 use crate::shard::{Key, Shard};
@@ -139,7 +138,7 @@ impl Contents {
     }
 
     fn read(from: &mut Collection<'_>, kind: Kind) -> Result<Self> {
-        let (mut contents, mut quota) = (Self::new(kind), Quota::default());
+        let (mut contents, mut quota) = (Self::new(kind), from.quota());
         let mut add = |element: &[u8], score: f64| {
             quota
                 .charge(element)

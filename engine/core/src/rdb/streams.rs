@@ -20,7 +20,6 @@ use super::packed::{Listpack, PackedFormat};
 use super::writer::{write_len, write_number, write_string};
 use super::{Decoder, Value, invalid};
 use crate::collections::{Direction, Kind};
-use crate::commands::collections::Quota;
 use crate::commands::failure::Result;
 use crate::types::{Consumer, Pending, Stream, StreamId, StreamState};
 
@@ -64,7 +63,7 @@ pub(super) struct ConsumerContents {
 
 impl StreamContents {
     pub(super) fn read(stream: &mut Stream<'_, '_>) -> Result<Self> {
-        let (mut entries, mut groups, mut quota) = (Vec::new(), Vec::new(), Quota::default());
+        let (mut entries, mut groups, mut quota) = (Vec::new(), Vec::new(), stream.0.quota());
         stream.for_each(0..u64::MAX, Direction::Forward, |id, mut fields| {
             entries.push((id, fields.clone().map(<[u8]>::to_vec).collect()));
             fields.try_for_each(|item| quota.charge(item))

@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::wire::codec::Packed;
-use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
 use gridkv_storage::{Accepted, Record};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
 use super::overlay::WriteSet;
 use super::records::RecordDecoder;
+use super::task_reads::Usage;
 use super::{KEY_BYTES_MAX, Key, Overlay, Shard};
 use crate::collections::root::Paging;
 use crate::error::{Error, Result};
@@ -20,6 +22,8 @@ use crate::error::{Error, Result};
 const MISSING_BYTES_MAX: usize = 1 << 20;
 /// A page that is still bad after a fetch is an error for this long.
 const REFETCH_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) type KeyList = Vec<(Token, SmallVec<[u8; 64]>)>;
 
 /// The keys for which a store has every acknowledged write.
 #[derive(Debug, Default)]
@@ -50,12 +54,17 @@ pub(crate) struct BatchAccess {
     pub(crate) miss_count: u64,
     /// True if it has accessed a key that is not current.
     pub(crate) has_missed: bool,
+    pub(super) has_missed_page: bool,
+    /// True while keys may be read although they are not current, because they are validated later.
+    pub(super) is_optimistic: bool,
+    /// True if the running command only requests its records, because an earlier one has to wait.
+    pub(crate) is_lookahead: bool,
     /// Those keys, packed.
     pub(crate) missing: Vec<u8>,
     /// The keys whose records were read and are plain writes (R2).
-    pub(crate) witnesses: Vec<(Token, SmallVec<[u8; 64]>)>,
+    pub(crate) witnesses: KeyList,
     /// The keys that a deletion did not find. A minority may hold a plain write of them.
-    pub(crate) absent: Vec<(Token, SmallVec<[u8; 64]>)>,
+    pub(crate) absent: KeyList,
     /// The pages that were found missing or outdated, and when they were last fetched.
     bad_pages: FxHashMap<Token, WallTime>,
 }
@@ -72,7 +81,7 @@ impl BatchAccess {
     pub(crate) const fn start_command(&mut self, version: Version) {
         self.version = version;
         self.last_read = (Version::ZERO, None);
-        (self.has_written, self.has_missed) = (false, false);
+        (self.has_written, self.has_missed, self.has_missed_page) = (false, false, false);
         (self.is_read_counted, self.hit_count, self.miss_count) = (false, 0, 0);
     }
 
@@ -81,9 +90,34 @@ impl BatchAccess {
         if self.has_written { self.version } else { self.last_read.0 }
     }
 
-    pub(super) fn on_absent(&mut self, key: Key<'_>, token_key: &TokenKey) {
-        if self.is_active() && !token_key.is_tagged(key.bytes) {
-            self.absent.push((key.token, SmallVec::from_slice(key.bytes)));
+    /// Returns true if the store has every acknowledged write of the key. That holds outside a batch.
+    pub(super) fn is_current(&self, token: Token) -> bool {
+        match &self.current {
+            Current::All => true,
+            Current::Fetched(tokens) => tokens.contains(&token),
+            Current::None => false,
+        }
+    }
+
+    /// Requests those of `keys` that are not current. Fails with [`Error::Busy`] if there are any.
+    pub(super) fn request_all<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<()> {
+        if !matches!(self.current, Current::All) {
+            for key in keys {
+                if !self.is_current(key.token) {
+                    self.request(key);
+                }
+            }
+        }
+        if self.is_active() && self.has_missed { Err(Error::Busy) } else { Ok(()) }
+    }
+
+    /// Fails with [`Error::Busy`] until all keys of the slot are current. Any fetch checks for that.
+    pub(super) fn request_slot(&mut self) -> Result<()> {
+        match (self.slot, &self.current) {
+            (None, _) | (_, Current::All) => Ok(()),
+            (Some(slot), _) => {
+                Err(self.request(Key { bytes: &hidden::slot_prefix(slot), token: slot.first() }))
+            }
         }
     }
 
@@ -94,13 +128,9 @@ impl BatchAccess {
         if key.bytes.len() > KEY_BYTES_MAX {
             return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
         }
-        let is_current = match &self.current {
-            Current::All => true,
-            // Even a blind write needs the record, because it must get a higher version.
-            Current::Fetched(tokens) => tokens.contains(&key.token),
-            Current::None => !is_read,
-        };
-        if is_current {
+        // Even a leader's blind write needs the record, because it must get a higher version.
+        let is_blind = !is_read && matches!(self.current, Current::None);
+        if self.is_current(key.token) || self.is_optimistic || is_blind {
             return Ok(());
         }
         Err(self.request(key))
@@ -108,6 +138,7 @@ impl BatchAccess {
 
     fn request(&mut self, key: Key<'_>) -> Error {
         self.has_missed = true;
+        self.has_missed_page |= is_hidden(key.bytes);
         if self.missing.len() < MISSING_BYTES_MAX {
             key.bytes.pack(&mut self.missing);
         }
@@ -136,28 +167,18 @@ impl Shard {
         self.batch.is_active()
     }
 
-    /// Returns true if the running command belongs to a batch, either directly or as its task.
-    pub(crate) fn is_replicating(&self) -> bool {
-        self.is_in_batch() || self.task_reads.as_ref().is_some_and(|it| it.is_replicated)
-    }
-
-    /// Returns true if the running command can pause at any point.
-    pub(crate) const fn is_in_task(&self) -> bool {
-        self.task_reads.is_some()
-    }
-
     /// Requests all missing records of `keys` together, so that a command is not retried for each.
-    /// The flag is false for a key that is only overwritten. Does nothing outside a batch.
+    /// Does nothing outside a batch.
     pub(crate) fn load_for_batch<'k>(
         &mut self,
-        keys: impl Iterator<Item = (&'k [u8], bool)>,
+        keys: impl Iterator<Item = (&'k [u8], Usage)>,
     ) -> Result<()> {
         if !self.is_in_batch() || (matches!(self.batch.current, Current::All) && !self.has_log) {
             return Ok(());
         }
         let mut result = Ok(());
-        for (key, is_read) in keys {
-            let key = self.key(key);
+        for (key, usage) in keys {
+            let (key, is_read) = (self.key(key), usage != Usage::Version);
             match self.batch.check(key, is_read) {
                 Err(Error::Busy) => result = Err(Error::Busy),
                 Ok(()) if is_read && self.is_on_disk(key) && !self.is_read_batch_full() => {
@@ -187,6 +208,19 @@ impl Shard {
             pages.entry(self.token_key.token(key)).and_modify(|at| *at = self.now);
         }
         pages.retain(|_, at| self.now < *at + REFETCH_DELAY);
+    }
+
+    /// Returns true if the stored record of `key` has this version. Its value is not loaded. For a
+    /// leader, this counts as reading it (R2).
+    pub(super) fn confirm_version(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
+        if !self.is_in_batch() {
+            return Ok(self.version_of(key)? == Some(version));
+        }
+        if !version.is_from_leader() {
+            self.batch.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
+        }
+        self.batch.last_read = (version.max(self.batch.last_read.0), None);
+        Ok(self.stored_version(key).map_err(|_| Error::Busy)? == version)
     }
 
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader

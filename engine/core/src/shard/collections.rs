@@ -6,7 +6,9 @@ use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Timestamp, Token, ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
+use super::task_reads::Usage;
 use super::{Key, SMALL_VALUE_BYTES, Shard};
+use crate::account::Quota;
 use crate::collections::pager::{PageSource, Pager};
 use crate::collections::root::{Id, Owner, PageKey, Paging};
 use crate::collections::{Collection, Kind, hash};
@@ -37,23 +39,22 @@ const PAGE_WORK: usize = 8 << 10;
 impl PageSource for Shard {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         self.charge_work(PAGE_WORK)?;
-        let page = self.page_key(key);
-        if !self.is_local(page) {
-            return Err(self.need_foreign_page(*key));
-        }
-        Ok(self.peek(page)?.map(|record| record.value))
+        Ok(self.peek(self.page_key(key))?.map(|record| record.value))
     }
 
     fn on_bad_page(&mut self, key: &PageKey) -> Result<()> {
-        let Some(reads) = &mut self.task_reads else { return Err(self.refetch(self.key(key))) };
-        reads.refetch(key);
+        let page = self.page_key(key);
+        let Some(task) = &mut self.task else { return Err(self.refetch(page)) };
+        task.reads.refetch(key, page.token);
         Ok(())
     }
 
+    fn quota(&self) -> Quota {
+        Self::quota(self)
+    }
+
     fn may_wait(&self) -> bool {
-        self.task_reads
-            .as_ref()
-            .map_or_else(|| self.has_log || self.overlay.is_some(), |it| it.may_wait)
+        self.task.as_ref().is_some_and(|it| it.may_wait)
     }
 
     fn charge(&mut self, work: usize) -> Result<()> {
@@ -61,11 +62,11 @@ impl PageSource for Shard {
     }
 
     fn defer_reads(&mut self) -> bool {
-        self.task_reads.as_mut().filter(|it| it.may_wait).map(|it| it.defer()).is_some()
+        self.task.as_mut().is_some_and(|it| it.may_wait && it.reads.defer())
     }
 
     fn fetch_deferred(&mut self) {
-        self.task_reads.iter_mut().for_each(|it| it.fetch_deferred());
+        self.task.iter_mut().for_each(|it| it.reads.fetch_deferred());
     }
 }
 
@@ -74,17 +75,6 @@ impl Shard {
     #[inline]
     fn page_key<'k>(&self, key: &'k PageKey) -> Key<'k> {
         Key { bytes: key, token: self.token_key.token_in_slot(Id::slot_of(key), key) }
-    }
-
-    /// Returns true if the record can be read without a visit to another shard.
-    #[inline]
-    pub(super) fn is_local(&self, key: Key<'_>) -> bool {
-        self.range.contains(key.token) || self.is_in_overlay(key)
-    }
-
-    pub(super) fn need_foreign_page(&mut self, key: PageKey) -> Error {
-        self.foreign_pages.push(key);
-        Error::Busy
     }
 }
 
@@ -147,8 +137,9 @@ impl Shard {
             let expires_at = collection.expires_at;
             if mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed) {
                 self.write_collection(key, kind, expires_at, &mut buffers)?;
-                if !self.is_in_batch() {
-                    self.steps.on_write();
+                if self.overlay.is_none() {
+                    // A retry would not undo this write.
+                    self.steps.end_slice();
                 }
             }
             Ok(result)
@@ -222,7 +213,7 @@ impl Shard {
         let Paging { id, page_count, bytes, .. } = pager.paging;
         if bytes == 0 && !pager.has_trunks() {
             pages.push((id.owner_key(), None));
-        } else if page_count != pager.stored_page_count || self.is_replicating() {
+        } else if page_count != pager.stored_page_count || self.leader_slot().is_some() {
             // A cluster flushes by version, and no page may outlast its owner.
             Owner { root_key: key.bytes, page_count }.encode(owner);
             pages.push((id.owner_key(), Some(owner)));
@@ -232,8 +223,7 @@ impl Shard {
 
     /// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.
     ///
-    /// Only a writer of `key` can take IDs with its token, so no further lock is needed. A command
-    /// that is restarted gets the same ID, and so finds the records that it has waited for.
+    /// Only a writer of `key` can take IDs with its token, so no further lock is needed.
     pub(crate) fn assign_id(&mut self, key: Key<'_>, paging: &mut Paging) -> Result<()> {
         let id = |serial| Id { token: key.token.0, serial };
         let (mut low, mut unused) = (0, 0_u32);
@@ -269,7 +259,7 @@ impl Shard {
             }
         }
         if self.is_in_batch() {
-            self.load_for_batch(writes.iter().map(|(_, write)| (write.key, false)))?;
+            self.load_for_batch(writes.iter().map(|(_, write)| (write.key, Usage::Version)))?;
             return writes.iter().try_for_each(|it| self.write_in_batch(it.0, it.1).map(drop));
         }
         if self.has_log && self.range.contains(writes[0].0) {

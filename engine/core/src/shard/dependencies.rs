@@ -1,6 +1,7 @@
 //! The records and tickets that a call must wait for.
 
 use gridkv_cluster::Token;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_storage::Ticket;
 
 use crate::error::Error;
@@ -18,6 +19,8 @@ pub(crate) struct Dependencies {
     pub(super) tickets: Vec<Ticket>,
     /// True if the call waits for the next event loop iteration.
     pub(super) is_paused: bool,
+    /// True if the call must be repeated as a [task](super::task).
+    pub(super) needs_task: bool,
     /// True if any other field is set. Every request checks this.
     is_waiting: bool,
 }
@@ -36,6 +39,8 @@ impl Dependencies {
     #[cold]
     pub(super) fn need_record(&mut self, token: Token, key: &[u8]) -> Error {
         self.is_waiting = true;
+        // The pages that follow a page are not known before it is read.
+        self.needs_task |= is_hidden(key);
         if self.records.len() < RECORD_COUNT_MAX {
             self.records.push((token, key.to_vec()));
         }

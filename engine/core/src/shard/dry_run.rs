@@ -11,6 +11,7 @@ use gridkv_cluster::{Draft, Mutation, Token, Version};
 use gridkv_storage::Record;
 
 use super::records::RecordDecoder;
+use super::task_reads::Usage;
 use super::{Key, Overlay, Shard};
 use crate::error::{Error, Result};
 
@@ -156,20 +157,25 @@ impl Shard {
             None => false,
             Some(Overlay::DryRun(_)) => true,
             Some(Overlay::WriteSet(writes)) => {
-                self.is_in_batch() || self.task_reads.is_some() || writes.contains(key)
+                self.is_in_batch() || self.task.is_some() || writes.contains(key)
             }
         }
     }
 
     /// Reads the record of a key for which [`Shard::is_in_overlay`] is true.
-    pub(super) fn read_overlay(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+    pub(super) fn read_overlay(
+        &mut self,
+        key: Key<'_>,
+        usage: Usage,
+    ) -> Result<Option<Record<'_>>> {
         if self.is_in_batch() {
+            self.batch.is_read_counted = matches!(usage, Usage::Access | Usage::Touch);
             return self.read_in_batch(key, false);
         }
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
-            Some(Overlay::WriteSet(writes)) => match &mut self.task_reads {
-                Some(reads) if !writes.contains(key) => reads.read(key.bytes)?,
+            Some(Overlay::WriteSet(writes)) => match &mut self.task {
+                Some(task) if !writes.contains(key) => task.reads.read(key, usage)?,
                 _ => writes.read(key),
             },
             None => unreachable!("the shard has an overlay"),
@@ -198,7 +204,14 @@ impl Shard {
         if self.is_in_batch() {
             return self.write_in_batch(token, mutation);
         }
-        let replaced = self.contains(Key { bytes: mutation.key, token })?;
+        let key = Key { bytes: mutation.key, token };
+        let replaced = match (&self.task, &self.overlay) {
+            // A write does not wait for the record that it replaces.
+            (Some(task), Some(Overlay::WriteSet(writes))) if !writes.contains(key) => {
+                task.reads.is_present(key.bytes)
+            }
+            _ => self.contains(key)?,
+        };
         let version = self.clock.tick(self.now);
         self.stage(token, &Mutation { version, ..mutation })?;
         Ok(replaced)

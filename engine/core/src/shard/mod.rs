@@ -16,6 +16,7 @@
 //! covers its own write and any write whose value it has read. The core holds the reply until then.
 
 mod admission;
+pub(crate) mod attempt;
 pub(crate) mod batch;
 pub(crate) mod collections;
 mod databases;
@@ -34,9 +35,10 @@ mod records;
 pub(crate) mod replica;
 mod sharing;
 mod snapshots;
-pub(crate) mod steps;
+
 mod store;
-mod task_reads;
+pub(crate) mod task;
+pub(crate) mod task_reads;
 mod update;
 mod views;
 
@@ -65,7 +67,6 @@ pub use self::sharing::SAMPLE_INTERVAL;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
 use crate::collections::owners::Owners;
-use crate::collections::root::PageKey;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
@@ -260,12 +261,10 @@ pub struct Shard {
     collection_buffers: Option<Box<collections::Buffers>>,
     pub(crate) owners: Rc<Owners>,
     database_use: Rc<databases::DatabaseUse>,
-    /// The pages of other shards that the running transaction needs.
-    pub(crate) foreign_pages: Vec<PageKey>,
-    pub(crate) steps: steps::Steps,
+    pub(crate) steps: task::Steps,
     prepared: prepared::Prepared,
     /// Set for the private shard of a task, which has no records of its own.
-    task_reads: Option<Box<task_reads::TaskReads>>,
+    task: Option<Box<task::TaskState>>,
     /// The cut of the cluster's latest flush.
     flushed_at: Timestamp,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
@@ -374,12 +373,12 @@ impl Shard {
             collection_buffers: None,
             owners: Rc::default(),
             database_use: Rc::new(databases::DatabaseUse::new(storage.stats().key_count)),
-            foreign_pages: Vec::new(),
+
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
-            steps: steps::Steps::default(),
+            steps: task::Steps::default(),
             prepared: prepared::Prepared::default(),
-            task_reads: None,
+            task: None,
             has_log: storage.log_stats().is_some(),
             has_change_log: false,
             durability,
@@ -461,6 +460,9 @@ impl Shard {
         // The first batch is checked below, using the tokens that it needs anyway.
         if keys.iter().skip(BATCH).any(|key| !self.owns(key)) {
             return Err(Error::WrongShard);
+        }
+        if self.task.is_some() {
+            self.read_ahead_keys(keys.iter().map(|key| (*key, task_reads::Usage::Access)))?;
         }
         let mut must_wait = false;
         for (batch, keys) in keys.chunks(BATCH).enumerate() {

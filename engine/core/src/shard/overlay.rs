@@ -2,29 +2,29 @@
 //! predecessors. Either all writes are applied or none.
 //!
 //! While a transaction is open, its writes are buffered and all other keys are read from the store.
-//! A command that has to wait for the disk therefore has no side effects, and the entire
-//! transaction is retried.
+//! An attempt that has to wait therefore has no side effects.
 //!
 //! # Memory
 //!
 //! A short request can create or copy a long value, so the size of a request does not bound its
-//! write set. Each write is therefore checked against `Shard::transaction_bytes_max` before its
+//! write set. Each write is therefore checked against `Shard::request_bytes_max` before its
 //! value is copied. A rejection is permanent for that write set, because a transaction commits all
 //! its writes or none.
+
+use std::collections::BTreeSet;
 
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::Record;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::{Key, Overlay, Role, Shard, Versioned};
+use super::{Key, Overlay, Role, Shard};
+use crate::account::Quota;
+use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
 
-/// A transaction may always hold this many bytes of values, regardless of other transactions.
+/// A transaction may always hold this many bytes of values.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
-/// Maximum bytes of values that a transaction may hold, unless two values of the maximum size are
-/// larger.
-const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 
 /// A write set with up to this many keys is searched without an index.
 const UNINDEXED_COUNT_MAX: usize = 8;
@@ -33,17 +33,6 @@ const SPARE_COUNT_MAX: usize = 512;
 const SPARE_BYTES_MAX: usize = 2 << 10;
 /// A shard reuses a write set that has room for at most this many keys.
 const RECYCLED_COUNT_MAX: usize = 64;
-
-/// A key and its record, from any shard.
-#[derive(Clone)]
-pub struct KeyRecord {
-    /// The key.
-    pub key: Vec<u8>,
-    /// The key's token.
-    pub token: Token,
-    /// `None` for a key without a value.
-    pub record: Option<Versioned>,
-}
 
 /// A key and its new value, or its deletion.
 pub struct KeyWrite {
@@ -73,6 +62,8 @@ pub(crate) struct WriteSet {
     entries: Vec<Entry>,
     /// The positions of the entries from [`UNINDEXED_COUNT_MAX`] on.
     index: HashTable<usize>,
+    /// The tokens and positions of the first entries. Only a scan adds them.
+    ordered: BTreeSet<(Token, usize)>,
     /// The positions written since the outermost active savepoint, with their earlier entries.
     undo_log: Vec<(usize, Option<Entry>)>,
     spare: SpareBuffers,
@@ -80,16 +71,13 @@ pub(crate) struct WriteSet {
     savepoints: Vec<usize>,
     /// Bytes of the values in `entries` and `undo_log`.
     bytes: usize,
-    /// Bytes that the other large transactions of the core hold.
-    pub(crate) concurrent_bytes: usize,
+
     /// Set when a write has exceeded the memory bound.
     error: Option<Error>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// True if the transaction wrote this entry, false if it only read it.
-    is_dirty: bool,
     key: SmallVec<[u8; 64]>,
     token: Token,
     /// `None` for an absent or deleted key.
@@ -142,26 +130,6 @@ const fn index_hash(token: Token) -> u64 {
 }
 
 impl WriteSet {
-    /// Adds records that the transaction has read. No savepoint may be active.
-    pub(crate) fn add_records(&mut self, records: impl IntoIterator<Item = KeyRecord>) {
-        for KeyRecord { key, token, record } in records {
-            let position = self.position(Key { bytes: &key, token });
-            let entry = Entry {
-                is_dirty: false,
-                key: key.into(),
-                token,
-                value_type: record.as_ref().map(|it| it.value_type).unwrap_or_default(),
-                version: record.as_ref().map_or(Version::ZERO, |it| it.version),
-                expires_at: record.as_ref().and_then(|it| it.expires_at),
-                value: record.map(|it| it.value),
-                role: Role::Consumer,
-                undo_index: 0,
-            };
-            self.bytes += entry.bytes();
-            self.bytes -= self.insert(position, entry).as_ref().map_or(0, Entry::bytes);
-        }
-    }
-
     #[inline]
     fn position(&self, key: Key<'_>) -> Option<usize> {
         let matches = |entry: &Entry| entry.token == key.token && *entry.key == *key.bytes;
@@ -188,6 +156,7 @@ impl WriteSet {
     /// Removes the entry that was added last.
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.pop()?;
+        self.ordered.remove(&(entry.token, self.entries.len()));
         if let Ok(indexed) =
             self.index.find_entry(index_hash(entry.token), |at| *at == self.entries.len())
         {
@@ -205,10 +174,12 @@ impl WriteSet {
         self.error.clone().map_or(Ok(()), Err)
     }
 
-    /// Returns the writes in the order in which they were made.
-    pub(crate) fn into_writes(mut self) -> Vec<KeyWrite> {
-        self.entries.retain(|entry| entry.is_dirty);
-        self.entries.sort_unstable_by_key(|entry| entry.version);
+    /// Removes and returns the writes, in the order in which they were made.
+    pub(crate) fn take_writes(&mut self) -> Vec<KeyWrite> {
+        self.entries.sort_unstable_by(|a, b| {
+            checkpoint();
+            a.version.cmp(&b.version)
+        });
         let to_write = |Entry { key, token, value, value_type, expires_at, role, .. }| KeyWrite {
             key: key.into_vec(),
             token,
@@ -217,7 +188,7 @@ impl WriteSet {
             expires_at,
             role,
         };
-        self.entries.into_iter().map(to_write).collect()
+        paced(self.entries.drain(..)).map(to_write).collect()
     }
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
@@ -263,6 +234,9 @@ impl WriteSet {
         assert!(self.savepoints.is_empty(), "savepoints end in reverse order");
         self.entries.drain(..).for_each(|entry| _ = self.spare.recycle(Some(entry)));
         self.index.clear();
+        if !self.ordered.is_empty() {
+            self.ordered.clear();
+        }
         self.bytes = 0;
     }
 
@@ -313,7 +287,6 @@ impl WriteSet {
         }
         self.bytes = bytes;
         let write = Entry {
-            is_dirty: true,
             token,
             key: SmallVec::from_slice(key),
             value: value.map(|value| self.spare.copy(value)),
@@ -344,49 +317,43 @@ impl WriteSet {
 }
 
 impl Shard {
-    /// Returns the bytes that a transaction needs for two values of the maximum size.
-    const fn transaction_bytes_min(&self) -> usize {
-        self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES)
+    pub(crate) fn has_written(&self, key: Key<'_>) -> bool {
+        matches!(&self.overlay, Some(Overlay::WriteSet(writes)) if writes.contains(key))
     }
 
-    /// Returns the maximum bytes of values that one transaction may hold. All large transactions of
-    /// a core together may hold twice as much.
-    ///
-    /// Under a memory limit, this is the larger of an eighth of the limit and half of the free
-    /// memory, because a commit copies the values into the store. It is always enough to copy one
-    /// value of the maximum size.
-    fn transaction_bytes_max(&self) -> usize {
-        let allowed = self.memory_limit.map_or(u64::MAX, |(limit, _)| {
-            let free = limit.saturating_sub(self.replica.store().stats().memory_bytes);
-            (limit / 8).max(free / 2).saturating_mul(self.shard_count.into())
-        });
-        let allowed = usize::try_from(allowed.min(TRANSACTION_BYTES_MAX)).unwrap_or(usize::MAX);
-        allowed.max(self.transaction_bytes_min())
+    /// Returns the keys with tokens from `from` up to `end` that the open transaction has written,
+    /// and whether they have values.
+    pub(crate) fn written_keys(&mut self, from: Token, end: Option<Token>) -> Vec<(Vec<u8>, bool)> {
+        let Some(Overlay::WriteSet(WriteSet { entries, ordered, .. })) = &mut self.overlay else {
+            return Vec::new();
+        };
+        ordered.extend(paced(ordered.len()..entries.len()).map(|at| (entries[at].token, at)));
+        let selected = ordered.range((from, 0)..).take_while(|it| end.is_none_or(|end| it.0 < end));
+        paced(selected)
+            .map(|(_, at)| (entries[*at].key.to_vec(), entries[*at].value.is_some()))
+            .collect()
     }
 
-    /// Returns the maximum size of a transaction's reply: the node's memory limit, or the size
-    /// needed to return two values of the maximum size if that is larger.
-    pub(crate) fn reply_bytes_max(&self) -> usize {
-        let Some((shard_limit, _)) = self.memory_limit else { return usize::MAX };
-        let node_limit = shard_limit.saturating_mul(self.shard_count.into());
-        usize::try_from(node_limit).unwrap_or(usize::MAX).max(self.transaction_bytes_min())
+    /// Returns true if a task's copy of `key` has a value, regardless of its own writes.
+    pub(crate) fn has_stored(&self, key: &[u8]) -> bool {
+        self.task.as_ref().is_some_and(|it| it.reads.is_present(key))
     }
 
-    /// Checks that a transaction may hold `bytes` of values while the other transactions of this
-    /// core hold `concurrent_bytes`.
+    /// Returns the memory budget of a request, in bytes.
+    pub(crate) fn request_bytes_max(&self) -> usize {
+        self.budget.limits().get().bytes
+    }
+
+    pub(crate) fn quota(&self) -> Quota {
+        Quota::new(self.request_bytes_max())
+    }
+
+    /// Checks that a transaction may hold `bytes` of values, in addition to its copies of keys.
     #[inline]
-    pub(crate) fn check_transaction_bytes(
-        &self,
-        bytes: usize,
-        concurrent_bytes: usize,
-    ) -> Result<()> {
-        if bytes <= SMALL_TRANSACTION_BYTES {
-            return Ok(());
-        }
-        let single_max = self.transaction_bytes_max();
-        let shared = single_max.saturating_mul(2).saturating_sub(concurrent_bytes);
-        let max_bytes = single_max.min(shared).max(SMALL_TRANSACTION_BYTES);
-        if bytes <= max_bytes { Ok(()) } else { Err(Error::TransactionOutOfMemory { max_bytes }) }
+    pub(crate) fn check_transaction_bytes(&self, bytes: usize) -> Result<()> {
+        let bytes = bytes.saturating_add(self.task.as_ref().map_or(0, |it| it.reads.key_bytes));
+        let max_bytes = self.request_bytes_max();
+        if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }) }
     }
 
     /// Adds a write to the open write set.
@@ -398,44 +365,11 @@ impl Shard {
             return writes.write(token, mutation, self.role, |_| Ok(()));
         }
         let mut writes = self.suspend_write_set();
-        let concurrent_bytes = writes.concurrent_bytes;
-        let check = |bytes| self.check_transaction_bytes(bytes, concurrent_bytes);
+
+        let check = |bytes| self.check_transaction_bytes(bytes);
         let staged = writes.write(token, mutation, self.role, check);
         self.resume_write_set(writes);
         staged
-    }
-
-    /// Like [`Shard::stage`], without copying the values. No savepoint may be active.
-    pub(super) fn stage_owned(&mut self, writes: Vec<KeyWrite>) -> Result<()> {
-        if writes.is_empty() {
-            return Ok(());
-        }
-        let mut set = self.suspend_write_set();
-        assert!(set.savepoints.is_empty(), "these writes cannot be rolled back");
-        set.entries.reserve(writes.len());
-        for KeyWrite { key, token, value, value_type, expires_at, role } in writes {
-            let (position, version) =
-                (set.position(Key { bytes: &key, token }), self.clock.tick(self.now));
-            let entry = Entry {
-                is_dirty: true,
-                key: key.into(),
-                token,
-                value,
-                value_type,
-                version,
-                expires_at,
-                role: position.map_or(role, |at| set.entries[at].role.min(role)),
-                undo_index: 0,
-            };
-            set.bytes += entry.bytes();
-            set.bytes -= set.insert(position, entry).as_ref().map_or(0, Entry::bytes);
-        }
-        set.error = set
-            .check()
-            .and_then(|()| self.check_transaction_bytes(set.bytes, set.concurrent_bytes))
-            .err();
-        self.resume_write_set(set);
-        self.check_write_set()
     }
 
     /// Fails if a write of the open transaction has exceeded the memory bound.
@@ -459,18 +393,6 @@ impl Shard {
             Some(Overlay::WriteSet(writes)) => writes.error.take().map_or(Ok(()), Err),
             _ => Ok(()),
         }
-    }
-
-    /// Runs `work` on the write set of a suspended transaction, without committing it.
-    pub(crate) fn with_write_set<T>(
-        &mut self,
-        writes: &mut WriteSet,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        self.resume_write_set(std::mem::take(writes));
-        let result = work(self);
-        *writes = self.suspend_write_set();
-        result
     }
 
     pub(super) fn resume_write_set(&mut self, writes: WriteSet) {
@@ -519,7 +441,7 @@ impl Shard {
     /// # Errors
     ///
     /// The errors of `work`. Its writes can fail with the errors of [`Shard::set`],
-    /// [`Error::TransactionOutOfMemory`] and [`Error::TransactionTooLarge`].
+    /// [`Error::RequestMemory`] and [`Error::TransactionTooLarge`].
     pub fn transaction<T, E: From<Error>>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -527,13 +449,15 @@ impl Shard {
         if self.overlay.is_some() {
             let savepoint = self.savepoint();
             let result = work(self);
+            self.suspend_if_waiting();
             self.end_savepoint(savepoint, result.is_ok());
             return result;
         }
         self.open_write_set();
         let result =
             work(self).and_then(|result| self.admit_write_set().map(|()| result).map_err(E::from));
-        // If a value was missing, `work` is retried from the start regardless of its result.
+        // If a value was missing, `work` is repeated as a task regardless of its result.
+        self.suspend_if_waiting();
         if result.is_ok() && (self.is_blocking || !self.must_retry()) {
             self.apply_write_set();
         } else {
@@ -549,7 +473,7 @@ impl Shard {
     }
 
     /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
-    pub(crate) fn admit_write_set(&mut self) -> Result<()> {
+    fn admit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         let admitted = writes.check().and_then(|()| self.admit(&writes.mutations(), writes.role()));
         self.resume_write_set(writes);
@@ -570,7 +494,7 @@ impl Shard {
     }
 
     /// Applies the writes of the transaction, which were just admitted.
-    pub(crate) fn apply_write_set(&mut self) {
+    fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
         self.apply_all(&writes.mutations());
         self.recycle_write_set(writes);
@@ -578,9 +502,10 @@ impl Shard {
 
     /// Keeps the memory of a small write set that was applied.
     #[inline]
-    fn recycle_write_set(&mut self, mut writes: WriteSet) {
-        if (1..=RECYCLED_COUNT_MAX)
-            .contains(&writes.entries.capacity().max(writes.undo_log.capacity()))
+    pub(super) fn recycle_write_set(&mut self, mut writes: WriteSet) {
+        if writes.error.is_none()
+            && (1..=RECYCLED_COUNT_MAX)
+                .contains(&writes.entries.capacity().max(writes.undo_log.capacity()))
         {
             writes.clear();
             self.spare_writes = writes;

@@ -1,13 +1,12 @@
 //! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
 
-use std::hash::{BuildHasher, Hash};
-
 use bytes::Bytes;
+use gridkv_cluster::TokenKey;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, WallTime};
 use gridkv_storage::{Lookup, Record};
-use rustc_hash::FxBuildHasher;
 
+use super::task_reads::Usage;
 use super::{Key, Shard};
 use crate::account::WorkBudget;
 use crate::collections::hash;
@@ -120,8 +119,7 @@ impl Shard {
     #[inline(always)]
     fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
         if self.is_in_overlay(key) {
-            self.batch.is_read_counted = TOUCH;
-            return self.read_overlay(key);
+            return self.read_overlay(key, if TOUCH { Usage::Access } else { Usage::Value });
         }
         if self.has_log {
             self.prepare_read(key)?;
@@ -165,16 +163,13 @@ impl Shard {
         }
     }
 
-    /// Makes the next random choices depend only on the identity of a request. When it is restarted,
-    /// it then needs the records that it has waited for, and not others. It also finds its task.
-    pub(crate) fn seed_retries(&mut self, request: impl Hash) {
-        self.steps.request = FxBuildHasher.hash_one((self.token_key.id(), request));
-        self.rng.seed(self.steps.request);
-    }
-
     /// Returns a random number generator for one command.
     pub(crate) fn fork_rng(&mut self) -> fastrand::Rng {
         self.rng.fork()
+    }
+
+    pub(crate) const fn token_key(&self) -> &TokenKey {
+        &self.token_key
     }
 
     pub(crate) fn changed_keys(&self) -> &ChangedKeys {

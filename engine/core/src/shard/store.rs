@@ -12,6 +12,7 @@ use gridkv_storage::{
 };
 
 use super::dependencies::Dependencies;
+use super::task_reads::Usage;
 use super::{KEY_BYTES_MAX, Key, Overlay, Role, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
@@ -32,7 +33,7 @@ impl Shard {
     /// Returns true if the key has a value, without loading it. Counts as an access to the key.
     pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool> {
         if self.is_in_overlay(key) {
-            return self.read_any(key).map(|record| record.is_some());
+            return self.read_overlay(key, Usage::Touch).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for_key(key);
@@ -67,7 +68,7 @@ impl Shard {
     #[inline]
     pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
         if self.is_in_overlay(key) {
-            return self.read_overlay(key).map(|record| record.is_some());
+            return self.read_overlay(key, Usage::Version).map(|record| record.is_some());
         }
         if self.has_log {
             self.hold_for_key(key);
@@ -159,7 +160,9 @@ impl Shard {
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool> {
         key.check_writable()?;
         if !self.contains(key)? {
-            self.batch.on_absent(key, &self.token_key);
+            if self.leader_slot().is_some() && !self.token_key.is_tagged(key.bytes) {
+                self.batch.absent.push((key.token, key.bytes.into()));
+            }
             return Ok(false);
         }
         self.apply(key.token, deletion(key))
@@ -168,7 +171,7 @@ impl Shard {
     /// Returns the version of the key's value, without loading it. Does not count as an access.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
         if self.is_in_overlay(key) {
-            return self.read_overlay(key).map(|found| found.map(|record| record.version));
+            return Ok(self.read_overlay(key, Usage::Version)?.map(|record| record.version));
         }
         if !self.contains(key)? {
             return Ok(None);
@@ -369,22 +372,28 @@ impl Shard {
         }
     }
 
-    /// Returns the store if it owns `key`. A transaction may have copied another shard's record,
-    /// without its access statistics.
-    fn owning_store(&self, key: Key<'_>) -> Option<&dyn gridkv_storage::Storage> {
-        if self.range.contains(key.token) { Some(self.replica.store()) } else { None }
+    pub(crate) fn idle_time(&mut self, key: Key<'_>) -> Result<Option<Duration>> {
+        self.inspect(key, |shard, it| {
+            shard.replica.store().idle_time(it.token, it.bytes, shard.now)
+        })
     }
 
-    pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
-        self.owning_store(key)?.idle_time(key.token, key.bytes, self.now)
+    /// Returns a property of a stored record that its copy does not have.
+    pub(crate) fn inspect<T: Send + 'static>(
+        &mut self,
+        key: Key<'_>,
+        property: fn(&Self, Key<'_>) -> T,
+    ) -> Result<T> {
+        let (bytes, token) = (key.bytes.to_vec(), key.token);
+        self.query(token, None, move |shard| Ok(property(shard, Key { bytes: &bytes, token })))
     }
 
-    pub(crate) fn frequency(&self, key: Key<'_>) -> Option<u8> {
-        self.owning_store(key)?.frequency(key.token)
+    pub(crate) fn frequency(&mut self, key: Key<'_>) -> Result<Option<u8>> {
+        self.inspect(key, |shard, key| shard.replica.store().frequency(key.token))
     }
 
     pub fn record_bytes(&self, key: Key<'_>) -> Option<u64> {
-        self.owning_store(key)?.record_bytes(key.token, key.bytes, self.now)
+        self.replica.store().record_bytes(key.token, key.bytes, self.now)
     }
 
     pub(crate) fn value_bytes_max(&self) -> usize {
@@ -475,11 +484,13 @@ impl Shard {
         }
     }
 
-    /// Runs a call. Returns `None` if it must wait for a record or for space, in which case it has
-    /// changed nothing and must be retried.
+    /// Runs a call. Returns `None` if it must wait for a record or for space, or has used its time
+    /// slice. It has then changed nothing and must be retried.
     #[inline(always)]
     pub fn try_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Completed<T>> {
+        self.steps.start_slice();
         let result = work(self);
+        self.steps.end_slice();
         let hold = self.take_hold();
         self.missing.is_empty().then_some(Completed { result, hold })
     }
@@ -532,7 +543,7 @@ impl Shard {
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
     pub fn reset_after_panic(&mut self) {
         self.overlay = None;
-        self.steps.set_time_limit(None);
+        self.steps.end_slice();
         self.hash_tag = None;
         self.role = Role::Producer;
         self.write_durability = self.durability;
@@ -569,7 +580,7 @@ impl Shard {
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
         self.replica.store_mut().tick(now);
-        self.steps.tick(now);
+        self.steps.tick();
         if self.has_log {
             self.delete_aborted();
             self.watch_disk(now);

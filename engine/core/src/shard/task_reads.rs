@@ -1,72 +1,158 @@
-//! The reads of a [task](super::steps). It asks the real shard for a record, and pauses until it has
-//! a copy. Only recent copies are kept, so a task can search a collection that is larger than memory.
+//! The reads of a [task](super::task). It asks its driver for records, and pauses until it has copies.
+//!
+//! The copies of keys are kept to the end, so reads are repeatable. Of the hidden records, only
+//! recent copies are kept, so a task can search a collection that is larger than memory.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
+use gridkv_cluster::Token;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_storage::Record;
 use rustc_hash::FxHashMap;
 
-use super::Versioned;
+use super::{Key, Shard, Versioned};
 use crate::collections::root::PageKey;
 use crate::coroutine;
 use crate::error::{Error, Result};
 
-/// The size at which the newer of the two generations of copies replaces the older.
+/// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;
-const COPY_OVERHEAD_BYTES: usize = 256;
+const COPY_OVERHEAD_BYTES: usize = 128;
 
-type RecordCopy = Result<Option<Versioned>>;
+/// What a request needs of a record. Each variant covers the later ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Usage {
+    /// Its value, which counts as an access to the key.
+    Access,
+    /// Its value.
+    Value,
+    /// Its existence and version, which counts as an access to the key.
+    Touch,
+    /// Its existence and version.
+    Version,
+}
+
+/// A record that a task needs.
+pub(crate) struct Read {
+    pub(crate) key: Vec<u8>,
+    pub(crate) token: Token,
+    pub(crate) usage: Usage,
+}
+
+/// The result of a [`Read`]. The value is empty unless it was requested.
+pub(crate) type Found = Result<Option<Versioned>>;
+
+impl Read {
+    pub(crate) fn new(key: Key<'_>, usage: Usage) -> Self {
+        Self { key: key.bytes.to_vec(), token: key.token, usage }
+    }
+
+    pub(crate) fn key(&self) -> Key<'_> {
+        Key { bytes: &self.key, token: self.token }
+    }
+
+    /// Copies the record from its shard. A value that is not needed is not loaded.
+    pub(crate) fn copy(&self, shard: &mut Shard) -> Found {
+        if self.usage == Usage::Touch {
+            shard.touch(self.key())?;
+        }
+        Ok(match self.usage {
+            Usage::Access => shard.read_any(self.key())?.map(Versioned::from),
+            Usage::Value => shard.peek(self.key())?.map(Versioned::from),
+            Usage::Touch | Usage::Version => {
+                shard.version_of(self.key())?.map(|it| Versioned::new(Vec::new(), it, None))
+            }
+        })
+    }
+}
+
+/// Returns the approximate memory of a copy.
+pub(crate) fn copy_bytes(read: &Read, found: &Found) -> usize {
+    let value_bytes = found.iter().flatten().map(|it| it.value.len()).sum::<usize>();
+    COPY_OVERHEAD_BYTES + read.key.len() + value_bytes
+}
+
+/// The work of a [`Query`]. It is repeated after [`Error::Busy`].
+pub(crate) type QueryWork = Box<dyn FnMut(&mut Shard) -> Result<()> + Send>;
+
+/// A question about a store that no copy of a record answers.
+pub(crate) struct Query {
+    /// Selects the shard.
+    pub(crate) token: Token,
+    /// The last token of a range that starts at `token`, and must not change until the commit.
+    pub(crate) frozen_through: Option<Token>,
+    pub(crate) work: QueryWork,
+}
 
 /// The requests of a paused task, and their results.
 #[derive(Default)]
-pub(super) struct Exchange {
-    pub(super) wanted: Vec<Vec<u8>>,
-    pub(super) found: Vec<(Vec<u8>, RecordCopy)>,
+pub(crate) struct Exchange {
+    pub(crate) wanted: Vec<Read>,
+    pub(crate) found: Vec<(Read, Found)>,
+    pub(crate) query: Option<Query>,
     /// A page that a leader should fetch from other replicas first.
     pub(super) bad_page: Option<PageKey>,
 }
 
+/// The state that a task shares with its driver.
+#[derive(Default)]
+pub(crate) struct Link {
+    pub(crate) exchange: RefCell<Exchange>,
+    /// The CPU time of the completed steps.
+    pub(crate) cpu_time: Cell<Duration>,
+    /// True if the result is no longer wanted. All further reads fail.
+    pub(crate) is_cancelled: Cell<bool>,
+}
+
+struct RecordCopy {
+    found: Found,
+    has_value: bool,
+}
+
 pub(super) struct TaskReads {
-    exchange: Rc<RefCell<Exchange>>,
-    /// The newer generation is first.
-    copies: [FxHashMap<Vec<u8>, RecordCopy>; 2],
-    new_bytes: usize,
-    /// If set, collects the keys that have no copy. Their reads fail with [`Error::Busy`].
-    deferred: Option<Vec<Vec<u8>>>,
-    /// True if the real shard may have to wait for a record.
-    pub(super) may_wait: bool,
-    /// True if the task runs for a slot leader.
-    pub(super) is_replicated: bool,
+    pub(super) link: Rc<Link>,
+    /// The copies of keys, and the newer and the older generation of hidden records.
+    copies: [FxHashMap<Vec<u8>, RecordCopy>; 3],
+    /// The memory of the copies of keys.
+    pub(super) key_bytes: usize,
+    generation_bytes: usize,
+    /// If set, collects the reads that have no copy. They fail with [`Error::Busy`].
+    deferred: Option<Vec<Read>>,
 }
 
 impl TaskReads {
-    pub(super) fn new(
-        exchange: Rc<RefCell<Exchange>>,
-        may_wait: bool,
-        is_replicated: bool,
-    ) -> Self {
-        Self {
-            exchange,
-            copies: Default::default(),
-            new_bytes: 0,
-            deferred: None,
-            may_wait,
-            is_replicated,
-        }
+    pub(super) fn new(link: Rc<Link>) -> Self {
+        Self { link, copies: Default::default(), key_bytes: 0, generation_bytes: 0, deferred: None }
     }
 
-    pub(super) fn read(&mut self, key: &[u8]) -> Result<Option<Record<'_>>> {
-        if !self.copies.iter().any(|it| it.contains_key(key)) {
+    fn find(&self, key: &[u8], usage: Usage) -> Option<&Found> {
+        let maps = if is_hidden(key) { &self.copies[1..] } else { &self.copies[..1] };
+        let copy = maps.iter().find_map(|it| it.get(key))?;
+        (copy.has_value || usage > Usage::Value).then_some(&copy.found)
+    }
+
+    pub(super) fn has_copy(&self, key: &[u8], usage: Usage) -> bool {
+        self.find(key, usage).is_some()
+    }
+
+    /// Returns true if the key is known to have a value.
+    pub(super) fn is_present(&self, key: &[u8]) -> bool {
+        matches!(self.find(key, Usage::Version), Some(Ok(Some(_))))
+    }
+
+    pub(super) fn read(&mut self, key: Key<'_>, usage: Usage) -> Result<Option<Record<'_>>> {
+        if !self.has_copy(key.bytes, usage) {
             if let Some(deferred) = &mut self.deferred {
-                deferred.push(key.to_vec());
+                deferred.push(Read::new(key, usage));
                 return Err(Error::Busy);
             }
-            self.fetch(vec![key.to_vec()]);
+            self.fetch(vec![Read::new(key, usage)]);
         }
-        // A task that is being dropped gets no copy.
-        let copy = self.copies.iter().find_map(|it| it.get(key)).ok_or(Error::Closed)?;
-        let copy = copy.as_ref().map_err(Error::clone)?.as_ref();
+        // A cancelled task gets no copy.
+        let found = self.find(key.bytes, usage).ok_or(Error::Closed)?;
+        let copy = found.as_ref().map_err(Error::clone)?.as_ref();
         Ok(copy.map(|&Versioned { ref value, value_type, version, expires_at }| Record {
             value,
             value_type,
@@ -75,36 +161,61 @@ impl TaskReads {
         }))
     }
 
-    pub(super) fn defer(&mut self) {
-        self.deferred = Some(Vec::new());
+    /// Returns false if reads are already deferred.
+    pub(super) fn defer(&mut self) -> bool {
+        self.deferred.is_none() && self.deferred.replace(Vec::new()).is_none()
     }
 
     /// Fetches the deferred records together.
     pub(super) fn fetch_deferred(&mut self) {
-        let mut keys = self.deferred.take().unwrap_or_default();
-        keys.sort_unstable();
-        keys.dedup();
-        self.fetch(keys);
+        let reads = self.deferred.take().unwrap_or_default();
+        self.fetch(reads);
     }
 
     /// Reads a page again, after a leader has fetched it from a quorum.
-    pub(super) fn refetch(&mut self, key: &PageKey) {
-        self.exchange.borrow_mut().bad_page = Some(*key);
-        self.fetch(vec![key.to_vec()]);
+    pub(super) fn refetch(&mut self, page: &PageKey, token: Token) {
+        self.link.exchange.borrow_mut().bad_page = Some(*page);
+        self.fetch(vec![Read::new(Key { bytes: page, token }, Usage::Value)]);
     }
 
-    fn fetch(&mut self, keys: Vec<Vec<u8>>) {
-        if self.new_bytes >= GENERATION_BYTES {
-            self.copies.swap(0, 1);
-            self.copies[0].clear();
-            self.new_bytes = 0;
+    pub(super) fn fetch(&mut self, mut reads: Vec<Read>) {
+        if reads.is_empty() {
+            return;
         }
-        self.exchange.borrow_mut().wanted = keys;
+        if self.generation_bytes >= GENERATION_BYTES {
+            self.copies.swap(1, 2);
+            self.copies[1].clear();
+            self.generation_bytes = 0;
+        }
+        sort_reads(&mut reads);
+        self.link.exchange.borrow_mut().wanted = reads;
         coroutine::pause();
-        for (key, copy) in self.exchange.borrow_mut().found.drain(..) {
-            self.new_bytes +=
-                COPY_OVERHEAD_BYTES + copy.iter().flatten().map(|it| it.value.len()).sum::<usize>();
-            self.copies[0].insert(key, copy);
+        self.take_found();
+    }
+
+    /// Stores the copies that the driver has supplied.
+    pub(super) fn take_found(&mut self) {
+        let found = std::mem::take(&mut self.link.exchange.borrow_mut().found);
+        for (read, found) in coroutine::paced(found) {
+            let is_hidden = is_hidden(&read.key);
+            let bytes = if is_hidden { &mut self.generation_bytes } else { &mut self.key_bytes };
+            *bytes += copy_bytes(&read, &found);
+            let has_value = read.usage <= Usage::Value || !matches!(found, Ok(Some(_)));
+            self.copies[usize::from(is_hidden)].insert(read.key, RecordCopy { found, has_value });
         }
     }
+
+    /// Frees the copies in steps.
+    pub(super) fn clear(&mut self) {
+        self.copies.iter_mut().for_each(|it| coroutine::paced(it.drain()).for_each(drop));
+    }
+}
+
+/// Sorts reads by token, and therefore by core, and keeps the broadest read of each key.
+pub(crate) fn sort_reads(reads: &mut Vec<Read>) {
+    reads.sort_unstable_by(|a, b| {
+        coroutine::checkpoint();
+        (a.token, &a.key, a.usage).cmp(&(b.token, &b.key, b.usage))
+    });
+    reads.dedup_by(|later, first| later.token == first.token && later.key == first.key);
 }

@@ -15,39 +15,31 @@
 //! (Prepare, Vote), which is the first phase of a two-phase commit. Stores with a log vote only once
 //! their writes are [prepared](crate::shard::prepared) on disk.
 
-use std::ops::Range;
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Token, WallTime};
+use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
 use super::commit::Commit;
-use super::{Transaction, TransactionProgress};
-use crate::collections::root::PageKey;
+use super::{Replies, Transaction};
 use crate::commands::failure::Failure;
-use crate::commands::scope::{Attempts, PART_TIME, TxnScope, Undeclared};
+use crate::commands::scope::Reach;
 use crate::error::Error;
-use crate::job::Access;
+use crate::job::{Access, Job};
 use crate::locks::BranchId;
-use crate::shard::overlay::{KeyRecord, WriteSet};
+use crate::shard::Shard;
+use crate::shard::attempt::Work;
+use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shard::prepared::Lane;
-use crate::shard::{Key, Shard, Versioned};
+use crate::shard::task::{Isolation, Output, PART_WORK, Step, Task};
+use crate::shard::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
 use crate::shards::Shards;
 
-/// Maximum total size in bytes of the values that a transaction copies. The same limit applies to
-/// its replies.
-const VALUE_BYTES_MAX: usize = 1 << 30;
-/// Limits the attempts of a script that keeps finding undeclared keys to about a second of CPU time.
-const SEARCH_WORK_MAX: usize = 1 << 30;
-/// The work charged for each such attempt, and for each of its keys in addition to its bytes.
-const ATTEMPT_WORK: usize = 64 << 10;
-const KEY_WORK: usize = 4 << 10;
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
-/// Merged scripts share their locks and the time for expiry. Those that have not run after this
-/// long are left to another transaction.
-const MERGED_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
@@ -102,185 +94,210 @@ pub(crate) struct Participant {
     /// Set while the transaction holds its locks on this core.
     pub(crate) branch: Option<BranchId>,
     pub(crate) commit: Commit,
-    /// The range of this core's keys in [`Execution::keys`].
-    keys: Range<usize>,
-    /// True if the transaction has all records that it is known to need from this core.
-    is_copied: bool,
+    /// The records to copy from this core, in the order of their tokens, and the copies.
+    wanted: VecDeque<Read>,
+    found: Vec<(Read, Found)>,
+    /// True if the transaction has all that it is known to need from this core.
+    is_served: bool,
 }
 
-/// A key of the transaction, with the copy of its record.
-struct TransactionKey {
-    entry: KeyRecord,
-    usage: Usage,
-    is_copied: bool,
+/// The task of a transaction. It stays on the core where it has started.
+pub(crate) type TransactionTask = Task<Result<Replies, Error>>;
+
+/// What a transaction needs after a step of its task.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Next {
+    /// The visits of [`Execution::next_core`].
+    Visits,
+    Commit,
+    /// It lists keys, and must start over as an exclusive transaction.
+    Restart,
 }
 
-/// What a transaction needs of a record. The first use of a key in this order covers the others.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Usage {
-    Value,
-    Version,
-    /// The value of a hidden record, which the lock of its root protects.
-    Page,
-}
-
-/// A transaction in progress. It moves from core to core until the last one runs it.
+/// A transaction in progress. It moves from core to core.
 pub(crate) struct Execution {
     pub(crate) id: TransactionId,
-    pub(crate) transaction: Transaction,
+    pub(crate) transaction: Arc<Transaction>,
+    /// A closure of the application, which runs instead of requests.
+    pub(crate) job: Option<Box<dyn Job>>,
     /// [`Access::Any`] for a flush.
     pub(crate) access: Access,
+    /// True if no other transaction may hold locks on its cores.
+    pub(crate) is_exclusive: bool,
     /// Sorted by core.
     pub(crate) participants: SmallVec<[Participant; 2]>,
-    pub(crate) progress: TransactionProgress,
+    /// The cores on which it may use undeclared keys.
+    pub(crate) reachable: CoreIds,
+    pub(crate) replies: Replies,
     /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
-    /// Bytes that the other large transactions of the current core hold.
-    pub(crate) concurrent_bytes: usize,
-    /// Sorted by token, and therefore by core. They move into the overlay when the transaction
-    /// runs.
-    keys: Vec<TransactionKey>,
-    /// The bytes of the values copied or written.
-    value_bytes: usize,
-    overlay: Option<WriteSet>,
-    /// The latest time at which a record was copied. All expiries are evaluated against it.
-    now: WallTime,
-    /// The cores on which a script may use undeclared keys.
-    pub(crate) reachable: CoreIds,
-    /// The expiries of the copied records.
-    expiries: SmallVec<[WallTime; 4]>,
-    /// The latest time at which a key was copied, including those found while running.
-    copied_at: WallTime,
-    attempts: Attempts,
-    /// A token of the shard that ran the last attempt.
-    last_token: Option<Token>,
-    /// The core of that shard, if it has a task to which the transaction must return.
+    pub(crate) query: Option<Query>,
+    /// The core of its task, once it has one.
     task_core: Option<usize>,
-    /// The work spent on attempts that found undeclared keys.
-    search_work: usize,
+    /// The undeclared keys that the task has used, and the tokens of all its keys from then on.
+    found_keys: Vec<Read>,
+    locked: FxHashSet<Token>,
+    /// The undeclared keys that are not locked yet.
+    unlocked: Vec<Token>,
+    /// The first shard that it has used, and whether it has used another.
+    first_shard: Option<u16>,
+    spans_shards: bool,
+    /// The memory of the copies that the task has not received yet.
+    found_bytes: usize,
+    /// True if some declared keys were only locked, because their copies would be large.
+    is_large: bool,
+    /// The latest time at which a declared key was copied. All expiries are evaluated against it.
+    now: WallTime,
+    /// The first time after `now` at which a copied record expires.
+    next_expiry: WallTime,
+    /// The latest time at which a key was copied.
+    copied_at: WallTime,
 }
 
 impl Execution {
-    pub(crate) fn new(id: TransactionId, transaction: Transaction, shards: &Shards) -> Box<Self> {
-        // A script may read a key that another request only overwrites.
-        let reads_all = transaction.may_find_keys();
-        let usage = |is_read| if is_read || reads_all { Usage::Value } else { Usage::Version };
-        let keys = sorted_keys(transaction.keys().map(|(key, it)| (key, usage(it))), shards);
+    pub(crate) fn new(
+        id: TransactionId,
+        transaction: Arc<Transaction>,
+        shards: &Shards,
+    ) -> Box<Self> {
         let mut execution = Box::new(Self {
             id,
-            keys: Vec::new(),
             access: transaction.access(),
             transaction,
+            job: None,
+            is_exclusive: false,
             participants: SmallVec::new(),
-            progress: TransactionProgress::default(),
-            report_count: 1,
-            concurrent_bytes: 0,
-            value_bytes: 0,
-            overlay: None,
-            now: WallTime::EPOCH,
             reachable: CoreIds::new(),
-            attempts: Attempts::default(),
-            expiries: SmallVec::new(),
-            copied_at: WallTime::EPOCH,
-            last_token: None,
+            replies: Replies::default(),
+            report_count: 1,
+            query: None,
             task_core: None,
-            search_work: 0,
+            found_keys: Vec::new(),
+            locked: FxHashSet::default(),
+            unlocked: Vec::new(),
+            first_shard: None,
+            spans_shards: false,
+            found_bytes: 0,
+            is_large: false,
+            now: WallTime::EPOCH,
+            next_expiry: WallTime::MAX,
+            copied_at: WallTime::EPOCH,
         });
-        execution.set_keys(keys, shards);
-        if execution.participants.is_empty() {
-            // Scripts without keys still need a shard to run on.
-            execution.participants.push(Participant::new(shards.core_of(Token::MIN), 0..0));
+        let keys = execution.transaction.keys();
+        let mut cores: CoreIds = SmallVec::new();
+        for core in keys.map(|key| shards.core_of(shards.token_key().slot(key).first())) {
+            if !cores.contains(&core) {
+                cores.push(core);
+            }
         }
+        if cores.is_empty() {
+            // Scripts without keys still need a shard to run on.
+            cores.push(shards.core_of(shards.first_token().unwrap_or(Token::MIN)));
+        }
+        cores.into_iter().for_each(|core| _ = execution.participant(core));
         execution
     }
 
-    /// Sets the records to copy next, and adds their cores to the participants.
-    fn set_keys(&mut self, keys: Vec<TransactionKey>, shards: &Shards) {
-        let core_of = |key: &TransactionKey| shards.core_of(key.entry.token);
-        let mut range = 0..0;
-        self.participants.iter_mut().for_each(|it| it.keys = 0..0);
-        for on_core in keys.chunk_by(|a, b| core_of(a) == core_of(b)) {
-            range = range.end..range.end + on_core.len();
-            let new = Participant::new(core_of(&on_core[0]), range.clone());
-            match self.participants.binary_search_by_key(&new.core, |it| it.core) {
-                Ok(at) => {
-                    self.participants[at] =
-                        Participant { branch: self.participants[at].branch, ..new }
-                }
-                Err(at) => self.participants.insert(at, new),
-            }
-        }
-        self.keys = keys;
+    /// Creates a transaction that removes all keys. It is exclusive, so every other transaction is
+    /// ordered either before it on all cores or after it on all cores.
+    pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
+        let mut flush = Self::new(id, Arc::default(), shards);
+        (flush.access, flush.is_exclusive) = (Access::Any, true);
+        (0..shards.layout().core_count).for_each(|it| flush.participant(it).commit.is_flush = true);
+        flush
     }
 
-    /// Starts over without locks. The undeclared keys found so far count as declared.
+    /// Starts over without locks, as an exclusive transaction. The keys that it has found count as
+    /// declared. Its task must have been dropped.
     pub(crate) fn restart(self, shards: &Shards) -> Box<Self> {
+        gridkv_cluster::probe!(true, "a transaction starts over");
         let mut new = Self::new(self.id, self.transaction, shards);
-        (new.reachable, new.search_work) = (self.reachable, self.search_work);
+        (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
+        new.make_exclusive(self.reachable);
         new
+    }
+
+    pub(crate) fn make_exclusive(&mut self, cores: CoreIds) {
+        cores.iter().for_each(|core| _ = self.participant(*core));
+        (self.is_exclusive, self.reachable) = (true, cores);
+    }
+
+    /// Plans to lock and copy the keys that are known in advance, unless that has been done.
+    pub(crate) fn plan(&mut self, shards: &Shards) {
+        if self.first_shard.is_some() || self.has_run() {
+            return;
+        }
+        let read = |(key, usage)| Read::new(crate::shard::Key::new(shards.token_key(), key), usage);
+        let found = self.found_keys.iter().map(|it| (&it.key[..], it.usage));
+        let mut reads = self.transaction.reads().chain(found).map(read).collect();
+        sort_reads(&mut reads);
+        reads.into_iter().for_each(|read| self.visit(read.token, shards).wanted.push_back(read));
+    }
+
+    /// Plans a visit to the shard of `token`.
+    fn visit(&mut self, token: Token, shards: &Shards) -> &mut Participant {
+        let shard = shards.layout().shard_of(token);
+        self.spans_shards |= *self.first_shard.get_or_insert(shard) != shard;
+        let participant = self.participant(shards.core_of(token));
+        participant.is_served = false;
+        participant
+    }
+
+    /// Returns true if it has used more than one shard, and thus more than one log.
+    pub(crate) const fn spans_shards(&self) -> bool {
+        self.spans_shards
     }
 
     /// Returns true if a copied record had expired when a further key was copied. The copies are
     /// then of no single point in time, and the transaction must start over.
     pub(crate) fn is_outdated(&self) -> bool {
-        let mut expiries = self.expiries.iter();
-        self.has_run() && expiries.any(|at| self.now < *at && *at <= self.copied_at)
+        self.has_run() && !self.is_exclusive && self.next_expiry <= self.copied_at
     }
 
-    /// Returns true if the requests have started to run, and have not completed.
+    /// Returns true if its task has started.
     pub(crate) const fn has_run(&self) -> bool {
-        self.overlay.is_some()
-    }
-
-    /// Creates a transaction that removes all keys. It locks entire cores, so every other
-    /// transaction is ordered either before it on all cores or after it on all cores.
-    pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
-        let mut flush = Self::new(id, Transaction::default(), shards);
-        flush.access = Access::Any;
-        flush.participants =
-            (0..shards.layout().core_count).map(|core| Participant::new(core, 0..0)).collect();
-        flush.participants.iter_mut().for_each(|participant| participant.commit.is_flush = true);
-        flush
+        self.task_core.is_some()
     }
 
     pub(crate) fn core_ids(&self) -> CoreIds {
-        self.participants
-            .iter()
-            .map(|it| it.core)
-            .chain([self.id.origin])
-            .chain(self.reachable.iter().copied())
-            .collect()
+        let cores = self.participants.iter().map(|it| it.core).chain([self.id.origin]);
+        cores.chain(self.reachable.iter().copied()).collect()
     }
 
     pub(crate) fn first_core(&self) -> usize {
         let origin = self.id.origin;
         let starts_at_origin =
-            self.access != Access::Any && self.participants.iter().any(|it| it.core == origin);
+            !self.is_exclusive && self.participants.iter().any(|it| it.core == origin);
         if starts_at_origin { origin } else { self.participants[0].core }
     }
 
-    /// Returns a core from which records must still be copied: `current`, or else the lowest.
-    /// Finally, returns the core of a task.
+    /// Returns a core that must still be visited: `current`, or else the lowest. Finally, returns
+    /// the core of its task.
     pub(crate) fn next_core(&self, current: usize) -> Option<usize> {
-        let cores = self.participants.iter().filter(|it| !it.is_copied).map(|it| it.core);
+        let cores = self.participants.iter().filter(|it| !it.is_served).map(|it| it.core);
         cores
             .min_by_key(|core| *core != current)
             .or_else(|| self.task_core.filter(|core| *core != current))
     }
 
+    /// Returns the participant for `core`, which is added if necessary.
     pub(crate) fn participant(&mut self, core: usize) -> &mut Participant {
-        let index = self.participants.binary_search_by_key(&core, |participant| participant.core);
-        &mut self.participants[index.expect("a transaction visits only the cores of its keys")]
+        let index = self.participants.partition_point(|it| it.core < core);
+        if self.participants.get(index).is_none_or(|it| it.core != core) {
+            let (wanted, found, commit) = Default::default();
+            let new = Participant { core, branch: None, commit, wanted, found, is_served: false };
+            self.participants.insert(index, new);
+        }
+        &mut self.participants[index]
     }
 
-    /// Returns the distinct tokens of the transaction's keys on `core`.
-    pub(crate) fn tokens(&mut self, core: usize) -> SmallVec<[Token; 8]> {
-        let range = self.participant(core).keys.clone();
-        let mut tokens: SmallVec<_> = self.keys[range]
-            .iter()
-            .filter(|key| key.usage != Usage::Page)
-            .map(|key| key.entry.token)
-            .collect();
+    /// Returns the distinct tokens that a visit to `core` must lock.
+    pub(crate) fn take_tokens(&mut self, core: usize, shards: &Shards) -> SmallVec<[Token; 8]> {
+        if self.has_run() {
+            return self.unlocked.extract_if(.., |it| shards.core_of(*it) == core).collect();
+        }
+        let mut tokens: SmallVec<_> =
+            self.participant(core).wanted.iter().map(|it| it.token).collect();
         tokens.dedup();
         tokens
     }
@@ -288,171 +305,183 @@ impl Execution {
     /// Discards the copies from a core above `core`, which is visited again later. Returns the
     /// branch whose locks must be released there. Only the client's core is visited out of order,
     /// so there is at most one such core.
-    pub(crate) fn back_off(&mut self, core: usize) -> Option<(usize, BranchId)> {
-        let mut locked = self.participants.iter_mut().filter(|it| it.branch.is_some());
-        let participant = locked.find(|it| it.core > core)?;
-        for key in &mut self.keys[participant.keys.clone()] {
-            self.value_bytes -= key.entry.record.take().map_or(0, |record| record.value.len());
-            key.is_copied = false;
+    pub(crate) fn back_off(&mut self, core: usize, shards: &Shards) -> Option<(usize, BranchId)> {
+        let locked =
+            self.participants.iter_mut().find(|it| it.branch.is_some() && it.core > core)?;
+        let released = (locked.core, locked.branch.take()?);
+        for participant in &mut self.participants {
+            (participant.wanted, participant.found, participant.is_served) = Default::default();
         }
-        participant.is_copied = false;
-        Some((participant.core, participant.branch.take()?))
+        (self.first_shard, self.found_bytes, self.is_large) = (None, 0, false);
+        self.plan(shards);
+        Some(released)
     }
 
-    /// Copies the records of this core. Records on disk are requested together. After
-    /// [`Error::Busy`], call it again.
-    pub(crate) fn copy_records(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
-        let range = self.participant(core).keys.clone();
-        let mut is_complete = true;
-        let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
-        for (index, key) in uncopied.by_ref().enumerate() {
-            let shard = shards.by_token(key.entry.token);
-            if self.overlay.is_none() {
-                self.now = self.now.max(shard.now());
-            }
-            if key.usage != Usage::Page {
-                self.copied_at = self.copied_at.max(shard.now());
-            }
-            match key.copy(shard, self.access) {
-                Err(Error::Busy) => is_complete = false,
-                copied => self.value_bytes += copied?,
-            }
-            self.expiries.extend(key.entry.record.as_ref().and_then(|it| it.expires_at));
-            shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
-            shard.budget().add_time(PART_TIME);
-            // Requesting a record is cheap, whereas each further step waits for the disk again.
-            let may_pause = key.is_copied || index >= READ_COUNT_MIN;
-            let must_pause = may_pause && shard.budget().is_spent();
-            if must_pause || (!is_complete && shard.is_read_batch_full()) {
-                break;
-            }
+    /// Copies the wanted records of this core, and answers a query for it. Records on disk are
+    /// requested together. After [`Error::Busy`], call it again.
+    pub(crate) fn serve(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
+        let mut wanted = std::mem::take(&mut self.participant(core).wanted);
+        let copied = self.copy_records(core, &mut wanted, shards);
+        self.participant(core).wanted = wanted;
+        copied?;
+        if let Some(query) = self.query.as_mut().filter(|it| shards.owns(it.token)) {
+            (query.work)(shards.by_token(query.token))?;
+            self.query = None;
         }
-        is_complete &= uncopied.next().is_none();
-        self.check_size(self.value_bytes)?;
-        self.participant(core).is_copied = is_complete && !self.is_outdated();
-        if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
-    }
-
-    /// Runs the requests on the copied records and distributes the writes to their cores. After
-    /// [`Error::Busy`], or after the visits of [`Execution::next_core`], call it again.
-    pub(crate) fn run(&mut self, shards: &mut Shards) -> Result<(), Failure> {
-        if self.access == Access::Any {
-            return Ok(());
-        }
-        let token = self.choose_shard(shards);
-        let (core, shard) = (shards.core_of(token), shards.by_token(token));
-        self.begin_step(shard);
-        let mut overlay = self.overlay.take().unwrap_or_default();
-        overlay.add_records(self.keys.drain(..).map(|TransactionKey { mut entry, .. }| {
-            entry.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
-            entry
-        }));
-        overlay.concurrent_bytes = self.concurrent_bytes;
-        let saved_now = shard.now();
-        // Reading this clock is a system call, which the first attempts do without.
-        let started_at =
-            (self.search_work > 2 * ATTEMPT_WORK).then(|| shard.budget().clock().cpu_time());
-        shard.set_now(self.now);
-        shard.foreign_pages.clear();
-        let run = |shard: &mut Shard| {
-            let undeclared = if self.reachable.is_empty() {
-                Undeclared::None
-            } else {
-                Undeclared::Copied(&mut self.attempts)
-            };
-            self.transaction
-                .resume(TxnScope::for_shard(shard).with_undeclared(undeclared), &mut self.progress)
-        };
-        let result = shard.with_write_set(&mut overlay, run);
-        shard.set_now(saved_now);
-        self.task_core = shard.steps.is_long().then_some(core);
-        self.value_bytes = overlay.bytes();
-        let pages = std::mem::take(&mut shard.foreign_pages);
-        let reply_bytes = self.progress.output_bytes();
-        self.check_size(reply_bytes)?;
-        // Requests that can run individually must not add up to a large commit.
-        self.check_size(self.transaction.fallback_bytes.map_or(0, |_| self.value_bytes))?;
-        if self.transaction.fallback_bytes.is_none() && reply_bytes > shard.reply_bytes_max() {
-            let text = "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written";
-            return Err(Failure::text(text));
-        }
-        if let Err(error) = result {
-            self.overlay = (error == Error::Busy).then_some(overlay);
-            if self.has_run() && !(pages.is_empty() && self.attempts.missing_keys.is_empty()) {
-                return self.request(shards, &pages, started_at);
-            }
-            return Err(error.into());
-        }
-        for write in overlay.into_writes() {
-            let Participant { commit, keys, .. } = self.participant(shards.core_of(write.token));
-            commit.writes.reserve_exact(keys.len().saturating_sub(commit.writes.len()));
-            commit.writes.push(write);
-        }
+        self.participant(core).is_served = !self.is_outdated();
         Ok(())
     }
 
-    /// Sets the time and the random seed for the next step, and ends merged scripts that are late.
-    fn begin_step(&mut self, shard: &mut Shard) {
-        if !self.has_run() {
-            self.now = self.now.max(shard.now());
-            if !self.reachable.is_empty() {
-                self.attempts.time = shard.budget().clock().since_epoch();
-            }
-        } else if shard.now().saturating_since(self.now) > MERGED_TIME_MAX
-            // There is no boundary within a MULTI, or before the first request has run.
-            && !self.progress.boundaries.is_empty()
-            && self.transaction.has_scripts()
-        {
-            self.progress.boundaries.pop();
-            self.progress.next = self.transaction.request_count();
-        }
-        let TransactionId { origin, number } = self.id;
-        shard.seed_retries((origin, number, self.progress.next, self.now.as_millis()));
-        self.attempts.seed = shard.fork_rng().get_seed();
-    }
-
-    /// Returns a token of the shard for the next attempt. Its own pages need not be copied.
-    fn choose_shard(&mut self, shards: &Shards) -> Token {
-        let copied =
-            self.keys.iter().map(|key| key.entry.token).filter(|_| self.task_core.is_none());
-        let token = copied.chain(self.last_token).find(|it| shards.owns(*it));
-        *self
-            .last_token
-            .insert(token.or_else(|| shards.first_token()).expect("the core of a key has a shard"))
-    }
-
-    /// Plans the visits for the records that an attempt has missed. `started_at` is in CPU time.
-    fn request(
+    fn copy_records(
         &mut self,
-        shards: &Shards,
-        pages: &[PageKey],
-        started_at: Option<Duration>,
+        core: usize,
+        wanted: &mut VecDeque<Read>,
+        shards: &mut Shards,
     ) -> Result<(), Failure> {
-        let keys = std::mem::take(&mut self.attempts.missing_keys);
-        if !keys.is_empty() {
-            let key_work: usize = keys.iter().map(|key| KEY_WORK + 16 * key.len()).sum();
-            let elapsed =
-                started_at.map(|at| shards.budget().clock().cpu_time().saturating_sub(at));
-            let work = elapsed.unwrap_or_default().as_nanos().try_into().unwrap_or(SEARCH_WORK_MAX);
-            self.search_work += work + ATTEMPT_WORK + key_work;
+        let mut waiting_count = 0;
+        for _ in 0..wanted.len() {
+            // A task copies the rest, once it has a permit.
+            self.is_large |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
+            let Some(read) = wanted.pop_front().filter(|_| !self.is_large) else { break };
+            let shard = shards.by_token(read.token);
+            if !is_hidden(&read.key) {
+                self.copied_at = self.copied_at.max(shard.now());
+            }
+            match read.copy(shard) {
+                Err(Error::Busy) => {
+                    wanted.push_back(read);
+                    waiting_count += 1;
+                }
+                found => {
+                    let found = Ok(found?);
+                    self.found_bytes += copy_bytes(&read, &found);
+                    self.participant(core).found.push((read, found));
+                }
+            }
+            shard.check_transaction_bytes(self.found_bytes)?;
+            self.check_size(self.found_bytes)?;
+            shard.budget().add(PART_WORK);
+            // Requesting a record is cheap, whereas each further step waits for the disk again.
+            let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
+            if (may_pause && shard.budget().is_spent()) || shard.is_read_batch_full() {
+                break;
+            }
         }
-        if self.search_work > SEARCH_WORK_MAX {
-            let text =
-                "ERR the script uses too many keys that are not among its KEYS: declare them";
-            return Err(Failure::text(text));
+        if self.is_large {
+            wanted.clear();
         }
-        let pages = pages.iter().map(|key| (&key[..], Usage::Page));
-        self.set_keys(
-            sorted_keys(keys.iter().map(|it| (&it[..], Usage::Value)).chain(pages), shards),
-            shards,
-        );
-        self.transaction.inner_keys.extend(keys);
+        if wanted.is_empty() { Ok(()) } else { Err(Error::Busy.into()) }
+    }
+
+    /// Starts the task or runs its next step. At its end, the writes are distributed to their cores.
+    /// After [`Error::Busy`], call it again.
+    pub(crate) fn run(
+        &mut self,
+        slot: &mut Option<TransactionTask>,
+        shards: &mut Shards,
+    ) -> Result<Next, Failure> {
+        if self.access == Access::Any {
+            return Ok(Next::Commit);
+        }
+        let token = shards.first_token().expect("a transaction runs on a core with a shard");
+        let task = match slot {
+            Some(task) => task,
+            None => slot.insert(self.start_task(shards.core_of(token), shards.by_token(token))?),
+        };
+        for (read, mut found) in self.participants.iter_mut().flat_map(|it| it.found.drain(..)) {
+            if let Ok(record) = &mut found {
+                record.take_if(|it| it.expires_at.is_some_and(|at| at <= self.now));
+                let expires_at = record.as_ref().and_then(|it| it.expires_at);
+                self.next_expiry = self.next_expiry.min(expires_at.unwrap_or(WallTime::MAX));
+            }
+            task.supply(read, found);
+        }
+        self.found_bytes = 0;
+        match task.step(shards.by_token(token)) {
+            Step::Paused => Err(shards.by_token(token).pause().into()),
+            Step::Waiting => self.request(task, shards),
+            Step::Done(output) => self.finish(output?, shards).map(|()| Next::Commit),
+        }
+    }
+
+    fn start_task(&mut self, core: usize, shard: &mut Shard) -> Result<TransactionTask, Error> {
+        if !TransactionTask::can_start(shard) {
+            return Err(shard.pause());
+        }
+        self.now = self.copied_at.max(shard.now());
+        let (transaction, is_large) =
+            (Arc::clone(&self.transaction), std::mem::take(&mut self.is_large));
+        let reach = if self.reachable.is_empty() { Reach::None } else { Reach::Node };
+        let closure = self.job.as_mut().and_then(|job| job.detach());
+        let run = move |shards: &mut Shards| {
+            if is_large {
+                shards.by_index(0).read_ahead_keys(transaction.reads())?;
+            }
+            let Some(closure) = closure else { return transaction.run(shards.by_index(0), reach) };
+            closure(shards, &mut Vec::new());
+            Ok(Replies::default())
+        };
+        let saved_now = shard.now();
+        shard.set_now(self.now);
+        let task = Task::new(shard, Isolation::Locks, run);
+        shard.set_now(saved_now);
+        let mut task = task?;
+        if is_large {
+            task.expect_long();
+        }
+        self.task_core = Some(core);
+        Ok(task)
+    }
+
+    /// Plans the visits that a waiting task needs.
+    fn request(&mut self, task: &TransactionTask, shards: &Shards) -> Result<Next, Failure> {
+        let exchange = &mut *task.exchange();
+        if let Some(query) = exchange.query.take() {
+            if query.frozen_through.is_some() && !self.is_exclusive {
+                return Ok(Next::Restart);
+            }
+            self.visit(query.token, shards);
+            self.query = Some(query);
+        }
+        for read in exchange.wanted.drain(..) {
+            // The lock of a key protects the hidden records that belong to it.
+            if !is_hidden(&read.key) && self.add_key(read.token, shards) {
+                self.unlocked.push(read.token);
+                self.found_keys.push(Read::new(read.key(), Usage::Version));
+            }
+            self.visit(read.token, shards).wanted.push_back(read);
+        }
         let is_stopped =
             |it: &&Participant| it.branch.is_none() && !self.reachable.contains(&it.core);
-        self.participants
-            .iter()
-            .find(is_stopped)
-            .map_or(Ok(()), |it| Err(Error::CoreStopped { core: it.core }.into()))
+        match self.participants.iter().find(is_stopped) {
+            Some(stopped) => Err(Error::CoreStopped { core: stopped.core }.into()),
+            None => Ok(Next::Visits),
+        }
+    }
+
+    /// Records that the transaction uses a key. Returns true if it has not done so before.
+    fn add_key(&mut self, token: Token, shards: &Shards) -> bool {
+        if self.locked.is_empty() {
+            self.locked.extend(self.transaction.keys().map(|key| shards.token_key().token(key)));
+            self.locked.extend(self.found_keys.iter().map(|it| it.token));
+        }
+        self.locked.insert(token)
+    }
+
+    fn finish(
+        &mut self,
+        Output { result, writes, .. }: Output<Result<Replies, Error>>,
+        shards: &Shards,
+    ) -> Result<(), Failure> {
+        self.replies = result?;
+        self.check_size(self.replies.out.len())?;
+        // Requests that can run individually must not add up to a large commit.
+        self.check_size(writes.iter().map(|it| it.value.as_ref().map_or(0, Vec::len)).sum())?;
+
+        for write in writes {
+            self.participant(shards.core_of(write.token)).commit.writes.push(write);
+        }
+        Ok(())
     }
 
     /// Returns true if one core could reject its writes after another has applied its own.
@@ -470,60 +499,8 @@ impl Execution {
             && written.next().is_some_and(|first| written.any(|it| it != first))
     }
 
-    pub(crate) const fn value_bytes(&self) -> usize {
-        self.value_bytes
-    }
-
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {
-        let max = self.transaction.fallback_bytes.unwrap_or(VALUE_BYTES_MAX);
-        if bytes > max {
-            let text = format!("ERR the values of the transaction exceed the limit of {max} bytes");
-            return Err(Failure::Text(text));
-        }
-        Ok(())
-    }
-}
-
-/// Sorts keys by token, and removes duplicates.
-fn sorted_keys<'k>(
-    keys: impl Iterator<Item = (&'k [u8], Usage)>,
-    shards: &Shards,
-) -> Vec<TransactionKey> {
-    let with_token = |(key, usage)| (shards.token_key().token(key), key, usage);
-    let mut keys: SmallVec<[_; 16]> = keys.map(with_token).collect();
-    keys.sort_unstable();
-    keys.dedup_by_key(|(token, key, _)| (*token, *key));
-    let keys = keys.into_iter().map(|(token, key, usage)| TransactionKey {
-        entry: KeyRecord { key: key.to_vec(), token, record: None },
-        usage,
-        is_copied: false,
-    });
-    keys.collect()
-}
-
-impl Participant {
-    fn new(core: usize, keys: Range<usize>) -> Self {
-        Self { core, branch: None, commit: Commit::default(), keys, is_copied: false }
-    }
-}
-
-impl TransactionKey {
-    /// Copies the record and returns the number of bytes copied. A value that is not needed is not
-    /// loaded.
-    fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
-        let key = Key { bytes: &self.entry.key, token: self.entry.token };
-        self.entry.record = if self.usage == Usage::Page {
-            shard.peek(key)?.map(Versioned::from)
-        } else if self.usage == Usage::Value {
-            shard.read_any(key)?.map(Versioned::from)
-        } else {
-            if access == Access::Read {
-                shard.touch(key)?;
-            }
-            let blank = |version| Versioned::new(Vec::new(), version, None);
-            shard.version_of(key)?.map(blank)
-        };
-        self.is_copied = true;
-        Ok(self.entry.record.as_ref().map_or(0, |record| record.value.len()))
+        let fits = self.transaction.fallback_bytes.is_none_or(|max| bytes <= max);
+        if fits { Ok(()) } else { Err(Failure::limit("the merged requests are too large")) }
     }
 }

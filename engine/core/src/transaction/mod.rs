@@ -1,24 +1,25 @@
 //! Transactions: the requests between MULTI and EXEC, a script, or an atomic multi-key command.
 //!
-//! A transaction runs immediately if its keys are on its client's core, unlocked and in memory, or
-//! if another core without a write-ahead log can run it alone. Every other transaction uses
+//! A transaction runs inline, without locks, on the core that owns its keys, if they are in one
+//! shard, unlocked and in memory. Every other transaction runs as a [task](crate::shard::task) under
 //! two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
 //!
 //! ```text
-//!   lock and copy, core by core -> run once on the copies -> write and unlock -> reply
+//!   lock and copy, core by core -> run on the copies -> write and unlock -> reply
 //! ```
 //!
-//! A request that needs a page of a collection, or a key that a script has not declared, is undone.
-//! The transaction keeps its locks, visits the cores of those records, and repeats the request. If
-//! it would have to wait for a lock there, it starts over with all keys that it has found.
+//! When the task needs a page, or a key that was not declared, the transaction visits the core of
+//! that record and then resumes the task. If it would have to wait for a lock there, it starts over
+//! once, as the only transaction of the node. So does one that lists keys.
 //!
 //! In a cluster, only a transaction on one slot is atomic. See
 //! [`slot_transaction`](super::commands::slot_transaction).
 //!
 //! # Invariants
 //!
-//! - A transaction waits for a lock only while it holds none on a core with a higher index, so
-//!   there are no deadlocks.
+//! - A transaction waits for a lock only before it runs, and while it holds none on a core with a
+//!   higher index, so there are no deadlocks.
+//! - A transaction on one shard holds no lock while it waits for the log.
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
 //! - After a crash, a node has either all of a transaction's writes or none. If replies do not wait
@@ -36,16 +37,20 @@ use std::sync::Arc;
 use gridkv_cluster::{Version, WallTime};
 use smallvec::SmallVec;
 
+use crate::commands::Flag;
 use crate::commands::effects::Effects;
-use crate::commands::scope::{PART_TIME, PermissionCheck, Progress, TxnScope, run_in_steps};
-use crate::commands::{Command, Flag, Run};
-use crate::error::{Error, Result};
+use crate::commands::requests::{Grouping, Request, run_requests};
+use crate::commands::scope::Reach;
+use crate::commands::scope::{PermissionCheck, TxnScope};
+use crate::commands::{Command, Run};
+use crate::error::Result;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::resp::reply::encode_error;
-use crate::resp::{Protocol, Reply, encode_command};
+use crate::resp::{Protocol, encode_command};
 #[cfg(feature = "commands")]
 use crate::scripts::cache::digest;
+use crate::shard::task_reads::Usage;
 use crate::shard::{Key, Shard};
 
 /// The arguments of a request, starting with the command name.
@@ -122,24 +127,13 @@ impl Watch {
     }
 }
 
-/// The progress of a running transaction.
+/// The replies of a transaction.
 #[derive(Debug, Default)]
-pub(crate) struct TransactionProgress {
-    /// The index of the next request.
-    next: usize,
-    request: Progress,
-    published: Vec<u8>,
-    /// The replies so far.
+pub(crate) struct Replies {
+    /// The published messages are attached to the last.
     pub(crate) out: Vec<u8>,
     /// The offsets in `out` between the replies, unless they form the reply to an EXEC.
     pub(crate) boundaries: Vec<usize>,
-}
-
-impl TransactionProgress {
-    /// Returns the size of the replies and of the messages that will be attached to them.
-    fn output_bytes(&self) -> usize {
-        self.out.len() + self.published.len()
-    }
 }
 
 impl Transaction {
@@ -192,15 +186,9 @@ impl Transaction {
         rest
     }
 
-    pub(crate) fn has_scripts(&self) -> bool {
-        self.requests.iter().any(|request| request.command.is_script())
-    }
-
     /// Returns true if a request may use keys that are not among its arguments.
     pub(crate) fn may_find_keys(&self) -> bool {
-        self.requests.iter().any(|it| {
-            it.command.is_script() || matches!(it.command.name, "sort" | "sort_ro" | "move")
-        })
+        self.requests.iter().any(|it| it.command.is_script() || it.command.has(Flag::FindsKeys))
     }
 
     /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.
@@ -279,17 +267,21 @@ impl Transaction {
         self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
     }
 
-    /// Returns the keys that the transaction uses or watches, possibly with duplicates. The flag is
-    /// true if the key's value is needed.
-    pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
+    /// Returns the keys that the transaction uses or watches, possibly with duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.reads().map(|(key, _)| key)
+    }
+
+    /// Like [`Transaction::keys`], with what is needed of each record.
+    pub(crate) fn reads(&self) -> impl Iterator<Item = (&[u8], Usage)> {
         let unreplied = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
         let used = unreplied.flat_map(|index| {
             let (command, args) = (self.command(index), self.args(index));
-            let needs_value = command.needs_values(args.len());
-            command.key_args(&args).into_iter().map(move |key| (key, needs_value))
+            let usage = command.usage(args.len());
+            command.key_args(&args).into_iter().map(move |key| (key, usage))
         });
-        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], true)));
-        used.chain(self.watches.iter().map(|watch| (&watch.key[..], false)))
+        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
+        used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
     }
 
     /// Encodes the requests as a client would send them.
@@ -307,65 +299,18 @@ impl Transaction {
         out
     }
 
-    /// Runs the transaction, resuming from `progress`, which also receives the reply.
-    ///
-    /// [`Error::Busy`] means that it must continue later, because a record is on disk or the work
-    /// budget is exhausted. Any other error aborts it.
-    pub(crate) fn resume<'s>(
-        &'s self,
-        scope: TxnScope<'s>,
-        progress: &mut TransactionProgress,
-    ) -> Result<()> {
-        let scope = &mut scope.with_permissions(self.permissions.as_deref());
-        scope.may_pause = true;
-        let TransactionProgress { next, request, published, out, boundaries } = progress;
-        // Only the first step finds the output empty.
-        if self.is_multi && out.is_empty() {
-            for watch in &self.watches {
-                let key = scope.key(&watch.key);
-                if !watch.is_unchanged(scope.shard_mut(key.token), key)? {
-                    Reply::new(out, self.protocol).null_array();
-                    return Ok(());
-                }
-            }
-            out.reserve(16 * self.request_count());
-            Reply::new(out, self.protocol).array(self.request_count());
-        }
-        let first = *next;
-        scope.progress = std::mem::take(request);
-        scope.published = std::mem::take(published);
-        while *next < self.request_count() {
-            let must_pause = *next > first && scope.must_pause();
-            let result =
-                if must_pause { Err(Error::Busy) } else { self.run_request(*next, scope, out) };
-            if result.is_err() {
-                *request = scope.take_progress();
-                *published = std::mem::take(&mut scope.published);
-                return result;
-            }
-            *next += 1;
-            if !self.is_multi && *next < self.request_count() {
-                boundaries.push(out.len());
-            }
-        }
-        published::attach(out, &scope.published);
-        Ok(())
-    }
-
-    fn run_request(&self, index: usize, scope: &mut TxnScope<'_>, out: &mut Vec<u8>) -> Result<()> {
-        if let Some(reply) = self.reply(index) {
-            out.extend_from_slice(reply);
-            return Ok(());
-        }
-        let command = self.command(index);
-        let started_at = (!command.has(Flag::Fast)).then(|| scope.budget().clock().monotonic());
-        let result = run_in_steps(command, &self.args(index), scope, self.protocol, out);
-        match started_at {
-            Some(started_at) => scope.budget().add_since(started_at),
-            None => scope.budget().add_time(PART_TIME),
-        }
-        // Merged requests fail individually.
-        let reason = scope.abort_reason.take().filter(|_| self.is_multi);
-        scope.check_writes().and(result).and_then(|()| reason.map_or(Ok(()), Err))
+    /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].
+    pub(crate) fn run(&self, shard: &mut Shard, reach: Reach<'_>) -> Result<Replies> {
+        let scope = &mut TxnScope::new(shard, reach).with_permissions(self.permissions.as_deref());
+        let requests = (0..self.request_count()).map(|index| match self.reply(index) {
+            Some(reply) => Request::Replied(reply),
+            None => Request::Run(self.command(index), self.args(index)),
+        });
+        let grouping =
+            if self.is_multi { Grouping::Multi(&self.watches) } else { Grouping::Merged };
+        let mut out = Vec::new();
+        let boundaries = run_requests(scope, requests, grouping, self.protocol, &mut out)?;
+        published::attach(&mut out, &scope.published);
+        Ok(Replies { out, boundaries })
     }
 }

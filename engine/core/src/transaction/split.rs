@@ -47,6 +47,8 @@ const ANNOUNCEMENT_ROUND: usize = MIXED_ROUND_COUNT + 1;
 const PUBLICATION_ROUND: usize = ANNOUNCEMENT_ROUND + 1;
 const TASK_ROUND: usize = PUBLICATION_ROUND + 1;
 
+/// Messages beyond this many bytes are published early instead of in order.
+const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// No valid option of `MSETEX` is longer, in bytes.
 const OPTION_BYTES_MAX: usize = 20;
 
@@ -272,7 +274,7 @@ impl Split {
     /// Returns entries to publish now. Drain them before each [`Split::poll`], and at the end.
     pub fn poll_messages(&mut self) -> Option<Vec<u8>> {
         let end = match self.parts.get(self.next) {
-            _ if self.is_complete() || self.message_bytes > published::BYTES_MAX => usize::MAX,
+            _ if self.is_complete() || self.message_bytes > MESSAGE_BYTES_MAX => usize::MAX,
             Some(part)
                 if self.in_flight.part_count == 0
                     && part.round % (TASK_ROUND + 1) >= PUBLICATION_ROUND =>

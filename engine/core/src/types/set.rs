@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::reference::Reference;
 use super::{Buffer, take, try_visit};
+use crate::collections::PRELOAD_KEY_COUNT;
 use crate::collections::{Collection, Direction, Kind};
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
@@ -69,7 +70,7 @@ fn runs(positions: &[u64]) -> impl DoubleEndedIterator<Item = Range<u64>> {
 }
 
 /// The members of a set or sorted set with their scores, in hash order. In a set all scores are 1.
-pub(crate) struct Members<'c, 's>(pub(super) &'c mut Collection<'s>, pub(super) Kind);
+pub(crate) struct Members<'c, 's>(pub(crate) &'c mut Collection<'s>, pub(super) Kind);
 
 impl Members<'_, '_> {
     /// Opens a key of `kind`, which is a set or a sorted set.
@@ -114,21 +115,20 @@ impl Members<'_, '_> {
         })
     }
 
-    /// Visits the members at `positions`. Their pages are requested from disk at once.
-    pub(crate) fn for_each_at<E: From<Error> + PartialEq>(
+    /// Visits the members at `positions`. Their pages are fetched together.
+    pub(crate) fn for_each_at<E: From<Error>>(
         &mut self,
         positions: &[u64],
         mut visit: impl FnMut(&[u8], f64) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut result = Ok(());
-        for run in runs(positions) {
-            self.0.source.charge(VISIT_WORK)?;
-            match self.for_each(run, &mut visit) {
-                Err(error) if error == Error::Busy.into() => result = Err(error),
-                other => other?,
+        for positions in positions.chunks(PRELOAD_KEY_COUNT) {
+            self.0.preload_with(MEMBERS, positions, |it, rank| it.at(MEMBERS, **rank).map(drop))?;
+            for run in runs(positions) {
+                self.0.source.charge(VISIT_WORK)?;
+                self.for_each(run, &mut visit)?;
             }
         }
-        result
+        Ok(())
     }
 
     /// Returns up to `count` distinct random positions in ascending order. This is Floyd's algorithm

@@ -134,7 +134,7 @@ macro_rules! handle {
         ///
         /// Reads fail like [`Handle::get`], and writes like [`Handle::set`]. Both can also fail with
         /// [`Error::WrongType`], [`Error::InvalidArgument`] and [`Error::Corrupt`], and with
-        /// [`Error::SelectionTooLarge`] for a result above 256 MiB.
+        /// [`Error::RequestMemory`] for a result above `request_memory`.
         #[derive(Clone, Debug)]
         pub struct $type(Target);
 

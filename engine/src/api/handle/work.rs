@@ -147,11 +147,12 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node().layout.core_of(token);
         let key = key.as_ref().to_vec();
+        let header = JobHeader { key: key.clone(), ..JobHeader::ANY_KEY };
         let work = move |shards: &mut Shards| {
             Ok(closure::transaction(shards.by_token(token), &key, &mut work))
         };
         let hooks = ReplicationHooks::default();
-        let (job, receiver) = retryable_with_key(JobHeader::ANY_KEY, Some(token), work, hooks);
+        let (job, receiver) = retryable_with_key(header, Some(token), work, hooks);
         self.caller.post(core, Message::Job(job)).await?;
         closure::release(self.caller.wait_for(receiver).await??)
     }

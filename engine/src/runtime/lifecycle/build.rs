@@ -118,7 +118,8 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         clock: Rc::new(SystemClock),
         replication: node.cluster.map(|cluster| cluster.replication_setup(config)),
     });
-    core.budget().script_time_max().set(config.script_timeout);
+    core.budget().limits().set(config.request_limits());
+    core.budget().long_scripts().replace(Arc::clone(&node.long_scripts));
     core.with_replication(|replication, _| {
         replication.set_trace_sample(config.cluster.trace_sample);
     });

@@ -100,6 +100,7 @@ fn tips(name: &str) -> &'static [&'static str] {
         "config|set" | "script|flush" | "script|load" | "slowlog|reset" => {
             &["request_policy:all_nodes", "response_policy:all_succeeded"]
         }
+        "script|kill" => &["request_policy:all_shards", "response_policy:one_succeeded"],
         "script|exists" => &["request_policy:all_shards", "response_policy:agg_logical_and"],
         "slowlog|get" => &["request_policy:all_nodes", "nondeterministic_output"],
         "slowlog|len" => {

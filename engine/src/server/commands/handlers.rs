@@ -126,6 +126,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("scan", task!(scan::list_keys)),
     ("script|exists", Session(scripts::exists)),
     ("script|flush", shared!(scripts::flush, scripts::flush_in_cluster)),
+    ("script|kill", task!(scripts::kill)),
     ("script|load", shared!(scripts::load, scripts::load_in_cluster)),
     ("select", Session(session::select)),
     ("sentinel|get-master-addr-by-name", Session(sentinel::master_address)),

@@ -89,13 +89,22 @@ pub(crate) struct TaskClient {
 impl TaskClient {
     /// Returns the slots in the client's scope, or `None` if it sees all keys.
     pub(crate) fn slot_scope(&self, router: &Router) -> Option<SlotScope> {
-        match (self.scope, &self.core_port) {
-            (Scope::Cluster, _) | (Scope::Auto, None) => None,
-            (Scope::Node, _) => router.routes().map.scope(Role::Master, None),
-            (Scope::Auto, Some(port)) => {
-                let map = &router.routes().map;
-                map.scope(port.role, Some(port.group)).filter(|_| map.has_core_ports())
-            }
+        slot_scope(self.scope, self.core_port.as_deref(), router)
+    }
+}
+
+/// See [`TaskClient::slot_scope`].
+pub(crate) fn slot_scope(
+    scope: Scope,
+    port: Option<&CorePort>,
+    router: &Router,
+) -> Option<SlotScope> {
+    match (scope, port) {
+        (Scope::Cluster, _) | (Scope::Auto, None) => None,
+        (Scope::Node, _) => router.routes().map.scope(Role::Master, None),
+        (Scope::Auto, Some(port)) => {
+            let map = &router.routes().map;
+            map.scope(port.role, Some(port.group)).filter(|_| map.has_core_ports())
         }
     }
 }

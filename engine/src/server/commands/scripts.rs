@@ -1,10 +1,15 @@
 //! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::scripts`].
 
 use gridkv_cluster::catalog::Kind;
+use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
+use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_core::commands::failure::Failure;
 use gridkv_core::scripts::cache::digest;
 
+use super::keys::reads::join_all;
 use super::{Result, SessionCall, TaskCall};
 use crate::clock::wall_time;
+use crate::peers::calls;
 use crate::peers::catalog::{Goal, reconcile};
 use crate::runtime::node::Node;
 use crate::server::catalog::draft_script;
@@ -46,6 +51,25 @@ pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
         let is_cached = call.state.scripts.find(&call.state.shared.scripts, digest).is_ok();
         call.reply.integer(i64::from(is_cached));
     }
+    Ok(())
+}
+
+/// `SCRIPT KILL`. In a cluster, a script runs at the leader of its slot, so all members are asked.
+pub(super) async fn kill(call: TaskCall) -> Result {
+    let handle = &call.handle;
+    let mut has_killed = handle.node().long_scripts.kill();
+    if handle.is_replicated()
+        && let Ok(state) = handle.caller().cluster_state().await
+        && state.topology.version >= VERSION_LONG_REQUESTS
+    {
+        let others = state.alive.iter().filter(|node| state.local != Some(**node));
+        let calls = others.map(|node| calls::call(handle, *node, Call::KillScripts));
+        has_killed |= join_all(calls.collect()).await.contains(&Ok(CallReply::Bool(true)));
+    }
+    if !has_killed {
+        return Err(Failure::text("NOTBUSY No scripts in execution right now."));
+    }
+    call.reply_ok();
     Ok(())
 }
 

@@ -27,18 +27,10 @@ pub(crate) struct Multi {
     pub(crate) is_aborted: bool,
     /// Accounts for the memory of the queued requests.
     pub(crate) memory: ClientCharge,
-    /// Number of keys in the queued requests. A request without keys counts as one.
-    pub(crate) key_count: usize,
+
     /// The database after the queued requests.
     pub(crate) database: Database,
 }
-
-/// Maximum [`Multi::key_count`]. `EXEC` sorts the keys without yielding, and likewise writes them
-/// to the WAL.
-pub(crate) const MULTI_KEY_COUNT_MAX: usize = 100_000;
-
-/// Maximum number of keys that a client can watch. `EXEC` compares them without yielding.
-const WATCH_COUNT_MAX: usize = 10_000;
 
 /// The keys that a client watches, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
@@ -67,14 +59,11 @@ impl Watches {
     /// Checks the limits and accounts for one more key.
     fn reserve(&self, key: &[u8], accounts: &ClientAccounts) -> Result {
         let mut watched = self.0.borrow_mut();
-        if watched.keys.len() >= WATCH_COUNT_MAX {
-            let text = format!("ERR a client can watch at most {WATCH_COUNT_MAX} keys");
-            return Err(Failure::text(text));
-        }
+
         let memory = watched.memory.get_or_insert_with(|| accounts.charge());
         // The key is stored twice: in the map and in its `Watch`.
         memory.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
-            Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
+            Failure::text(format!("ERR too many bytes are held for {holder} (request_memory)"))
         })
     }
 }
@@ -89,7 +78,7 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
         transaction: Transaction::multi(),
         is_aborted: false,
         memory,
-        key_count: 0,
+
         database: call.client.database,
     };
     call.client.multi = Some(Box::new(multi));

@@ -139,7 +139,7 @@ impl Server {
         let mut charge = state.accounts_for(&client.user).charge();
         let bytes = options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum();
         charge.add(bytes).map_err(|holder| {
-            Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
+            Failure::text(format!("ERR too many bytes are held for {holder} (request_memory)"))
         })?;
         let tracking = Tracking {
             mode: options.mode,

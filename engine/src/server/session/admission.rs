@@ -9,13 +9,11 @@ use gridkv_core::commands::unsupported::data_type_of;
 use gridkv_core::commands::{Command, Flag, Run, text};
 use gridkv_core::transaction::Args;
 
-use super::{ATOMIC_ARGUMENT_COUNT_MAX, Pause, Session, pubsub};
+use super::{Pause, Session, pubsub};
 use crate::server::state::ServerState;
 
-/// Maximum number of arguments of a command without keys, which runs in one step.
+/// Maximum number of arguments of an administrative command, which runs in one step.
 const ARGUMENT_COUNT_MAX: usize = 10_000;
-/// The limit for a command on the fields of one hash. A field costs much less than a key.
-const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
 
 /// How much of an unknown command's name, and of its arguments, is quoted. The same as in Redis.
 const PREVIEW_BYTES_MAX: usize = 128;
@@ -128,17 +126,13 @@ impl Session {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
             return Some(Failure::text("NOAUTH Authentication required."));
         }
-        let has_keys = command.keys.first > 0 || matches!(command.run, Run::WithLevel | Run::Once);
-        if !has_keys && argument_count > ARGUMENT_COUNT_MAX {
-            let text =
-                format!("ERR a command without keys has at most {ARGUMENT_COUNT_MAX} arguments");
+        let is_administrative = matches!(command.run, Run::Session | Run::Task | Run::Container)
+            && command.keys.first == 0;
+        if is_administrative && argument_count > ARGUMENT_COUNT_MAX {
+            let text = format!("ERR this command has at most {ARGUMENT_COUNT_MAX} arguments");
             return Some(Failure::text(text));
         }
-        if argument_count > ATOMIC_ARGUMENT_COUNT_MAX
-            && let Some(failure) = check_argument_count(command, argument_count)
-        {
-            return Some(failure);
-        }
+
         if !command.accepts_arity(argument_count) {
             return Some(Failure::Arity(command.name.to_owned()));
         }
@@ -198,19 +192,6 @@ impl Session {
         }
         self.reply(|reply| reply.error(failure));
     }
-}
-
-/// Returns an error if a command has more arguments than can be executed in one step.
-#[cold]
-fn check_argument_count(command: &Command, argument_count: usize) -> Option<Failure> {
-    let (subject, max) = match command.run {
-        // The inner command of `WithLevel` and `Once` is checked once it has been parsed.
-        Run::PerKey(_) | Run::WithLevel | Run::Once => return None,
-        _ if command.group == "hash" => ("a hash command", HASH_ARGUMENT_COUNT_MAX),
-        _ => ("an atomic command", ATOMIC_ARGUMENT_COUNT_MAX),
-    };
-    (argument_count > max)
-        .then(|| Failure::text(format!("ERR {subject} has at most {max} arguments")))
 }
 
 /// Returns whether `name` starts a line of an HTTP request that a browser can send with a body.

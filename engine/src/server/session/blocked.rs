@@ -172,7 +172,7 @@ impl Session {
         // A key is also stored in the queues and in the directory.
         let bytes = blocked.command.request().1.iter().map(|it| 3 * (it.len() + ENTRY_BYTES)).sum();
         if let Err(holder) = blocked.charge.add(bytes) {
-            let error = format!("ERR too many bytes are held for {holder} (input_limit)");
+            let error = format!("ERR too many bytes are held for {holder} (request_memory)");
             return blocked.command.interrupt(Some(&error));
         }
         let waiter = Waiter { core: state.id, connection: self.connection.into() };

@@ -10,7 +10,7 @@ use gridkv_core::shard::{Key, RequestId};
 use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 
-use super::{ATOMIC_ARGUMENT_COUNT_MAX, Session};
+use super::Session;
 use crate::server::state::ServerState;
 
 impl Session {
@@ -78,11 +78,7 @@ impl Session {
         if let Some(failure) = self.precheck(command, request.len()) {
             return Err(failure);
         }
-        if matches!(command.run, Run::PerKey(_)) && request.len() > ATOMIC_ARGUMENT_COUNT_MAX {
-            let text =
-                format!("ERR an atomic command has at most {ATOMIC_ARGUMENT_COUNT_MAX} arguments");
-            return Err(Failure::Text(text));
-        }
+
         let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::EvalSha);
         if !is_atomic || routing_key(state.token_key(), command.key_args(request)).is_none() {
             return Err(unsupported());

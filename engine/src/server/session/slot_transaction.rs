@@ -15,7 +15,7 @@ use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::transaction::{Args, Transaction};
 
-use super::{ATOMIC_ARGUMENT_COUNT_MAX, Session, WINDOW_BYTES};
+use super::{Session, WINDOW_BYTES};
 use crate::server::commands::transactions::bypasses_queue;
 use crate::server::state::ServerState;
 
@@ -28,8 +28,7 @@ pub(super) fn leader_key<'t>(
     state: &ServerState,
     transaction: &'t Transaction,
 ) -> Option<&'t [u8]> {
-    routing_key(state.token_key(), transaction.keys().map(|(key, _)| key))
-        .filter(|_| transaction.is_atomic())
+    routing_key(state.token_key(), transaction.keys()).filter(|_| transaction.is_atomic())
 }
 
 fn may_publish(command: &Command) -> bool {
@@ -44,7 +43,7 @@ impl Session {
         command: &Command,
         args: &[&[u8]],
     ) -> bool {
-        (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())
+        args.len() >= 2 + command.keys.step
             && !(command.is_per_key_read() && self.client.consistency == Level::One)
             && routing_key(
                 state.token_key(),
@@ -109,7 +108,7 @@ impl Session {
         transaction: &Transaction,
         reply_position: ReplyPosition,
     ) {
-        let (key, _) = transaction.keys().next().expect("the transaction has a key");
+        let key = transaction.keys().next().expect("the transaction has a key");
         let (header, args) = self.leader_request(state, transaction, key, None);
         let args: Args<'_> = args.iter().map(AsRef::as_ref).collect();
         state.core.forward_or_queue(header, &args, ReplyTo::Client(reply_position));

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::listing;
 use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::{index_of, resolve};
 use gridkv_core::commands::{Command, Flag, Run};
@@ -22,7 +24,8 @@ use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
 use super::slot_transaction::leader_key;
-use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, bypasses_queue, may_be_queued};
+use crate::server::commands::scope::slot_scope;
+use crate::server::commands::transactions::{bypasses_queue, may_be_queued};
 use crate::server::commands::{Handler, parse_level};
 use crate::server::state::ServerState;
 
@@ -115,7 +118,7 @@ impl Session {
         self.replay = Some(Replay::new(state, bytes, level));
     }
 
-    /// Adds a request to the open `MULTI` transaction, within the memory and key limits.
+    /// Adds a request to the open `MULTI` transaction, within the memory budget.
     fn enqueue(
         &mut self,
         state: &mut ServerState,
@@ -143,29 +146,38 @@ impl Session {
             // queue time.
             state.scripts.add(&state.shared.scripts, args[2]);
         }
+        let is_listing = command.has(Flag::ListsKeys) && self.can_isolate_listing(state);
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
         let bytes: usize = args.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
         if !multi.is_aborted {
-            multi.key_count += command.key_args(args).len().max(1);
-            let error = match multi.memory.add(bytes + REQUEST_OVERHEAD_BYTES) {
-                Err(holder) => Some(format!(
-                    "ERR too many bytes are queued for EXEC for {holder} (input_limit)"
-                )),
-                Ok(()) => (multi.key_count > MULTI_KEY_COUNT_MAX).then(|| {
-                    format!("ERR a transaction has at most {MULTI_KEY_COUNT_MAX} requests or keys")
-                }),
-            };
-            if let Some(text) = error {
+            if let Err(holder) = multi.memory.add(bytes + REQUEST_OVERHEAD_BYTES) {
+                let text =
+                    format!("ERR too many bytes are queued for EXEC for {holder} (request_memory)");
                 multi.transaction = Transaction::multi();
                 multi.memory = state.accounts_for(&self.client.profile.user).charge();
                 return self.reject(state, &Failure::text(text));
             }
-            multi.transaction.push(command, original, args);
+            if is_listing {
+                listing::push(&mut multi.transaction, multi.database, command, args);
+            } else {
+                multi.transaction.push(command, original, args);
+            }
             if command.name == "select" {
                 multi.database = parse_database(args[1]).unwrap_or(multi.database);
             }
         }
         self.reply(|reply| reply.simple("QUEUED"));
+    }
+
+    /// Returns true if all keys that the client can list are on this node, or in one slot.
+    fn can_isolate_listing(&self, state: &ServerState) -> bool {
+        let cluster = state.core.replication.as_ref().and_then(|it| it.state());
+        let is_one_slot = state.token_key().database_slot(self.client.next_database()).is_some();
+        slot_scope(self.client.scope, self.client.core_port.as_deref(), state.node.router())
+            .is_none()
+            && (!state.is_replicated()
+                || (is_one_slot
+                    && cluster.is_some_and(|it| it.topology.version >= VERSION_LONG_REQUESTS)))
     }
 
     /// `EXEC`
@@ -229,7 +241,7 @@ impl Session {
         let mut transaction = Transaction::single(command, args);
         transaction.permissions = self.permissions();
         transaction.protocol = self.client.protocol;
-        self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
+        self.record_affinity(state, transaction.keys().next());
         let reply_position = self.defer_barrier(state, &[]);
         state.core.begin(transaction, reply_position);
     }
@@ -316,7 +328,7 @@ impl Session {
         transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
-        self.record_affinity(state, transaction.keys().next().map(|(key, _)| key));
+        self.record_affinity(state, transaction.keys().next());
         let reply_position = self.reply_position(self.replies.next_sequence());
         let Some(Completed { result, hold }) = state.core.transact(transaction, reply_position)
         else {

@@ -133,7 +133,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "checked: appends",
         "checked: audits",
         "checked: blocking pops",
-        "probe: a long command completes",
+        "probe: a task completes",
         "checked: calls on a collection",
         "probe: a batch is adopted",
         "probe: a leader fetches keys",

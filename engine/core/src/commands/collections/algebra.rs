@@ -50,6 +50,7 @@ struct Operation<'a> {
 impl<'a> Operation<'a> {
     /// Checks that each key is absent, a set, or of `kind`.
     fn new(scope: &mut TxnScope<'_>, operator: u8, keys: &[&'a [u8]], kind: Kind) -> Result<Self> {
+        let empty_quota = scope.shard.quota();
         let inputs = keys.iter().map(|key| {
             let (shard, key) = locate(scope, key);
             let kind = shard.collection_kind(key)?.filter(|it| *it == Kind::Set).unwrap_or(kind);
@@ -58,7 +59,7 @@ impl<'a> Operation<'a> {
             })
         });
         let inputs = inputs.collect::<Result<_>>()?;
-        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: Quota::default() })
+        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: empty_quota.clone() })
     }
 
     /// Parses `numkeys key [key ...]` at position `at` of a sorted set command.
@@ -105,7 +106,7 @@ impl<'a> Operation<'a> {
     ) -> Result {
         let Input { key, kind, weight, .. } = self.inputs[index];
         let mut collect = collector(out, &mut self.quota);
-        Members::read(scope.shard_mut(key.token), key, kind, |members| {
+        Members::read(&mut *scope.shard, key, kind, |members| {
             members.for_each(positions, |member, score| collect(member, or_zero(score * weight)))
         })
     }
@@ -115,7 +116,7 @@ impl<'a> Operation<'a> {
         let mut result = Vec::new();
         self.load(scope, 0, positions, &mut result)?;
         for &Input { key, kind, weight, .. } in &self.inputs[1..] {
-            Members::read(scope.shard_mut(key.token), key, kind, |members| -> Result {
+            Members::read(&mut *scope.shard, key, kind, |members| -> Result {
                 let mut rest = std::mem::take(&mut result).into_iter();
                 for index in 0.. {
                     if index % PRELOAD_KEY_COUNT == 0 {
@@ -141,6 +142,7 @@ impl<'a> Operation<'a> {
 
     /// Returns the result, ordered by score and name.
     fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
+        let empty_quota = scope.shard.quota();
         if self.operator != DIFFERENCE {
             self.inputs.sort_by_key(|input| input.len);
         }
@@ -148,7 +150,7 @@ impl<'a> Operation<'a> {
         if self.operator == UNION {
             // Growing would copy the whole vector in one step.
             let len: u64 = self.inputs.iter().map(|input| input.len).sum();
-            Quota::default().charge_count(len)?;
+            empty_quota.clone().charge_count(len)?;
             result.reserve(len as usize);
             (0..self.inputs.len())
                 .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;
@@ -225,7 +227,7 @@ pub(crate) fn sorted_sets<const OPERATOR: u8>(
     }
     let result = operation.run(scope)?;
     scores.write_header(reply, result.len() as u64);
-    let mut write = scores.writer(reply);
+    let mut write = scores.writer(scope.shard.quota(), reply);
     paced(result).try_for_each(|(member, score)| write(&member, score))
 }
 

@@ -204,7 +204,7 @@ impl Claim {
         reply: &mut Reply<'_>,
     ) -> Result<Vec<StreamId>> {
         let (group, start) = (command_group(stream, args)?, reply.buffer().len());
-        let (mut claimed_count, mut dropped, mut quota) = (0, Vec::new(), Quota::default());
+        let (mut claimed_count, mut dropped, mut quota) = (0, Vec::new(), stream.0.quota());
         while claimed_count + dropped.len() < count as usize
             && let Some(id) = ids.next()
         {

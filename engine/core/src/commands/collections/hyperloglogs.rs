@@ -4,8 +4,8 @@ use super::*;
 use crate::commands::KeyCall;
 use crate::types::{HyperLogLog, InvalidSketch};
 
-/// The quota charged for merging one sketch, in elements. It allows 8,192 keys.
-const SKETCH_COST: u64 = 1_024;
+/// The approximate work of merging a sketch.
+const SKETCH_WORK: usize = 32 << 10;
 
 /// Returns the sketch under a key, with the key's expiry.
 fn load(shard: &mut Shard, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<WallTime>)>> {
@@ -19,11 +19,11 @@ fn load(shard: &mut Shard, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<W
 
 /// Returns the union of the sketches under `keys`, with the expiry of the first key.
 fn union(scope: &mut TxnScope<'_>, keys: &[&[u8]]) -> Result<(HyperLogLog, Option<WallTime>)> {
-    Quota::default().charge_count(SKETCH_COST * keys.len() as u64)?;
     let (shard, first) = locate(scope, keys[0]);
     let (mut union, expires_at) = load(shard, first)?.unwrap_or((HyperLogLog::EMPTY, None));
     for key in &keys[1..] {
         let (shard, key) = locate(scope, key);
+        shard.charge_work(SKETCH_WORK)?;
         if let Some((sketch, _)) = load(shard, key)? {
             union.merge(&sketch);
         }
@@ -36,7 +36,10 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
     let existing = load(call.shard, call.key)?;
     let mut has_changed = existing.is_none();
     let (mut sketch, expires_at) = existing.unwrap_or((HyperLogLog::EMPTY, None));
-    call.args[2..].iter().for_each(|element| has_changed |= sketch.insert(element));
+    for elements in call.args[2..].chunks(1_024) {
+        call.shard.charge_work(elements.len() * 32)?;
+        elements.iter().for_each(|element| has_changed |= sketch.insert(element));
+    }
     if has_changed {
         call.shard.write(call.key, &sketch.encode(), expires_at)?;
     }

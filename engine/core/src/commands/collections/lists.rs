@@ -46,7 +46,7 @@ fn write_popped(
     if let Some(count) = count {
         reply.array(count.min(list.len()) as usize);
     }
-    let mut quota = Quota::default();
+    let mut quota = list.0.quota();
     list.pop(end, count.unwrap_or(1), |element| quota.write(reply, element))
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn move_element(
         // Push first, so that a list that is rotated never becomes empty and keeps its expiry.
         let (shard, target) = locate(scope, args[2]);
         List::update(shard, target, |list| list.push(to, &element))?;
-        List::update(scope.shard_mut(source.token), source, |list| list.pop(from, 1, |_| Ok(())))
+        List::update(&mut *scope.shard, source, |list| list.pop(from, 1, |_| Ok(())))
     })
 }
 
@@ -171,9 +171,10 @@ pub(crate) fn insert(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `LRANGE key start stop`
 pub(crate) fn range(call: &mut KeyCall<'_, '_>) -> Result {
+    let empty_quota = call.shard.quota();
     let (first, last) = (integer(call.args[2])?, integer(call.args[3])?);
     List::read(call.shard, call.key, |list| {
-        let (indexes, mut quota) = (index_range(first, last, list.len()), Quota::default());
+        let (indexes, mut quota) = (index_range(first, last, list.len()), empty_quota.clone());
         call.reply.array(span(&indexes) as usize);
         list.for_each(indexes, Direction::Forward, |element| quota.write(&mut call.reply, element))
     })

@@ -25,6 +25,7 @@ use gridkv_cluster::model::token::database::name_of;
 use super::failure::{Failure, Result};
 use super::scope::TxnScope;
 use super::{Command, integer, is_keyword, parse_number, text};
+pub(crate) use crate::account::Quota;
 use crate::collections::Direction;
 use crate::coroutine::{checkpoint, paced, sort_by};
 use crate::resp::Reply;
@@ -33,11 +34,6 @@ use crate::shard::{Key, Shard};
 /// The end at which a command starts, as a parameter of its handler.
 pub(super) const FRONT: bool = true;
 pub(super) const BACK: bool = false;
-
-/// Limit on the elements that one command returns or combines, in bytes.
-const QUOTA_BYTES: u64 = 256 << 20;
-/// The amount charged for an element in addition to its length.
-const ELEMENT_BYTES: u64 = 32;
 
 const fn direction(end: bool) -> Direction {
     if end == FRONT { Direction::Forward } else { Direction::Backward }
@@ -57,24 +53,10 @@ fn command_name(args: &[&[u8]]) -> String {
     text(args[0]).to_ascii_lowercase()
 }
 
-/// Bounds the memory and time of one command, because a collection may be larger than memory.
-#[derive(Default)]
-pub(crate) struct Quota(u64);
-
 impl Quota {
-    /// Charges for one element. The first is accepted regardless of its length.
     #[inline]
     pub(crate) fn charge(&mut self, element: &[u8]) -> Result {
-        self.charge_count(1).map(|()| self.0 += element.len() as u64)
-    }
-
-    /// Charges for `count` empty elements.
-    #[inline]
-    pub(crate) fn charge_count(&mut self, count: u64) -> Result {
-        self.0 = self.0.saturating_add(count.saturating_mul(ELEMENT_BYTES));
-        let message =
-            "the command would process more than 256 MiB of elements: use a smaller range or count";
-        if self.0 <= QUOTA_BYTES { Ok(()) } else { Err(Failure::limit(message)) }
+        Ok(self.charge_len(element.len())?)
     }
 
     #[inline]
@@ -225,7 +207,7 @@ fn count_changes<T: Copy>(
 /// Returns a key of a transaction with its shard.
 fn locate<'s, 'k>(scope: &'s mut TxnScope<'_>, key: &'k [u8]) -> (&'s mut Shard, Key<'k>) {
     let key = scope.key(key);
-    (scope.shard_mut(key.token), key)
+    (&mut *scope.shard, key)
 }
 
 /// Calls `pop` for each key until it writes a reply. Replies with null if it never does.

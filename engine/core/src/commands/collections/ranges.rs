@@ -115,7 +115,7 @@ impl<'a> Query<'a> {
         SortedSet::read(call.shard, call.key, |set| {
             let ranks = self.ranks(set)?;
             scores.write_header(&mut call.reply, span(&ranks));
-            set.for_each(ranks, self.direction, scores.writer(&mut call.reply))
+            set.for_each(ranks, self.direction, scores.writer(set.0.quota(), &mut call.reply))
         })
     }
 }
@@ -132,12 +132,13 @@ pub(crate) fn range_by<const BY: u8, const END: bool>(call: &mut KeyCall<'_, '_>
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`
 pub(crate) fn store(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let empty_quota = scope.shard.quota();
     ensure(!args[5..].iter().any(|arg| is_keyword(arg, "WITHSCORES")), "syntax error")?;
     let (query, mut members) = (Query::parse(&args[3..], None, None)?, Vec::new());
     let (shard, source) = locate(scope, args[2]);
     SortedSet::read(shard, source, |set| {
         let ranks = query.ranks(set)?;
-        set.for_each(ranks, Direction::Forward, collector(&mut members, &mut Quota::default()))
+        set.for_each(ranks, Direction::Forward, collector(&mut members, &mut empty_quota.clone()))
     })?;
     store_scored(scope, args[1], members, reply)
 }
@@ -152,9 +153,10 @@ pub(crate) fn count<const BY: u8>(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `ZREMRANGEBYRANK | ZREMRANGEBYSCORE | ZREMRANGEBYLEX key min max`
 pub(crate) fn remove<const BY: u8>(call: &mut KeyCall<'_, '_>) -> Result {
+    let empty_quota = call.shard.quota();
     let bounds = Bounds::parse(BY, call.args[2], call.args[3])?;
     SortedSet::update(call.shard, call.key, |set| {
-        let (ranks, mut quota) = (bounds.ranks(set, Direction::Forward)?, Quota::default());
+        let (ranks, mut quota) = (bounds.ranks(set, Direction::Forward)?, empty_quota.clone());
         if span(&ranks) < set.len() {
             // The members are copied in order to remove them from the member index.
             set.for_each(ranks.clone(), Direction::Forward, |member, _| quota.charge(member))?;

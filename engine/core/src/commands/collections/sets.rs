@@ -3,13 +3,12 @@
 use super::*;
 use crate::collections::Kind;
 use crate::commands::KeyCall;
+use crate::coroutine::paced;
 use crate::glob;
 use crate::resp::Protocol;
 use crate::resp::reply::write_double;
 use crate::types::{Members, Set};
 
-/// Maximum size of a sample that may repeat members.
-const REPEAT_COUNT_MAX: u64 = 1_000_000;
 /// A scan returns a collection of up to this many members in one call, as Redis does.
 const SINGLE_SCAN_COUNT_MAX: u64 = 128;
 /// Maximum number of members that one call of a scan examines.
@@ -37,8 +36,11 @@ impl Scores {
     }
 
     /// Returns a function that writes one member.
-    pub(super) fn writer(self, reply: &mut Reply<'_>) -> impl FnMut(&[u8], f64) -> Result {
-        let mut quota = Quota::default();
+    pub(super) fn writer(
+        self,
+        mut quota: Quota,
+        reply: &mut Reply<'_>,
+    ) -> impl FnMut(&[u8], f64) -> Result {
         move |member, score| {
             if self == Self::Paired {
                 reply.array(2);
@@ -103,7 +105,8 @@ pub(super) fn look_up(
 pub(crate) fn members(call: &mut KeyCall<'_, '_>) -> Result {
     Members::read(call.shard, call.key, Kind::Set, |members| {
         call.reply.set(members.len() as usize);
-        members.for_each(0..members.len(), Scores::Omitted.writer(&mut call.reply))
+        let quota = members.0.quota();
+        members.for_each(0..members.len(), Scores::Omitted.writer(quota, &mut call.reply))
     })
 }
 
@@ -135,17 +138,19 @@ pub(crate) fn move_member(
 
 /// `SPOP key [count]`
 pub(crate) fn pop(call: &mut KeyCall<'_, '_>) -> Result {
+    let empty_quota = call.shard.quota();
     let count = pop_count(&call.args[2..])?;
     let rng = &mut call.shard.fork_rng();
     Set::update(call.shard, call.key, |set| {
-        Quota::default().charge_count(count.unwrap_or(1).min(set.members().len()))?;
+        empty_quota.clone().charge_count(count.unwrap_or(1).min(set.members().len()))?;
         let positions = set.members().sample(rng, count.unwrap_or(1))?;
         match count {
             Some(_) => call.reply.set(positions.len()),
             None if positions.is_empty() => call.reply.null(),
             None => {}
         }
-        set.members().for_each_at(&positions, Scores::Omitted.writer(&mut call.reply))?;
+        let quota = set.0.quota();
+        set.members().for_each_at(&positions, Scores::Omitted.writer(quota, &mut call.reply))?;
         Ok(set.remove_at(&positions)?)
     })
 }
@@ -166,16 +171,18 @@ pub(super) fn write_sample(
     count: Option<i64>,
     scores: Scores,
 ) -> Result {
-    let rng = &mut call.shard.fork_rng();
+    let empty_quota = call.shard.quota();
+    let (rng, size) = (&mut call.shard.fork_rng(), count.map_or(1, i64::unsigned_abs));
+    if count < Some(0) {
+        call.shard.charge_work(usize::try_from(size.min(1 << 20)).unwrap_or(0) * 16)?;
+    }
     Members::read(call.shard, call.key, kind, |members| {
-        let (size, len) = (count.map_or(1, i64::unsigned_abs), members.len());
+        let len = members.len();
         let positions = if len > 0 && count.is_none_or(i64::is_negative) {
-            if size > REPEAT_COUNT_MAX {
-                return Err(Failure::limit("value is out of range, must be at least -1000000"));
-            }
-            (0..size).map(|_| rng.u64(..len)).collect()
+            empty_quota.clone().charge_count(size)?;
+            paced(0..size).map(|_| rng.u64(..len)).collect()
         } else {
-            Quota::default().charge_count(size.min(len))?;
+            empty_quota.clone().charge_count(size.min(len))?;
             members.sample(rng, size)?
         };
         match count {
@@ -183,7 +190,8 @@ pub(super) fn write_sample(
             None if len == 0 => call.reply.null(),
             None => {}
         }
-        members.for_each_at(&positions, scores.writer(&mut call.reply))
+        let quota = members.0.quota();
+        members.for_each_at(&positions, scores.writer(quota, &mut call.reply))
     })
 }
 
@@ -194,6 +202,7 @@ pub(crate) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// Runs one call of a scan. A member that exists throughout the scan is returned exactly once.
 pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
+    let empty_quota = call.shard.quota();
     let cursor: u64 = text(call.args[2]).parse().map_err(|_| error("invalid cursor"))?;
     let reply = &mut call.reply;
     Members::read(call.shard, call.key, kind, |members| {
@@ -215,7 +224,7 @@ pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(next).as_bytes());
         let (start, mut len, mut steps) = (reply.buffer().len(), 0, MATCH_STEPS_MAX);
-        let (mut quota, mut digits) = (Quota::default(), Vec::new());
+        let (mut quota, mut digits) = (empty_quota.clone(), Vec::new());
         members.for_each(positions, |member, score| -> Result {
             steps += MATCH_STEPS_PER_BYTE * member.len() as u64;
             let is_match =

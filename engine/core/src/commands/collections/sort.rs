@@ -6,13 +6,13 @@ use super::algebra::collector;
 use super::*;
 use crate::collections::Kind;
 use crate::error::Error;
+use crate::shard::task_reads::Usage;
 use crate::types::{List, Members, SortedSet, window};
 
-/// Limits the elements, and the lookups for `GET`, of a request with patterns. It runs in one step.
-const PATTERN_COUNT_MAX: u64 = 32 << 10;
+/// The number of elements whose patterns are fetched together.
+const READ_AHEAD_COUNT: usize = 1_024;
 
 struct Sort<'a> {
-    count_max: u64,
     database: Database,
     by: Option<&'a [u8]>,
     gets: Vec<&'a [u8]>,
@@ -27,7 +27,6 @@ struct Sort<'a> {
 impl<'a> Sort<'a> {
     fn parse(scope: &TxnScope<'_>, args: &'a [&'a [u8]]) -> Result<Self> {
         let mut sort = Self {
-            count_max: if has_patterns(args) { PATTERN_COUNT_MAX } else { u64::MAX },
             database: Database::of(args[1]),
             by: None,
             gets: Vec::new(),
@@ -63,15 +62,6 @@ impl<'a> Sort<'a> {
         window(0..len, direction, self.limit.0.max(0).cast_unsigned(), self.limit.1.cast_unsigned())
     }
 
-    fn check_count(&self, count: u64) -> Result {
-        if count <= self.count_max {
-            return Ok(());
-        }
-        Err(Failure::limit(format!(
-            "SORT with patterns is limited to {PATTERN_COUNT_MAX} elements and as many GET lookups"
-        )))
-    }
-
     /// Returns the elements to sort, or the final selection if there is nothing to sort.
     fn load(&mut self, shard: &mut Shard, key: Key<'_>, quota: &mut Quota) -> Result<Vec<Vec<u8>>> {
         let (kind, mut elements) = (shard.collection_kind(key)?, Vec::new());
@@ -79,20 +69,17 @@ impl<'a> Sort<'a> {
             // A set has no order to keep.
             (self.is_sorted, self.is_alphabetic, self.by) = (true, true, None);
         }
-        let ranks = |len| {
-            let ranks = if self.is_sorted { 0..len } else { self.window(len, self.direction) };
-            self.check_count(ranks.end - ranks.start).map(|()| ranks)
-        };
+        let ranks = |len| if self.is_sorted { 0..len } else { self.window(len, self.direction) };
         let mut collect = collector(&mut elements, quota);
         match kind {
             Some(Kind::Set) => {
-                Members::read(shard, key, Kind::Set, |set| set.for_each(ranks(set.len())?, collect))
+                Members::read(shard, key, Kind::Set, |set| set.for_each(ranks(set.len()), collect))
             }
             Some(Kind::SortedSet) => SortedSet::read(shard, key, |set| {
-                set.for_each(ranks(set.len())?, self.direction, collect)
+                set.for_each(ranks(set.len()), self.direction, collect)
             }),
             _ => List::read(shard, key, |list| {
-                list.for_each(ranks(list.len())?, self.direction, move |it| collect(it, 0.0))
+                list.for_each(ranks(list.len()), self.direction, move |it| collect(it, 0.0))
             }),
         }?;
         Ok(elements.into_iter().map(|(element, _)| element).collect())
@@ -122,7 +109,7 @@ impl<'a> Sort<'a> {
     }
 }
 
-/// Returns the value of each pattern for each element. All missing records are requested at once.
+/// Returns the value of each pattern for each element.
 fn look_up(
     scope: &mut TxnScope<'_>,
     database: Database,
@@ -130,75 +117,84 @@ fn look_up(
     patterns: &[&[u8]],
     quota: &mut Quota,
 ) -> Result<Vec<Option<Vec<u8>>>> {
-    let (mut values, mut must_wait) = (Vec::new(), false);
-    for element in paced(elements) {
-        for pattern in patterns {
-            quota.charge(if pattern.len() > element.len() { pattern } else { element })?;
-            match substitute(scope, database, pattern, element) {
-                Err(Failure::Store(Error::Busy)) => must_wait = true,
-                Err(Failure::Store(Error::WrongType)) | Ok(None) => values.push(None),
-                Ok(Some(value)) => quota.charge(&value).map(|()| values.push(Some(value)))?,
-                Err(failure) => return Err(failure),
+    let mut values = Vec::new();
+    for elements in elements.chunks(READ_AHEAD_COUNT.div_ceil(patterns.len())) {
+        let mut sources = Vec::new();
+        for element in paced(elements) {
+            for pattern in patterns {
+                quota.charge(if pattern.len() > element.len() { pattern } else { element })?;
+                sources.push(substitute(scope, database, pattern, element)?);
+            }
+        }
+        let keys = sources
+            .iter()
+            .filter_map(|it| if let Source::Key(key, _) = it { Some(key) } else { None });
+        scope.shard.read_ahead_keys(keys.map(|key| (&key[..], Usage::Access)))?;
+        for source in sources {
+            let value = match scope.shard.run_paced(|shard| source.read(shard)) {
+                Err(Error::WrongType) => None,
+                value => value?,
+            };
+            value.iter().try_for_each(|value| quota.charge(value))?;
+            values.push(value);
+        }
+    }
+    Ok(values)
+}
+
+/// What a pattern refers to for one element.
+enum Source<'a> {
+    Constant(Option<&'a [u8]>),
+    /// A string, or a field of a hash.
+    Key(Vec<u8>, Option<&'a [u8]>),
+}
+
+impl Source<'_> {
+    fn read(&self, shard: &mut Shard) -> crate::error::Result<Option<Vec<u8>>> {
+        match self {
+            Self::Constant(value) => Ok(value.map(<[u8]>::to_vec)),
+            Self::Key(key, None) => Ok(shard.read(shard.key(key))?.map(|it| it.value.to_vec())),
+            Self::Key(key, Some(field)) => {
+                shard.read_field(shard.key(key), field, |it| Some(it?.value.to_vec()))
             }
         }
     }
-    if must_wait { Err(Error::Busy.into()) } else { Ok(values) }
 }
 
 /// Evaluates `#`, `prefix*suffix` or `prefix*suffix->field` for one element.
-fn substitute(
+fn substitute<'a>(
     scope: &mut TxnScope<'_>,
     database: Database,
-    pattern: &[u8],
-    element: &[u8],
-) -> Result<Option<Vec<u8>>> {
+    pattern: &'a [u8],
+    element: &'a [u8],
+) -> Result<Source<'a>> {
     let Some(star) = memchr::memchr(b'*', pattern) else {
-        return Ok((pattern == b"#").then(|| element.to_vec()));
+        return Ok(Source::Constant((pattern == b"#").then_some(element)));
     };
     let rest = &pattern[star + 1..];
     let arrow = memchr::memmem::find(rest, b"->").filter(|at| at + 2 < rest.len());
     let name = [database.prefix(), &pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]]
         .concat();
     if !database.contains(&name) {
-        return Ok(None);
+        return Ok(Source::Constant(None));
     }
-    let is_ready = scope.claim(&name).map_err(|failure| match failure {
+    scope.claim(&name).map_err(|failure| match failure {
         Failure::Text(_) => error("the patterns of SORT need the hash tag of its key here"),
         other => other,
     })?;
-    if !is_ready {
-        return Err(Error::Busy.into());
-    }
-    let (shard, key) = locate(scope, &name);
-    Ok(match arrow {
-        Some(at) => shard.read_field(key, &rest[at + 2..], |it| Some(it?.value.to_vec()))?,
-        None => shard.read(key)?.map(|record| record.value.to_vec()),
-    })
-}
-
-/// Returns true if the request may read keys that it does not name. A task cannot lock those.
-pub(crate) fn has_patterns(args: &[&[u8]]) -> bool {
-    args[2..].iter().any(|arg| arg.contains(&b'*'))
+    Ok(Source::Key(name, arrow.map(|at| &rest[at + 2..])))
 }
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE key]`,
 /// and `SORT_RO`, which has no `STORE`.
 pub(crate) fn sort(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    if has_patterns(args) && !scope.is_in_script() {
-        scope.run_in_one_step(None);
-    }
-    // This discards the placeholders for keys that are not locked yet.
-    scope.atomically(|scope| run(scope, args, reply))
-}
-
-fn run(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let (mut sort, quota) = (Sort::parse(scope, args)?, &mut Quota::default());
+    let (mut sort, quota) = (Sort::parse(scope, args)?, &mut scope.shard.quota());
     let (shard, key) = locate(scope, args[1]);
     let mut elements = sort.load(shard, key, quota)?;
     if sort.is_sorted {
         elements = sort.order(scope, elements, quota)?;
     }
-    sort.check_count(elements.len().saturating_mul(sort.gets.len()) as u64)?;
+
     let values: Vec<_> = match &sort.gets[..] {
         [] => elements.into_iter().map(Some).collect(),
         patterns => look_up(scope, sort.database, &elements, patterns, quota)?,

@@ -160,7 +160,7 @@ fn write_popped(
     reply: &mut Reply<'_>,
 ) -> Result {
     let ranks = window(0..set.len(), end, 0, count);
-    set.for_each(ranks.clone(), end, scores.writer(reply))?;
+    set.for_each(ranks.clone(), end, scores.writer(set.0.quota(), reply))?;
     Ok(set.remove_range(ranks)?)
 }
 

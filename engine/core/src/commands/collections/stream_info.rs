@@ -67,6 +67,7 @@ fn write_position(stream: &mut Stream<'_, '_>, group: Group, reply: &mut Reply<'
 
 /// `XINFO STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(call: &mut KeyCall<'_, '_>) -> Result {
+    let empty_quota = call.shard.quota();
     inspect(call, |stream, args, reply| {
         let full_count = match args[3..] {
             [] => None,
@@ -86,7 +87,7 @@ pub(crate) fn stream(call: &mut KeyCall<'_, '_>) -> Result {
         write_id(field(reply, "max-deleted-entry-id"), state.deleted_id_max);
         field(reply, "entries-added").count(state.added_count);
         write_id(field(reply, "recorded-first-entry-id"), stream.id_at(0)?);
-        let quota = &mut Quota::default();
+        let quota = &mut empty_quota.clone();
         if let Some(count) = full_count {
             write_entries(stream, 0..count.min(len), Direction::Forward, field(reply, "entries"))?;
             field(reply, "groups").array(groups.len());
@@ -146,6 +147,7 @@ fn write_group(
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`
 pub(crate) fn pending(call: &mut KeyCall<'_, '_>) -> Result {
+    let empty_quota = call.shard.quota();
     let (args, reply) = (call.args, &mut call.reply);
     let (idle_min, rest) = match &args[3..] {
         [] => return Stream::read(call.shard, call.key, |it| summarize_pending(it, args, reply)),
@@ -162,7 +164,7 @@ pub(crate) fn pending(call: &mut KeyCall<'_, '_>) -> Result {
             Some(name) => stream.consumer(group, name)?.map(|it| it.serial),
             None => Some(group.serial),
         };
-        let (start, mut len, mut quota) = (reply.buffer().len(), 0, Quota::default());
+        let (start, mut len, mut quota) = (reply.buffer().len(), 0, empty_quota.clone());
         while let Some((owner, first)) = owner.zip(next).filter(|_| len < count) {
             let list = stream.list_pending(owner, first..=last, PENDING_STEP)?;
             next = list.last().and_then(|it| it.id.next());

@@ -172,7 +172,7 @@ pub(crate) fn write_header(reply: &mut Reply<'_>, count: usize) {
 pub(crate) fn read(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let read = StreamRead::parse(args, scope.now())?;
     let mut read_all = |scope: &mut TxnScope<'_>| {
-        let (start, mut count, mut quota) = (reply.buffer().len(), 0, Quota::default());
+        let (start, mut count, mut quota) = (reply.buffer().len(), 0, scope.shard.quota());
         for (name, id) in read.keys.iter().zip(read.ids) {
             let stream_start = reply.buffer().len();
             if reply.protocol() == Protocol::Resp2 {

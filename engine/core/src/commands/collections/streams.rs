@@ -62,7 +62,8 @@ pub(super) fn write_entry(
     reply.array(2);
     write_id(reply, id);
     let Some(mut fields) = fields else {
-        return quota.charge_count(1).map(|()| reply.null_array());
+        reply.null_array();
+        return Ok(quota.charge_count(1)?);
     };
     reply.array(fields.clone().count());
     fields.try_for_each(|item| quota.write(reply, item))
@@ -75,7 +76,7 @@ pub(super) fn write_entries(
     direction: Direction,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let mut quota = Quota::default();
+    let mut quota = stream.0.quota();
     reply.array(span(&ranks) as usize);
     stream.for_each(ranks, direction, |id, fields| write_entry(reply, &mut quota, id, Some(fields)))
 }

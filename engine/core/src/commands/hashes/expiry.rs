@@ -12,6 +12,7 @@ use crate::commands::failure::Failure;
 use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
 use crate::commands::{KeyCall, integer, is_keyword, text};
+use crate::error::Error;
 use crate::resp::Reply;
 use crate::shard::Expiry;
 
@@ -152,10 +153,14 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
 
 /// Replies with the values of the named fields, and applies `expiry` to them.
 fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -> Result {
-    let mut budget = call.shard.read_hash(call.key, Selection::Names(names), |it, _| {
-        ReplyBudget::for_names(&it, call.args.len())
-    })?;
-    update_each_field(call, names, |reply, field| budget.write_value(reply, field).map(|()| expiry))
+    let mut budget = ReplyBudget::new(call);
+    let mut is_late = false;
+    let result = update_each_field(call, names, |reply, field| {
+        let written = budget.write_value(reply, field);
+        is_late = written == Err(Error::Busy.into());
+        written.map(|()| expiry)
+    });
+    if is_late { Err(call.shard.suspend().into()) } else { result }
 }
 
 /// `HGETDEL key FIELDS count field ...`

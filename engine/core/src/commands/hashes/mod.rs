@@ -14,6 +14,7 @@ use super::strings::{add_floats, len_to_i64, parse_float};
 use super::{KeyCall, integer, is_keyword, text};
 use crate::collections::hash::{POSITION_END, Selection, Summary, position};
 use crate::coroutine::paced;
+use crate::coroutine::{checkpoint, pause};
 use crate::error::Error;
 use crate::glob;
 use crate::resp::{Protocol, Reply};
@@ -43,28 +44,34 @@ fn reply_with_fields(
     let result = call.shard.read_hash(call.key, selection, |fields, summary| {
         reply(&mut call.reply, fields, now, summary)
     })?;
+    if result == Err(Error::Busy.into()) {
+        call.shard.suspend();
+    }
     call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     result
 }
 
-/// The bytes remaining for a reply that can repeat fields.
+/// The memory and the time that remain for a reply that can repeat fields. If the time runs out,
+/// the command fails with [`Error::Busy`] and is suspended.
 #[derive(Clone)]
-struct ReplyBudget(usize);
+struct ReplyBudget {
+    quota: Quota,
+    work_left: usize,
+}
 
 impl ReplyBudget {
-    fn for_call(call: &KeyCall<'_, '_>) -> Self {
-        Self(call.shard.value_bytes_max().saturating_mul(2).max(1 << 20))
-    }
-
-    /// Creates the budget for explicitly named fields. Sessions assume that no reply is much larger
-    /// than the largest value.
-    const fn for_names(fields: &Fields<'_>, name_count: usize) -> Self {
-        Self(2 * fields.stored_bytes() + FIELD_WORK * name_count + (64 << 10))
+    fn new(call: &KeyCall<'_, '_>) -> Self {
+        Self { quota: call.shard.quota(), work_left: call.shard.steps.work_left() }
     }
 
     fn charge(&mut self, bytes: usize) -> Result {
-        let too_long = || Failure::limit("the reply would be too long because it repeats fields");
-        self.0 = self.0.checked_sub(bytes.saturating_add(FIELD_WORK)).ok_or_else(too_long)?;
+        self.quota.charge_count(bytes.div_ceil(32) as u64 + 1)?;
+        self.work_left = self.work_left.checked_sub(bytes + FIELD_WORK).ok_or(Error::Busy)?;
+        if bytes > 8 << 10 {
+            pause()
+        } else {
+            checkpoint()
+        }
         Ok(())
     }
 
@@ -121,9 +128,8 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HMGET key field [field ...]`
 pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
-    let names = &call.args[2..];
+    let (names, mut budget) = (&call.args[2..], ReplyBudget::new(call));
     reply_with_fields(call, Selection::Names(names), |reply, fields, now, _| {
-        let mut budget = ReplyBudget::for_names(&fields, names.len());
         reply.array(names.len());
         names.iter().try_for_each(|name| budget.write_value(reply, fields.get(name, now)))
     })
@@ -167,7 +173,7 @@ fn reply_all<const N: usize>(
     call: &mut KeyCall<'_, '_>,
     parts: impl Fn(Field<'_>) -> [&[u8]; N],
 ) -> Result {
-    let (start_len, mut quota) = (call.reply.buffer().len(), Quota::default());
+    let (start_len, mut quota) = (call.reply.buffer().len(), call.shard.quota());
     let start = if N == 1 { Reply::array } else { Reply::map };
     call.shard.visit_hash(call.key, &mut call.reply, start, |reply, field| {
         parts(field).iter().try_for_each(|part| quota.write(reply, part))
@@ -249,7 +255,7 @@ fn sample_distinct(rng: &mut fastrand::Rng, len: usize, count: usize) -> Vec<usi
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
 pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
     let options = parse_random(&call.args[2..])?;
-    let mut budget = ReplyBudget::for_call(call);
+    let mut budget = ReplyBudget::new(call);
     let mut rng = call.shard.fork_rng();
     let count = options.as_ref().map_or(1, |it| it.count.unsigned_abs());
     reply_with_fields(

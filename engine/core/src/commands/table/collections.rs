@@ -1,6 +1,7 @@
 //! The commands on lists, sets, sorted sets, streams and HyperLogLogs, sorted by name.
 
 use super::row::*;
+use crate::commands::Flag;
 use crate::commands::collections::algebra::{self, DIFFERENCE, INTERSECTION, UNION};
 use crate::commands::collections::ranges::{self, BY_NAME, BY_RANK, BY_SCORE};
 use crate::commands::collections::{
@@ -90,9 +91,9 @@ pub(super) const ROWS: &[Command] = &[
     command("smove", 4, WRITE_FAST, "set", "1.0.0", Run::MultiKey(sets::move_member),
         "Moves a member between sets.").with_keys(TWO_KEYS, MOVES),
     command("sort", -2, WRITE_OOM, "generic", "1.0.0", Run::MultiKey(sort::sort),
-        "Returns or stores the sorted elements of a list, set or sorted set.").with_keys(SORT_KEYS, COPIES),
+        "Returns or stores the sorted elements of a list, set or sorted set.").with_keys(SORT_KEYS, COPIES).with_flag(Flag::FindsKeys),
     command("sort_ro", -2, READ, "generic", "7.0.0", Run::MultiKey(sort::sort),
-        "Returns the sorted elements of a list, set or sorted set.").with_keys(ONE_KEY, READS),
+        "Returns the sorted elements of a list, set or sorted set.").with_keys(ONE_KEY, READS).with_flag(Flag::FindsKeys),
     command("spop", -2, WRITE_FAST, "set", "1.0.0", Run::Key(sets::pop),
         "Pops random members of a set.").with_keys(ONE_KEY, TAKES),
     command("srandmember", -2, READ, "set", "1.0.0", Run::Key(sets::random),

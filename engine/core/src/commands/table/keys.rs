@@ -1,6 +1,7 @@
 //! The commands on keys of any type, and on strings and hashes, sorted by name.
 
 use super::row::*;
+use crate::commands::Flag;
 use crate::commands::hashes::{self, expiry as fields};
 use crate::commands::{Command, KeyOp, Run, bits, conditional, dumps, keys, multi_key, strings};
 use crate::shard::Shard;
@@ -122,13 +123,13 @@ pub(super) const ROWS: &[Command] = &[
     command("increx", -2, WRITE_OOM_FAST, "string", "8.8.0", Run::Key(conditional::increment),
         "Increments a number within bounds, and sets its expiry.").with_keys(ONE_KEY, UPDATES),
     command("keys", 2, READ, "generic", "1.0.0", Run::Task,
-        "Returns all keys that match a pattern."),
+        "Returns all keys that match a pattern.").with_flag(Flag::ListsKeys),
     command("lcs", -3, READ, "string", "7.0.0", Run::Task,
         "Finds the longest common subsequence of two values.").with_keys(TWO_KEYS, READS),
     command("mget", -2, READ_FAST, "string", "1.0.0", Run::PerKey(KeyOp::Get),
         "Returns the values of keys.").with_keys(KEY_LIST, READS),
     command("move", 3, WRITE_FAST, "generic", "1.0.0", Run::MultiKey(multi_key::move_to_database),
-        "Moves a key to another database.").with_keys(ONE_KEY, UPDATES),
+        "Moves a key to another database.").with_keys(ONE_KEY, UPDATES).with_flag(Flag::FindsKeys),
     command("mset", -3, WRITE_OOM, "string", "1.0.1", Run::PerKey(KeyOp::Set),
         "Sets the values of keys.").with_keys(KEY_VALUE_PAIRS, SETS),
     command("msetex", -4, WRITE_OOM, "string", "8.4.0", Run::MultiKey(conditional::set_all),
@@ -158,7 +159,7 @@ pub(super) const ROWS: &[Command] = &[
     command("pttl", 2, READ_FAST, "generic", "2.6.0", Run::Key(keys::ttl_millis),
         "Returns the time to live of a key in milliseconds.").with_keys(ONE_KEY, READS),
     command("randomkey", 1, READ, "generic", "1.0.0", Run::Task,
-        "Returns a random key."),
+        "Returns a random key.").with_flag(Flag::ListsKeys),
     command("rename", 3, WRITE, "generic", "1.0.0", Run::MultiKey(multi_key::rename),
         "Renames a key.").with_keys(TWO_KEYS, RENAMES),
     command("renamenx", 3, WRITE_FAST, "generic", "1.0.0", Run::MultiKey(multi_key::rename_if_absent),
@@ -166,7 +167,7 @@ pub(super) const ROWS: &[Command] = &[
     command("restore", -4, WRITE_OOM, "generic", "2.6.0", Run::Key(dumps::restore),
         "Creates a key from the output of DUMP.").with_keys(ONE_KEY, SETS),
     command("scan", -2, READ, "generic", "2.8.0", Run::Task,
-        "Iterates over the keys."),
+        "Iterates over the keys.").with_flag(Flag::ListsKeys),
     command("set", -3, WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::set),
         "Sets the value of a key.").with_varying_key(strings::set_use),
     command("setbit", 4, WRITE_OOM, "bitmap", "2.2.0", Run::Key(bits::set_bit),

@@ -109,6 +109,11 @@ impl Command {
         Self { keys, uses: AccessSpec { broadest, by_args: None }, ..self }
     }
 
+    /// Adds a flag that clients do not see.
+    pub(super) const fn with_flag(self, flag: Flag) -> Self {
+        Self { flag_bits: self.flag_bits | 1 << flag as u16, ..self }
+    }
+
     /// Adds one key whose access depends on the arguments.
     pub(super) const fn with_varying_key(self, by_args: KeyUsesFn) -> Self {
         let uses = AccessSpec { broadest: UPDATES, by_args: Some(by_args) };

@@ -1,6 +1,7 @@
 //! The commands for connections, transactions, scripts, pub/sub and administration, sorted by name.
 
 use super::row::*;
+use crate::commands::listing;
 use crate::commands::{Command, Flag, Run, keys, slot_transaction};
 use crate::pubsub::TopicKind;
 use crate::scripts;
@@ -126,7 +127,7 @@ pub(super) const ROWS: &[Command] = &[
     command("config|set", -4, SECRET_ADMIN, "server", "2.0.0", Run::Task,
         "Sets parameters."),
     command("dbsize", 1, READ_FAST, "server", "1.0.0", Run::Task,
-        "Returns the number of keys in the selected database."),
+        "Returns the number of keys in the selected database.").with_flag(Flag::ListsKeys),
     command("debug", -2, ADMIN, "server", "1.0.0", Run::Container,
         "A container for debugging commands."),
     command("debug|panic", 2, ADMIN, "server", "1.0.0", Run::Session,
@@ -171,6 +172,8 @@ pub(super) const ROWS: &[Command] = &[
         "Deletes a key unless it is newer than a version. Internal to the nodes of a cluster.").with_keys(SUBCOMMAND_KEY, UPDATES),
     command("gridkv|hotkeys", -2, ADMIN, "server", "1.0.0", Run::Task,
         "Returns the most frequently accessed keys."),
+    command("gridkv|list", -4, &[Flag::ReadOnly, Flag::Internal], "server", "1.0.0", Run::MultiKey(listing::execute),
+        "Lists or counts keys within a transaction.").with_keys(SUBCOMMAND_KEY, READS).with_flag(Flag::FindsKeys),
     command("gridkv|once", -5, SECRET_WRITE, "server", "1.0.0", Run::Once,
         "Runs a command on one slot, or returns the reply recorded for this request ID."),
     command("gridkv|scope", -2, CONNECTION, "server", "1.0.0", Run::Session,
@@ -247,6 +250,8 @@ pub(super) const ROWS: &[Command] = &[
         "Checks whether scripts are in the script cache."),
     command("script|flush", -2, SERVER, "scripting", "2.6.0", Run::Session,
         "Clears the script cache."),
+    command("script|kill", 2, CONNECTION, "scripting", "2.6.0", Run::Task,
+        "Stops the scripts that have run for long, and rolls back their writes."),
     command("script|load", 3, SECRET_SERVER, "scripting", "2.6.0", Run::Session,
         "Adds a script to the script cache and returns its digest."),
     command("select", 2, FAST_CONNECTION, "connection", "1.0.0", Run::Session,

@@ -158,6 +158,10 @@ impl SlotDriver<'_> {
             if let Some(sequence) = ballot.sequence.checked_sub(1) {
                 self.on_commit(Ballot { sequence, ..ballot })?;
             }
+            let last = self.state.head.accepted();
+            if ballot.sequence > 0 && last != (Ballot { sequence: ballot.sequence - 1, ..ballot }) {
+                self.state.lagged_at = self.now.at;
+            }
             self.observe(batch.time)?;
             if records.iter().any(|(_, record)| record.version.timestamp > batch.time) {
                 return Err(MALFORMED);

@@ -30,6 +30,7 @@ const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };
 impl SlotRequest {
     /// Appends the request as a command. Returns false if it will probably end its group.
     pub(super) fn pack(&mut self, shards: &mut Shards, out: &mut CommandPacker<'_>) -> bool {
+        self.attempt = Default::default();
         match &self.request {
             _ if !self.conditional.is_empty() => {}
             ReplicatedRequest::Client { request, .. } => {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::Instant;
 use gridkv_cluster::leader::{
     Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
 };
@@ -48,11 +49,14 @@ impl SlotDriver<'_> {
             origin,
             id,
             deadline,
+            is_extended: false,
+            reported_at: self.now.at,
             needs_receipt,
             needs_space,
             excluded: excluded.bytes().to_vec(),
             commands: packed,
             command_count,
+            attempt: Default::default(),
             run_count: 0,
             results,
             has_receipt: false,
@@ -112,9 +116,13 @@ impl SlotDriver<'_> {
         let yields = self.now.at < self.state.tenure_ends_at
             || rank(promised.leader) < rank(self.local)
             || lack_of_space.is_some();
-        if promised.epoch == epoch && yields && self.is_alternative(group, promised.leader) {
+        let (has_leader, needs_space) = (
+            promised.epoch == epoch && self.is_alternative(group, promised.leader),
+            group.needs_space,
+        );
+        if has_leader && (yields || !self.has_caught_up(promised.leader)) {
             self.decline(0, Decline::Redirect(promised.leader));
-        } else if let Some(reason) = lack_of_space.filter(|_| group.needs_space) {
+        } else if let Some(reason) = lack_of_space.filter(|_| needs_space) {
             self.decline(0, Decline::Failed(OpError::Refused(reason)));
         } else if let Err(error) =
             self.node.coordinator.check_reachable(self.slot.first(), Level::Linearizable)
@@ -135,6 +143,17 @@ impl SlotDriver<'_> {
             self.send_round(false);
         }
         Ok(true)
+    }
+
+    /// Returns true if this replica has the records that it missed while `leader` led without it.
+    /// Otherwise has them fetched.
+    fn has_caught_up(&mut self, leader: NodeId) -> bool {
+        let since = self
+            .state
+            .lagged_at
+            .max(self.node.resumed_at)
+            .max(self.node.started_at.unwrap_or_default());
+        self.node.anti_entropy.ensure_merged(self.now.at, self.slot.first(), leader, since)
     }
 
     /// Returns the head from which the candidate must continue, once enough replicas have promised.
@@ -249,6 +268,10 @@ impl SlotDriver<'_> {
             let group = self.work.groups.pop_front().expect("the group is queued");
             self.respond(&group, &Message::Declined { reason, is_in_doubt: group.has_receipt });
         }
+        while let Some(index) = self.work.groups.iter().position(|it| it.is_extended) {
+            self.decline(index, reason);
+        }
+        self.work.busy_until = Instant::ZERO;
     }
 
     /// Ends the term, and declines all groups.

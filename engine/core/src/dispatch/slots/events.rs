@@ -298,6 +298,7 @@ impl Replication {
         if state.work.is_some() {
             self.with_slot(now, shards, slot, |driver| {
                 driver.work.reservation.take_if(|(_, until)| *until <= now.at);
+                driver.repeat_progress();
                 driver.check_origin_timeouts();
                 driver.send_round(true);
             });

@@ -8,17 +8,21 @@ use gridkv_cluster::{Mutation, Version, probe};
 use smallvec::SmallVec;
 
 use super::SlotDriver;
+use super::SlotRequest;
 use super::outbox::Address;
 use crate::account::WorkBudget;
 use crate::collections::root::Paging;
-use crate::commands::events;
 use crate::commands::failure::Failure;
+use crate::commands::requests::KeyRequest;
 use crate::commands::table::resolve;
 use crate::error::{Error, Result};
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::shard::Shard;
+use crate::shard::attempt::Attempt;
 use crate::shard::dry_run::Savepoint;
+use crate::shard::task_reads::Usage;
+use crate::shards::Shards;
 
 /// No command is added to a batch whose values or replies have reached this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -34,6 +38,8 @@ pub(super) struct Execution {
     /// True if the first command has to wait. Nothing that was executed counts in that case.
     pub(super) is_blocked: bool,
     is_closed: bool,
+    /// True if the running command is a step of a task.
+    has_task: bool,
     count: usize,
     reply_bytes: usize,
     /// The work budget that was spent before the batch.
@@ -52,6 +58,7 @@ impl SlotDriver<'_> {
             version,
             is_blocked: false,
             is_closed: false,
+            has_task: false,
             count: 0,
             reply_bytes: 0,
             spent_before,
@@ -60,7 +67,7 @@ impl SlotDriver<'_> {
             let group = &mut self.work.groups[index];
             (group.run_count, group.has_receipt) = (0, group.needs_receipt);
             group.results.clear();
-            self.shards.by_token(self.slot.first()).seed_retries((group.origin, group.id));
+
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);
             } else {
@@ -79,12 +86,17 @@ impl SlotDriver<'_> {
     }
 
     /// Prepares the shard for a command. Returns `None` if the batch is full.
-    fn start_command(&mut self, execution: &mut Execution) -> Option<Savepoint> {
+    fn start_command(
+        &mut self,
+        execution: &mut Execution,
+        is_suspended: bool,
+    ) -> Option<Savepoint> {
         if execution.count > 0 {
             let spent =
                 self.node.slots.spent + self.shards.budget().spent() - execution.spent_before;
             let version = self.next_version();
-            execution.is_closed |= spent >= WorkBudget::PER_ITERATION
+            // A task reads the store, so it must be the first command of its batch.
+            execution.is_closed |= is_suspended || spent >= WorkBudget::PER_ITERATION
                 || self.state.is_short_of_space
                 || self.shard().write_set_bytes() + execution.reply_bytes >= BATCH_BYTES
                 || (execution.is_blocked && (execution.count > LOOKAHEAD_COUNT || self.shard().is_read_batch_full()))
@@ -98,6 +110,8 @@ impl SlotDriver<'_> {
         let shard = self.shard();
         shard.budget().add(WorkBudget::REQUEST);
         shard.batch.start_command(execution.version);
+        shard.batch.is_lookahead = execution.is_blocked;
+        execution.has_task = is_suspended;
         Some(shard.savepoint())
     }
 
@@ -116,8 +130,9 @@ impl SlotDriver<'_> {
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         shard.end_savepoint(savepoint, keeps_writes);
         shard.batch.has_written &= keeps_writes;
+        shard.batch.is_lookahead = false;
         execution.is_blocked |= must_wait && execution.count == 0 && self.work.executed_count == 0;
-        execution.is_closed |= must_wait && (!execution.is_blocked || shard.steps.is_long());
+        execution.is_closed |= must_wait && (!execution.is_blocked || execution.has_task);
         execution.count += 1;
         if must_wait {
             return None;
@@ -132,9 +147,12 @@ impl SlotDriver<'_> {
 
     fn execute_local(&mut self, index: usize, execution: &mut Execution) {
         for position in 0..self.work.groups[index].command_count {
-            let Some(savepoint) = self.start_command(execution) else { return };
-            let request = &mut self.work.origin.requests[position].request;
-            let has_failed = request.run(self.shards);
+            let is_suspended = self.work.origin.requests[position].attempt.is_suspended();
+            let Some(savepoint) = self.start_command(execution, is_suspended) else { return };
+            let SlotRequest { request, attempt, .. } = &mut self.work.origin.requests[position];
+            // A later command gets another inline attempt, when the earlier ones have loaded pages.
+            let attempt = if execution.count == 0 { attempt } else { &mut Attempt::default() };
+            let has_failed = request.run_in_batch(self.shards, attempt);
             execution.reply_bytes += request.reply_len();
             let result = self.end_command(index, execution, savepoint, has_failed);
             let request = &mut self.work.origin.requests[position];
@@ -150,11 +168,18 @@ impl SlotDriver<'_> {
         let was_reserved = self.work.reservation.is_some();
         let mut is_reserved = false;
         for command in List::<Command<'_>>::new(&commands).iter() {
-            let Some(savepoint) = self.start_command(execution) else { break };
+            let group = &self.work.groups[index];
+            let is_suspended = group.run_count == 0 && group.attempt.is_suspended();
+            let Some(savepoint) = self.start_command(execution, is_suspended) else { break };
+            let attempt = if execution.count == 0 {
+                &mut self.work.groups[index].attempt
+            } else {
+                &mut Attempt::default()
+            };
             reply.clear();
             let outcome = match command {
                 Command::Client { is_resp3, args, .. } => {
-                    run_client(self.shard(), is_resp3, args, &commands, reply)
+                    run_client(self.shards, attempt, is_resp3, (args, &commands), reply)
                 }
                 Command::Conditional { reads, writes, .. } => {
                     run_conditional(self.shard(), reads, writes, reply)
@@ -201,10 +226,10 @@ impl SlotDriver<'_> {
 }
 
 fn run_client<'a, 'r>(
-    shard: &mut Shard,
+    shards: &mut Shards,
+    attempt: &mut Attempt,
     is_resp3: bool,
-    args: List<'a, Argument<'a>>,
-    commands: &'a [u8],
+    (args, commands): (List<'a, Argument<'a>>, &'a [u8]),
     reply: &'r mut Vec<u8>,
 ) -> Result<CommandOutcome<'r>> {
     let args: Option<SmallVec<[&[u8]; 8]>> = args.iter().map(|it| it.resolve(commands)).collect();
@@ -217,15 +242,12 @@ fn run_client<'a, 'r>(
     let Some(command) = command.filter(|it| it.can_be_forwarded(args.len())) else {
         return Ok(CommandOutcome::Failed(b"ERR the leader of the slot does not know the command"));
     };
-    let token = shard.key(args[command.part_key_index()]).token;
-    if !shard.range().contains(token) {
+    let token = shards.token_key().token(args[command.part_key_index()]);
+    if !shards.owns(token) || !shards.by_token(token).is_in_batch() {
         return Err(Error::WrongShard);
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-    let run = |shard: &mut Shard, out: &mut Vec<u8>| {
-        command.run_queued(shard, token, args, out, protocol)
-    };
-    Ok(match events::with_part(shard, command, args, reply, run) {
+    Ok(match (KeyRequest { command, token, args, protocol }).run(shards, attempt, reply) {
         PartOutcome::Reply => CommandOutcome::Reply(reply),
         PartOutcome::Count(counts) => CommandOutcome::Count(counts),
         PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(reply),
@@ -239,8 +261,8 @@ fn run_conditional<'r>(
     writes: Records<'_>,
     reply: &'r mut Vec<u8>,
 ) -> Result<CommandOutcome<'r>> {
-    let keys = reads.iter().map(|it| (it.key, true));
-    shard.load_for_batch(keys.chain(writes.iter().map(|it| (it.key, false))))?;
+    let keys = reads.iter().map(|it| (it.key, Usage::Value));
+    shard.load_for_batch(keys.chain(writes.iter().map(|it| (it.key, Usage::Version))))?;
     let (mut is_current, mut has_conflict) = (true, false);
     for Mutation { key, version: expected, .. } in reads.iter() {
         // An expired value keeps its version, so an absent key must not be compared by that.
@@ -250,7 +272,7 @@ fn run_conditional<'r>(
         current.pack(reply);
         is_current &= current.version == expected;
         has_conflict |= current.version != expected && expected != Version::MAX;
-        shard.check_transaction_bytes(reply.len(), 0)?;
+        shard.check_transaction_bytes(reply.len())?;
     }
     shard.budget().add(reply.len() + writes.bytes().len());
     if !is_current {

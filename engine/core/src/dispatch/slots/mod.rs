@@ -11,6 +11,7 @@
 //! - `election`: starts and ends a term
 //! - `execute`, `propose`: run the waiting commands, and turn their effects into a round
 //! - `rounds`: collects votes and completes rounds
+//! - `progress`: keeps the origins from timing out while the leader works
 //! - `renewal`: renews the leases that other threads use
 //! - `acceptor`: votes, and maintains the head
 //! - `events`: the entry points, timers and waits for the disk
@@ -25,6 +26,7 @@ mod events;
 mod execute;
 mod origin;
 mod outbox;
+mod progress;
 mod propose;
 mod renewal;
 mod rounds;
@@ -32,6 +34,8 @@ mod state;
 
 pub(super) use self::outbox::{Address, ENVELOPE_ID, Sender};
 pub(super) use self::state::{SlotRequest, Slots};
+
+use std::time::Duration;
 
 use gridkv_cluster::leader::{Decline, Lease, Message};
 use gridkv_cluster::quorum::{OpError, RecordError, View};
@@ -83,7 +87,11 @@ impl SlotDriver<'_> {
             Message::Declined { reason, is_in_doubt } => {
                 return self.on_declined(sender.node, id, reason, is_in_doubt);
             }
-            Message::Working => return self.on_working(sender.node, id),
+            Message::Working => return self.on_working(sender.node, id, None),
+            Message::Extended { deadline, patience_ms } => {
+                let patience = Duration::from_millis(patience_ms.into());
+                return self.on_working(sender.node, id, Some((deadline, patience)));
+            }
             _ if self.work.disk.is_waiting() => return self.work.disk.park(sender, id, message),
             Message::Prepare(_)
             | Message::Accept { .. }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::WallTime;
 use gridkv_cluster::leader::{
     CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route,
 };
@@ -24,8 +25,6 @@ const GROUP_BYTES: usize = 1 << 20;
 const ROUND_TRIP_COUNT: u32 = 5;
 /// The time allowed for replicating one byte, beyond the leader timeout.
 const NANOS_PER_BYTE: u64 = 30;
-/// For this long after [`Message::Working`], a timeout is attributed to a long command.
-const WORKING_TIME: Duration = Duration::from_millis(250);
 const BACKOFF_MILLIS_MAX: u64 = 20;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
@@ -224,13 +223,26 @@ impl SlotDriver<'_> {
         }
     }
 
-    /// Restarts the leader timeout. The request timeout still applies.
-    pub(super) fn on_working(&mut self, from: NodeId, id: u64) {
-        if let Some(group) =
-            self.work.origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
-        {
-            group.sent_at = self.now.at;
-            self.work.origin.working_until = self.now.at + WORKING_TIME;
+    /// Restarts the leader timeout. With an `extension`, which is the group's new deadline and the
+    /// time for which the leader may be silent, the request timeout restarts too (F4).
+    pub(super) fn on_working(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        extension: Option<(WallTime, Duration)>,
+    ) {
+        let origin = &mut self.work.origin;
+        let Some(group) = origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
+        else {
+            return;
+        };
+        group.sent_at = self.now.at;
+        if let Some((deadline, patience)) = extension {
+            group.sent_at = self.now.at + patience;
+            origin.progress_at = group.sent_at;
+            if !group.is_in_doubt {
+                group.deadline = group.deadline.max(deadline);
+            }
         }
     }
 
@@ -339,9 +351,7 @@ impl SlotDriver<'_> {
         ) {
             why = self.node.coordinator.clock_error(self.now).unwrap_or(OpError::NoLeader);
         }
-        if why == OpError::NoLeader && self.now.at < self.work.origin.working_until {
-            why = OpError::LongCommand;
-        }
+
         let doubtful_count = self.work.origin.group.take().map_or(0, |group| group.count);
         if self.work.origin.requests.is_empty() {
             self.finish_sync(Err(why));

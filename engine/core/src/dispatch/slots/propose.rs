@@ -11,8 +11,10 @@ use gridkv_cluster::{Mutation, Timestamp, Version, probe};
 
 use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES};
+use super::state::PendingGroup;
 use super::state::{Phase, SPARE_BYTES_MAX, Scratch};
 use crate::account::WorkBudget;
+use crate::shard::attempt::batch_work;
 use crate::shard::batch::Current;
 use crate::shard::overlay::WriteSet;
 use crate::shard::{Key, Role};
@@ -22,8 +24,6 @@ use crate::shard::{Key, Role};
 pub(super) const RECEIPT_MARGIN: Duration = Duration::from_secs(2);
 /// A deadline that is further ahead than this, plus the request timeout, is from a wrong clock.
 const DEADLINE_LEAD_MAX: Duration = Duration::from_secs(600);
-/// The interval between [`Message::Working`], which is well below any leader timeout.
-const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// A batch must fit into a frame together with the other messages of its envelope.
 const BATCH_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * ENVELOPE_BYTES;
 
@@ -37,6 +37,7 @@ impl SlotDriver<'_> {
         if !self.check_eligible() {
             return Ok(true);
         }
+        self.on_progress(0);
         if self.node.slots.spent >= WorkBudget::PER_ITERATION {
             self.node.slots.deferred.push(self.slot);
             return Ok(false);
@@ -78,15 +79,19 @@ impl SlotDriver<'_> {
             let (results, committed) = (results.bytes().to_vec(), self.state.head.accepted());
             let group = self.work.groups.remove(index).expect("the group is queued");
             self.respond(&group, &Message::Done { committed, count, results: List::new(&results) });
-        } else if self.now.wall > group.deadline + self.node.config.drift_max
-            || time.wall() > group.deadline + RECEIPT_MARGIN
-            || group.deadline > self.now.wall + DEADLINE_LEAD_MAX + self.node.config.request_timeout
-        {
+        } else if self.is_expired(group, time) {
             self.decline(index, Decline::Expired);
         } else {
             return false;
         }
         true
+    }
+
+    /// Returns true if a group must not run in a batch of `time` (F2).
+    pub(super) fn is_expired(&self, group: &PendingGroup, time: Timestamp) -> bool {
+        self.now.wall > group.deadline + self.node.config.drift_max
+            || time.wall() > group.deadline + RECEIPT_MARGIN
+            || group.deadline > self.now.wall + DEADLINE_LEAD_MAX + self.node.config.request_timeout
     }
 
     fn execute_batch(&mut self, version: Version, scratch: &mut Scratch) -> Result {
@@ -98,9 +103,7 @@ impl SlotDriver<'_> {
         self.shard().begin_batch(slot, current, std::mem::take(&mut scratch.writes));
         let execution = self.execute_groups(version, &mut scratch.reply);
         (self.leader().current, scratch.writes) = self.shard().end_batch();
-        if execution.is_blocked && self.shard().steps.is_long() {
-            self.report_work();
-        }
+
         let shard = self.shards.by_token(slot.first());
         if execution.is_blocked && shard.batch.missing.is_empty() {
             return Err(RecordError::Busy);
@@ -134,22 +137,6 @@ impl SlotDriver<'_> {
         }
         self.work.witnesses.clear();
         self.propose_writes(execution.version.timestamp, scratch)
-    }
-
-    /// Keeps the waiting origins from replacing a leader that is running a long command.
-    fn report_work(&mut self) {
-        if self.now.at < self.work.next_report_at {
-            return;
-        }
-        self.work.next_report_at = self.now.at + REPORT_INTERVAL;
-        let groups: Vec<_> =
-            self.work.groups.iter().map(|it| (it.sender.reply_to, it.id)).collect();
-        for (to, id) in groups {
-            match to {
-                Address::Local => self.on_working(self.local, id),
-                to => self.send(to, id, &Message::Working),
-            }
-        }
     }
 
     /// Copies the plain writes that were read and not replaced, unless a quorum has them (R2).
@@ -193,6 +180,7 @@ impl SlotDriver<'_> {
         let Scratch { writes, history, receipts, records, .. } = scratch;
         let mutations = writes.mutations();
         pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
+        self.on_progress(batch_work(mutations.len(), records.len()));
         self.pack_history(history);
         self.pack_receipts(time, receipts);
         if writes.role() == Role::Consumer && mutations.iter().any(|(_, it)| it.value.is_some()) {

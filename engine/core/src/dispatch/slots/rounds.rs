@@ -200,7 +200,8 @@ impl SlotDriver<'_> {
     /// Completes or fails the round if its votes allow it. Returns true if it has ended.
     pub(super) fn advance_round(&mut self) -> Result<bool> {
         let round = self.work.round.as_ref().expect("a round is in flight");
-        let is_overdue = self.now.at >= round.started.at + self.node.config.request_timeout;
+        let is_overdue = self.now.at
+            >= round.started.at.max(self.work.busy_until) + self.node.config.request_timeout;
         let has_quorum = round.votes.has_quorum();
         match &round.phase {
             Phase::Prepare(heads) if has_quorum && !is_overdue => {

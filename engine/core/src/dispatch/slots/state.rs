@@ -14,10 +14,12 @@ use gridkv_cluster::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, Wall
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+use super::outbox::Address;
 use super::outbox::{Outbox, Sender};
 use crate::dispatch::client_order::Path;
 use crate::dispatch::request::ReplicatedRequest;
 use crate::error::Error;
+use crate::shard::attempt::Attempt;
 use crate::shard::batch::Current;
 use crate::shard::overlay::WriteSet;
 use crate::wait::Wait;
@@ -124,6 +126,8 @@ pub(super) struct Scratch {
 pub(super) struct SlotState {
     pub(super) head: Head,
     pub(super) accepted_at: Instant,
+    /// When this replica last noticed that it had missed a batch.
+    pub(super) lagged_at: Instant,
     /// True if the head differs from its copy in the write-ahead log.
     pub(super) is_dirty: bool,
     /// The promised leader keeps the slot until then, even if it is not the preferred one.
@@ -173,8 +177,8 @@ pub(super) struct SlotRequests {
     pub(super) reservation: Option<(u64, Instant)>,
     /// True if deletions that find nothing must write tombstones in the next batch.
     pub(super) needs_tombstones: bool,
-    /// The earliest time for the next [`Message::Working`].
-    pub(super) next_report_at: Instant,
+    /// Until when the leader counts as making progress, although it sends no response.
+    pub(super) busy_until: Instant,
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
     pub(super) disk: DiskWait,
@@ -208,12 +212,18 @@ pub(super) struct PendingGroup {
     pub(super) origin: u64,
     pub(super) id: u64,
     pub(super) deadline: WallTime,
+    /// True if this term has extended the deadline (F4).
+    pub(super) is_extended: bool,
+    /// When the origin last had a sign of progress.
+    pub(super) reported_at: Instant,
     pub(super) needs_receipt: bool,
     pub(super) needs_space: bool,
     /// Packed. Both are empty for a local group, which is read from [`Origin`].
     pub(super) excluded: Vec<u8>,
     pub(super) commands: Vec<u8>,
     pub(super) command_count: usize,
+    /// The state of the first command of a remote group.
+    pub(super) attempt: Attempt,
     /// The outcome of the last execution.
     pub(super) run_count: usize,
     pub(super) results: Vec<u8>,
@@ -231,10 +241,9 @@ pub(super) struct Origin {
     pub(super) error: Option<OpError>,
     pub(super) retry_at: Instant,
     pub(super) timeout_count: u32,
-    /// When a command last completed. Time spent behind other commands counts for no timeout.
+    /// When a command last completed, or its leader reported progress. Time spent behind other commands counts for no timeout.
     pub(super) progress_at: Instant,
-    /// Until when the leader is assumed to run a long command.
-    pub(super) working_until: Instant,
+
     /// Since when a batch has been needed even without commands, and the writes that wait for it.
     pub(super) sync_requested_at: Option<Instant>,
     pub(super) plain_writes: Vec<OpId>,
@@ -259,6 +268,8 @@ pub(super) struct SentGroup {
 
 /// A request that runs at the leader of its slot.
 pub(in crate::dispatch) struct SlotRequest {
+    /// Its state at this core as the leader. It may hold the closure of the request.
+    pub(in crate::dispatch) attempt: Attempt,
     pub(in crate::dispatch) request: ReplicatedRequest,
     /// The path under which the request is ordered.
     pub(in crate::dispatch) path: Path,
@@ -312,10 +323,19 @@ impl SlotRequests {
             && !self.disk.is_waiting()
     }
 
+    /// Returns the state of the command that the leader runs next.
+    pub(super) fn first_attempt(&self) -> Option<&Attempt> {
+        match self.groups.front()? {
+            group if group.sender.reply_to != Address::Local => Some(&group.attempt),
+            _ => self.origin.requests.front().map(|it| &it.attempt),
+        }
+    }
+
     /// Prepares idle work for use by another slot.
     #[inline]
     pub(super) fn reset(&mut self) {
         (self.needs_tombstones, self.has_lost_election) = (false, false);
+        (self.busy_until, self.origin.progress_at) = (Instant::ZERO, Instant::ZERO);
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();
@@ -380,6 +400,11 @@ impl Slots {
         self.request_count == 0 && work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 
+    /// Returns the number of slots that have work in flight.
+    pub(in crate::dispatch) const fn active_count(&self) -> usize {
+        self.active.count
+    }
+
     /// Returns true if a vote is waiting for a write-ahead log.
     pub(in crate::dispatch) fn has_held_votes(&self) -> bool {
         self.outbox.has_held()
@@ -412,7 +437,9 @@ impl Slots {
         } else {
             Leadership::Promised(term.counter, term.leader.0)
         };
-        let is_reserved = work.as_ref().is_some_and(|it| it.reservation.is_some());
+        let is_reserved = work.as_ref().is_some_and(|it| {
+            it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::has_restarted)
+        });
         SlotStatus {
             leadership,
             pending: head.pending_version(token),

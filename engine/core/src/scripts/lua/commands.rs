@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
 
-use super::context::MEMORY_BYTES_MAX;
+use super::context::{Context, MEMORY_EXCEEDED};
 use super::source::ScriptFlags;
 use crate::commands::databases::{parse_database, qualify};
 use crate::commands::failure::{Failure, Result};
-use crate::commands::scope::{TxnScope, Undeclared, run_request};
+use crate::commands::listing;
+use crate::commands::scope::{TxnScope, run_request};
 use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, Run};
 use crate::job::Access;
@@ -46,19 +47,15 @@ pub(super) struct CommandRunner<'a, 's> {
     flags: ScriptFlags,
     /// The result of `TIME`, which does not change during a script.
     time: Option<Duration>,
-    /// The size that the write set of the transaction may reach, in bytes.
-    write_set_bytes_max: usize,
-    /// True if a command needs a record that is not in memory. The script is then retried.
-    pub(super) must_wait: bool,
+
     /// Holds the stored keys of one command.
     key_buffer: Vec<u8>,
 }
 
 /// The interface of [`CommandRunner`] for the interpreter, without its lifetimes.
 pub(super) trait Host {
-    /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script
-    /// have become too large.
-    fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
+    /// Runs a command, and replaces `out` with its reply. Fails if the script must stop.
+    fn call(&mut self, args: &[&[u8]], context: &Context, out: &mut Vec<u8>) -> mlua::Result<()>;
 
     /// Returns true if the user may send a command. Fails if the command is unknown or has the
     /// wrong number of arguments.
@@ -71,23 +68,10 @@ impl<'a, 's> CommandRunner<'a, 's> {
         keys: &'a [&'a [u8]],
         flags: ScriptFlags,
     ) -> Self {
-        // A script can always rename or copy a value of the maximum size.
-        let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
-        let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
         let database = keys.first().map_or(Database::ZERO, |key| Database::of(key));
         let keys = DeclaredKeys { keys, sorted: None };
-        let time =
-            if let Undeclared::Copied(it) = &scope.undeclared { Some(it.time) } else { None };
-        Self {
-            scope,
-            keys,
-            database,
-            flags,
-            time,
-            write_set_bytes_max,
-            must_wait: false,
-            key_buffer: Vec::new(),
-        }
+
+        Self { scope, keys, database, flags, time: None, key_buffer: Vec::new() }
     }
 
     fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
@@ -118,7 +102,9 @@ impl<'a, 's> CommandRunner<'a, 's> {
                 return Err(failure);
             }
             for key in command.key_args(args) {
-                self.must_wait |= !self.keys.contains(key) && !self.scope.claim(key)?;
+                if !self.keys.contains(key) {
+                    self.scope.claim(key)?;
+                }
             }
         }
         if command.has(Flag::Write) {
@@ -128,9 +114,11 @@ impl<'a, 's> CommandRunner<'a, 's> {
         Ok(self.scope.with_role(role, |scope| run_request(command, args, scope, protocol, out))?)
     }
 
-    /// Runs the commands that need neither a connection nor other cores.
+    /// Runs the commands without keys that need no connection.
     fn run_keyless(&mut self, command: &Command, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-        if !matches!(command.name, "ping" | "echo" | "select" | "time") {
+        if !command.has(Flag::ListsKeys)
+            && !matches!(command.name, "ping" | "echo" | "select" | "time")
+        {
             // Valkey runs these, so the script's author does not expect them to fail.
             let uses_data = command.has(Flag::ReadOnly) || command.has(Flag::Write);
             let message = format!("This command is not allowed from script: {}", command.name);
@@ -144,6 +132,9 @@ impl<'a, 's> CommandRunner<'a, 's> {
             return Err(failure);
         }
         match (command.name, &args[1..]) {
+            _ if command.has(Flag::ListsKeys) => {
+                listing::run(self.scope, self.database, args, reply)?
+            }
             ("ping", []) => reply.simple("PONG"),
             ("ping" | "echo", [message]) => reply.bulk(message),
             ("select", [index]) => {
@@ -165,16 +156,18 @@ impl<'a, 's> CommandRunner<'a, 's> {
 }
 
 impl Host for CommandRunner<'_, '_> {
-    fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
+    fn call(&mut self, args: &[&[u8]], context: &Context, out: &mut Vec<u8>) -> mlua::Result<()> {
+        let protocol = context.protocol.get();
         out.clear();
         if let Err(failure) = self.run(args, protocol, out) {
             out.clear();
-            if let Err(busy) = self.scope.fail(failure, Reply::new(out, protocol)) {
-                self.must_wait = true;
-                Reply::new(out, protocol).error(Failure::from(busy));
-            }
+            self.scope.fail(failure, Reply::new(out, protocol)).map_err(|_| context.suspend())?;
         }
-        self.scope.write_set_bytes() <= self.write_set_bytes_max
+        context.check_cpu_time()?;
+        if self.scope.shard.check_write_set().is_err() {
+            return Err(context.abort(MEMORY_EXCEEDED));
+        }
+        Ok(())
     }
 
     fn is_permitted(&self, args: &[&[u8]]) -> Result<bool> {

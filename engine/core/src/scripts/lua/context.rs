@@ -1,36 +1,48 @@
 //! The state of the running script that lives outside the interpreter: its limits, and the settings
-//! that it can change. All of it is reset for each script, because the clients of a core share one
-//! interpreter.
+//! that it can change. All of it is reset for each script, because scripts reuse interpreters.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mlua::{Error, Result};
 
+use super::server::HOST;
 use crate::account::WorkBudget;
-use crate::clock::Clock;
+use crate::coroutine;
 use crate::resp::Protocol;
-use crate::time_limit::TimeLimit;
+use crate::shard::task_reads::Link;
 
-/// Memory limit of one core's interpreter in bytes, which also bounds the size of a string.
-pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// Amount of garbage in bytes beyond which it is collected after a script.
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
-/// Maximum total size in bytes of a script's command arguments and its reply.
-const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
 pub(super) const MEMORY_EXCEEDED: &str = "the script needs too much memory";
 const TIME_EXCEEDED: &str =
     "the script exceeded its time limit and was rolled back (script_timeout)";
 
-#[derive(Debug)]
+const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+const SUSPENDED: &str = "the script is repeated as a task";
+/// The time for which a script runs inline, and after which it counts as long.
+const SLICE: Duration = Duration::from_millis(8);
+/// A task pauses once in this many checks, and whenever the coarse clock has advanced.
+const PAUSE_INTERVAL: u32 = 256;
+
+/// What a script needs to pause, and to observe its time limit.
+struct Pace {
+    budget: WorkBudget,
+    /// The link of its task, and the task's CPU time when the script started.
+    task: Option<(Rc<Link>, Duration)>,
+    /// Set once the script is long.
+    is_killed: Option<Arc<AtomicBool>>,
+}
+
 pub(super) struct Context {
-    clock: RefCell<Rc<dyn Clock>>,
-    /// The interpreter checks it on every loop iteration, on every call and during pattern matching.
-    /// The work between two checks is bounded only by the length of the script times the length of
-    /// its strings.
-    pub(super) time_limit: Rc<TimeLimit>,
+    pace: RefCell<Pace>,
+    /// The time of the coarse clock at which the script pauses or ends its inline attempt.
+    pause_at: Cell<Duration>,
+    check_count: Cell<u32>,
     output_bytes_left: Cell<usize>,
     /// The error for the limit that the script has exceeded. The script fails with it even if it
     /// catches the error.
@@ -44,10 +56,11 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(clock: &Rc<dyn Clock>) -> Self {
+    pub(super) fn new(budget: &WorkBudget) -> Self {
         Self {
-            clock: RefCell::new(Rc::clone(clock)),
-            time_limit: Rc::default(),
+            pace: RefCell::new(Pace { budget: budget.clone(), task: None, is_killed: None }),
+            pause_at: Cell::default(),
+            check_count: Cell::new(0),
             output_bytes_left: Cell::new(0),
             limit_error: Cell::new(None),
             protocol: Cell::new(Protocol::Resp2),
@@ -57,18 +70,35 @@ impl Context {
     }
 
     /// Resets the state for a new script.
-    pub(super) fn reset(&self, budget: &WorkBudget) {
-        self.clock.replace(Rc::clone(budget.clock()));
-        self.time_limit.start(budget);
-        self.output_bytes_left.set(OUTPUT_BYTES_MAX);
+    pub(super) fn reset(&self, budget: &WorkBudget, link: Option<&Rc<Link>>) {
+        let task = link.map(|link| (Rc::clone(link), link.cpu_time.get()));
+        self.pace.replace(Pace { budget: budget.clone(), task, is_killed: None });
+        self.pause_at.set(budget.clock().coarse() + SLICE.min(budget.limits().get().script_time));
+        self.check_count.set(0);
+        self.output_bytes_left.set(budget.limits().get().bytes);
         self.limit_error.set(None);
         self.protocol.set(Protocol::Resp2);
         self.random_state.set(None);
         self.run_count.set(self.run_count.get() + 1);
     }
 
+    /// Releases the task of the script that has ended.
+    pub(super) fn finish(&self) {
+        let Pace { task, is_killed, .. } = &mut *self.pace.borrow_mut();
+        (*task, *is_killed) = (None, None);
+    }
+
     pub(super) fn cpu_time(&self) -> Duration {
-        self.clock.borrow().cpu_time()
+        self.pace.borrow().budget.clock().cpu_time()
+    }
+
+    /// Ends an inline attempt, even if the script catches the error.
+    pub(super) fn suspend(&self) -> Error {
+        self.abort(SUSPENDED)
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        self.limit_error() == Some(SUSPENDED)
     }
 
     pub(super) fn limit_error(&self) -> Option<&'static str> {
@@ -98,51 +128,75 @@ impl Context {
         result
     }
 
-    /// Counts bytes that are copied out of the interpreter. Aborts the script beyond
-    /// [`OUTPUT_BYTES_MAX`].
+    /// Counts bytes of the reply. Aborts the script if they exceed the memory budget.
     pub(super) fn charge_output(&self, len: usize) -> Result<()> {
         let remaining = self.output_bytes_left.get().checked_sub(len);
         self.output_bytes_left.set(remaining.ok_or_else(|| self.abort(MEMORY_EXCEEDED))?);
         Ok(())
     }
 
-    /// Fails if the script has exceeded a limit. Reads the coarse clock.
+    /// Pauses the script occasionally, and fails if it has exceeded a limit.
+    ///
+    /// The interpreter calls this on every loop iteration, on every call and during pattern matching.
+    /// The work between two calls is bounded only by the length of the script times the length of
+    /// its strings.
     #[inline]
     pub(super) fn check(&self) -> Result<()> {
-        match self.limit_error.get() {
-            Some(error) => Err(self.abort(error)),
-            None if self.time_limit.is_reached(&**self.clock.borrow()) => {
-                Err(self.abort(TIME_EXCEEDED))
-            }
-            None => Ok(()),
+        if let Some(error) = self.limit_error.get() {
+            return Err(self.abort(error));
         }
+        self.check_count.update(|count| count.wrapping_add(1));
+        let is_due = self.pace.borrow().budget.clock().coarse() >= self.pause_at.get();
+        if is_due || self.check_count.get().is_multiple_of(PAUSE_INTERVAL) {
+            return self.pause(is_due);
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn pause(&self, is_due: bool) -> Result<()> {
+        if self.pace.borrow().task.is_none() {
+            return if is_due { Err(self.suspend()) } else { Ok(()) };
+        }
+        // The next script must not find this one's host.
+        if HOST.is_set() {
+            HOST.with(|_| coroutine::pause())
+        } else {
+            coroutine::pause()
+        }
+        self.pause_at.set(self.pace.borrow().budget.clock().coarse() + Duration::from_nanos(1));
+        self.check_cpu_time()
+    }
+
+    /// Fails if the script's task has exceeded the time limit, or must stop.
+    #[inline]
+    pub(super) fn check_cpu_time(&self) -> Result<()> {
+        let Pace { budget, task: Some((link, started_at)), is_killed } =
+            &mut *self.pace.borrow_mut()
+        else {
+            return Ok(());
+        };
+        let cpu_time = link.cpu_time.get().saturating_sub(*started_at);
+        if cpu_time >= SLICE {
+            is_killed.get_or_insert_with(|| budget.long_scripts().borrow().register());
+        }
+        if link.is_cancelled.get()
+            || is_killed.as_ref().is_some_and(|it| it.load(Ordering::Relaxed))
+        {
+            return Err(self.abort(KILLED));
+        }
+        if cpu_time >= budget.limits().get().script_time {
+            return Err(self.abort(TIME_EXCEEDED));
+        }
+        Ok(())
     }
 
     /// Like [`Context::check`], for a function that is about to use a result buffer of `len` bytes.
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
-        if len > MEMORY_BYTES_MAX { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::ManualClock;
-
-    #[test]
-    fn limits_are_sticky_until_the_next_script() {
-        let step = Duration::from_millis(1);
-        let clock: Rc<dyn Clock> = Rc::new(ManualClock { step, ..ManualClock::default() });
-        let context = Context::new(&clock);
-        let budget = WorkBudget::new(clock);
-        for millis in [50, 70] {
-            budget.script_time_max().set(Duration::from_millis(millis));
-            context.reset(&budget);
-            assert_eq!((1..99).find(|_| context.check().is_err()), Some(millis));
-            assert!(context.check().is_err(), "a script may catch the first error");
-            context.reset(&budget);
-            assert!(context.charge_output(OUTPUT_BYTES_MAX).is_ok());
-            assert!(context.charge_output(1).is_err() && context.check().is_err());
+        if len > self.pace.borrow().budget.limits().get().bytes {
+            Err(self.abort(MEMORY_EXCEEDED))
+        } else {
+            self.check()
         }
     }
 }

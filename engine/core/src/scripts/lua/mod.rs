@@ -8,8 +8,8 @@
 //!
 //! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in
 //!   `clients.md`.
-//! - Nothing that a script does is visible to the next one, although they share the interpreter of
-//!   their core.
+//! - Nothing that a script does is visible to the next one, although interpreters are reused.
+//! - An interpreter runs one script at a time, so a paused script has one to itself.
 //! - A script that exceeds a limit fails, even if it catches the error.
 
 mod binary;
@@ -36,7 +36,7 @@ use gridkv_cluster::model::token::database::name_of;
 use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
 
 use self::commands::CommandRunner;
-use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_BYTES_MAX, MEMORY_EXCEEDED};
+use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_EXCEEDED};
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
 use self::runner::Runner;
 use self::server::HOST;
@@ -46,29 +46,35 @@ use self::values::ReplyWriter;
 use super::Result;
 use super::cache::digest;
 use crate::account::WorkBudget;
-use crate::clock::Clock;
 use crate::commands::databases::is_anchor;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{TxnScope, Undeclared};
+use crate::commands::scope::TxnScope;
 use crate::commands::text;
+use crate::coroutine;
 use crate::error::Error;
 use crate::resp::Reply;
+use crate::shard::task_reads::Link;
 use crate::transaction::Args;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
+const IDLE_COUNT_MAX: usize = 32;
+
 thread_local! {
-    static LUA: RefCell<Option<Box<Interpreter>>> = const { RefCell::new(None) };
+    /// The idle interpreters of this core.
+#[expect(clippy::vec_box, reason = "each script moves one out and back")]
+static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The Lua interpreter of one core.
+/// A Lua interpreter, with the scripts that it has compiled.
 struct Interpreter {
     lua: Lua,
     runner: Runner,
     /// Scripts by their source, without the shebang.
     compiled: BTreeMap<Box<[u8]>, Rc<Function>>,
     compiled_bytes: usize,
+    memory_bytes_max: usize,
     context: Rc<Context>,
 }
 
@@ -80,6 +86,10 @@ fn to_failure(error: &mlua::Error) -> Failure {
         }
         (_, message) => Failure::text(format!("ERR {message}")),
     }
+}
+
+fn out_of_memory(budget: &WorkBudget) -> Failure {
+    Error::RequestMemory { max_bytes: budget.limits().get().bytes }.into()
 }
 
 /// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
@@ -109,20 +119,20 @@ fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Resu
 }
 
 impl Interpreter {
-    fn new(clock: &Rc<dyn Clock>) -> mlua::Result<Self> {
+    fn new(budget: &WorkBudget) -> mlua::Result<Self> {
         let libraries =
             StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::COROUTINE | StdLib::DEBUG;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
-        let context = Rc::new(Context::new(clock));
+        let context = Rc::new(Context::new(budget));
         let runner = library::environment(&lua, &context)?;
         // The sandbox also protects tables that scripts can reach indirectly, such as the string
         // metatable.
         lua.sandbox(true)?;
-        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         let compiled = BTreeMap::new();
-        Ok(Self { lua, runner, compiled, compiled_bytes: 0, context })
+        Ok(Self { lua, runner, compiled, compiled_bytes: 0, memory_bytes_max: 0, context })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Rc<Function>> {
@@ -143,33 +153,49 @@ impl Interpreter {
     /// Collects garbage if there is much of it. Returns false if that does not free the memory.
     fn trim(&mut self) -> bool {
         let is_small = || self.lua.used_memory() <= GARBAGE_BYTES_MAX;
+        if is_small() || self.runner.release_arguments().is_err() {
+            return is_small();
+        }
+        // The first cycle may have started while the script was running.
+        for _ in 0..2 {
+            while !is_small() && self.lua.gc_step().is_ok_and(|is_complete| !is_complete) {
+                coroutine::checkpoint();
+            }
+        }
         is_small()
-            || (self.runner.release_arguments().is_ok()
-                && self.lua.gc_collect().is_ok()
-                && is_small())
     }
 }
 
-/// Runs `work` with this core's interpreter.
+/// Runs `work` with an idle interpreter. `link` is that of the running task, if any.
 fn with_lua<T>(
     budget: &WorkBudget,
+    link: Option<&Rc<Link>>,
     work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>,
 ) -> Result<T> {
-    LUA.with_borrow_mut(|slot| {
-        let mut interpreter = match slot.take() {
-            Some(interpreter) => interpreter,
-            None => Box::new(Interpreter::new(budget.clock()).map_err(|error| to_failure(&error))?),
-        };
-        interpreter.context.reset(budget);
-        let result = work(&mut interpreter).map_err(|error| to_failure(&error));
-        let result =
-            interpreter.context.limit_error().map_or(result, |error| Err(Failure::limit(error)));
-        // If the memory cannot be freed, the next script gets a new interpreter.
-        if interpreter.trim() {
-            *slot = Some(interpreter);
-        }
-        result
-    })
+    let mut interpreter = match IDLE.with_borrow_mut(Vec::pop) {
+        Some(interpreter) => interpreter,
+        None => Box::new(Interpreter::new(budget).map_err(|error| to_failure(&error))?),
+    };
+    interpreter.context.reset(budget, link);
+    let max_bytes = budget.limits().get().bytes;
+    if std::mem::replace(&mut interpreter.memory_bytes_max, max_bytes) != max_bytes {
+        interpreter.lua.set_memory_limit(max_bytes).map_err(|error| to_failure(&error))?;
+    }
+    let result = work(&mut interpreter).map_err(|error| to_failure(&error));
+    let result = match interpreter.context.limit_error() {
+        Some(_) if interpreter.context.is_suspended() => Err(Error::Busy.into()),
+        Some(MEMORY_EXCEEDED) => Err(out_of_memory(budget)),
+        Some(error) => Err(Failure::limit(error)),
+        None => result.map_err(|it| {
+            if it == Failure::limit(MEMORY_EXCEEDED) { out_of_memory(budget) } else { it }
+        }),
+    };
+    interpreter.context.finish();
+    // An interpreter whose memory cannot be freed is dropped.
+    if interpreter.trim() && IDLE.with_borrow(Vec::len) < IDLE_COUNT_MAX {
+        IDLE.with_borrow_mut(|idle| idle.push(interpreter));
+    }
+    result
 }
 
 /// Checks that a script compiles. This typically takes 25 ms for a script of the maximum size.
@@ -179,7 +205,7 @@ fn with_lua<T>(
 /// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
 pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
-    with_lua(budget, |interpreter| interpreter.compile(source).map(drop))
+    with_lua(budget, None, |interpreter| interpreter.compile(source).map(drop))
 }
 
 /// Runs a script. Its only lasting effects are its writes and its reply or error.
@@ -192,18 +218,14 @@ pub(super) fn run(
 ) -> Result {
     let (flags, source) = split_shebang(script)?;
     source::check_len(source).map_err(Failure::limit)?;
-    let budget = scope.budget().clone();
+    let (budget, link) = (scope.budget().clone(), scope.shard.task_link().cloned());
     let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
-    let result = with_lua(&budget, |interpreter| {
+    let result = with_lua(&budget, link.as_ref(), |interpreter| {
         let function = interpreter.compile(source)?;
         let Interpreter { runner, context, .. } = interpreter;
-        commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
-        commands.scope.run_in_one_step(Some(&context.time_limit));
-        if let Undeclared::Copied(attempts) = &commands.scope.undeclared {
-            context.random_state.set(Some(fastrand::Rng::with_seed(attempts.seed).u64(..1 << 48)));
-        }
+
         let write = |stack: &mut Stack| {
             let result = stack.top();
             ReplyWriter { stack, reply, context }.write(result, 0)
@@ -212,16 +234,17 @@ pub(super) fn run(
         let Some(error) = raised? else { return Ok(Ok(())) };
         let line = runner.take_error_line()?;
         // If the script runs again, its error message would waste a digest of the source.
-        if commands.must_wait { Ok(Ok(())) } else { raised_failure(script, &error, line).map(Err) }
+        if context.is_suspended() {
+            Ok(Ok(()))
+        } else {
+            raised_failure(script, &error, line).map(Err)
+        }
     });
-    commands.scope.script_time_limit = None;
-    commands.scope.run_in_one_step(None);
-    if commands.must_wait {
-        return Err(Error::Busy.into());
+    if result == Err(Error::Busy.into()) {
+        commands.scope.shard.suspend();
     }
-    if let Undeclared::Copied(attempts) = &mut commands.scope.undeclared {
-        attempts.seed = attempts.seed.wrapping_add(1);
-        attempts.time = budget.clock().since_epoch();
+    match result? {
+        Err(failure) if failure == Failure::limit(MEMORY_EXCEEDED) => Err(out_of_memory(&budget)),
+        result => result,
     }
-    result?
 }

@@ -9,7 +9,7 @@ use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
 use super::commands::Host;
-use super::context::{Context, MEMORY_EXCEEDED};
+use super::context::Context;
 use super::native::{Call, RESULT_COUNT_MAX, Registrar};
 use super::stack::{self, Item, Stack};
 use super::values::{push_reply, push_tagged};
@@ -76,9 +76,9 @@ fn call_function(lua: &Lua, context: &Rc<Context>, raises_errors: bool) -> Resul
 /// Runs the command on the stack, and pushes its reply. Returns true if that is an error.
 fn run_command(stack: &mut Stack, context: &Context, out: &mut Vec<u8>) -> Result<bool> {
     let outcome = with_args(stack, |args| {
-        context.charge_output(args.iter().map(|arg| arg.len()).sum())?;
-        let fits = HOST.with(|host| host.call(args, context.protocol.get(), out));
-        if fits { context.check() } else { Err(context.abort(MEMORY_EXCEEDED)) }
+        context.check_buffer(args.iter().map(|arg| arg.len()).sum())?;
+        HOST.with(|host| host.call(args, context, out))?;
+        context.check()
     });
     match outcome {
         Ok(result) => result?,

@@ -2,40 +2,67 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gridkv_cluster::ShardRange;
+use gridkv_cluster::Token;
 use gridkv_storage::MemoryStorage;
 
+use crate::account::RequestLimits;
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
-use crate::commands::scope::{TxnScope, run_request};
+use crate::commands::scope::Reach;
 use crate::commands::table::find;
-use crate::error::Error;
 use crate::machine::tests::{store_options, token_key};
+use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
-use crate::shard::{Shard, ShardOptions};
+use crate::shard::ShardOptions;
+use crate::shard::attempt::{Attempt, Detached, Work};
+use crate::shards::{Layout, Shards};
+use crate::transaction::Transaction;
 
 const TOO_SLOW: &str =
     "-ERR the script exceeded its time limit and was rolled back (script_timeout)|";
-const TOO_LARGE: &str = "-ERR the script needs too much memory|";
+const TOO_LARGE: &str =
+    "-OOM the request needs more than 33554432 bytes of memory (request_memory)|";
 
 /// Creates a shard whose clock advances only by `step` on each reading.
-fn shard(step: Duration) -> Shard {
+fn shard(step: Duration) -> Shards {
     let store = MemoryStorage::new(&store_options(ShardRange::new(0, 1)));
     let options = ShardOptions::new(token_key(), 16 << 20);
     let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
     let budget = WorkBudget::new(clock);
-    budget.script_time_max().set(Duration::from_millis(50));
-    Shard::new(0, 1, Box::new(store), options, budget)
+    budget.limits().set(RequestLimits { bytes: 32 << 20, script_time: Duration::from_millis(50) });
+    Shards::new(Layout { shard_count: 1, core_count: 1 }, 0, vec![Box::new(store)], options, budget)
+}
+
+struct Script(Rc<Transaction>);
+
+impl Work for Script {
+    fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
+        let replies = shards.by_index(0).transaction(|shard| self.0.run(shard, Reach::None));
+        out.extend(replies.map(|it| it.out).unwrap_or_default());
+        PartOutcome::Reply
+    }
+
+    fn detach(&mut self) -> Option<Detached> {
+        let mut script = Self(Rc::clone(&self.0));
+        Some(Box::new(move |shards, out| script.run_inline(shards, out)))
+    }
 }
 
 /// Runs a request, and returns its reply in the notation of `cases.txt`.
-fn send(shard: &mut Shard, protocol: Protocol, args: &[&str]) -> String {
+fn send(shard: &mut Shards, protocol: Protocol, args: &[&str]) -> String {
     let args: Vec<&[u8]> = args.iter().map(|it| it.as_bytes()).collect();
-    let mut out = Vec::new();
-    let command = find(args[0]).unwrap();
-    let run = |shard: &mut Shard| {
-        run_request(command, &args, &mut TxnScope::for_shard(shard), protocol, &mut out)
-    };
-    shard.transaction::<_, Error>(run).unwrap();
+    let (mut transaction, mut out) =
+        (Transaction::single(find(args[0]).unwrap(), &args), Vec::new());
+    transaction.protocol = protocol;
+    let (mut work, mut attempt) = (Script(Rc::new(transaction)), Attempt::default());
+    loop {
+        shard.renew_budget();
+        let part = attempt.run(shard, Token::MIN, &mut work, &mut out);
+        if shard.take_waits().is_empty() {
+            assert!(part.is_ok());
+            break;
+        }
+    }
     let show = |byte: &u8| match byte {
         32..127 => char::from(*byte).to_string(),
         _ => format!("\\x{byte:02x}"),
@@ -44,7 +71,7 @@ fn send(shard: &mut Shard, protocol: Protocol, args: &[&str]) -> String {
 }
 
 /// Runs a script with the keys `k0`, `k1`, ...
-fn eval(shard: &mut Shard, script: &str, key_count: usize) -> String {
+fn eval(shard: &mut Shards, script: &str, key_count: usize) -> String {
     let keys: Vec<String> = (0..key_count).map(|index| format!("k{index}")).collect();
     let key_count = key_count.to_string();
     let args: Vec<&str> =
@@ -100,7 +127,7 @@ fn settings_end_with_their_script() {
 }
 
 /// The time limit is 500 readings of the clock here. Each script does most of its work in one
-/// native call.
+/// native call, and would otherwise return nothing.
 #[test]
 fn time_limit_holds_within_native_calls() {
     let mut shard = shard(Duration::from_micros(100));
@@ -119,7 +146,7 @@ fn time_limit_holds_within_native_calls() {
         "coroutine.resume(coroutine.create(function() for i = 1, #KEYS do end end))",
     ] {
         assert_eq!(eval(&mut shard, script, 3), "$-1|", "{script}");
-        assert_eq!(eval(&mut shard, script, 2_000), TOO_SLOW, "{script}");
+        assert_eq!(eval(&mut shard, script, 7_900), TOO_SLOW, "{script}");
     }
 }
 

@@ -8,6 +8,8 @@ use gridkv_core::resp::{Reply, Value, parse_reply};
 use gridkv_core::transaction::Transaction;
 
 use super::reads::type_of;
+use crate::Error;
+use crate::runtime::state::CoreState;
 use crate::server::commands::reply::ReplyExt as _;
 use crate::server::commands::{Result, TaskCall};
 
@@ -30,16 +32,12 @@ struct Match {
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
 pub(crate) async fn lcs(call: TaskCall) -> Result {
-    /// Maximum number of 4-byte cells in the table, which stays allocated until the command
-    /// completes.
-    const CELL_COUNT_MAX: usize = 16 << 20;
     let options = parse_lcs_options(&call.arguments[3..])?;
     let [a, b] = read_both(&call).await?;
-    if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
-        return Err(Failure::limit(format!(
-            "Insufficient memory, transient memory for LCS exceeds {} MiB",
-            (CELL_COUNT_MAX * size_of::<u32>()) >> 20
-        )));
+    let limits = |state: &mut CoreState| state.settings.request_limits();
+    let max_bytes = call.handle.caller().on_core(call.core, limits).await?.bytes;
+    if (a.len() + 1).saturating_mul(b.len() + 1) > max_bytes / size_of::<u32>() {
+        return Err(Error::RequestMemory { max_bytes }.into());
     }
     let table = lcs_table(&a, &b).await;
     let len = i64::from(*table.last().expect("the table is not empty"));

@@ -18,7 +18,7 @@ pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<&'stat
 }
 
 /// Runs the futures concurrently and returns their results in order.
-pub(super) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+pub(crate) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
     std::future::poll_fn(|context| {
         let mut progress = Poll::Ready(());

@@ -1,0 +1,177 @@
+//! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` within a transaction or script.
+//!
+//! They see its earlier writes, and no other client's write until it ends: the scanned range is
+//! [frozen](crate::locks), or its slot leader runs nothing else. A transaction carries them as
+//!
+//! ```text
+//!   GRIDKV LIST anchor command [argument ...]
+//! ```
+//!
+//! The [anchor](super::databases) is a key that selects the database, and in a cluster its slot.
+
+use std::ops::RangeInclusive;
+
+use gridkv_cluster::Token;
+use gridkv_cluster::model::token::database::{Database, name_of};
+
+use super::databases::anchor;
+use super::failure::{Failure, Result};
+use super::scope::TxnScope;
+use super::table::lookup;
+use super::{Command, Flag, is_keyword};
+use crate::collections::type_name;
+use crate::coroutine::paced;
+use crate::resp::Reply;
+use crate::scan::command::{ScanCommand, StepRequest};
+use crate::scan::{STEP_INDEX_SLOTS, ScanStep};
+use crate::shard::Shard;
+use crate::shard::task_reads::Usage;
+use crate::transaction::Transaction;
+
+/// Adds a request with [`Flag::ListsKeys`] on `database` to a transaction.
+pub fn push(
+    transaction: &mut Transaction,
+    database: Database,
+    command: &'static Command,
+    args: &[&[u8]],
+) {
+    let anchor = anchor(database);
+    let args = [&[&b"GRIDKV"[..], b"LIST", &anchor], args].concat();
+    transaction.push(lookup(&args).expect("the command is in the table"), command, &args);
+}
+
+/// `GRIDKV LIST`
+pub(super) fn execute(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    let is_valid = |it: &Command| it.has(Flag::ListsKeys) && it.accepts_arity(args.len() - 3);
+    if !lookup(&args[3..]).is_some_and(is_valid) {
+        return Err(Failure::Syntax);
+    }
+    run(scope, Database::of(args[2]), &args[3..], reply)
+}
+
+/// Runs a request with [`Flag::ListsKeys`]. The cost is linear in the keys that it scans.
+pub(crate) fn run(
+    scope: &mut TxnScope<'_>,
+    database: Database,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let slot = scope.shard.token_key().database_slot(database);
+    if !scope.may_list(slot) {
+        return Err(Failure::limit(format!(
+            "{} needs all keys of the database in one slot: use one of the databases 1 to 15, or a \
+             cluster with --database-0 single",
+            super::text(args[0]).to_ascii_uppercase()
+        )));
+    }
+    let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
+    let mut listing = Listing { shard: scope.shard, database, tokens };
+    if is_keyword(args[0], "DBSIZE") {
+        reply.count(listing.count()?);
+    } else if is_keyword(args[0], "RANDOMKEY") {
+        reply.bulk_or_null(listing.choose()?.as_deref().map(name_of));
+    } else {
+        let scan = ScanCommand::parse(args, listing.shard.request_bytes_max())?;
+        listing.scan(scan)?.into_iter().for_each(|chunk| reply.buffer().extend(chunk));
+    }
+    Ok(())
+}
+
+/// The keys of one database, as a transaction sees them.
+struct Listing<'a> {
+    shard: &'a mut Shard,
+    database: Database,
+    tokens: RangeInclusive<Token>,
+}
+
+impl Listing<'_> {
+    /// Scans about `budget` index slots of one shard.
+    fn step(&mut self, from: Token, budget: usize) -> Result<ScanStep<Token>> {
+        let (database, last) = (self.database, *self.tokens.end());
+        let (mut keys, next) = self.shard.query(from, Some(last), move |shard| {
+            let mut keys = Vec::new();
+            let next = shard.scan(from, budget, &mut |entry| {
+                keys.extend(database.contains(entry.key).then(|| entry.key.to_vec()));
+            })?;
+            Ok((keys, next.or_else(|| shard.range().last().next()).filter(|it| *it <= last)))
+        })?;
+        keys.retain(|key| !self.shard.has_written(self.shard.key(key)));
+        let written = self.shard.written_keys(from, next).into_iter();
+        keys.extend(
+            written.filter(|(key, exists)| *exists && database.contains(key)).map(|it| it.0),
+        );
+        Ok((keys, next))
+    }
+
+    fn scan(&mut self, mut scan: ScanCommand) -> Result<Vec<Vec<u8>>> {
+        let tokens = self.tokens.clone();
+        let in_range =
+            |from: Token| Some(from.max(*tokens.start())).filter(|it| tokens.contains(it));
+        while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(in_range) {
+            let (mut keys, next) = self.step(from, budget)?;
+            keys.retain(|key| pattern.matches(key));
+            if let Some(wanted) = scan.type_filter() {
+                self.shard.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Value)))?;
+                for key in std::mem::take(&mut keys) {
+                    let record = self.shard.peek(self.shard.key(&key))?;
+                    let is_wanted =
+                        record.is_some_and(|it| type_name(it.value_type, it.value) == wanted);
+                    keys.extend(is_wanted.then_some(key));
+                }
+            }
+            scan.on_step((keys, next), budget)?;
+        }
+        Ok(scan.into_reply())
+    }
+
+    fn count(&mut self) -> Result<u64> {
+        let (mut count, mut next) = (0, Some(*self.tokens.start()));
+        let is_whole_node = self.tokens == (Token::MIN..=Token::MAX);
+        while let Some(from) = next {
+            let mut counted = None;
+            if is_whole_node {
+                // A store that has only database 0 knows its number of keys.
+                counted = self.shard.query(from, Some(Token::MAX), move |shard| {
+                    let is_exact = shard.range().first() == from && shard.databases().is_empty();
+                    Ok(is_exact.then(|| (shard.stats().key_count, shard.range().last().next())))
+                })?;
+            }
+            if let Some((stored_count, end)) = counted {
+                count += stored_count.saturating_add_signed(self.added_count(from, end)?);
+                next = end;
+            } else {
+                let keys;
+                (keys, next) = self.step(from, 16 * STEP_INDEX_SLOTS)?;
+                count += keys.len() as u64;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Returns the number of keys that the transaction has added to a range, less those removed.
+    fn added_count(&mut self, from: Token, end: Option<Token>) -> Result<i64> {
+        let mut written = self.shard.written_keys(from, end);
+        written.retain(|(key, _)| self.database.contains(key));
+        self.shard.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
+        let change = |(key, exists): (Vec<u8>, bool)| {
+            i64::from(exists) - i64::from(self.shard.has_stored(&key))
+        };
+        Ok(paced(written).map(change).sum())
+    }
+
+    fn choose(&mut self) -> Result<Option<Vec<u8>>> {
+        let mut rng = self.shard.fork_rng();
+        let start = Token(rng.u64(self.tokens.start().0..=self.tokens.end().0));
+        for first in [start, *self.tokens.start()] {
+            let mut next = Some(first);
+            while let Some(from) = next.filter(|from| first == start || *from < start) {
+                let keys;
+                (keys, next) = self.step(from, STEP_INDEX_SLOTS)?;
+                if let Some(key) = rng.choice(keys) {
+                    return Ok(Some(key));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,74 @@
+//! Tells the origins of waiting groups that their leader is making progress (F4), so that timeouts
+//! detect only silence.
+
+use std::time::Duration;
+
+use gridkv_cluster::WallTime;
+use gridkv_cluster::leader::Message;
+use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
+
+use super::SlotDriver;
+use super::outbox::Address;
+use crate::shard::attempt::Attempt;
+
+/// The interval between reports, which is well below any leader timeout.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+/// The time allowed for each unit of [`batch_work`](crate::shard::attempt::batch_work), which is
+/// written twice on each replica.
+const NANOS_PER_UNIT: u64 = 100;
+/// Bounds the pause if a leader fails with a very large batch.
+const PATIENCE_MAX: Duration = Duration::from_secs(60);
+
+impl SlotDriver<'_> {
+    /// Records that the leader has done a step, and is about to replicate this much `work`.
+    pub(super) fn on_progress(&mut self, work: usize) {
+        let work = work.max(self.work.first_attempt().map_or(0, Attempt::pending_work));
+        let patience = Duration::from_nanos(work as u64 * NANOS_PER_UNIT).min(PATIENCE_MAX);
+        let is_long = patience > REPORT_INTERVAL;
+        self.work.busy_until = self.now.at + if is_long { patience } else { Duration::ZERO };
+        self.report_progress(if is_long { Duration::ZERO } else { REPORT_INTERVAL });
+    }
+
+    /// Repeats the reports while a large batch is replicated, for groups that have arrived since.
+    pub(super) fn repeat_progress(&mut self) {
+        if self.now.at < self.work.busy_until {
+            self.report_progress(REPORT_INTERVAL);
+        }
+    }
+
+    /// Reports to the origins that have heard nothing for `interval`.
+    fn report_progress(&mut self, interval: Duration) {
+        let patience = self.work.busy_until.saturating_since(self.now.at);
+        for index in 0..self.work.groups.len() {
+            if self.now.at < self.work.groups[index].reported_at + interval {
+                continue;
+            }
+            let mut report = Message::Working;
+            if self.view.topology.version >= VERSION_LONG_REQUESTS {
+                let deadline = self.now.wall + patience + self.node.config.request_timeout;
+                let patience_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
+                report = Message::Extended { deadline: self.extend(index, deadline), patience_ms };
+            }
+            let group = &mut self.work.groups[index];
+            group.reported_at = self.now.at;
+            match (group.sender, group.id) {
+                (sender, id) if sender.reply_to == Address::Local => {
+                    self.receive(sender, id, &report)
+                }
+                (sender, id) => self.send(sender.reply_to, id, &report),
+            }
+        }
+    }
+
+    /// Extends the deadline of a group that could still run. Returns the deadline.
+    fn extend(&mut self, index: usize, deadline: WallTime) -> WallTime {
+        let (group, batch) = (&self.work.groups[index], self.state.head.batch());
+        let has_receipt =
+            batch.receipts.iter().any(|it| it.origin == group.origin && it.id >= group.id);
+        if !has_receipt && !self.is_expired(group, batch.time) && deadline > group.deadline {
+            let group = &mut self.work.groups[index];
+            (group.deadline, group.is_extended) = (deadline, true);
+        }
+        self.work.groups[index].deadline
+    }
+}

@@ -1,0 +1,89 @@
+//! Tests of suspended transactions, and of their logs.
+
+use gridkv_storage::disk::{Faults, SimulatedDisk};
+
+use super::tests::{NOW, Pair, pair_on};
+use crate::error::Error;
+use crate::shard::Shard;
+
+fn disks() -> [SimulatedDisk; 2] {
+    [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))
+}
+
+fn probe_count(name: &str) -> u64 {
+    gridkv_cluster::probe::take().into_iter().find(|it| it.0 == name).map_or(0, |it| it.1)
+}
+
+#[test]
+fn one_shard_holds_no_lock_across_a_sync() {
+    for is_cold in [false, true] {
+        let disks = disks();
+        let mut pair = pair_on(&disks);
+        pair.send("SET a 0");
+        pair.run_until_idle();
+        if is_cold {
+            disks.iter().for_each(SimulatedDisk::crash);
+            pair = pair_on(&disks);
+        }
+        let sync_count =
+            |pair: &Pair| pair.cores[1].shards.as_slice()[0].log_stats().unwrap().sync_count;
+        let before = sync_count(&pair);
+        (0..50).for_each(|_| pair.exec(&["INCR a", "EXPIRE a 100"]));
+        pair.run_until_idle();
+        assert_eq!(pair.replies.last().unwrap(), "*2 :50 :1");
+        assert!(sync_count(&pair) - before <= 3, "{}", sync_count(&pair) - before);
+    }
+}
+
+/// Each script holds the key that the other finds.
+#[test]
+fn conflicting_scripts_start_over_at_most_once() {
+    let mut pair = Pair::new(None);
+    let script = "EVAL redis.call('incr',KEYS[1])return\tredis.call('incr',ARGV[1]) 1";
+    for _ in 0..10 {
+        pair.exec(&[&format!("{script} a b")]);
+        pair.exec(&[&format!("{script} b a")]);
+    }
+    pair.run_until_idle();
+    assert!((1..=20).contains(&probe_count("a transaction starts over")));
+    pair.send_all(&["GET a", "GET b"]);
+    pair.run_until_idle();
+    assert_eq!(pair.replies[20..], ["$2 20", "$2 20"]);
+}
+
+#[test]
+fn chain_of_undeclared_keys_runs_once() {
+    let mut pair = Pair::new(None);
+    (0..200).for_each(|it| pair.send(&format!("SET {it} {}", it + 1)));
+    pair.run_until_idle();
+    pair.exec(&["EVAL local\tk=0;for\ti=1,200\tdo\tk=redis.call('get',k)end;return\tk 0"]);
+    pair.run_until_replied();
+    assert_eq!((&*pair.replies[200], probe_count("a transaction starts over")), ("*1 $3 200", 0));
+}
+
+#[test]
+fn recovery_keeps_a_write_that_followed_an_abort() {
+    let disks = disks();
+    let mut pair = pair_on(&disks);
+    pair.exec(&["INCR a", "INCR b"]);
+    while pair.cores[1].shards.as_slice()[0].stats().key_count == 0 {
+        pair.run_iteration(1);
+        pair.run_iteration(0);
+    }
+    // Core 1 has committed, and stops before core 0 learns of that.
+    (0..100).for_each(|_| _ = pair.cores[1].run_iteration(NOW));
+    pair.cores[0].on_core_stopped(1);
+    pair.send("SET b 5");
+    (0..100).for_each(|_| _ = pair.run_iteration(0));
+    assert_eq!(pair.replies[1], "+OK");
+    disks.iter().for_each(SimulatedDisk::crash);
+    let mut pair = pair_on(&disks);
+    let shards = pair.cores.iter_mut().flat_map(|it| it.shards.iter_mut());
+    let committed: Vec<_> = shards.flat_map(Shard::read_lanes).collect();
+    assert_eq!(committed.len(), 1);
+    let shard = pair.cores[0].shards.by_index(0);
+    shard.recover_prepared(&committed, || Ok::<_, Error>(NOW.at)).unwrap();
+    pair.send("GET b");
+    pair.run_until_idle();
+    assert_eq!(pair.replies, ["$1 5"]);
+}

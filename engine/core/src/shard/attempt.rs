@@ -1,0 +1,295 @@
+//! Executes a request that is first in the queue of its key or slot: inline, or else as a
+//! [task](super::task) on the records of its own shard.
+//!
+//! To its caller, a suspended request appears to wait for the disk: it fails with [`Error::Busy`],
+//! and each retry runs one step. It therefore keeps its place in the queue.
+//!
+//! The task takes no locks. Its reads are validated before its writes are applied (Kung and
+//! Robinson, "On Optimistic Methods for Concurrency Control", 1981). A new leader thus runs it on
+//! the local records, and fetches all keys that it has used from a quorum at once.
+//!
+//! # Invariants
+//!
+//! - A result is used only if all records that it was computed from are current and unchanged. A
+//!   root stands for its pages.
+//! - After a failed validation, each key is fetched before it is read, and the leader defers the
+//!   plain writes of the slot. Only an eviction or a flush can then cause another execution.
+
+use gridkv_cluster::{Timestamp, Token, Version, WallTime};
+
+use super::task::{Isolation, Output, PART_WORK, Step, Task};
+use super::task_reads::{Exchange, Read, Usage};
+use super::{Key, Role, Shard};
+use crate::account::WorkBudget;
+use crate::collections::root::Id;
+use crate::error::{Error, Result};
+use crate::reply_to::PartOutcome;
+use crate::shards::{Shards, try_map_all};
+
+/// Work that owns its arguments. It appends its reply, if any, to the buffer.
+pub(crate) type Detached = Box<dyn FnOnce(&mut Shards, &mut Vec<u8>) -> PartOutcome>;
+
+/// Returns the cost of committing `count` records of `bytes` in total, in bytes or their equivalent.
+pub(crate) const fn batch_work(count: usize, bytes: usize) -> usize {
+    256 * count + bytes
+}
+
+/// A command or a job on one shard.
+pub(crate) trait Work {
+    /// Runs the work inline, and appends its reply, if any, to `out`.
+    fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome;
+
+    /// Returns the same work for a task, unless it cannot be suspended.
+    fn detach(&mut self) -> Option<Detached>;
+}
+
+/// The state of a request between its retries.
+#[derive(Default)]
+pub(crate) struct Attempt(Option<Box<Suspended>>);
+
+#[derive(Default)]
+struct Suspended {
+    /// `None` until it can start.
+    execution: Option<Execution>,
+    has_restarted: bool,
+}
+
+struct Execution {
+    task: Task<(PartOutcome, Vec<u8>)>,
+    output: Option<Result<Output<(PartOutcome, Vec<u8>)>>>,
+    /// The records that were read, except for current pages, with their versions if they had values.
+    reads: Vec<(Read, Option<Version>)>,
+    pending_work: usize,
+    now: WallTime,
+    flushed_at: Timestamp,
+}
+
+impl Attempt {
+    /// Returns the state of a request whose inline attempt on `shard` has just had to wait.
+    pub(crate) fn after_wait(shard: &Shard) -> Self {
+        let has_missed_page = shard.is_in_batch() && shard.batch.has_missed_page;
+        Self((shard.missing.needs_task || has_missed_page).then(Box::default))
+    }
+
+    pub(crate) const fn is_suspended(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns the [`batch_work`] of a task that has completed, or else 0.
+    pub(crate) fn pending_work(&self) -> usize {
+        self.0.as_ref().and_then(|it| it.execution.as_ref()).map_or(0, |it| it.pending_work)
+    }
+
+    /// Returns true if the request must not fail another validation.
+    pub(crate) fn has_restarted(&self) -> bool {
+        self.0.as_ref().is_some_and(|it| it.has_restarted)
+    }
+
+    /// Runs the request on the shard of `token`, or its next step. The last step applies the writes
+    /// and appends the reply to `out`. After an error, nothing has changed.
+    ///
+    /// A leader may have to execute its batch again. A task's result is then reused.
+    #[inline]
+    pub(crate) fn run(
+        &mut self,
+        shards: &mut Shards,
+        token: Token,
+        work: &mut (impl Work + ?Sized),
+        out: &mut Vec<u8>,
+    ) -> Result<PartOutcome> {
+        if let Some(suspended) = &mut self.0 {
+            return suspended.run(shards, token, work, out);
+        }
+        let shard = shards.by_token(token);
+        shard.missing.needs_task = false;
+        shard.steps.start_slice();
+        let part = work.run_inline(shards, out);
+        let shard = shards.by_token(token);
+        shard.steps.end_slice();
+        *self = Self::after_wait(shard);
+        Ok(part)
+    }
+}
+
+impl Suspended {
+    #[cold]
+    fn run(
+        &mut self,
+        shards: &mut Shards,
+        token: Token,
+        work: &mut (impl Work + ?Sized),
+        out: &mut Vec<u8>,
+    ) -> Result<PartOutcome> {
+        let shard = shards.by_token(token);
+        let execution = match &mut self.execution {
+            Some(execution) => execution,
+            None if !Task::<()>::can_start(shard) => return Err(shard.pause()),
+            None => match work.detach() {
+                Some(work) => self.execution.insert(Execution::new(shard, work)?),
+                None => return Ok(work.run_inline(shards, out)),
+            },
+        };
+        let saved_now = std::mem::replace(&mut shard.now, execution.now);
+        let is_valid = execution.advance(shard, self.has_restarted);
+        shard.now = saved_now;
+        if !is_valid? {
+            gridkv_cluster::probe!(true, "a task starts over");
+            (self.execution, self.has_restarted) = (None, true);
+            return Err(shard.pause());
+        }
+        let output = execution.output.as_mut().expect("the task has completed");
+        let output = output.as_mut().map_err(|error| error.clone())?;
+        let (part, reply) = &output.result;
+        if *part != PartOutcome::Failed {
+            shard.commit_task(output)?;
+        }
+        gridkv_cluster::probe!(true, "a task completes");
+        let part = *part;
+        if out.is_empty() && !shard.is_in_batch() {
+            *out = std::mem::take(&mut output.result.1);
+        } else {
+            out.extend_from_slice(reply);
+        }
+        Ok(part)
+    }
+}
+
+impl Execution {
+    fn new(shard: &mut Shard, work: Detached) -> Result<Self> {
+        let isolation = shard.batch.slot().map_or(Isolation::Queue, Isolation::Leader);
+        let task = Task::new(shard, isolation, |shards| {
+            let mut reply = Vec::new();
+            let part = work(shards, &mut reply);
+            assert!(part != PartOutcome::Wait, "a task waits for its records instead of failing");
+            (part, reply)
+        })?;
+        let (now, flushed_at) = (shard.now, shard.flushed_at);
+        Ok(Self { task, output: None, reads: Vec::new(), pending_work: 0, now, flushed_at })
+    }
+
+    /// Runs a step. Returns true if the result can be committed, and false if the task must start
+    /// over. Fails with [`Error::Busy`] until then.
+    fn advance(&mut self, shard: &mut Shard, is_strict: bool) -> Result<bool> {
+        // A task on one key notices at once that its root is gone.
+        let has_changed = !shard.is_in_batch() && !self.is_unchanged(shard)?;
+        if has_changed || self.flushed_at != shard.flushed_at {
+            return Ok(false);
+        }
+        let mut has_run = false;
+        while self.output.is_none() {
+            shard.batch.is_optimistic = !is_strict;
+            let served = self.serve(shard);
+            shard.batch.is_optimistic = false;
+            // A pause also releases the records that were pinned for earlier steps.
+            served.inspect_err(|_| _ = has_run.then(|| shard.pause()))?;
+            if has_run && self.task.is_slice_spent(shard) {
+                return Err(shard.pause());
+            }
+            has_run = true;
+            match self.task.step(shard) {
+                Step::Waiting => {}
+                Step::Paused => return Err(shard.pause()),
+                Step::Done(output) => self.output = Some(output),
+            }
+        }
+        if has_run && let Some(Ok(Output { writes, result: (_, reply), .. })) = &self.output {
+            let bytes = writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
+            self.pending_work = batch_work(writes.len(), bytes + reply.len());
+            // A large commit gets an iteration of its own, which a leader announces first.
+            if self.pending_work > shard.steps.step_work() / 4 {
+                return Err(shard.pause());
+            }
+        }
+        self.fetch_used_keys(shard)?;
+        self.is_unchanged(shard)
+    }
+
+    /// Serves the requests of the task. All missing records are requested together.
+    fn serve(&mut self, shard: &mut Shard) -> Result<()> {
+        let mut wanted = Self::serve_query(shard, &mut self.task.exchange())?;
+        let mut waiting = Vec::new();
+        while let Some(read) = wanted.pop() {
+            let is_local = shard.range.contains(read.token);
+            let found = if is_local { read.copy(shard) } else { Err(Error::WrongShard) };
+            if matches!(found, Err(Error::Busy)) {
+                waiting.push(read);
+            } else {
+                if let Ok(record) = &found
+                    && !(Id::is_page_key(&read.key) && shard.batch.is_current(read.token))
+                {
+                    let version = record.as_ref().map(|it| it.version);
+                    self.reads.push((Read::new(read.key(), Usage::Version), version));
+                }
+                self.task.supply(read, found);
+            }
+            shard.budget.add(PART_WORK / 4);
+            if shard.is_read_batch_full() || (waiting.is_empty() && shard.budget.is_spent()) {
+                break;
+            }
+        }
+        let result = match (wanted.is_empty(), waiting.is_empty()) {
+            (true, true) => Ok(()),
+            (false, true) => Err(shard.pause()),
+            (_, false) => Err(Error::Busy),
+        };
+        wanted.append(&mut waiting);
+        self.task.exchange().wanted = wanted;
+        result
+    }
+
+    /// Serves the requests other than reads, and then returns the reads.
+    fn serve_query(shard: &mut Shard, exchange: &mut Exchange) -> Result<Vec<Read>> {
+        if exchange.bad_page.is_some_and(|page| shard.refetch(shard.key(&page)) == Error::Busy) {
+            return Err(Error::Busy);
+        }
+        if let Some(query) = &mut exchange.query {
+            if query.frozen_through.is_some() {
+                shard.batch.request_slot()?;
+            }
+            (query.work)(shard)?;
+        }
+        (exchange.bad_page, exchange.query) = (None, None);
+        Ok(std::mem::take(&mut exchange.wanted))
+    }
+
+    /// Has a leader fetch the keys that were read or written, unless they are current (C6).
+    fn fetch_used_keys(&self, shard: &mut Shard) -> Result<()> {
+        let writes = self.output.iter().flatten().flat_map(|it| &it.writes);
+        let keys = self.reads.iter().map(|(read, _)| read.key());
+        shard
+            .batch
+            .request_all(keys.chain(writes.map(|it| Key { bytes: &it.key, token: it.token })))
+    }
+
+    /// Returns true if no record that was read has changed. For a leader, this counts as reading
+    /// them in the current batch.
+    fn is_unchanged(&self, shard: &mut Shard) -> Result<bool> {
+        shard.budget.add(self.reads.len() * PART_WORK / 8);
+        let unchanged = try_map_all(&self.reads, |(read, version)| match version {
+            Some(version) => shard.confirm_version(read.key(), *version),
+            None => shard.contains(read.key()).map(|exists| !exists),
+        });
+        Ok(!unchanged?.contains(&false))
+    }
+}
+
+impl Shard {
+    /// Makes the writes of a task those of the running call. After an error, nothing has changed.
+    fn commit_task<T>(&mut self, Output { writes, absent, .. }: &Output<T>) -> Result<()> {
+        self.budget.add(writes.len() * WorkBudget::REQUEST);
+        if self.is_in_batch() {
+            self.batch.absent.extend_from_slice(absent);
+            return writes.iter().try_for_each(|it| {
+                let mutation = it.mutation(Version::ZERO);
+                self.with_role(it.role, |shard| shard.write_in_batch(it.token, mutation)).map(drop)
+            });
+        }
+        if self.has_log {
+            // Some stores must read from disk to know whether a key exists.
+            try_map_all(writes, |it| self.contains(Key { bytes: &it.key, token: it.token }))?;
+        }
+        let mutations = self.assign_versions(writes);
+        let role = Role::of_all(writes.iter().map(|it| it.role));
+        self.admit(&mutations, role).map(|()| self.apply_all(&mutations))
+    }
+}

@@ -1,0 +1,46 @@
+//! Requests that keep their slot's leader busy for much longer than any timeout.
+
+use gridkv_tests::client::Client;
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::long_requests;
+
+fn start() -> Cluster {
+    Cluster::start_ready(3, &Spec::file().with("--script-timeout 1h").with_long_timeout())
+}
+
+fn in_database(cluster: &mut Cluster) -> Vec<Client> {
+    let mut clients = cluster.connect_all();
+    clients.iter_mut().for_each(|client| client.cmd_ok("SELECT 1"));
+    clients
+}
+
+/// The slot is too large for a digest, so the new leader has to fetch what the script uses.
+#[test]
+#[ignore = "slow"]
+fn new_leader_runs_a_wide_cold_script() {
+    let mut cluster = start();
+    long_requests::add_jobs(&mut in_database(&mut cluster)[0], 5_000);
+    cluster.members.iter_mut().for_each(|member| member.kill());
+    cluster.start_all();
+    cluster.wait_until_ready();
+    long_requests::promote_jobs(&mut in_database(&mut cluster)[1], 5_000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn leader_lists_keys_and_serves_large_requests() {
+    let mut cluster = start();
+    let mut clients = in_database(&mut cluster);
+    long_requests::list_keys(&mut clients[0]);
+    long_requests::send_large_requests(&mut clients[1]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn script_is_killed_through_any_member() {
+    let mut cluster = start();
+    let mut clients = in_database(&mut cluster);
+    for mut other in cluster.connect_all() {
+        long_requests::kill_script(&mut clients[0], &mut other);
+    }
+}
