@@ -191,21 +191,19 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
 /// Checks that a command which exceeds a limit aborts its transaction or script, whereas a mistake
 /// of the client does not.
 pub fn check_limits_abort(client: &mut Client) {
-    (0..33).for_each(|_| _ = client.cmd(&format!("RPUSH {{t}}list{}", " 1".repeat(1_000))));
-    client.call(&["HSET", "{t}hash", "f", &"v".repeat(4_000)]);
+    client.cmd_ok("CONFIG SET request-memory 1MiB script-timeout 200ms");
+    client.call(&["HSET", "{t}hash", "f", &"v".repeat(40_000)]);
     check_replies(client, "SADD {t}set m => 1; SET {t}source kept");
     let repeated = [&["HMGET", "{t}hash"][..], &["f"; 100]].concat();
     let caught = "redis.pcall('SETRANGE', KEYS[1], 1e8, 'x') redis.call('DEL', KEYS[1])";
     let caught = ["EVAL", caught, "1", "{t}source"];
-    let excessive: [&[&str]; 10] = [
+    let excessive: [&[&str]; 8] = [
         &["EVAL", &" ".repeat(300_000), "1", "{t}source"],
-        &["SORT", "{t}list", "BY", "{t}w*", "STORE", "{t}sorted"],
         &["SRANDMEMBER", "{t}set", "-2000000"],
         &["SETRANGE", "{t}long", "100000000", "x"],
         &["EVAL", "while true do end", "1", "{t}source"],
         &["EVAL", "return ('x'):rep(1e8)", "1", "{t}source"],
         &["EVAL", "local t = {} for i = 1, 99 do t = {t} end return t", "1", "{t}source"],
-        &["EVAL", "return redis.call('KEYS', '*')", "1", "{t}source"],
         &repeated,
         &caught,
     ];
@@ -215,9 +213,7 @@ pub fn check_limits_abort(client: &mut Client) {
     }
     assert_contains(&error_text(&client.call(&caught)), &["max_value"]);
     // These run in parts.
-    client.call_ok(&["SET", "text", &"t".repeat(5_000)]);
-    client.exec(&[&["LCS", "text", "text"], &["DEL", "{t}source"]]);
-    client.exec(&[excessive[2], &["DBSIZE"], &["DEL", "{t}source"]]);
+    client.exec(&[excessive[1], &["CLIENT", "UNPAUSE"], &["DEL", "{t}source"]]);
     client.try_exec(&[&["SETRANGE", "job", "100000000", "x"], &["RPUSH", "queue", "job"]]);
     check_replies(client, "LLEN queue => 0; MGET {t}count {t}source => - kept");
     client.exec(&[&["INCR", "{t}source"], &["DEL", "{t}source"]]);

@@ -43,6 +43,13 @@ impl Layout {
         usize::from(shard) * self.core_count / usize::from(self.shard_count)
     }
 
+    /// Returns the cores that own any shard, in order.
+    pub(crate) fn cores_with_shards(self) -> impl Iterator<Item = usize> {
+        let is_first =
+            move |it: &u16| *it == 0 || self.core_of_shard(*it - 1) != self.core_of_shard(*it);
+        (0..self.shard_count).filter(is_first).map(move |it| self.core_of_shard(it))
+    }
+
     /// Returns the shards of a core, in order.
     pub fn shards_of(self, core: usize) -> impl Iterator<Item = u16> {
         (0..self.shard_count).filter(move |shard| self.core_of_shard(*shard) == core)

@@ -186,7 +186,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
     Network "output_timeout": "TIME" = "60s", output_timeout: TIME,
         "disconnect clients that leave replies unread for this long";
     Network "output_limit": "SIZE" = "256MiB", output_limit: Size(64 << 10, u64::MAX),
-        "maximum size of unread replies per client";
+        "size of its unread replies at which a client is paused, or a subscriber disconnected";
     Network "input_limit": "SIZE" = "256MiB", input_limit: Size(1 << 20, u64::MAX),
         "maximum size of incomplete requests per core";
     Network "waiting_limit": "SIZE" = "256MiB", waiting_limit: Size(1 << 20, u64::MAX),

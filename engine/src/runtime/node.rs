@@ -8,6 +8,7 @@ use std::time::Instant;
 use event_listener::Event;
 use gridkv_cluster::WallTime;
 use gridkv_core::account::LongScripts;
+use gridkv_core::shard::sequencer::Sequencer;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::shared::SharedReader;
@@ -57,6 +58,7 @@ pub(crate) struct Node {
     pub(crate) run_id: String,
     /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
+    pub(crate) sequencer: Arc<Sequencer>,
     pub(crate) long_scripts: Arc<LongScripts>,
     /// The change logs, if the change stream is enabled.
     pub(crate) change_logs: Option<ChangeLogs>,

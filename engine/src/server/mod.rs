@@ -452,15 +452,22 @@ impl Server {
         }
     }
 
-    /// Puts back a session that received output, closing it if `bytes` exceeds `output_limit`.
-    fn put_back_or_close(
+    /// Puts back a session that received replies, closing it if the longest has too many `bytes`.
+    fn put_back_or_close(&mut self, state: &mut ServerState, session: Box<Session>, bytes: usize) {
+        let bytes = bytes.max(session.split_bytes());
+        let exceeds_limit =
+            bytes > state.settings.output_limit && bytes > state.settings.reply_bytes_max();
+        self.put_back_unless(state, session, exceeds_limit);
+    }
+
+    /// Puts back a session that received output, closing it if that `exceeds_limit`.
+    fn put_back_unless(
         &mut self,
         state: &mut ServerState,
         mut session: Box<Session>,
-        bytes: usize,
+        exceeds_limit: bool,
     ) {
         let id = session.connection;
-        let exceeds_limit = bytes.max(session.split_bytes()) > state.settings.output_limit;
         if exceeds_limit && !matches!(session.phase, Phase::Lingering(_)) {
             state.counters.output_disconnects += 1;
             let client = &session.client.address;

@@ -23,16 +23,20 @@ mod key_range;
 mod observer;
 mod options;
 mod record;
+mod recovery_point;
 mod reserve;
 pub mod shared;
 mod stats;
 
+use std::io;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ambassador::delegatable_trait;
 use bytes::Bytes;
+use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
 
@@ -42,6 +46,7 @@ pub use self::key_range::KeyRange;
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
+pub use self::recovery_point::{Marker, RecoveryPoint, Revocable, ShardMarkers};
 pub use self::reserve::Reserve;
 use self::shared::{ReadGate, SharedTable};
 pub use self::stats::{LogStats, Stats};
@@ -365,6 +370,21 @@ pub trait Log {
     /// Makes the next write sync all appended entries, regardless of the store's [`Durability`].
     fn request_commit(&mut self) {}
 
+    /// Names the writes that [`Log::roll_back`] may be asked to undo after a crash, until the next
+    /// call. The store must keep what they replace, and [`Log::pending_position`] must report them.
+    fn set_revocable(&mut self, _revocable: Option<Revocable>) {}
+
+    /// Gives each key that was written at one of these timestamps the value that it had before, under
+    /// a new version. Blocks. It is called after opening the store, and again if that was interrupted.
+    ///
+    /// # Errors
+    ///
+    /// An error of the disk. With the default, `Unsupported`, a crash may keep a transaction in only
+    /// some of its shards.
+    fn roll_back(&mut self, _undone: RangeInclusive<Timestamp>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns true while appended entries cannot be written because the disk is full. They become
     /// durable once space is available.
     fn is_blocked(&self) -> bool {
@@ -642,6 +662,8 @@ impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 /// Prelude for calling or delegating the sub-traits of a store: the traits, the types in their
 /// signatures, and the `ambassador` macros.
 pub mod parts {
+    pub use std::io;
+    pub use std::ops::RangeInclusive;
     pub use std::rc::Rc;
     pub use std::sync::Arc;
     pub use std::time::Duration;
@@ -649,15 +671,15 @@ pub mod parts {
     pub use bytes::Bytes;
     pub use gridkv_cluster::anti_entropy::TokenRange;
     pub use gridkv_cluster::{
-        Instant, Mutation, Slot, Token, TokenKey, ValueType, Version, WallTime,
+        Instant, Mutation, Slot, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
     };
 
     pub use super::shared::{ReadGate, SharedTable};
     pub use super::{
         Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats,
-        Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
-        ambassador_impl_Replicable,
+        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve,
+        Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log,
+        ambassador_impl_Records, ambassador_impl_Replicable,
     };
     // Keeps the trait methods in scope even if the importer shadows the trait names.
     pub use super::{Keyspace as _, Log as _, Records as _, Replicable as _};

@@ -103,6 +103,14 @@ impl<D: Disk> FileStorage<D> {
         operation: impl Fn(&mut Wal<D>, Priority) -> Result<T, AppendError>,
     ) -> Result<T, Error> {
         let result = match operation(&mut self.log, priority) {
+            // Compaction frees nothing until a write of this kind has made the WAL irrevocable.
+            Err(AppendError::Full)
+                if priority == Priority::Deletion
+                    && self.stable() < self.log.durable()
+                    && self.can_free() =>
+            {
+                operation(&mut self.log, Priority::Overdraft)
+            }
             Err(AppendError::Full) if priority != Priority::Client && self.can_reclaim() => {
                 self.trigger_compaction();
                 Err(AppendError::Busy)

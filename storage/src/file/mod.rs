@@ -28,7 +28,7 @@
 //!
 //! - The index points to the newest record of each key, and the cache holds only newest records.
 //! - A file is recycled only after the index points to none of its records, all records that
-//!   superseded them are durable, and its header durably marks it as free.
+//!   superseded them are durable and irrevocable, and its header durably marks it as free.
 //! - A tombstone is dropped only when no older segment remains, so the records that it shadows
 //!   cannot be resurrected.
 //!
@@ -83,13 +83,14 @@ use self::log::{Append, Priority, Wal};
 pub use self::offline::slot_restore;
 pub use self::offline::{
     CollectionCheck, OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport,
-    check_shard, has_damaged_records, is_file_backend, read_copies, restore,
+    check_shard, cuts_of_copies, has_damaged_records, is_file_backend, read_copies, restore,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;
 pub use self::recovery::RecoveryReport;
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
+use crate::backend::Revocable;
 use crate::backend::{
     DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options, Record,
     RemovalCause, Stats, Storage, StoreEvent, Tombstones,
@@ -178,6 +179,7 @@ pub struct FileStorage<D> {
     /// A key's absence from the index may depend on WAL entries up to this position: a clear, or an
     /// expired record.
     removal_position: LogPosition,
+    revocable: Option<Revocable>,
 }
 
 /// Opens the backend on behalf of a registry.
@@ -306,9 +308,20 @@ impl<D: Disk> FileStorage<D> {
         Ok(previous)
     }
 
-    /// Removes durable tombstones from the index.
+    /// Returns the position up to which the WAL is durable and will not be rolled back.
+    fn stable(&self) -> LogPosition {
+        self.revocable.map_or(self.log.durable(), |it| it.after.min(self.log.durable()))
+    }
+
+    /// Returns the position that must be stable before a record is exposed, unless it is.
+    fn unstable_position(&self, meta: &RecordMeta) -> Option<LogPosition> {
+        let is_revocable = self.revocable.is_some_and(|it| meta.version.timestamp >= it.since);
+        self.log.pending_position(meta.location).or(is_revocable.then(|| self.log.durable()))
+    }
+
+    /// Removes stable tombstones from the index.
     fn drop_durable_tombstones(&mut self) {
-        let durable = self.log.durable();
+        let durable = self.stable();
         while let Some(&(position, key_id)) = self.transient_tombstones.front()
             && position <= durable
         {
@@ -316,7 +329,7 @@ impl<D: Disk> FileStorage<D> {
             // A key that was deleted again is handled by its later queue entry.
             if let Some(meta) = self.index.find(key_id)
                 && meta.is_tombstone
-                && self.log.pending_position(meta.location).is_none()
+                && self.unstable_position(&meta).is_none()
             {
                 self.index.remove(key_id);
                 self.shrink_index(key_id);
@@ -396,7 +409,7 @@ impl<D: Disk> FileStorage<D> {
         match self.tombstones {
             Tombstones::Drop => {
                 self.floor = self.floor.max(meta.version);
-                if let Some(position) = self.log.pending_position(meta.location) {
+                if let Some(position) = self.unstable_position(&meta) {
                     self.removal_position = self.removal_position.max(position);
                 }
                 self.index.remove(key_id);

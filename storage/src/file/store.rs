@@ -1,10 +1,13 @@
 //! The [`Storage`](crate::Storage) implementation of the file store.
 
+use std::io;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::Timestamp;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
@@ -15,6 +18,7 @@ use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
+use crate::backend::Revocable;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
@@ -291,17 +295,25 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn pending_position(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
-        if self.log.durable() == self.log.appended() {
+        if self.stable() == self.log.appended() {
             return None;
         }
         match self.index.find(self.key_id(token, key)) {
-            Some(meta) => self.log.pending_position(meta.location),
-            None => (self.removal_position > self.log.durable()).then_some(self.removal_position),
+            Some(meta) => self.unstable_position(&meta),
+            None => (self.removal_position > self.stable()).then_some(self.removal_position),
         }
     }
 
     fn request_commit(&mut self) {
         self.log.request_commit();
+    }
+
+    fn set_revocable(&mut self, revocable: Option<Revocable>) {
+        self.revocable = revocable;
+    }
+
+    fn roll_back(&mut self, undone: RangeInclusive<Timestamp>) -> io::Result<()> {
+        self.undo(&undone)
     }
 
     fn is_blocked(&self) -> bool {

@@ -17,6 +17,7 @@
 //! | `store` | the `Storage` implementation |
 //! | `threads` | the writer and reader threads |
 //! | `trees` | the fjall database |
+//! | `undo` | the records that a rollback needs |
 //!
 //! No in-memory structure grows with the number of keys, so only the disk knows whether a key
 //! exists. Until its record has been read, a lookup of a key that was not used recently returns
@@ -43,6 +44,7 @@ mod scan;
 mod store;
 mod threads;
 mod trees;
+mod undo;
 
 #[cfg(test)]
 mod tests;
@@ -66,6 +68,7 @@ use self::threads::{
     Completion, DELETION_FREE_BYTES_MIN, Job, Readers, ReplySender, SyncPolicy, WriteKind, Writer,
 };
 use self::trees::{DiskUsage, Trees};
+use self::undo::Undo;
 use crate::backend::{
     Applied, DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer,
     Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
@@ -117,6 +120,7 @@ pub(crate) struct LsmStorage {
     /// Position of the latest clear, on which the absence of any key may depend.
     clear_position: LogPosition,
     pending: PendingBatch,
+    undo: Undo,
     appended: LogPosition,
     written: LogPosition,
     durable: LogPosition,
@@ -218,6 +222,7 @@ impl LsmStorage {
         let mut store = Self {
             writer: Writer::start(trees.clone(), replies.clone())?,
             pending: PendingBatch::new(&trees),
+            undo: Undo::open(&trees)?,
             usage: trees.usage(),
             trees,
             readers,
@@ -373,6 +378,7 @@ impl LsmStorage {
         let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !keeps_tombstones;
         self.state.version_max = self.state.version_max.max(mutation.version);
         self.log_counters.record_count += 1;
+        self.save_replaced(token, mutation);
         if mutation.value.is_some() && !is_dead {
             self.replace(token, mutation.key, old, Some(mutation));
         } else if keeps_tombstones {

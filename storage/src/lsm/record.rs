@@ -6,6 +6,7 @@
 //!  tree `expiries`: milliseconds, 8 | key in `records`  -> tag, 1 | mutation without its value
 //!  tree `names`:    key                                 -> empty, or expiry in milliseconds, 8
 //!  tree `heads`:    slot, 2                             -> head
+//!  tree `undo`:     timestamp, 8                        -> the mutation that this write replaced
 //!  tree `state`:    a single key                        -> 14 integers of 8 | expiry sum, 16 | 2 of 8
 //! ```
 //!

@@ -1,10 +1,13 @@
 //! The [`Storage`](crate::Storage) implementation of the LSM store.
 
+use std::io;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
@@ -18,6 +21,7 @@ use super::threads::{
     ReadRequest,
 };
 use super::{LsmStorage, PendingBatch, Sample, cache_entry};
+use crate::backend::Revocable;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
@@ -229,13 +233,21 @@ impl Log for LsmStorage {
     }
 
     fn pending_position(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
-        if self.durable == self.appended {
+        if self.stable() == self.appended {
             return None;
         }
         let written_at = self.resident.find(token, key).map(|entry| entry.written_at);
         // A key that is not resident may have been written by the most recent batch.
         let position = written_at.unwrap_or(self.written).max(self.clear_position);
-        (position > self.durable).then_some(position)
+        (position > self.stable()).then_some(position)
+    }
+
+    fn set_revocable(&mut self, revocable: Option<Revocable>) {
+        self.limit_undo(revocable);
+    }
+
+    fn roll_back(&mut self, undone: RangeInclusive<Timestamp>) -> io::Result<()> {
+        self.undo(&undone).map_err(io::Error::other)
     }
 
     fn request_commit(&mut self) {

@@ -28,6 +28,7 @@ pub(super) struct Trees {
     pub(super) expiries: Keyspace,
     pub(super) names: Keyspace,
     pub(super) heads: Keyspace,
+    pub(super) undo: Keyspace,
     /// The store's state, under a single key.
     pub(super) state: Keyspace,
 }
@@ -60,7 +61,8 @@ impl Trees {
         let names = database.keyspace("names", options)?;
         let heads = database.keyspace("heads", options)?;
         let state = database.keyspace("state", options)?;
-        Ok(Self { database, records, values, expiries, names, heads, state })
+        let undo = database.keyspace("undo", options)?;
+        Ok(Self { database, records, values, expiries, names, heads, undo, state })
     }
 
     /// Reads the store's state. Returns `None` for a new store.

@@ -259,14 +259,12 @@ def stopping_node_answers_what_it_executed(cluster):
 
 @check(nodes=[1], storage=["file"], durability=["commit", "interval:20ms"])
 def transactions_are_isolated_and_whole(cluster, durability):
-    """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. With `--durability commit`, a
-    crash keeps either all of its writes or none, as for a script, `RENAME`, `MOVE` or `LMOVE`. With a weaker
-    durability, in a snapshot, or if a core stops or a disk fails or fills up during the commit, this holds only for
-    each shard.
+    """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. At every durability, a crash or
+    a snapshot keeps either all of its writes or none, as for a script, `MSET`, `RENAME`, `MOVE` or `LMOVE`. If a core
+    stops or a disk fails or fills up during the commit, this holds only for each shard.
     """
     (node,) = cluster.start(cores=CORES, shards=4, durability=durability)
-    groups = [[f"{{{tag}}}{i}" for i in range(4)] for tag in "abcdef"]  # The keys of one tag are in one shard.
-    keys = sum(groups, [])
+    keys = [f"{{{tag}}}{i}" for tag in "abcdef" for i in range(4)]
     script = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end return {1}"
 
     def step(worker, i):
@@ -286,8 +284,7 @@ def transactions_are_isolated_and_whole(cluster, durability):
             load.advance(50)
             node.kill()
         cluster.revive()
-        for group in [keys] if durability == "commit" else groups:
-            expect(len(set(values := node.client.must("MGET", *group))) == 1, f"a crash kept a part: {values}")
+        expect(len(set(values := node.client.must("MGET", *keys))) == 1, f"a crash kept a part: {values}")
 
 
 @check(nodes=[1], storage=["file"])

@@ -5,7 +5,10 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::long_requests;
 
 fn start() -> Cluster {
-    Cluster::start_ready(3, &Spec::file().with("--script-timeout 1h").with_long_timeout())
+    Cluster::start_ready(
+        3,
+        &Spec::default().with("--storage file --cache 1MiB --script-timeout 1h"),
+    )
 }
 
 fn in_database(cluster: &mut Cluster) -> Vec<Client> {

@@ -14,6 +14,7 @@ mod kill_rounds;
 mod offline;
 mod pages;
 mod persistence;
+mod recovery_point;
 mod segments;
 mod snapshots;
 

@@ -68,12 +68,12 @@ fn shutdown_completes_multi_step_commands() {
 fn shutdown_completes_a_multi_step_transaction() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let mut client = node.connect();
-    client.cmd_ok("CONFIG SET slowlog-log-slower-than -1");
-    client.cmd_ok("SLOWLOG RESET");
+
     let core = core_of_client(&node);
     let (local_key, remote_key) =
         (node.shard_keys(core, 1).remove(0), node.shard_keys(1 - core, 1).remove(0));
-    for line in ["MULTI", &format!("INCR {local_key}"), "SLOWLOG LEN", &format!("INCR {local_key}")]
+    for line in
+        ["MULTI", &format!("INCR {local_key}"), "CLIENT UNPAUSE", &format!("INCR {local_key}")]
     {
         client.cmd(line);
     }
@@ -84,6 +84,6 @@ fn shutdown_completes_a_multi_step_transaction() {
     let stopping = std::thread::spawn(move || node.shutdown());
     wait_for("the engine takes no calls", || store.get(&local_key) == Err(Error::Closed));
     release.send(()).unwrap();
-    assert_eq!(client.reply(), Value::Array([1, 0, 2].map(Value::Integer).into()));
+    assert_eq!(client.reply(), Value::Array(vec![Value::Integer(1), ok(), Value::Integer(2)]));
     assert_eq!(stopping.join().unwrap(), Ok(()));
 }

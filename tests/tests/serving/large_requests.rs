@@ -151,9 +151,7 @@ fn hash_commands_take_many_fields() {
     assert_eq!(call(&["HSET", "h"], &pairs), Value::Integer(131_071));
     assert_eq!(call(&["HMGET", "h"], &names), Value::Array(vec![bulk("v"); 131_071]));
     assert_eq!(call(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
-    let error = Value::Error(b"ERR a hash command has at most 262144 arguments".to_vec());
-    assert_eq!(call(&["HSET", "h", "f", "v"], &pairs), error);
-    assert_eq!(call(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), error);
+    assert_eq!(call(&["HSET", "h", "f", "v"], &pairs), Value::Integer(131_071));
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
 #[ignore = "slow"]
 fn transaction_memory_is_bounded() {
     for shape in SHAPES {
-        let options = [("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")];
+        let options = [("request_memory", "16MiB")];
         let node = Node::start_with(shape, &options);
         let mut client = node.connect();
         client.cmd("SETRANGE source 999999 x");
@@ -115,7 +115,7 @@ fn transaction_memory_is_bounded() {
             let requests: Vec<Vec<&str>> = keys.iter().map(|key| request(key.as_str())).collect();
             let requests: Vec<&[&str]> = requests.iter().map(Vec::as_slice).collect();
             let error = flatten(&client.try_exec(&requests));
-            assert!(error.contains("OOM the transaction needs more"), "{template:?}: {error}");
+            assert!(error.contains("(request_memory)"), "{template:?}: {error}");
             assert_eq!(client.cmd("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..3]).is_some());
             client.cmd("DEL k0 k1 k2");
@@ -127,14 +127,14 @@ fn transaction_memory_is_bounded() {
 #[ignore = "slow"]
 fn transaction_reply_is_bounded() {
     for shape in SHAPES {
-        let node = Node::start_with(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
+        let node = Node::start_with(shape, &[("request_memory", "16MiB")]);
         let mut client = node.connect();
         client.cmd("SETRANGE source 999999 x");
         for read in [&["GET", "source"][..], &["EVAL", "return ('x'):rep(1e6)", "1", "source"]] {
             let mut requests = vec![read; 24];
             requests.push(&["SET", "{source}written", "1"]);
             let error = flatten(&client.try_exec(&requests));
-            assert!(error.contains("OOM the reply of the transaction"), "{read:?}: {error:.80}");
+            assert!(error.contains("(request_memory)"), "{read:?}: {error:.80}");
             assert_eq!(client.cmd("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..8]).is_some());
         }

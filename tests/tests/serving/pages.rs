@@ -151,13 +151,12 @@ fn large_hash_expires_with_its_last_field() {
 
 #[test]
 #[ignore = "slow"]
-fn sort_with_patterns_has_a_bounded_cost() {
+fn sort_with_patterns_takes_any_number_of_elements() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     (0..3).for_each(|_| _ = client.cmd(&format!("RPUSH l{}", " 1".repeat(10_923))));
-    for line in ["SORT l BY w_* LIMIT 0 1", "SORT l BY none LIMIT 0 16385 GET a_* GET b_*"] {
-        assert!(client.cmd_error(line).contains("limited to 32768 elements"), "{line}");
-    }
+    assert_eq!(client.cmd_text("SORT l BY w_* LIMIT 0 1"), "1");
+    assert_eq!(client.cmd_text("SORT l BY none GET a_* GET b_* STORE out"), "65538");
     assert_eq!(client.cmd_text("SORT l BY none LIMIT 5 2 GET a_* STORE out"), "2");
     assert_eq!(client.cmd_text("SORT l STORE out"), "32769");
 }

@@ -114,7 +114,7 @@ fn revocation_ends_an_unread_mget() {
 #[test]
 fn revocation_ends_a_transaction_that_runs_in_parts() {
     /// A command that is a part of its own.
-    const STEP: &[&str] = &["SLOWLOG", "LEN"];
+    const STEP: &[&str] = &["CLIENT", "UNPAUSE"];
     let node = start(&[]);
     let mut admin = node.connect();
     for revocation in ["ACL DELUSER app", "ACL SETUSER app resetkeys", "ACL SETUSER app -set"] {
@@ -131,5 +131,5 @@ fn revocation_ends_a_transaction_that_runs_in_parts() {
     let requests: [&[&str]; 4] =
         [&["ACL", "SETUSER", "default", "-get"], STEP, &["GET", "k"], &["INCR", "k"]];
     let reply = flatten(&admin.try_exec(&requests));
-    assert!(reply.starts_with("OK 0 NOPERM") && reply.ends_with(" 1"), "{reply}");
+    assert!(reply.starts_with("OK OK NOPERM") && reply.ends_with(" 1"), "{reply}");
 }

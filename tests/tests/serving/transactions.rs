@@ -334,14 +334,18 @@ fn exceeded_limit_aborts_the_transaction() {
     Node::of_each_shape().for_each(|node| check_limits_abort(&mut node.connect()));
 }
 
-/// The reply exceeds its limit only after the command has begun to run in steps.
+/// The reply is larger than the limits for unread replies, and then than the budget.
 #[test]
-#[ignore = "slow"]
-fn unreadable_list_is_not_deleted() {
-    let node = Node::on_two_cores();
-    let (mut client, element) = (node.connect(), "e".repeat(4 << 20));
-    (0..66).for_each(|_| _ = client.call(&["RPUSH", "l", &element]));
-    let reply = client.try_exec(&[&["LRANGE", "l", "0", "-1"], &["DEL", "l"]]);
-    assert!(error_text(&reply).starts_with("EXECABORT "));
-    assert_eq!(client.cmd_text("LLEN l"), "66");
+fn list_is_deleted_only_if_it_was_read() {
+    let limits = [("request_memory", "16MiB"), ("output_limit", "1MiB"), ("waiting_limit", "1MiB")];
+    let node = Node::start_with(SHAPES[1], &limits);
+    let (mut client, element) = (node.connect(), "e".repeat(1 << 20));
+    let mut drain = |count| {
+        (0..count).for_each(|_| _ = client.call(&["RPUSH", "l", &element]));
+        (client.try_exec(&[&["LRANGE", "l", "0", "-1"], &["DEL", "l"]]), client.cmd_text("LLEN l"))
+    };
+    let (reply, len) = drain(12);
+    assert_eq!((items(&items(&reply)[0]).len(), &*len), (12, "0"));
+    let (reply, len) = drain(17);
+    assert!(error_text(&reply).starts_with("EXECABORT ") && len == "17");
 }

@@ -28,9 +28,6 @@ pub const PAGED: u8 = 0x80;
 
 /// The first byte of the name of a lane.
 pub const LANE: u8 = b't';
-/// The length of a lane's value after a commit. It identifies the transaction. Before the
-/// commit, the packed mutations of the shard follow.
-pub const COMMITTED_BYTES: usize = 16;
 
 /// Returns true if `key` is that of a lane, whose contents are specific to its shard.
 #[must_use]

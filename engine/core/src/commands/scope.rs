@@ -9,6 +9,7 @@ use gridkv_cluster::model::token::database::name_of;
 use super::failure::{Failure, Result as CommandResult};
 use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
 use crate::account::WorkBudget;
+use crate::coroutine;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 use crate::pubsub::{Entry, TopicKind};
@@ -303,6 +304,13 @@ fn run_per_key(
     if scope.script.is_some() && parts.len() > 1 && !matches!(op, KeyOp::Set) {
         let usage = command.usage(args.len());
         scope.shard.read_ahead_keys(parts.clone().map(|part| (part[0], usage)))?;
+    }
+    // An invalid key or value must fail the command before its first write.
+    let check = |it: &[&[u8]]| scope.shard.check_sizes(scope.key(it[0]), it[1]);
+    if matches!(op, KeyOp::Set)
+        && let Err(error) = coroutine::paced(parts.clone()).try_for_each(check)
+    {
+        return scope.fail(error.into(), Reply::new(out, protocol));
     }
     if matches!(op, KeyOp::Get) {
         Reply::new(out, protocol).array(parts.len());

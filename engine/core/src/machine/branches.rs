@@ -2,19 +2,21 @@
 //! its final report.
 //!
 //! ```text
-//!   locks -> Copying -> Copied -+-> Running -> (Proposing) -+-> Writing -> Reporting
-//!                               +-> Locked -----------------+
+//!   locks -> Copying -+-> Running -+-> Writing -> Reporting
+//!                     +-> Locked --+
 //!
-//!   with votes:  Proposing -> (Preparing -> Prepared) -> Voting -> Writing
-//!                Locked -> Preparing -> (Prepared) -> Locked
+//!   with votes:  Running -> Preparing -> Prepared -> (Voting) -> Deciding -> Writing
+//!                Locked -> Preparing -> Prepared -> Locked
 //! ```
 //!
 //! Only the last core of a transaction executes it. The other branches hold their locks until they
-//! receive their writes, or until the transaction returns to copy further records.
+//! receive their writes, or until the transaction returns to copy further records. A branch waits
+//! for the log only after it has unlocked its keys, unless it is that of a flush.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
+use gridkv_cluster::Instant;
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
@@ -26,7 +28,6 @@ use crate::error::Error;
 use crate::job::Access;
 use crate::locks::{BranchId, Locks, Waiter};
 use crate::shard::Shard;
-use crate::shard::prepared::{Lane, Lanes};
 use crate::shard::task_reads::Query;
 use crate::shards::Shards;
 use crate::transaction::commit::Commit;
@@ -44,21 +45,17 @@ const PREFETCH_COUNT_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
     Copying,
-    /// Waits until the copied records are durable, if the transaction spans shards. A write to
-    /// another log must not depend on a record that a crash could undo.
-    Copied,
     Running,
-    /// Waits for a lane.
-    Proposing,
     /// Waits for the votes of the other cores.
     Voting,
     /// Holds its locks and waits for the last core's `Prepare` or `Commit`.
     Locked,
     Preparing,
-    /// Waits until its prepared writes are durable, and then checks for space again.
     Prepared,
+    Deciding,
+    /// May wait for its turn in the logs.
     Writing,
-    /// Has released its locks and waits until its writes are durable.
+    /// Has released its locks and waits until its reads and writes are durable.
     Reporting,
 }
 
@@ -77,7 +74,6 @@ struct Branch {
     /// Set while the transaction is on this core.
     execution: Option<Box<Execution>>,
     commit: Commit,
-    lane: Option<Arc<Lane>>,
     /// The branch that waits for this branch's vote.
     coordinator: Option<BranchAddress>,
     /// The number of outstanding votes.
@@ -103,7 +99,7 @@ impl Branch {
             task: None,
             execution: Some(execution),
             commit: Commit::default(),
-            lane: None,
+
             coordinator: None,
             votes_needed: 0,
             // It first waits for admission, or for the log.
@@ -120,9 +116,8 @@ impl Branch {
 pub(super) struct Branches {
     by_id: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
-    lanes: Lanes,
-    /// Another core may free a lane without a message, so the first of these is polled.
-    lane_waiters: VecDeque<BranchId>,
+    /// The branches that wait for an earlier transaction to be applied.
+    turn_waiters: Vec<BranchId>,
     runnable: VecDeque<BranchId>,
 }
 
@@ -140,7 +135,7 @@ impl Branches {
     }
 
     pub(super) fn has_runnable(&self) -> bool {
-        !self.runnable.is_empty() || !self.lane_waiters.is_empty()
+        !self.runnable.is_empty()
     }
 
     /// Records that a lock, read or log sync that the branch was waiting for has completed or
@@ -161,17 +156,11 @@ impl Branches {
         self.by_id.get_mut(&id).filter(|it| it.state == state)
     }
 
-    pub(super) fn on_prepare(
-        &mut self,
-        id: BranchId,
-        commit: Commit,
-        coordinator: BranchAddress,
-        lane: Option<Arc<Lane>>,
-    ) {
+    pub(super) fn on_prepare(&mut self, id: BranchId, commit: Commit, coordinator: BranchAddress) {
         let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
         branch.commit = commit;
         branch.state = BranchState::Preparing;
-        (branch.coordinator, branch.lane) = (Some(coordinator), lane);
+        branch.coordinator = Some(coordinator);
         self.runnable.push_back(id);
     }
 
@@ -184,7 +173,7 @@ impl Branches {
         branch.failure = branch.failure.take().or(failure);
         branch.votes_needed -= 1;
         if branch.votes_needed == 0 && branch.state == BranchState::Voting {
-            branch.state = BranchState::Writing;
+            branch.state = BranchState::Deciding;
             self.runnable.push_back(id);
         }
     }
@@ -211,7 +200,7 @@ impl Branches {
 
     /// Permanently blocks every branch that would still access the stores.
     pub(super) fn abandon_unwritten(&mut self) {
-        self.lane_waiters.clear();
+        self.turn_waiters.clear();
         self.runnable.retain(|id| self.by_id[id].state == BranchState::Reporting);
         let unwritten = self.by_id.values_mut().filter(|it| it.state < BranchState::Reporting);
         unwritten.for_each(|branch| branch.pending_count += 1);
@@ -348,7 +337,7 @@ impl Core {
     /// Advances runnable branches until the work budget is exhausted, but at least one. Returns
     /// true if any was runnable.
     pub(super) fn advance_transactions(&mut self) -> bool {
-        self.assign_lanes();
+        self.wake_turn_waiters();
         let has_runnable = !self.branches.runnable.is_empty();
         while let Some(id) = self.branches.runnable.pop_front() {
             self.shards.refresh_now();
@@ -363,9 +352,7 @@ impl Core {
                     None => {}
                 }
             }
-            if self.branches.lane_waiters.len() == 1 {
-                self.assign_lanes();
-            }
+            self.wake_turn_waiters();
             if self.budget().is_spent() {
                 break;
             }
@@ -411,11 +398,12 @@ impl Core {
             if branch.state == BranchState::Voting {
                 break;
             }
-            // On one shard, the order of the log suffices, and only the reply waits.
-            let is_one_shard = branch.execution.as_ref().is_some_and(|it| !it.spans_shards());
-            if !is_one_shard || branch.state == BranchState::Reporting {
+            let is_flush = branch.state == BranchState::Prepared && branch.commit.is_flush();
+            if is_flush || branch.state == BranchState::Reporting {
                 branch.pending_count += branch.holds.len();
                 branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
+            } else if let Some(execution) = &mut branch.execution {
+                execution.participant(self.id).commit.has_holds |= !branch.holds.is_empty();
             }
         }
         Some(branch)
@@ -423,17 +411,29 @@ impl Core {
 
     /// Does the work of the branch's current state and returns the next state.
     fn step_branch(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
-        if matches!(branch.state, BranchState::Preparing | BranchState::Prepared) {
-            branch.commit.prepare(&mut self.shards, branch.lane.as_deref())?;
-            return Ok(match branch.state {
-                BranchState::Preparing if branch.lane.is_some() => BranchState::Prepared,
-                _ if branch.coordinator.is_some() => BranchState::Locked,
-                _ if branch.votes_needed > 0 => BranchState::Voting,
-                _ => BranchState::Writing,
-            });
-        }
-        if branch.state == BranchState::Proposing {
-            return self.propose(id, branch);
+        match branch.state {
+            BranchState::Preparing => {
+                branch.commit.prepare(&mut self.shards)?;
+                return Ok(BranchState::Prepared);
+            }
+            BranchState::Prepared if branch.coordinator.is_some() => {
+                return Ok(BranchState::Locked);
+            }
+            BranchState::Prepared if branch.votes_needed > 0 => return Ok(BranchState::Voting),
+            BranchState::Prepared | BranchState::Deciding => {
+                branch
+                    .execution
+                    .iter_mut()
+                    .for_each(|it| it.decide(&mut branch.commit, &self.shards));
+                return Ok(BranchState::Writing);
+            }
+            BranchState::Writing if !branch.commit.is_due(&self.shards) => {
+                gridkv_cluster::probe!(true, "a transaction waits for its turn");
+                self.branches.turn_waiters.push(id);
+                branch.pending_count += 1;
+                return Ok(BranchState::Writing);
+            }
+            _ => {}
         }
         // An exclusive transaction waits for those that were admitted while running. They are ending.
         let needs_core = branch.state == BranchState::Writing
@@ -455,55 +455,71 @@ impl Core {
             }
             execution.serve(self.id, &mut self.shards)?;
             branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));
-            return Ok(BranchState::Copied);
+            return Ok(BranchState::Running);
         }
         if execution.next_core(self.id).is_some() {
             return Ok(BranchState::Locked);
         }
-        branch.state = BranchState::Running;
         match execution.run(&mut branch.task, &mut self.shards)? {
-            Next::Visits => return Ok(BranchState::Copied),
-            Next::Restart => return Ok(BranchState::Locked),
-            Next::Commit => {}
+            Next::Visits if execution.next_core(self.id) == Some(self.id) => {
+                Ok(BranchState::Copying)
+            }
+            Next::Visits | Next::Restart => Ok(BranchState::Locked),
+            Next::Commit => Ok(self.propose(id, branch)),
         }
-        if execution.needs_lane(&self.shards) {
-            // The holders of lanes have all their locks, so this wait cannot deadlock.
-            self.branches.lane_waiters.push_back(id);
-            branch.pending_count += 1;
-            return Ok(BranchState::Proposing);
-        }
-        self.propose(id, branch)
     }
 
-    /// Gives free lanes to the branches that have waited longest.
-    fn assign_lanes(&mut self) {
-        let (branches, share) = (&mut self.branches, (self.id, self.shards.layout().core_count));
-        while let Some(&id) = branches.lane_waiters.front()
-            && let Some(lane) = branches.lanes.acquire(share, self.shards.as_slice()[0].now(), id.0)
-        {
-            branches.lane_waiters.pop_front();
-            branches.by_id.get_mut(&id).expect("a waiting branch exists").lane = Some(lane);
-            branches.wake(id, None, Vec::new());
+    fn wake_turn_waiters(&mut self) {
+        let Branches { by_id, turn_waiters, .. } = &mut self.branches;
+        let due: Vec<_> =
+            turn_waiters.extract_if(.., |id| by_id[id].commit.is_due(&self.shards)).collect();
+        due.into_iter().for_each(|id| self.branches.wake(id, None, Vec::new()));
+    }
+
+    /// Exchanges the progress of the logs with the sequencer, after the stores have had their tick.
+    #[inline]
+    pub(super) fn advance_markers(&mut self, now: Instant) {
+        if self.shards.iter().any(Shard::has_markers) {
+            let mut woken = BTreeSet::new();
+            self.shards.iter_mut().for_each(|shard| shard.report_markers(now, &mut woken));
+            self.shards.iter_mut().for_each(Shard::release_markers);
+            self.wake_shards(&woken);
         }
+    }
+
+    /// Gives up on the outstanding transactions if one of them has a shard on `core`.
+    pub(super) fn abandon_markers(&mut self, core: usize) {
+        let (layout, mut woken) = (self.shards.layout(), BTreeSet::new());
+        if let Some(shard) = self.shards.iter().next() {
+            shard.sequencer().abandon(|it| layout.core_of_shard(it) == core, &mut woken);
+        }
+        self.wake_shards(&woken);
+    }
+
+    fn wake_shards(&mut self, shards: &BTreeSet<u16>) {
+        let cores: BTreeSet<_> =
+            shards.iter().map(|it| self.shards.layout().core_of_shard(*it)).collect();
+        cores.into_iter().for_each(|core| self.send(core, TxnMessage::Wake));
+        self.wake_turn_waiters();
     }
 
     /// Starts the commit of a transaction that has run, and returns the next state.
-    fn propose(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
+    fn propose(&mut self, id: BranchId, branch: &mut Branch) -> BranchState {
         let execution = branch.execution.as_mut().expect("the last core has the transaction");
-        let needs_votes = branch.lane.is_some() || execution.needs_votes(&self.shards);
+        let needs_votes = execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.participant(self.id).commit);
         if !needs_votes {
-            return Ok(BranchState::Writing);
+            return BranchState::Writing;
         }
         for participant in execution.participants.iter_mut().filter(|it| !it.commit.is_empty()) {
             let to = participant.branch.expect("a transaction runs with all its locks");
             let commit = std::mem::take(&mut participant.commit);
             let from = BranchAddress { core: self.id, id };
-            let message = TxnMessage::Prepare(to, commit, from, branch.lane.clone());
+            let message = TxnMessage::Prepare(to, commit, from);
             self.links.send_txn_message(participant.core, message);
             branch.votes_needed += 1;
         }
-        Ok(if branch.lane.is_some() { BranchState::Preparing } else { BranchState::Voting })
+        BranchState::Preparing
     }
 
     /// Suspends a branch until its disk waits complete or, if it has none, until the next event
@@ -528,16 +544,14 @@ impl Core {
                 let Some(id) = participant.branch else { continue };
                 let commit = std::mem::take(&mut participant.commit);
                 let commit = if branch.failure.is_none() { commit } else { Commit::default() };
-                // A participant reports only if it has writes.
-                if !commit.is_empty() {
+                if commit.needs_report() {
                     execution.report_count += 1;
                 }
                 self.links.send_txn_message(participant.core, TxnMessage::Commit(id, commit));
             }
         }
-        if let Some(lane) = &branch.lane {
-            let end = if branch.commit.has_written() { Shard::on_committed } else { Shard::abort };
-            self.shards.iter_mut().for_each(|shard| end(shard, lane));
+        if branch.commit.is_owed() {
+            self.abandon_markers(self.id);
         }
         branch
             .tokens
@@ -554,7 +568,7 @@ impl Core {
     }
 
     fn report_branch(&mut self, Branch { transaction, execution, commit, failure, .. }: Branch) {
-        if execution.is_some() || !commit.is_empty() {
+        if execution.is_some() || commit.needs_report() {
             let (number, has_written) = (transaction.number, commit.has_written());
             let report = Report { number, failure, has_written, execution };
             self.send(transaction.origin, TxnMessage::Report(report));

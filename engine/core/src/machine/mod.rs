@@ -2,6 +2,8 @@
 
 mod branches;
 mod lent;
+#[cfg(test)]
+mod recovery_tests;
 mod requests;
 mod slot_order;
 mod sweep;
@@ -171,6 +173,7 @@ impl Core {
             self.advance_sweep(now.at);
         }
         self.shards.tick(now.at);
+        self.advance_markers(now.at);
         let mut has_run = false;
         while let Some((wait, result)) = self.shards.poll_ready() {
             has_run = true;
@@ -193,6 +196,7 @@ impl Core {
         if has_run {
             // Submit new writes to the disk now instead of at the next event.
             self.shards.tick(now.at);
+            self.advance_markers(now.at);
         }
         let is_idle = self.disk_queue.len() == 0
             && !self.has_parked()
@@ -206,6 +210,7 @@ impl Core {
     /// afterwards.
     pub fn close(&mut self, now: Now) {
         self.shards.iter_mut().for_each(Shard::close);
+        self.advance_markers(now.at);
         self.stop_sweep();
         self.branches.abandon_unwritten();
         self.release_resolved(now);

@@ -1,14 +1,9 @@
 //! Tests of suspended transactions, and of their logs.
 
-use gridkv_storage::disk::{Faults, SimulatedDisk};
+use gridkv_storage::disk::SimulatedDisk;
 
-use super::tests::{NOW, Pair, pair_on};
-use crate::error::Error;
-use crate::shard::Shard;
-
-fn disks() -> [SimulatedDisk; 2] {
-    [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))
-}
+use super::recovery_tests::{disks, pair_on};
+use super::tests::Pair;
 
 fn probe_count(name: &str) -> u64 {
     gridkv_cluster::probe::take().into_iter().find(|it| it.0 == name).map_or(0, |it| it.1)
@@ -59,31 +54,4 @@ fn chain_of_undeclared_keys_runs_once() {
     pair.exec(&["EVAL local\tk=0;for\ti=1,200\tdo\tk=redis.call('get',k)end;return\tk 0"]);
     pair.run_until_replied();
     assert_eq!((&*pair.replies[200], probe_count("a transaction starts over")), ("*1 $3 200", 0));
-}
-
-#[test]
-fn recovery_keeps_a_write_that_followed_an_abort() {
-    let disks = disks();
-    let mut pair = pair_on(&disks);
-    pair.exec(&["INCR a", "INCR b"]);
-    while pair.cores[1].shards.as_slice()[0].stats().key_count == 0 {
-        pair.run_iteration(1);
-        pair.run_iteration(0);
-    }
-    // Core 1 has committed, and stops before core 0 learns of that.
-    (0..100).for_each(|_| _ = pair.cores[1].run_iteration(NOW));
-    pair.cores[0].on_core_stopped(1);
-    pair.send("SET b 5");
-    (0..100).for_each(|_| _ = pair.run_iteration(0));
-    assert_eq!(pair.replies[1], "+OK");
-    disks.iter().for_each(SimulatedDisk::crash);
-    let mut pair = pair_on(&disks);
-    let shards = pair.cores.iter_mut().flat_map(|it| it.shards.iter_mut());
-    let committed: Vec<_> = shards.flat_map(Shard::read_lanes).collect();
-    assert_eq!(committed.len(), 1);
-    let shard = pair.cores[0].shards.by_index(0);
-    shard.recover_prepared(&committed, || Ok::<_, Error>(NOW.at)).unwrap();
-    pair.send("GET b");
-    pair.run_until_idle();
-    assert_eq!(pair.replies, ["$1 5"]);
 }

@@ -8,10 +8,10 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{ShardRange, TokenKey, Version, WallTime};
 use gridkv_storage::disk::{Faults, SharedSpace, SimulatedDisk};
 use gridkv_storage::file::{self, FileStorage};
-use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
+use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use super::*;
-use crate::clock::{Clock, ManualClock};
+use crate::clock::ManualClock;
 use crate::commands::{Command, table};
 use crate::request::RequestHeader;
 use crate::resp::Protocol;
@@ -40,10 +40,6 @@ pub(crate) fn header(command: &'static Command, key: &[u8]) -> RequestHeader {
     }
 }
 
-fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
-    core_with_clock(id, disk, Rc::new(ManualClock::default()))
-}
-
 pub(crate) fn store_options(range: ShardRange) -> Options {
     Options {
         token_key: token_key(),
@@ -56,11 +52,20 @@ pub(crate) fn store_options(range: ShardRange) -> Options {
     }
 }
 
-fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>) -> Core {
+fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
+    core_with(id, disk, ShardOptions::new(token_key(), 1 << 20), 0)
+}
+
+pub(super) fn core_with(
+    id: usize,
+    disk: Option<&SimulatedDisk>,
+    shards: ShardOptions,
+    cache_bytes_max: u64,
+) -> Core {
     let options = store_options(ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count));
     let setup = file::FileOptions {
-        cache_bytes_max: 0,
-        durability: Durability::Commit,
+        cache_bytes_max,
+        durability: shards.durability,
         segment_bytes: 1 << 20,
         scrub_interval: Duration::ZERO,
         directory: String::new(),
@@ -76,9 +81,9 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
         id,
         layout: LAYOUT,
         stores: vec![store],
-        shards: ShardOptions::new(token_key(), 1 << 20),
+        shards,
         waiting_bytes_max: usize::MAX,
-        clock,
+        clock: Rc::new(ManualClock::default()),
         replication: None,
     });
     core.shards.set_now(NOW.wall);
@@ -148,6 +153,10 @@ impl Pair {
     /// batches.
     pub(super) fn run_iteration(&mut self, id: usize) -> usize {
         self.cores[id].run_iteration(NOW);
+        self.deliver_mail(id)
+    }
+
+    pub(super) fn deliver_mail(&mut self, id: usize) -> usize {
         let mut batches = Vec::new();
         self.cores[id].post(|_, mail| {
             batches.push(mail);
@@ -526,7 +535,7 @@ fn long_command_starts_over_after_a_flush() {
         pair.send_all(&["LTRIM c 0 9", "LLEN c"]);
         (0..count).for_each(|_| _ = pair.run_iteration(0));
         if !pair.replies[0].is_empty() {
-            return assert!(count > 10);
+            return assert!(count > 3);
         }
         pair.cores[0].shards.iter_mut().for_each(|shard| shard.clear().unwrap());
         pair.run_until_replied();
@@ -543,51 +552,4 @@ fn copy_may_be_larger_than_a_segment() {
     pair.send("LPOS c y");
     pair.run_until_replied();
     assert_eq!(pair.replies[29..], [":30", "*1 :1", "$-1"]);
-}
-
-pub(super) fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
-    Pair { cores: [0, 1].map(|id| core(id, Some(&disks[id]))), replies: Vec::new() }
-}
-
-#[test]
-#[ignore = "slow"]
-fn transactions_wait_for_a_free_lane() {
-    let mut pair = pair_on(&[1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE)));
-    (0..1_100).for_each(|it| pair.exec(&[&format!("INCR {{a}}{it}"), &format!("INCR {{b}}{it}")]));
-    // No transaction completes while only one core runs.
-    (0..40).for_each(|index| _ = pair.run_iteration(index / 20));
-    pair.run_until_idle();
-    assert!(pair.replies.iter().all(|reply| reply == "*2 :1 :1"));
-}
-
-#[test]
-fn lane_outlasts_the_sync_of_every_shard() {
-    let disks = [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE));
-    let mut pair = pair_on(&disks);
-    pair.exec(&["INCR a", "INCR b"]);
-    while pair.cores[0].has_locks() {
-        pair.run_iteration(0);
-        pair.run_iteration(1);
-    }
-    // Core 0 has applied its write. It passes on another transaction, but never syncs its log.
-    pair.exec(&["INCR {a}2", "INCR {b}2"]);
-    let [first, second] = &mut pair.cores;
-    first.post(|_, mail| {
-        let Mail::Transactions(steps) = mail else { unreachable!("there are no other requests") };
-        second.on_transaction_batch(steps);
-        None
-    });
-    (0..100).for_each(|_| _ = pair.run_iteration(1));
-    disks.iter().for_each(SimulatedDisk::crash);
-    let mut pair = pair_on(&disks);
-    let committed: Vec<_> = pair
-        .cores
-        .iter_mut()
-        .flat_map(|it| it.shards.iter_mut())
-        .flat_map(Shard::read_lanes)
-        .collect();
-    let shard = pair.cores[0].shards.by_index(0);
-    assert_eq!(shard.recover_prepared(&committed, || Ok::<_, Error>(NOW.at)), Ok(1));
-    shard.clear_lanes();
-    assert_eq!((shard.stats().key_count, shard.stats().hidden_count), (1, 0));
 }

@@ -218,7 +218,8 @@ impl Core {
     /// Runs the closure of a job as a transaction, which locks its keys as it uses them.
     pub(super) fn begin_job(&mut self, job: Box<dyn Job>) {
         let mut transaction = Transaction::default();
-        transaction.inner_keys.push(job.key().to_vec());
+        let has_key = job.token() == Some(self.shards.token_key().token(job.key()));
+        transaction.inner_keys.extend(has_key.then(|| job.key().to_vec()));
         let mut execution =
             Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
         (execution.job, execution.access) = (Some(job), Access::Write);
@@ -253,7 +254,7 @@ impl Core {
     /// Registers a transaction and sends it to its first core.
     fn register_transaction(&mut self, mut execution: Box<Execution>, target: ReplyTarget) {
         if execution.transaction.may_find_keys() && self.replication.is_none() {
-            let cores = 0..self.shards.layout().core_count;
+            let cores = self.shards.layout().cores_with_shards();
             execution.reachable = cores.filter(|core| !self.links.is_stopped(*core)).collect();
         }
         let number = execution.id.number;
@@ -289,9 +290,10 @@ impl Core {
                 Some(completed) => self.report_inline(execution, completed),
                 None => self.on_visit(execution),
             },
-            TxnMessage::Prepare(id, commit, from, lane) => {
-                self.branches.on_prepare(id, commit, from, lane);
-            }
+            TxnMessage::Prepare(id, commit, from) => self.branches.on_prepare(id, commit, from),
+            // The next iteration does the work.
+            TxnMessage::Wake => {}
+
             TxnMessage::Vote(id, vote) => self.branches.on_vote(id, vote),
             TxnMessage::Commit(id, commit) => self.branches.on_commit(id, commit),
             TxnMessage::Report(report) => self.on_report(report),
@@ -409,6 +411,7 @@ impl Core {
                 self.transactions.open.insert(number, open);
             }
         }
+        self.abandon_markers(core);
         self.branches.on_core_stopped(core);
         self.advance_transactions();
     }

@@ -23,16 +23,19 @@ mod databases;
 mod dependencies;
 mod disk_watch;
 pub(crate) mod dry_run;
+mod durability;
 pub(crate) mod eviction;
 mod hashes;
 mod key;
+mod markers;
 mod memory_pressure;
 mod once;
 pub(crate) mod orphans;
 pub mod overlay;
-pub mod prepared;
+
 mod records;
 pub(crate) mod replica;
+pub mod sequencer;
 mod sharing;
 mod snapshots;
 
@@ -262,7 +265,7 @@ pub struct Shard {
     pub(crate) owners: Rc<Owners>,
     database_use: Rc<databases::DatabaseUse>,
     pub(crate) steps: task::Steps,
-    prepared: prepared::Prepared,
+    markers: markers::Markers,
     /// Set for the private shard of a task, which has no records of its own.
     task: Option<Box<task::TaskState>>,
     /// The cut of the cluster's latest flush.
@@ -321,6 +324,8 @@ pub struct ShardOptions {
     pub longest_value: Arc<AtomicUsize>,
     /// The core's collector of invalidations for client-side caches.
     pub changed_keys: Rc<ChangedKeys>,
+    /// Orders the node's transactions over several logs.
+    pub sequencer: Arc<sequencer::Sequencer>,
 }
 
 impl std::fmt::Debug for Shard {
@@ -338,6 +343,7 @@ impl ShardOptions {
             value_bytes_max,
             longest_value: Arc::default(),
             changed_keys: Rc::default(),
+            sequencer: Arc::default(),
         }
     }
 }
@@ -350,8 +356,14 @@ impl Shard {
         options: ShardOptions,
         budget: WorkBudget,
     ) -> Self {
-        let ShardOptions { token_key, durability, value_bytes_max, longest_value, changed_keys } =
-            options;
+        let ShardOptions {
+            token_key,
+            durability,
+            value_bytes_max,
+            longest_value,
+            changed_keys,
+            sequencer,
+        } = options;
         // If the clock went back while the node was down, new writes must still win.
         let resume_after = storage.version_max().timestamp;
         let mut shard = Self {
@@ -377,7 +389,7 @@ impl Shard {
             flushed_at: Timestamp::ZERO,
             aligned: AlignedVec::new(),
             steps: task::Steps::default(),
-            prepared: prepared::Prepared::default(),
+            markers: markers::Markers::new(sequencer),
             task: None,
             has_log: storage.log_stats().is_some(),
             has_change_log: false,

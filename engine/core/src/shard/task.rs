@@ -276,7 +276,8 @@ impl<T: 'static> Task<T> {
                 shard.steps.spare.push(shards);
                 return Step::Done(output);
             }
-            self.pauses_left -= 1;
+            self.pauses_left =
+                self.pauses_left.saturating_sub((self.link.work.take() / PAUSE_WORK).max(1));
             let exchange = self.exchange();
             if !exchange.wanted.is_empty() || exchange.query.is_some() {
                 return Step::Waiting;
@@ -323,6 +324,7 @@ impl Shard {
     #[inline]
     pub(crate) fn charge_work(&mut self, work: usize) -> Result<()> {
         if let Some(task) = &self.task {
+            task.reads.link.work.set(work);
             coroutine::pause();
             return if task.reads.link.is_cancelled.get() { Err(Error::Closed) } else { Ok(()) };
         }

@@ -100,6 +100,8 @@ pub(crate) struct Exchange {
 #[derive(Default)]
 pub(crate) struct Link {
     pub(crate) exchange: RefCell<Exchange>,
+    /// The work that the task has charged with its last pause.
+    pub(super) work: Cell<usize>,
     /// The CPU time of the completed steps.
     pub(crate) cpu_time: Cell<Duration>,
     /// True if the result is no longer wanted. All further reads fail.

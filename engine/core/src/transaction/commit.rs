@@ -1,6 +1,7 @@
 //! Applies a transaction's writes on one core, where it has locked their keys.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Mutation, Token};
@@ -9,8 +10,9 @@ use smallvec::SmallVec;
 use crate::account::WorkBudget;
 use crate::collections::root::Id;
 use crate::error::{Error, Result};
+use crate::shard::Shard;
 use crate::shard::overlay::KeyWrite;
-use crate::shard::prepared::Lane;
+use crate::shard::sequencer::{Decision, ShardIds};
 use crate::shard::{Key, Role};
 use crate::shards::{Shards, try_map_all};
 
@@ -31,21 +33,45 @@ pub(crate) struct Commit {
     /// The number of writes applied, or of shards cleared.
     done_count: usize,
     is_prepared: bool,
+    /// All shards of a transaction over several logs, if this core has one of them.
+    pub(super) marked: ShardIds,
+    pub(crate) decision: Option<Arc<Decision>>,
+    /// True if the reply waits for records that were read on this core.
+    pub(crate) has_holds: bool,
     /// The pages of new collections that remain to be written, once they have been set apart.
     new_pages: Option<Vec<KeyWrite>>,
 }
 
 impl Commit {
     /// Returns true if the commit only releases locks.
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.writes.is_empty() && !self.is_flush
+    pub(crate) fn is_empty(&self) -> bool {
+        self.writes.is_empty() && !self.is_flush && self.marked.is_empty()
+    }
+
+    /// Returns true if the client's core waits for a report from this core.
+    pub(crate) fn needs_report(&self) -> bool {
+        !self.is_empty() || self.has_holds
+    }
+
+    pub(crate) const fn is_flush(&self) -> bool {
+        self.is_flush
+    }
+
+    /// Returns true if the writes were decided, and are not applied yet.
+    pub(crate) const fn is_owed(&self) -> bool {
+        self.decision.is_some()
+    }
+
+    /// Returns true unless an earlier transaction has yet to be applied to one of its shards.
+    pub(crate) fn is_due(&self, shards: &Shards) -> bool {
+        self.decision.as_ref().is_none_or(|it| shards.iter().all(|shard| shard.is_turn_of(it)))
     }
 
     pub(crate) const fn has_written(&self) -> bool {
         self.done_count > 0
     }
 
-    /// Applies the writes. Fails like [`Shard::set`](crate::shard::Shard::set). After [`Error::Busy`], the next call resumes
+    /// Applies the writes. Fails like [`Shard::set`]. After [`Error::Busy`], the next call resumes
     /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
@@ -60,6 +86,7 @@ impl Commit {
         if self.done_count == 0 {
             self.write_new_pages(shards)?;
             self.done_count = self.admit_and_apply(shards)?;
+            self.decision = None;
         }
         // Without a log, a crash cannot expose a partial commit, so a large one is spread over
         // several event loop iterations.
@@ -79,14 +106,23 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards would accept their writes, and logs them in `lane`, if any. Fails like
-    /// [`Commit::resume`].
-    pub(crate) fn prepare(&mut self, shards: &mut Shards, lane: Option<&Lane>) -> Result<()> {
+    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
+    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<()> {
+        if self.is_flush {
+            return shards.iter_mut().try_for_each(Shard::retire_markers);
+        }
         self.write_new_pages(shards)?;
-        self.admit(shards)?;
-        self.is_prepared = true;
-        let Some(lane) = lane else { return Ok(()) };
-        shards.iter_mut().try_for_each(|shard| shard.prepare(lane, &mut self.writes))
+        if !self.is_prepared {
+            self.admit(shards, &[])?;
+            self.is_prepared = true;
+        }
+        let markers = self.markers(shards);
+        if markers.is_empty() { Ok(()) } else { self.admit(shards, &markers).map(drop) }
+    }
+
+    fn markers(&self, shards: &Shards) -> Vec<KeyWrite> {
+        let marked = shards.iter().filter(|it| self.marked.contains(&it.index()));
+        marked.map(|it| it.marker_write(&self.marked, self.decision.as_deref())).collect()
     }
 
     /// Writes the pages of large new collections in steps, because a log takes the other writes as one
@@ -132,12 +168,18 @@ impl Commit {
         Ok(())
     }
 
-    fn admit(&self, shards: &mut Shards) -> Result<ShardMutations<'_>> {
+    fn admit<'w>(
+        &'w self,
+        shards: &mut Shards,
+        markers: &'w [KeyWrite],
+    ) -> Result<ShardMutations<'w>> {
         if shards.have_logs() {
-            try_map_all(&self.writes, |write| exists(shards, write))?;
+            try_map_all(markers.iter().chain(&self.writes), |write| exists(shards, write))?;
         }
-        let by_shard: ShardMutations<'_> =
-            shards.iter_mut().map(|it| it.assign_versions(&self.writes)).collect();
+        let assign = |it: &mut Shard| {
+            [it.assign_versions(markers), it.assign_versions(&self.writes)].concat()
+        };
+        let by_shard: ShardMutations<'_> = shards.iter_mut().map(assign).collect();
         let role = Role::of_all(self.writes.iter().map(|it| it.role));
         for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
             if self.is_prepared { shard.readmit(mutations) } else { shard.admit(mutations, role) }?;
@@ -148,12 +190,16 @@ impl Commit {
     /// Admits the writes, and applies them if they must be applied together or fit into this
     /// iteration. Returns the number applied.
     fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize> {
-        let by_shard = self.admit(shards)?;
+        let markers = self.markers(shards);
+        let by_shard = self.admit(shards, &markers)?;
         if !shards.have_logs() && writes_per_iteration(&self.writes) < self.writes.len() {
             return Ok(0);
         }
         for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
-            shard.apply_all(mutations);
+            match self.decision.as_ref().filter(|_| self.marked.contains(&shard.index())) {
+                Some(decision) => shard.apply_marked(decision.serial, mutations),
+                None => shard.apply_all(mutations),
+            }
         }
         shards.budget().add(self.writes.iter().map(cost).sum());
         Ok(self.writes.len())

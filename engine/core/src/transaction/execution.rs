@@ -12,8 +12,8 @@
 //! A transaction starts on its client's core, which costs no message, and then visits the other
 //! cores in index order. Over two cores it therefore takes one batch in each direction. If stores
 //! can be full, the last core first asks the others whether they would accept their writes
-//! (Prepare, Vote), which is the first phase of a two-phase commit. Stores with a log vote only once
-//! their writes are [prepared](crate::shard::prepared) on disk.
+//! (Prepare, Vote), which is the first phase of a two-phase commit. No step waits for a log: a crash is handled
+//! by the [recovery point](gridkv_storage::backend::RecoveryPoint) of the node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::locks::BranchId;
 use crate::shard::Shard;
 use crate::shard::attempt::Work;
 use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
-use crate::shard::prepared::Lane;
+use crate::shard::sequencer::ShardIds;
 use crate::shard::task::{Isolation, Output, PART_WORK, Step, Task};
 use crate::shard::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
 use crate::shards::Shards;
@@ -56,13 +56,15 @@ pub(crate) enum TxnMessage {
     /// Lock and copy this core's keys, then continue.
     Visit(Box<Execution>),
     /// Check these writes and return them with a vote.
-    Prepare(BranchId, Commit, BranchAddress, Option<Arc<Lane>>),
+    Prepare(BranchId, Commit, BranchAddress),
     /// A participant's vote, sent to the last core.
     Vote(BranchId, Vote),
-    /// Apply the writes and unlock. Send a report if there were any writes.
+    /// Apply the writes and unlock. Send a report if the commit needs one.
     Commit(BranchId, Commit),
     /// Tells the client's core that one core's writes are durable or have failed.
     Report(Report),
+    /// The [sequencer](crate::shard::sequencer) has news for a shard of this core.
+    Wake,
 }
 
 /// Identifies a branch across the cores of a node.
@@ -139,9 +141,8 @@ pub(crate) struct Execution {
     locked: FxHashSet<Token>,
     /// The undeclared keys that are not locked yet.
     unlocked: Vec<Token>,
-    /// The first shard that it has used, and whether it has used another.
-    first_shard: Option<u16>,
-    spans_shards: bool,
+    /// The shards that it has used.
+    used_shards: ShardIds,
     /// The memory of the copies that the task has not received yet.
     found_bytes: usize,
     /// True if some declared keys were only locked, because their copies would be large.
@@ -175,8 +176,7 @@ impl Execution {
             found_keys: Vec::new(),
             locked: FxHashSet::default(),
             unlocked: Vec::new(),
-            first_shard: None,
-            spans_shards: false,
+            used_shards: ShardIds::new(),
             found_bytes: 0,
             is_large: false,
             now: WallTime::EPOCH,
@@ -203,7 +203,10 @@ impl Execution {
     pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
         let mut flush = Self::new(id, Arc::default(), shards);
         (flush.access, flush.is_exclusive) = (Access::Any, true);
-        (0..shards.layout().core_count).for_each(|it| flush.participant(it).commit.is_flush = true);
+        shards
+            .layout()
+            .cores_with_shards()
+            .for_each(|it| flush.participant(it).commit.is_flush = true);
         flush
     }
 
@@ -224,7 +227,7 @@ impl Execution {
 
     /// Plans to lock and copy the keys that are known in advance, unless that has been done.
     pub(crate) fn plan(&mut self, shards: &Shards) {
-        if self.first_shard.is_some() || self.has_run() {
+        if !self.used_shards.is_empty() || self.has_run() {
             return;
         }
         let read = |(key, usage)| Read::new(crate::shard::Key::new(shards.token_key(), key), usage);
@@ -237,15 +240,12 @@ impl Execution {
     /// Plans a visit to the shard of `token`.
     fn visit(&mut self, token: Token, shards: &Shards) -> &mut Participant {
         let shard = shards.layout().shard_of(token);
-        self.spans_shards |= *self.first_shard.get_or_insert(shard) != shard;
+        if !self.used_shards.contains(&shard) {
+            self.used_shards.push(shard);
+        }
         let participant = self.participant(shards.core_of(token));
         participant.is_served = false;
         participant
-    }
-
-    /// Returns true if it has used more than one shard, and thus more than one log.
-    pub(crate) const fn spans_shards(&self) -> bool {
-        self.spans_shards
     }
 
     /// Returns true if a copied record had expired when a further key was copied. The copies are
@@ -312,7 +312,7 @@ impl Execution {
         for participant in &mut self.participants {
             (participant.wanted, participant.found, participant.is_served) = Default::default();
         }
-        (self.first_shard, self.found_bytes, self.is_large) = (None, 0, false);
+        (self.used_shards, self.found_bytes, self.is_large) = Default::default();
         self.plan(shards);
         Some(released)
     }
@@ -478,25 +478,37 @@ impl Execution {
         // Requests that can run individually must not add up to a large commit.
         self.check_size(writes.iter().map(|it| it.value.as_ref().map_or(0, Vec::len)).sum())?;
 
+        // A shard that was only read is marked too, or a crash could keep a write without its cause.
+        let is_marked = shards.have_logs() && !writes.is_empty() && self.used_shards.len() > 1;
+        for shard in self.used_shards.clone().into_iter().filter(|_| is_marked) {
+            self.participant(shards.layout().core_of_shard(shard)).commit.marked =
+                self.used_shards.clone();
+        }
         for write in writes {
             self.participant(shards.core_of(write.token)).commit.writes.push(write);
         }
         Ok(())
     }
 
-    /// Returns true if one core could reject its writes after another has applied its own.
+    /// Returns true if no shard may be written before all have agreed.
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
         let may_reject = shards.have_logs() || shards.iter().any(Shard::has_memory_limit);
-        let writers = self.participants.iter().filter(|it| !it.commit.writes.is_empty());
-        may_reject && writers.count() > 1
+        let writers = self.participants.iter().filter(|it| !it.commit.is_empty());
+        let needs_order = |it: &Participant| {
+            !it.commit.marked.is_empty() || (it.commit.is_flush && shards.have_logs())
+        };
+        self.participants.iter().any(needs_order)
+            || (may_reject && self.access != Access::Any && writers.count() > 1)
     }
 
-    /// Returns true if a crash could keep the writes of only some shards.
-    pub(crate) fn needs_lane(&self, shards: &Shards) -> bool {
-        let writes = self.participants.iter().flat_map(|it| &it.commit.writes);
-        let mut written = writes.map(|it| shards.layout().shard_of(it.token));
-        shards.iter().any(Shard::waits_for_log)
-            && written.next().is_some_and(|first| written.any(|it| it != first))
+    /// Numbers a transaction over several logs, once all cores have voted. `own` is the commit of this one.
+    pub(crate) fn decide(&mut self, own: &mut Commit, shards: &Shards) {
+        let commits = self.participants.iter_mut().map(|it| &mut it.commit).chain([own]);
+        let mut decision = None;
+        for commit in commits.filter(|it| !it.marked.is_empty()) {
+            let decide = || shards.as_slice()[0].sequencer().decide(&commit.marked);
+            commit.decision = Some(Arc::clone(decision.get_or_insert_with(decide)));
+        }
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {

@@ -19,11 +19,10 @@
 //!
 //! - A transaction waits for a lock only before it runs, and while it holds none on a core with a
 //!   higher index, so there are no deadlocks.
-//! - A transaction on one shard holds no lock while it waits for the log.
+//! - A transaction holds no lock while it waits for the log.
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
-//! - After a crash, a node has either all of a transaction's writes or none. If replies do not wait
-//!   for the log, this holds only for each shard.
+//! - After a crash, a node has either all of a transaction's writes or none, at every durability.
 //! - A full store rejects the entire transaction. It is partially applied only if a disk fills up
 //!   or fails between a core's vote and its write, and the client is then told so.
 

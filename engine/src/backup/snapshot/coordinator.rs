@@ -194,6 +194,13 @@ impl Coordinator {
             block_on(self.caller.on_all_cores(announce))
         };
         self.cluster_cut.map(|it| announce(it.cut)).transpose()?;
+        // The snapshot excludes what follows an incomplete transaction, so none may precede it.
+        for core in 0..self.caller.node().layout.core_count {
+            block_on(self.caller.run_retryable(core, |it| {
+                it.iter_mut().for_each(Shard::await_markers);
+                Ok(())
+            }))?;
+        }
         let latest = pins.pin()?;
         let ownership = self.ownership()?;
         let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));

@@ -107,6 +107,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
         durability: config.durability,
         value_bytes_max: config.max_value,
         longest_value: Arc::clone(&node.longest_value),
+        sequencer: Arc::clone(&node.sequencer),
         changed_keys: Rc::new(ChangedKeys::new(Arc::clone(&node.pubsub.directory))),
     };
     let mut core = Core::new(CoreSetup {

@@ -1,5 +1,4 @@
-//! Completes the transactions that a crash interrupted, before any core serves requests. See
-//! [`gridkv_core::shard::prepared`].
+//! Rolls all shards back to their common [`RecoveryPoint`], before any core serves requests.
 
 use std::error::Error;
 use std::time::Duration;
@@ -8,7 +7,7 @@ use crossbeam_channel::{Receiver, Sender};
 use gridkv_cluster::Instant;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Shard;
-use gridkv_core::shard::prepared::CommitId;
+use gridkv_storage::backend::{RecoveryPoint, ShardMarkers};
 use gridkv_storage::disk::IoPort;
 
 /// One core's end of a barrier at which all cores share a value. Dropping it fails the others.
@@ -36,14 +35,19 @@ impl<T: Clone> Barrier<T> {
 
 /// One core's part in the recovery.
 pub(super) struct Recovery {
-    committed: Barrier<Vec<CommitId>>,
-    done: Barrier<()>,
+    markers: Barrier<Vec<ShardMarkers>>,
+    rolled_back: Barrier<()>,
+    retired: Barrier<bool>,
 }
 
 impl Recovery {
     pub(super) fn for_cores(count: usize) -> impl Iterator<Item = Self> {
         let barriers = Barrier::for_cores(count).into_iter().zip(Barrier::for_cores(count));
-        barriers.map(|(committed, done)| Self { committed, done })
+        barriers.zip(Barrier::for_cores(count)).map(|((markers, rolled_back), retired)| Self {
+            markers,
+            rolled_back,
+            retired,
+        })
     }
 
     /// Blocks until all cores have recovered. `started_at` is the origin of the stores' clock.
@@ -53,26 +57,36 @@ impl Recovery {
         io: &IoPort,
         started_at: std::time::Instant,
     ) -> Result<(), Box<dyn Error>> {
-        let shards = &mut core.shards;
-        let own = shards.iter_mut().flat_map(Shard::read_lanes).collect();
-        let committed = self.committed.exchange(&own)?.concat();
-        let run_disk = || -> Result<_, Box<dyn Error>> {
+        let own: Vec<_> = core.shards.iter_mut().map(Shard::read_markers).collect();
+        let point = RecoveryPoint::of(&self.markers.exchange(&own)?.concat());
+        let run_disk = &mut || {
             // A store may wait for a timer or for one of its threads instead of the disk.
             std::thread::sleep(Duration::from_millis(1));
-            io.drive(false)?;
-            Ok(Instant::ZERO + started_at.elapsed())
+            io.drive(false).map(|_| Instant::ZERO + started_at.elapsed())
         };
-        let count: Result<usize, _> =
-            shards.iter_mut().map(|it| it.recover_prepared(&committed, run_disk)).sum();
+        for (shard, own) in core.shards.iter_mut().zip(&own) {
+            if shard.roll_back(point, own, run_disk)? {
+                tracing::info!(
+                    shard = own.shard,
+                    "rolled back a transaction that a crash had interrupted"
+                );
+            }
+        }
+        self.rolled_back.exchange(&())?;
+        let is_retired = core
+            .shards
+            .iter_mut()
+            .zip(&own)
+            .all(|(it, own)| it.retire_recovered(point, own, run_disk));
         io.close_private_ring();
-        if let count @ 1.. = count? {
-            tracing::info!(count, "completed transactions that a crash had interrupted");
+        if !self.retired.exchange(&is_retired)?.contains(&false) {
+            core.shards.iter_mut().zip(&own).for_each(|(shard, own)| shard.delete_lanes(own));
+        }
+        if point.last_serial > 0 {
             // A standalone node may have been restarted as the first member of a cluster.
-            let latest = shards.iter().map(Shard::highest_version).max().unwrap_or_default();
+            let latest = core.shards.iter().map(Shard::highest_version).max().unwrap_or_default();
             core.advance_clocks(latest.timestamp);
         }
-        self.done.exchange(&())?;
-        core.shards.iter_mut().for_each(Shard::clear_lanes);
         Ok(())
     }
 }

@@ -181,6 +181,7 @@ impl CoreThreads {
             start_time,
             run_id: run_id(),
             long_scripts: Arc::default(),
+            sequencer: Arc::default(),
             longest_value: Arc::new(AtomicUsize::new(SMALL_VALUE_BYTES)),
             shared_readers: vec![OnceLock::new(); reader_count],
             removal_listener: on_removal,

@@ -25,6 +25,9 @@ impl Server {
         let limit = state.settings.waiting_limit.saturating_mul(2);
         if self.unread.bytes() > limit {
             (self.awaits_capacity, self.awaits_slow_readers) = (true, true);
+            // One reply may be larger than the limit, and its request has had its effect.
+            let largest = self.sessions.iter().flatten().map(|it| it.copied_bytes()).max();
+            let limit = limit.max(largest.unwrap_or(0).saturating_add(limit / 2));
             self.disconnect_slow_readers(state, Session::copied_bytes, limit, state.now);
         }
     }

@@ -163,8 +163,9 @@ impl Server {
         for id in notified.0 {
             let mut session = self.take_session(id).expect("the subscriber has a session");
             session.is_notified = false;
-            let unread_bytes = session.queued_bytes();
-            self.put_back_or_close(state, session, unread_bytes);
+            let exceeds_limit =
+                session.queued_bytes().max(session.split_bytes()) > state.settings.output_limit;
+            self.put_back_unless(state, session, exceeds_limit);
         }
     }
 }

@@ -154,7 +154,7 @@ impl Session {
             (command.may_overtake()
                 && !matches!(command.run, Run::Publish(_))
                 && !(state.is_replicated() && self.can_pipeline(state, command, args)))
-                || super::merged::is_isolated(state, command, args.len())
+                || super::merged::is_isolated(state, command, args)
         };
         self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))
     }

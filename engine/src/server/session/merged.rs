@@ -3,12 +3,14 @@
 //!
 //! - Multi-key reads (MGET, EXISTS, TOUCH). They run as transactions so that they never observe a
 //!   partially applied one.
+//! - Multi-key writes (MSET, DEL, UNLINK).
 //! - Scripts. Each still has its own time limit, and is rolled back alone if it fails.
 //!
 //! The core declines the transaction if it fails as a whole without writing, for example because its
 //! values are too large. The requests are then retried individually. A single read that is declined
 //! runs key by key, without isolation.
 
+use gridkv_cluster::model::token::database::name_of;
 use gridkv_core::commands::{Command, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
@@ -23,6 +25,8 @@ use crate::server::state::ServerState;
 
 /// Maximum total size of the values in one isolated read, or in merged requests.
 const VALUE_BYTES_MAX: usize = 8 << 20;
+/// An upper bound on what a log adds to a key or a value.
+const RECORD_OVERHEAD_BYTES: usize = 128;
 /// No request is added to a transaction that has this many requests or bytes.
 const REQUEST_COUNT_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -36,12 +40,20 @@ pub(super) enum Merged {
     Declined,
 }
 
-/// Returns whether a request is a multi-key read that runs as a transaction.
+/// Returns whether a request is a multi-key read or write that runs as a transaction.
 #[inline]
-pub(super) fn is_isolated(state: &ServerState, command: &Command, argument_count: usize) -> bool {
-    command.is_per_key_read()
-        && (3..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&argument_count)
+pub(super) fn is_isolated(state: &ServerState, command: &Command, args: &[&[u8]]) -> bool {
+    // A log takes the writes of a transaction as one record, and a cache must hold them all.
+    let fits = || {
+        let bytes = args.iter().map(|it| name_of(it).len() + RECORD_OVERHEAD_BYTES).sum::<usize>();
+        let shard_count = u64::from(state.core.shards.layout().shard_count);
+        let shard_bytes = state.settings.max_memory.map_or(u64::MAX, |it| it / shard_count);
+        bytes as u64 <= shard_bytes.min(state.settings.segment as u64) / 2
+    };
+    matches!(command.run, Run::PerKey(_))
+        && (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())
         && !state.is_replicated()
+        && (command.is_per_key_read() || fits())
 }
 
 fn value_bytes_max(state: &ServerState) -> usize {
@@ -78,7 +90,7 @@ impl Session {
         let is_same_kind = if pending.command(0).is_script() {
             command.is_script()
         } else {
-            is_isolated(state, command, args.len())
+            is_isolated(state, command, args)
         };
         is_same_kind
             && pending.request_count() < REQUEST_COUNT_MAX
@@ -110,7 +122,7 @@ impl Session {
         first.protocol = self.client.protocol;
         if command.is_script() {
             first.permissions = self.permissions();
-        } else {
+        } else if command.is_per_key_read() {
             first.fallback_bytes = Some(value_bytes_max(state));
         }
         self.merged = Merged::Pending(first, reply_position);
@@ -119,8 +131,8 @@ impl Session {
         }
     }
 
-    /// Runs a script on a standalone node, or adds it to the pending requests.
-    pub(super) fn run_script(
+    /// Runs a script or a multi-key write on a standalone node, or adds it to the pending requests.
+    pub(super) fn run_or_merge(
         &mut self,
         state: &mut ServerState,
         command: &'static Command,

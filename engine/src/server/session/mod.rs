@@ -8,7 +8,7 @@
 //! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
 //!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
 //!   If all clients together leave too much unread, those above their share pause earlier.
-//! - A single reply above `output_limit` closes the connection. `MGET` counts as one reply per key.
+//! - A single reply above `request_memory` too closes the connection. `MGET` counts as one reply per key.
 //! - A connection's requests are served in steps of bounded work ([`WorkBudget`]).
 //! - A malformed request closes the connection, after an error that gives the reason.
 

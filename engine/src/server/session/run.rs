@@ -78,7 +78,7 @@ impl Session {
         }
         let start = Instant::now();
         if command.is_script() && !state.is_replicated() {
-            self.run_script(state, command, original, args);
+            self.run_or_merge(state, command, original, args);
         } else {
             self.run(state, header, args);
         }
@@ -389,7 +389,10 @@ impl Session {
         operation: KeyOp,
         args: &[&[u8]],
     ) {
-        let is_isolated = merged::is_isolated(state, command, args.len());
+        let is_isolated = merged::is_isolated(state, command, args);
+        if is_isolated && command.has(Flag::Write) {
+            return self.run_or_merge(state, command, command, args);
+        }
         if is_isolated && self.read_isolated(state, command, args) {
             return;
         }

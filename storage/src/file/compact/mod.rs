@@ -220,7 +220,7 @@ impl<D: Disk> FileStorage<D> {
         self.log.publish_surplus(can_free && self.pin_count == 0);
     }
 
-    fn can_free(&self) -> bool {
+    pub(in crate::file) fn can_free(&self) -> bool {
         self.compaction.emptied.iter().any(|(file, _)| self.log.may_free(*file))
     }
 
@@ -270,7 +270,7 @@ impl<D: Disk> FileStorage<D> {
         if self.pin_count > 0 || self.compaction.emptied.is_empty() {
             return;
         }
-        let durable = self.log.durable();
+        let durable = self.stable();
         let emptied = std::mem::take(&mut self.compaction.emptied);
         for (file, position) in emptied {
             let is_idle = self.log.file(file).reader_count == 0 && self.log.may_free(file);

@@ -1,5 +1,6 @@
 //! Offline operations on a data directory that no node is using: verification and restore.
 
+mod cuts;
 pub mod slot_restore;
 
 use std::collections::BTreeMap;
@@ -8,12 +9,13 @@ use std::time::Duration;
 
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::model::token::hidden::{COMMITTED_BYTES, is_lane};
-use gridkv_cluster::wire::codec::List;
+use gridkv_cluster::model::token::hidden::is_lane;
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 
+use self::cuts::consistent_cuts;
+pub use self::cuts::cuts_of_copies;
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
@@ -451,10 +453,15 @@ pub fn restore(
     from.iter().try_for_each(|source| check_placement(source, to))?;
     let shards = from.iter().flat_map(|dir| (0..dir.shard_count()).map(move |index| (dir, index)));
     let shards: Vec<(&Directory, u16)> = shards.collect();
+    let open = |number: usize, cut| recover_shard(shards[number].0, shards[number].1, cut);
+    let cuts = match from {
+        [_] => consistent_cuts(shards.len(), window.cut, open)?,
+        _ => vec![window.cut; shards.len()],
+    };
     let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
-        open: &|number| recover_shard(shards[number].0, shards[number].1, window.cut),
+        open: &|number| open(number, cuts[number]),
         includes: &|_, _| true,
     };
     source.restore_into(window, to, method)
@@ -479,6 +486,17 @@ pub struct ShardCopy<D> {
     pub options: Options,
 }
 
+impl<D: Disk + Clone> ShardCopy<D> {
+    fn open(&self, cut: Timestamp) -> Result<(FileStorage<D>, RecoveryReport), OfflineError> {
+        let recovery = RecoveryOptions { cut, is_offline: true };
+        FileStorage::recover(self.disk.clone(), self.setup.clone(), &self.options, recovery)
+            .map_err(|source| OfflineError::Open {
+                directory: self.setup.directory.clone(),
+                source,
+            })
+    }
+}
+
 /// Visits the records that [`restore`] would write from copies of the WALs of a cluster's members,
 /// restricted to a window. If several copies have a key, each of their records is visited.
 ///
@@ -490,12 +508,7 @@ pub fn read_copies<D: Disk + Clone>(
     window: RestoreWindow,
     visit: &mut dyn FnMut(&Mutation<'_>),
 ) -> Result<RestoreStats, OfflineError> {
-    let open = |number: usize| {
-        let ShardCopy { disk, setup, options } = &copies[number];
-        let recovery = RecoveryOptions { cut: window.cut, is_offline: true };
-        FileStorage::recover(disk.clone(), setup.clone(), options, recovery)
-            .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
-    };
+    let open = |number: usize| copies[number].open(window.cut);
     let includes = &|_, _: &[u8]| true;
     let source =
         MergeSource { shard_count: copies.len(), are_replicas: true, open: &open, includes };
@@ -533,15 +546,8 @@ impl<D: Disk> MergeSource<'_, D> {
             let target = &mut targets[usize::from(ShardRange::owner(token, shard_count).0)];
             target.retry(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
         };
-        let mut lanes = Vec::new();
-        let mut restored = self.visit(window, &mut |mutation| {
-            if !is_lane(mutation.key) {
-                return write(mutation);
-            }
-            lanes.push((mutation.version, mutation.value.unwrap_or_default().to_vec()));
-            Ok(())
-        })?;
-        committed_writes(&lanes).iter().try_for_each(write)?;
+        let mut restored =
+            self.visit(window, &mut |it| if is_lane(it.key) { Ok(()) } else { write(it) })?;
         for target in &targets {
             let stats = target.store.stats();
             restored.key_count += stats.key_count;
@@ -588,23 +594,6 @@ impl<D: Disk> MergeSource<'_, D> {
         }
         Ok(restored)
     }
-}
-
-/// Given the version and value of each [lane](is_lane), returns the prepared writes of transactions
-/// that another shard has committed. Deletions come last, because they raise the floor of a store.
-fn committed_writes(lanes: &[(Version, Vec<u8>)]) -> Vec<Mutation<'_>> {
-    let mut writes = Vec::new();
-    for (version, value) in lanes {
-        if let Some((id, packed @ [_, ..])) = value.split_at_checked(COMMITTED_BYTES)
-            && lanes.iter().any(|(_, other)| other == id)
-        {
-            writes.extend(
-                List::new(packed).iter().map(|write| Mutation { version: *version, ..write }),
-            );
-        }
-    }
-    writes.sort_by_key(|write| write.value.is_none());
-    writes
 }
 
 /// Keys deleted in one source, for which another source may still have an older value.

@@ -20,6 +20,7 @@
 mod checkpoint;
 pub(crate) mod inventory;
 pub(crate) mod read_ahead;
+mod rollback;
 pub(crate) mod scan;
 mod startup;
 
@@ -156,6 +157,7 @@ impl<D: Disk> FileStorage<D> {
             purges: PurgeMap::default(),
             transient_tombstones: VecDeque::new(),
             removal_position: LogPosition(0),
+            revocable: None,
         };
         let report = RecoveryReport { damages: inventory.damages, ..RecoveryReport::default() };
         let mut report = match loaded {

@@ -58,7 +58,7 @@ fn segment_of(fx: &Fixture, file: FileId) -> u32 {
 /// Returns the damage found by an offline check of all values.
 fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
-    let cut = gridkv_cluster::Timestamp(u64::MAX);
+    let cut = Timestamp(u64::MAX);
     let extent = recovery::RecoveryOptions { cut, is_offline: true };
     let (mut store, recovered) =
         FileStorage::recover(disk.clone(), small_options(), &options, extent).unwrap();

@@ -151,9 +151,14 @@ impl MemoryStorage {
         if self.memory_bytes_max.is_none() || self.shrinks_collection(mutations) {
             return Ok(());
         }
-        let (mut added, mut freed) = (0_u64, 0);
+        let (mut added, mut freed, mut growth) = (0_u64, 0, 0);
         for (token, mutation) in mutations {
             match self.table.find(*token, mutation.key) {
+                // Many new keys would otherwise count the growth of the same table segment.
+                None if mutation.value.is_some() => {
+                    added += Table::item_bytes(mutation);
+                    growth = growth.max(self.table.growth_bytes_max(*token));
+                }
                 slot if mutation.value.is_some() => {
                     added += self.needed_bytes(*token, mutation, slot);
                 }
@@ -166,8 +171,12 @@ impl MemoryStorage {
         }
         let mut protected: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
         protected.sort_unstable();
-        let result =
-            self.evict_to_fit(added.saturating_sub(freed), self.write_limit(), &protected, now);
+        let result = self.evict_to_fit(
+            (added + growth).saturating_sub(freed),
+            self.write_limit(),
+            &protected,
+            now,
+        );
         result.map(drop).map_err(|error| self.wait_for_space(error, &protected, now))
     }
 

@@ -82,7 +82,8 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
 pub fn assert_coverage(report: &Report, seed_count: u64) {
     let events = [
         "crashes",
-        "recovered commits",
+        "rollbacks",
+        "crashes in recovery",
         "stopped cores",
         "clock jumps",
         "declined reads",

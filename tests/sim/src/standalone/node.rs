@@ -1,6 +1,8 @@
 //! The cores of the standalone node, with their mailboxes, disks and injected faults.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +12,12 @@ use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
 use gridkv_core::core_forwarding::Mail;
-use gridkv_core::error::Error;
 use gridkv_core::job::Job;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
 use gridkv_core::replies::ReplyQueue;
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_core::shards::Layout;
+use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
@@ -147,6 +149,7 @@ impl Node {
             durability: Durability::Commit,
             value_bytes_max: 1 << 20,
             longest_value: Arc::default(),
+            sequencer: Arc::default(),
             changed_keys: Rc::default(),
         };
         let core = |id| {
@@ -164,7 +167,11 @@ impl Node {
             }))
         };
         self.cores = (0..layout.core_count).map(core).collect();
-        self.recover();
+        if !self.recover() {
+            self.report.count("crashes in recovery");
+            self.disks.iter().for_each(SimulatedDisk::crash);
+            return self.start();
+        }
         self.cores
             .iter_mut()
             .flatten()
@@ -176,20 +183,28 @@ impl Node {
         self.is_in_snapshot = false;
     }
 
-    /// Completes the transactions that a crash interrupted.
-    fn recover(&mut self) {
+    /// Rolls the shards back to their recovery point. Returns false if the machine crashes meanwhile.
+    fn recover(&mut self) -> bool {
         self.cores.iter_mut().flatten().for_each(|core| core.shards.set_now(self.now.wall));
         let mut shards: Vec<&mut Shard> =
             self.cores.iter_mut().flatten().flat_map(|it| it.shards.iter_mut()).collect();
-        let committed: Vec<_> = shards.iter_mut().flat_map(|it| it.read_lanes()).collect();
-        for shard in &mut shards {
-            let count = shard.recover_prepared(&committed, || {
-                self.now.at = self.now.at + TICK;
-                Ok::<_, Error>(self.now.at)
-            });
-            self.report.add("recovered commits", count.expect("the disks work") as u64);
-        }
-        shards.into_iter().for_each(Shard::clear_lanes);
+        let all: Vec<_> = shards.iter_mut().map(|it| it.read_markers()).collect();
+        let (point, has_crashed) = (RecoveryPoint::of(&all), Cell::new(false));
+        let run_disk = &mut || {
+            self.now.at = self.now.at + TICK;
+            has_crashed.set(self.rng.u8(..64) == 0);
+            if has_crashed.get() { Err(io::ErrorKind::Interrupted.into()) } else { Ok(self.now.at) }
+        };
+        let is_done = shards.iter_mut().zip(&all).all(|(shard, own)| {
+            let has_undone = shard.roll_back(point, own, run_disk);
+            has_undone.map(|it| self.report.add("rollbacks", it.into())).is_ok()
+        }) && shards
+            .iter_mut()
+            .zip(&all)
+            .all(|(it, own)| it.retire_recovered(point, own, run_disk));
+        assert_ne!(is_done, has_crashed.get(), "the disks work");
+        shards.into_iter().zip(&all).filter(|_| is_done).for_each(|(it, own)| it.delete_lanes(own));
+        is_done
     }
 
     fn open_store(&self, index: u16) -> Box<dyn Storage> {

@@ -12,6 +12,7 @@ use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_core::transaction::Watch;
 use gridkv_storage::KeyRange;
+use gridkv_storage::file::cuts_of_copies;
 use gridkv_storage::file::{RestoreWindow, read_copies};
 
 use super::connection::Connection;
@@ -466,8 +467,9 @@ impl Connection {
         }
         let mut records = BTreeMap::new();
         // Restore each shard separately, because the shards are not replicas of each other.
-        for shard in copies.chunks(1) {
-            let restored = read_copies(shard, RestoreWindow::up_to(cut), &mut |mutation| {
+        let cuts = cuts_of_copies(&copies, cut).expect("a snapshot can be read");
+        for (shard, shard_cut) in copies.chunks(1).zip(cuts) {
+            let restored = read_copies(shard, RestoreWindow::up_to(shard_cut), &mut |mutation| {
                 if mutation.expires_at.is_none_or(|at| at > cut.wall()) {
                     records
                         .insert(mutation.key.to_vec(), mutation.value.unwrap_or_default().to_vec());

@@ -98,6 +98,7 @@ impl Core {
             },
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
+            sequencer: Arc::default(),
             changed_keys: Rc::default(),
         };
         let replication = Some(ReplicationSetup {

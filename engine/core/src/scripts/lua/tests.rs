@@ -8,11 +8,14 @@ use gridkv_storage::MemoryStorage;
 use crate::account::RequestLimits;
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
+use crate::commands::failure::Failure;
 use crate::commands::scope::Reach;
 use crate::commands::table::find;
+use crate::error::Error;
 use crate::machine::tests::{store_options, token_key};
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
+use crate::resp::reply::encode_error;
 use crate::shard::ShardOptions;
 use crate::shard::attempt::{Attempt, Detached, Work};
 use crate::shards::{Layout, Shards};
@@ -38,7 +41,11 @@ struct Script(Rc<Transaction>);
 impl Work for Script {
     fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
         let replies = shards.by_index(0).transaction(|shard| self.0.run(shard, Reach::None));
-        out.extend(replies.map(|it| it.out).unwrap_or_default());
+        match replies {
+            Ok(replies) => out.extend(replies.out),
+            Err(Error::Busy) => {}
+            Err(error) => out.extend(encode_error(Failure::from(error))),
+        }
         PartOutcome::Reply
     }
 
@@ -59,7 +66,7 @@ fn send(shard: &mut Shards, protocol: Protocol, args: &[&str]) -> String {
         shard.renew_budget();
         let part = attempt.run(shard, Token::MIN, &mut work, &mut out);
         if shard.take_waits().is_empty() {
-            assert!(part.is_ok());
+            part.err().into_iter().for_each(|error| out.extend(encode_error(Failure::from(error))));
             break;
         }
     }

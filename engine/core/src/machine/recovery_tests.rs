@@ -1,0 +1,168 @@
+//! Tests of transactions over two logs. Core 0 owns the key `b`, and core 1 owns `a`.
+
+use std::io;
+
+use gridkv_storage::Durability;
+use gridkv_storage::backend::RecoveryPoint;
+use gridkv_storage::disk::{Faults, SimulatedDisk};
+
+use super::tests::{NOW, Pair, core_with, token_key};
+use crate::shard::{Shard, ShardOptions};
+
+pub(super) fn disks() -> [SimulatedDisk; 2] {
+    [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))
+}
+
+pub(super) fn pair_on(disks: &[SimulatedDisk; 2]) -> Pair {
+    pair_with(disks, Durability::Commit)
+}
+
+fn pair_with(disks: &[SimulatedDisk; 2], durability: Durability) -> Pair {
+    let options = ShardOptions { durability, ..ShardOptions::new(token_key(), 1 << 20) };
+    let cores = [0, 1].map(|id| core_with(id, Some(&disks[id]), options.clone(), 1 << 20));
+    Pair { cores, replies: Vec::new() }
+}
+
+fn shard(pair: &mut Pair, id: usize) -> &mut Shard {
+    pair.cores[id].shards.by_index(id as u16)
+}
+
+/// Crashes, and recovers with at most `tick_count` ticks of the stores.
+fn try_recover(disks: &[SimulatedDisk; 2], mut tick_count: usize) -> io::Result<Pair> {
+    disks.iter().for_each(SimulatedDisk::crash);
+    let mut pair = pair_on(disks);
+    let all = [0, 1].map(|id| shard(&mut pair, id).read_markers());
+    let point = RecoveryPoint::of(&all);
+    let run_disk = &mut || {
+        tick_count = tick_count.checked_sub(1).ok_or(io::ErrorKind::Interrupted)?;
+        Ok(NOW.at)
+    };
+    for id in 0..2 {
+        shard(&mut pair, id).roll_back(point, &all[id], run_disk)?;
+    }
+    for id in 0..2 {
+        if !shard(&mut pair, id).retire_recovered(point, &all[id], run_disk) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+    }
+    (0..2).for_each(|id| shard(&mut pair, id).delete_lanes(&all[id]));
+    Ok(pair)
+}
+
+/// Crashes, also at each step of the recovery, and returns the replies to `lines`.
+fn after_crash(disks: &[SimulatedDisk; 2], lines: &[&str]) -> Vec<String> {
+    let mut pair = (0..).find_map(|tick_count| try_recover(disks, tick_count).ok()).unwrap();
+    pair.send_all(lines);
+    pair.run_until_idle();
+    assert!([0, 1].iter().all(|id| shard(&mut pair, *id).stats().hidden_count == 0));
+    pair.replies
+}
+
+/// Exchanges mail until no lock is held, without a tick of any store.
+fn exchange(pair: &mut Pair) {
+    for id in (0..1_000).map(|it| it % 2) {
+        pair.cores[id].budget().reset();
+        pair.cores[id].advance_transactions();
+        pair.deliver_mail(id);
+    }
+    assert!(!pair.cores.iter().any(|it| it.has_locks()));
+}
+
+/// Makes the log of one core durable.
+fn sync(pair: &mut Pair, id: usize) {
+    shard(pair, id).sync_and_hold();
+    shard(pair, id).take_hold();
+    (0..100).for_each(|_| _ = pair.cores[id].run_iteration(NOW));
+}
+
+/// Returns a node on which `a` was renamed to `b`, which only the log of `synced` has.
+fn torn_rename(disks: &[SimulatedDisk; 2], durability: Durability, synced: usize) -> Pair {
+    let mut pair = pair_with(disks, durability);
+    pair.send("SET a old");
+    pair.run_until_idle();
+    (0..2).for_each(|id| sync(&mut pair, id));
+    pair.exec(&["RENAME a b"]);
+    exchange(&mut pair);
+    pair.send_all(&["APPEND b er", "SET {a}2 later"]);
+    exchange(&mut pair);
+    sync(&mut pair, synced);
+    exchange(&mut pair);
+    pair
+}
+
+#[test]
+fn crash_between_two_syncs_destroys_no_old_data() {
+    let interval = Durability::Interval(std::time::Duration::from_secs(1));
+    for durability in [Durability::Commit, interval, Durability::None] {
+        for synced in 0..2 {
+            let disks = disks();
+            let pair = torn_rename(&disks, durability, synced);
+            let is_acknowledged = pair.replies[1..].iter().any(|it| !it.is_empty());
+            assert_eq!(is_acknowledged, durability != Durability::Commit);
+            assert_eq!(
+                after_crash(&disks, &["GET a", "GET b", "GET {a}2"]),
+                ["$3 old", "$-1", "$-1"]
+            );
+        }
+    }
+}
+
+#[test]
+fn read_of_a_revocable_write_waits() {
+    let disks = disks();
+    let mut pair = torn_rename(&disks, Durability::Commit, 0);
+    pair.send("GET b");
+    assert_eq!(pair.replies[4], "");
+    pair.run_until_idle();
+    assert_eq!(pair.replies[1..], ["*1 +OK", ":5", "+OK", "$5 older"]);
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$-1", "$5 older"]);
+}
+
+#[test]
+fn durable_write_makes_the_other_log_sync() {
+    let disks = disks();
+    let mut pair = torn_rename(&disks, Durability::None, 0);
+    pair.run_until_idle();
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$-1", "$5 older"]);
+}
+
+#[test]
+fn write_after_an_abandoned_transaction_is_kept() {
+    let disks = disks();
+    let mut pair = torn_rename(&disks, Durability::Commit, 0);
+    pair.cores[0].on_core_stopped(1);
+    pair.run_iteration(0);
+    while pair.replies[2].is_empty() {
+        pair.run_iteration(0);
+    }
+    assert_eq!(pair.replies[2], ":5");
+    assert_eq!(after_crash(&disks, &["GET b"]), ["$5 older"]);
+}
+
+#[test]
+fn transactions_on_two_logs_share_their_syncs() {
+    let disks = disks();
+    let mut pair = pair_on(&disks);
+    (0..50).for_each(|_| pair.exec(&["INCR a", "INCR b"]));
+    exchange(&mut pair);
+    pair.run_until_idle();
+    assert_eq!(pair.replies[49], "*2 :50 :50");
+    let syncs = [0, 1].map(|id| shard(&mut pair, id).log_stats().unwrap().sync_count);
+    assert_eq!(syncs, [1, 1]);
+}
+
+/// A flush removes the markers of a shard, which the other then seems to lack.
+#[test]
+fn interrupted_flush_rolls_nothing_back() {
+    for count in 0..40 {
+        let disks = disks();
+        let mut pair = pair_on(&disks);
+        pair.exec(&["INCR a", "INCR b"]);
+        pair.run_until_idle();
+        pair.cores[0].flush_all(Box::new(drop));
+        (0..count).for_each(|it| _ = pair.run_iteration(it % 2));
+        sync(&mut pair, 1);
+        let is_flushed = shard(&mut pair, 0).stats().key_count == 0;
+        assert!(is_flushed || after_crash(&disks, &["GET b"]) == ["$1 1"], "{count}");
+    }
+}

@@ -1,0 +1,360 @@
+//! A shard's part in transactions over several logs, and in their recovery. See
+//! [`RecoveryPoint`].
+//!
+//! A shard applies such a transaction at once, and unlocks its keys. From then on its writes are
+//! *revocable*, until the [`Sequencer`] reports that transaction and all earlier ones as durable
+//! everywhere. A revocable write does not count as durable, so replies wait for it as for a sync.
+//!
+//! # Invariants
+//!
+//! - A shard applies transactions in the order of their serials, unless they were abandoned.
+//! - The lane of a revocable marker is not reused.
+//! - A shard's writes after an abandoned transaction are revocable until it has logged a horizon.
+//! - No shard is cleared while another has a marker that is not below a durable horizon.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, ValueType, WallTime};
+use gridkv_storage::backend::{Marker, RecoveryPoint, Revocable, ShardMarkers};
+use gridkv_storage::{Durability, LogPosition};
+
+use super::overlay::KeyWrite;
+use super::sequencer::{Decision, Sequencer};
+use super::{Role, Shard};
+use crate::error::{Error, Result};
+use crate::wait::HoldState;
+
+/// A shard syncs its markers after this long or this many, whatever its durability. Once they are
+/// irrevocable, it logs a horizon, so that no loss of another shard can roll it far back.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
+const SYNC_COUNT: usize = 512;
+
+/// A transaction that a shard has applied, and that is still revocable.
+struct Applied {
+    serial: u64,
+    lane: u32,
+    timestamp: Timestamp,
+    position: LogPosition,
+    applied_at: WallTime,
+}
+
+#[derive(Default)]
+pub(super) struct Markers {
+    sequencer: Arc<Sequencer>,
+    revocable: VecDeque<Applied>,
+    /// The number of those that were reported as synced.
+    synced_count: usize,
+    free_lanes: BTreeSet<u32>,
+    last_serial: u64,
+    /// The horizon in lane 0, and the position of that record.
+    logged: (u64, LogPosition),
+    due_at: Option<Instant>,
+    /// True if a reply waits for the log.
+    pub(super) is_awaited: bool,
+    /// True if the interval of `interval` durability has passed for a revocable write.
+    pub(super) is_overdue: bool,
+    /// True if the store has work to do with writes that have become irrevocable.
+    pub(super) needs_tick: bool,
+}
+
+impl Markers {
+    pub(super) fn new(sequencer: Arc<Sequencer>) -> Self {
+        Self { sequencer, ..Self::default() }
+    }
+
+    /// Returns the position up to which a log that is `durable` counts as durable.
+    #[inline]
+    pub(super) fn limit(&self, durable: LogPosition) -> LogPosition {
+        self.revocable.front().map_or(durable, |it| durable.min(LogPosition(it.position.0 - 1)))
+    }
+
+    pub(super) fn next_tick_at(&self) -> Option<Instant> {
+        let is_due = self.needs_tick || (self.is_awaited && !self.revocable.is_empty());
+        if is_due { Some(Instant::ZERO) } else { self.due_at }
+    }
+
+    fn next_lane(&self) -> u32 {
+        self.free_lanes.first().copied().unwrap_or(self.revocable.len() as u32 + 1)
+    }
+}
+
+impl Shard {
+    pub(crate) fn sequencer(&self) -> &Sequencer {
+        &self.markers.sequencer
+    }
+
+    fn lane_write(&self, lane: u32, marker: Option<&Marker>) -> KeyWrite {
+        let key = Marker::key(self.range, lane);
+        KeyWrite {
+            token: self.token_key.token(&key),
+            key,
+            value: marker.map(Marker::encode),
+            value_type: if marker.is_some() { ValueType::Collection } else { ValueType::String },
+            // Stores search only the hidden records without an expiry for the owners of collections.
+            expires_at: marker.map(|_| WallTime::MAX),
+            role: Role::Consumer,
+        }
+    }
+
+    /// Returns the write of the marker for a transaction over `shards`. Without a decision, it only
+    /// has the right size.
+    pub(crate) fn marker_write(&self, shards: &[u16], decision: Option<&Decision>) -> KeyWrite {
+        let (serial, horizon) =
+            decision.map_or((0, 0), |it| (it.serial, self.sequencer().marks().horizon));
+        let marker = Marker { serial, horizon, undone: None, shards: shards.to_vec() };
+        self.lane_write(self.markers.next_lane(), Some(&marker))
+    }
+
+    /// Returns true if no earlier transaction has yet to be applied to this shard.
+    pub(crate) fn is_turn_of(&self, decision: &Decision) -> bool {
+        let previous = decision.shards.iter().find(|it| it.0 == self.index).map_or(0, |it| it.1);
+        previous <= self.markers.last_serial || previous <= self.sequencer().marks().abandoned
+    }
+
+    /// Applies the admitted mutations of a transaction, the first of which is its marker.
+    pub(crate) fn apply_marked(&mut self, serial: u64, mutations: &[(Token, Mutation<'_>)]) {
+        let timestamp = mutations[0].1.version.timestamp;
+        let is_first = self.markers.revocable.is_empty();
+        if is_first {
+            self.replica
+                .store_mut()
+                .set_revocable(Some(Revocable { since: timestamp, after: self.durable }));
+        }
+        self.apply_all(mutations);
+        let (lane, markers) = (self.markers.next_lane(), &mut self.markers);
+        markers.free_lanes.remove(&lane);
+        markers.last_serial = markers.last_serial.max(serial);
+        markers.revocable.push_back(Applied {
+            serial,
+            lane,
+            timestamp,
+            position: self.appended,
+            applied_at: self.now,
+        });
+        markers.is_awaited |= markers.revocable.len().is_multiple_of(SYNC_COUNT);
+        if is_first {
+            self.update_revocable();
+        }
+    }
+
+    fn update_revocable(&mut self) {
+        let first = self.markers.revocable.front();
+        let revocable = first
+            .map(|it| Revocable { since: it.timestamp, after: LogPosition(it.position.0 - 1) });
+        self.replica.store_mut().set_revocable(revocable);
+    }
+
+    /// Writes lane 0, using reserved space if necessary. Fails like [`Shard::set`].
+    fn log_horizon(
+        &mut self,
+        horizon: u64,
+        undone: Option<RangeInclusive<Timestamp>>,
+    ) -> Result<()> {
+        self.apply_reserved(
+            self.lane_write(0, Some(&Marker { horizon, undone, ..Marker::default() })),
+        )?;
+        self.markers.logged = (horizon, self.appended);
+        self.replica.store_mut().request_commit();
+        Ok(())
+    }
+
+    fn apply_reserved(&mut self, write: KeyWrite) -> Result<()> {
+        // Some stores must read from disk to know whether a key exists.
+        self.contains(self.key(&write.key))?;
+        let writes = [write];
+        let mutations = self.assign_versions(&writes);
+        self.readmit(&mutations).map(|()| self.apply_all(&mutations))
+    }
+
+    /// Makes this shard's markers irrelevant, before shards are cleared. The call is held until that
+    /// is durable. No transaction may be in progress.
+    pub(crate) fn retire_markers(&mut self) -> Result<()> {
+        if self.markers.logged.0 < self.markers.last_serial {
+            // Nothing may keep a flush from freeing the disk.
+            if self.log_horizon(self.markers.last_serial, None) == Err(Error::Busy) {
+                return Err(Error::Busy);
+            }
+            self.discard_waits();
+        }
+        self.hold_until(self.markers.logged.1);
+        self.await_markers();
+        Ok(())
+    }
+
+    /// Holds the current call until the transactions that this shard has applied are irrevocable.
+    #[doc(hidden)]
+    pub fn await_markers(&mut self) {
+        self.hold_until(self.markers.revocable.back().map_or(self.durable, |it| it.position));
+    }
+
+    /// Returns true if [`Shard::report_markers`] and [`Shard::release_markers`] have work.
+    #[inline]
+    pub(crate) fn has_markers(&self) -> bool {
+        self.markers.logged.0 < self.markers.last_serial || !self.markers.revocable.is_empty()
+    }
+
+    /// Tells the sequencer what the store has done in its last tick.
+    pub(crate) fn report_markers(&mut self, now: Instant, woken: &mut BTreeSet<u16>) {
+        let (markers, durable) = (&mut self.markers, self.replica.store().durable());
+        let synced =
+            markers.revocable.range(markers.synced_count..).take_while(|it| it.position <= durable);
+        if let count @ 1.. = synced.clone().count() {
+            markers.sequencer.on_synced(synced.map(|it| it.serial), woken);
+            markers.synced_count += count;
+        }
+        if (self.is_failed || self.is_log_full) && markers.synced_count < markers.revocable.len() {
+            markers.sequencer.abandon(|shard| shard == self.index, woken);
+        }
+        let is_due = markers.due_at.take_if(|at| *at <= now).is_some();
+        let is_awaited = std::mem::take(&mut markers.is_awaited) || is_due;
+        if is_awaited
+            && !markers.revocable.is_empty()
+            && self.store_durability != Durability::Commit
+        {
+            markers.sequencer.await_through(markers.last_serial, woken);
+        } else if is_due && markers.revocable.is_empty() && self.has_markers() {
+            self.try_log_horizon();
+        }
+        if self.has_markers() && !self.is_failed {
+            self.markers.due_at.get_or_insert(now + SYNC_DELAY);
+        }
+    }
+
+    /// Logs the current horizon, outside any call. A failure is retried in a later iteration.
+    fn try_log_horizon(&mut self) {
+        let _ = self.with_blocking_reads(|it| it.log_horizon(it.sequencer().marks().horizon, None));
+        self.hold = None;
+    }
+
+    /// Follows the sequencer: syncs what others wait for, and makes writes irrevocable.
+    pub(crate) fn release_markers(&mut self) {
+        if self.markers.revocable.is_empty() {
+            return;
+        }
+        let (marks, durable) = (self.sequencer().marks(), self.replica.store().durable());
+        let unsynced = self.markers.revocable.get(self.markers.synced_count);
+        if unsynced.is_some_and(|it| it.serial <= marks.awaited) {
+            self.replica.store_mut().request_commit();
+        }
+        let count = self.markers.revocable.len();
+        while let Some(&Applied { serial, lane, .. }) = self.markers.revocable.front() {
+            if serial <= marks.abandoned && self.markers.logged.0 < serial {
+                self.try_log_horizon();
+            }
+            let (horizon, position) = self.markers.logged;
+            let is_complete = serial > marks.abandoned && serial <= marks.horizon;
+            if !is_complete && (horizon < serial || position > durable) {
+                break;
+            }
+            self.markers.revocable.pop_front();
+            self.markers.free_lanes.insert(lane);
+            self.markers.synced_count = self.markers.synced_count.saturating_sub(1);
+        }
+        if self.markers.revocable.len() < count {
+            self.update_revocable();
+            (self.durable, self.markers.needs_tick) = (self.markers.limit(durable), true);
+            self.reveal();
+        }
+        let oldest = self.markers.revocable.front().map(|it| it.applied_at);
+        self.markers.is_overdue = matches!((self.durability, oldest),
+            (Durability::Interval(interval), Some(at)) if at + interval <= self.now);
+    }
+}
+
+/// Executes the disk operations of a store that is not served yet, and returns the time.
+type RunDisk<'a> = &'a mut dyn FnMut() -> io::Result<Instant>;
+
+/// The steps of recovery. All shards of a node must complete each before any starts the next. They
+/// block, and precede all requests.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
+impl Shard {
+    /// Reads the markers of a freshly opened store.
+    pub fn read_markers(&mut self) -> ShardMarkers {
+        let has_lanes = self.has_log && self.stats().hidden_count > 0;
+        let mut markers = ShardMarkers::read((self.index, self.range), |key| {
+            let read = |it: &mut Self| {
+                let record = if has_lanes { it.peek(it.key(key))? } else { None };
+                Ok::<_, Error>(record.map(|it| (it.version.timestamp, it.value.to_vec())))
+            };
+            self.with_blocking_reads(read)
+        });
+        markers.is_damaged |= self.has_lost_records();
+        markers
+    }
+
+    /// Rolls back to the recovery point, durably. Returns true if that has undone any writes.
+    pub fn roll_back(
+        &mut self,
+        point: RecoveryPoint,
+        own: &ShardMarkers,
+        run_disk: RunDisk<'_>,
+    ) -> io::Result<bool> {
+        self.sequencer().resume_after(point.last_serial);
+        let Some(cut) = point.cut(own) else { return Ok(false) };
+        let (undone, horizon) = (cut..=self.clock.latest(), own.lanes[0].1.horizon);
+        // Compaction must not delete the records that are restored.
+        self.pin_files();
+        self.write_durably(|it| it.log_horizon(horizon, Some(undone.clone())), run_disk)?;
+        match self.replica.store_mut().roll_back(undone) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                tracing::warn!(
+                    "the backend cannot roll back, so a transaction is partially applied"
+                );
+            }
+            result => result?,
+        }
+        self.advance_clock(self.replica.store().version_max().timestamp);
+        self.write_durably(|it| it.log_horizon(horizon, None), run_disk)?;
+        self.unpin_files();
+        Ok(true)
+    }
+
+    /// Makes the remaining markers irrelevant. Returns false if the disk does not allow that.
+    pub fn retire_recovered(
+        &mut self,
+        point: RecoveryPoint,
+        own: &ShardMarkers,
+        run_disk: RunDisk<'_>,
+    ) -> bool {
+        self.replica.store_mut().set_revocable(None);
+        own.lanes.len() == 1
+            || self.write_durably(|it| it.log_horizon(point.last_serial, None), run_disk).is_ok()
+    }
+
+    /// Deletes the lanes, if all shards have retired their markers. They would otherwise be
+    /// replicated if the node starts a cluster.
+    pub fn delete_lanes(&mut self, own: &ShardMarkers) {
+        let count = if own.lanes == [Default::default()] { 0 } else { own.lanes.len() as u32 };
+        // After an error or a crash, the remaining lanes must be the lowest.
+        let _ = self.with_blocking_reads(|it| {
+            (0..count).rev().try_for_each(|lane| it.apply_reserved(it.lane_write(lane, None)))
+        });
+        self.hold = None;
+    }
+
+    fn write_durably(
+        &mut self,
+        write: impl Fn(&mut Self) -> Result<()>,
+        run_disk: RunDisk<'_>,
+    ) -> io::Result<()> {
+        while let Err(error) = self.with_blocking_reads(&write) {
+            if error != Error::Busy {
+                return Err(io::Error::other(error));
+            }
+            self.tick(run_disk()?);
+        }
+        self.hold = None;
+        loop {
+            self.tick(run_disk()?);
+            match self.hold_state(self.markers.logged.1) {
+                HoldState::Waiting => {}
+                HoldState::Durable => return Ok(()),
+                HoldState::Lost => return Err(io::Error::other(Error::NotDurable)),
+            }
+        }
+    }
+}

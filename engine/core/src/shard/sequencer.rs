@@ -1,0 +1,112 @@
+//! Numbers the transactions that write to several logs of a standalone node, and tracks which of
+//! them are durable. See [`RecoveryPoint`](gridkv_storage::backend::RecoveryPoint).
+//!
+//! This is the only state that the cores share for transactions. Work on one shard never uses it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use smallvec::SmallVec;
+
+/// The indexes of shards.
+pub(crate) type ShardIds = SmallVec<[u16; 4]>;
+
+/// The decision to commit a transaction.
+pub(crate) struct Decision {
+    pub(crate) serial: u64,
+    /// Its shards, each with the serial of the transaction that precedes it there.
+    pub(super) shards: SmallVec<[(u16, u64); 4]>,
+}
+
+/// How far the transactions of a node have got, by their serials.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Watermarks {
+    /// All up to this one are durable in all their shards, or abandoned.
+    pub(super) horizon: u64,
+    /// Those up to this one may never be complete. A shard that has one logs a horizon instead.
+    pub(super) abandoned: u64,
+    /// Those up to this one are waited for, so their shards sync regardless of the durability.
+    pub(super) awaited: u64,
+}
+
+#[derive(Default)]
+struct State {
+    marks: Watermarks,
+    /// The transactions after the horizon, each with the number of its shards that have not synced.
+    outstanding: VecDeque<(Arc<Decision>, usize)>,
+    last_serials: BTreeMap<u16, u64>,
+}
+
+/// The order of a node's transactions over several shards. All its cores must share one.
+///
+/// Methods that affect other shards add them to `woken`. Their cores must be notified.
+#[derive(Default)]
+pub struct Sequencer(Mutex<State>);
+
+impl std::fmt::Debug for Sequencer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Sequencer").finish_non_exhaustive()
+    }
+}
+
+impl Sequencer {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Continues after the serials of an earlier run.
+    pub(super) fn resume_after(&self, serial: u64) {
+        let marks = &mut self.state().marks;
+        marks.horizon = marks.horizon.max(serial);
+    }
+
+    pub(super) fn marks(&self) -> Watermarks {
+        self.state().marks
+    }
+
+    /// Numbers a transaction that holds all its locks, and that all `shards` have admitted.
+    pub(crate) fn decide(&self, shards: &[u16]) -> Arc<Decision> {
+        let state = &mut *self.state();
+        let serial = state.marks.horizon + state.outstanding.len() as u64 + 1;
+        let follow = |it: &u16| (*it, state.last_serials.insert(*it, serial).unwrap_or(0));
+        let decision = Arc::new(Decision { serial, shards: shards.iter().map(follow).collect() });
+        state.outstanding.push_back((Arc::clone(&decision), shards.len()));
+        decision
+    }
+
+    /// Records that these transactions are durable in one more shard.
+    pub(super) fn on_synced(&self, serials: impl Iterator<Item = u64>, woken: &mut BTreeSet<u16>) {
+        let State { marks, outstanding, .. } = &mut *self.state();
+        for index in serials.filter_map(|it| it.checked_sub(marks.horizon + 1)) {
+            outstanding[index as usize].1 -= 1;
+        }
+        while let Some((decision, _)) = outstanding.pop_front_if(|it| it.1 == 0) {
+            marks.horizon = decision.serial;
+            woken.extend(decision.shards.iter().map(|it| it.0));
+        }
+    }
+
+    /// Has all transactions up to `serial` synced.
+    pub(super) fn await_through(&self, serial: u64, woken: &mut BTreeSet<u16>) {
+        let State { marks, outstanding, .. } = &mut *self.state();
+        let new = outstanding.iter().map(|it| &it.0).filter(|it| it.serial > marks.awaited);
+        woken.extend(
+            new.take_while(|it| it.serial <= serial).flat_map(|it| &it.shards).map(|it| it.0),
+        );
+        marks.awaited = marks.awaited.max(serial);
+    }
+
+    /// Gives up on all outstanding transactions if one of them needs a shard that `is_lost`. They
+    /// would otherwise delay the replies of healthy shards forever.
+    pub(crate) fn abandon(&self, is_lost: impl Fn(u16) -> bool, woken: &mut BTreeSet<u16>) {
+        let State { marks, outstanding, .. } = &mut *self.state();
+        let shards = || outstanding.iter().flat_map(|it| &it.0.shards).map(|it| it.0);
+        if shards().any(is_lost) {
+            gridkv_cluster::probe!(true, "transactions are abandoned");
+            woken.extend(shards());
+            marks.horizon += outstanding.len() as u64;
+            marks.abandoned = marks.horizon;
+            outstanding.clear();
+        }
+    }
+}

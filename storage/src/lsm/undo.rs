@@ -1,0 +1,95 @@
+//! The records that [revocable](Revocable) writes have replaced. The tree `undo` has each under the
+//! timestamp of that write, from the same batch.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use gridkv_cluster::model::mutation;
+use gridkv_cluster::{Mutation, Timestamp, Token, Version};
+
+use super::record::{self, DecodeError};
+use super::trees::Trees;
+use super::{LsmStorage, RESIDENT_BYTES_MAX};
+use crate::backend::{Log as _, LogPosition, Revocable};
+
+pub(super) struct Undo {
+    revocable: Option<Revocable>,
+    /// The keys of the tree, in order.
+    timestamps: VecDeque<Timestamp>,
+}
+
+impl Undo {
+    pub(super) fn open(trees: &Trees) -> fjall::Result<Self> {
+        let timestamp = |entry: fjall::Guard| {
+            let bytes = entry.key()?[..].try_into().map_err(|_| DecodeError)?;
+            Ok(Timestamp(u64::from_be_bytes(bytes)))
+        };
+        let timestamps = trees.undo.iter().map(timestamp).collect::<fjall::Result<_>>()?;
+        Ok(Self { revocable: None, timestamps })
+    }
+}
+
+impl LsmStorage {
+    /// Returns the position up to which the writes are durable and will not be rolled back.
+    pub(super) fn stable(&self) -> LogPosition {
+        self.undo.revocable.map_or(self.durable, |it| it.after.min(self.durable))
+    }
+
+    /// Saves the loaded record that `write` is about to replace, if that is revocable.
+    pub(super) fn save_replaced(&mut self, token: Token, write: &Mutation<'_>) {
+        if self.undo.revocable.is_none() {
+            return;
+        }
+        let old = match self.resident.find(token, write.key) {
+            Some(entry) => entry.mutation(),
+            None => self.cache.find_record(token, write.key).map(|it| it.mutation(write.key)),
+        };
+        let old = mutation::encode(&old.unwrap_or(Mutation::new(write.key, None, Version::ZERO)));
+        self.pending.bytes += old.len() as u64;
+        self.pending.batch.insert(
+            &self.trees.undo,
+            write.version.timestamp.0.to_be_bytes(),
+            &old[..],
+        );
+        self.undo.timestamps.push_back(write.version.timestamp);
+    }
+
+    /// Drops the saved records that are no longer needed, with the next batch.
+    pub(super) fn limit_undo(&mut self, revocable: Option<Revocable>) {
+        self.undo.revocable = revocable;
+        let count =
+            self.undo.timestamps.partition_point(|at| revocable.is_none_or(|it| *at < it.since));
+        for timestamp in self.undo.timestamps.drain(..count) {
+            self.pending.batch.remove(&self.trees.undo, timestamp.0.to_be_bytes());
+        }
+    }
+
+    /// See [`Log::roll_back`](crate::Log::roll_back).
+    pub(super) fn undo(&mut self, undone: &RangeInclusive<Timestamp>) -> fjall::Result<()> {
+        let (tree, mut seen) = (self.trees.undo.clone(), std::collections::BTreeSet::new());
+        for entry in tree.range(undone.start().0.to_be_bytes()..=undone.end().0.to_be_bytes()) {
+            let bytes = entry.value()?;
+            let old = mutation::access(&bytes).map_err(|_| DecodeError)?;
+            if !seen.insert(old.key.to_vec()) {
+                continue;
+            }
+            let token = self.token_key.token(old.key);
+            let current = match self.known_meta(token, old.key) {
+                Some(meta) => meta,
+                None => {
+                    let stored =
+                        self.trees.read(&record::tree_key(&self.token_key, token, old.key))?;
+                    stored.map(|it| it.meta(old.key.len()))
+                }
+            };
+            let timestamp = Timestamp(self.state.version_max.timestamp.0 + 1);
+            let version = Version { timestamp, ..Version::ZERO };
+            self.merge(token, &Mutation { version, ..old }, self.now, current);
+            if self.resident.bytes() > RESIDENT_BYTES_MAX {
+                // This only writes and syncs what is pending.
+                self.close();
+            }
+        }
+        Ok(())
+    }
+}
