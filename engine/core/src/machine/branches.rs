@@ -461,9 +461,6 @@ impl Core {
             return Ok(BranchState::Locked);
         }
         match execution.run(&mut branch.task, &mut self.shards)? {
-            Next::Visits if execution.next_core(self.id) == Some(self.id) => {
-                Ok(BranchState::Copying)
-            }
             Next::Visits | Next::Restart => Ok(BranchState::Locked),
             Next::Commit => Ok(self.propose(id, branch)),
         }
