@@ -261,8 +261,15 @@ impl Core {
     /// task. It holds locks in no particular order, so it must not wait for another transaction.
     pub(super) fn on_late_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.take_tokens(self.id, &self.shards));
-        let is_blocked = || tokens.iter().any(|it| self.is_blocked(*it, access));
-        if execution.is_outdated() || (!execution.is_exclusive && is_blocked()) {
+        // A flush locks no keys, and may have been applied on the core where the transaction started.
+        let is_flush =
+            |branch: &Branch| branch.access == Access::Any && branch.state < BranchState::Reporting;
+        let is_blocked = || {
+            tokens.iter().any(|it| self.is_blocked(*it, access))
+                || (self.locks.is_admission_closed()
+                    && self.branches.by_id.values().any(|it| is_flush(it)))
+        };
+        if !execution.is_exclusive && is_blocked() {
             return self.restart(execution);
         }
         let own = execution.participant(self.id).branch;
@@ -347,7 +354,7 @@ impl Core {
                 self.branches.by_id.insert(id, branch);
                 match leaving.map(|it| (it.next_core(self.id), it)) {
                     Some((Some(core), execution)) => self.send(core, TxnMessage::Visit(execution)),
-                    // Only a transaction that lists keys stops without a core to visit.
+
                     Some((None, execution)) => self.restart(execution),
                     None => {}
                 }
@@ -436,8 +443,8 @@ impl Core {
             _ => {}
         }
         // An exclusive transaction waits for those that were admitted while running. They are ending.
-        let needs_core = branch.state == BranchState::Writing
-            || branch.execution.as_ref().is_some_and(|it| it.has_run());
+        let needs_core = branch.state < BranchState::Writing
+            && branch.execution.as_ref().is_some_and(|it| it.has_run());
         if branch.is_exclusive && needs_core && !self.locks.has_one_holder() {
             return Err(Error::Busy.into());
         }
@@ -484,12 +491,10 @@ impl Core {
         }
     }
 
-    /// Gives up on the outstanding transactions if one of them has a shard on `core`.
-    pub(super) fn abandon_markers(&mut self, core: usize) {
-        let (layout, mut woken) = (self.shards.layout(), BTreeSet::new());
-        if let Some(shard) = self.shards.iter().next() {
-            shard.sequencer().abandon(|it| layout.core_of_shard(it) == core, &mut woken);
-        }
+    /// Gives up on the outstanding transactions, because one of them may never be applied everywhere.
+    pub(super) fn abandon_markers(&mut self) {
+        let mut woken = BTreeSet::new();
+        self.shards.iter().take(1).for_each(|shard| shard.sequencer().abandon(&mut woken));
         self.wake_shards(&woken);
     }
 
@@ -548,7 +553,7 @@ impl Core {
             }
         }
         if branch.commit.is_owed() {
-            self.abandon_markers(self.id);
+            self.abandon_markers();
         }
         branch
             .tokens

@@ -411,7 +411,7 @@ impl Core {
                 self.transactions.open.insert(number, open);
             }
         }
-        self.abandon_markers(core);
+        self.abandon_markers();
         self.branches.on_core_stopped(core);
         self.advance_transactions();
     }

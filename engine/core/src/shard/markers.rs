@@ -174,15 +174,22 @@ impl Shard {
     /// is durable. No transaction may be in progress.
     pub(crate) fn retire_markers(&mut self) -> Result<()> {
         if self.markers.logged.0 < self.markers.last_serial {
-            // Nothing may keep a flush from freeing the disk.
-            if self.log_horizon(self.markers.last_serial, None) == Err(Error::Busy) {
-                return Err(Error::Busy);
+            match self.log_horizon(self.markers.last_serial, None) {
+                // A flush must be able to free the disk. The shards that it clears log a horizon instead.
+                Err(Error::DiskFull) => self.sequencer().on_horizon_missing(),
+                result => result?,
             }
-            self.discard_waits();
         }
         self.hold_until(self.markers.logged.1);
         self.await_markers();
         Ok(())
+    }
+
+    /// Replaces the markers that a clear has removed, if another shard still depends on them.
+    pub(super) fn on_markers_cleared(&mut self) {
+        if self.sequencer().marks().is_horizon_missing {
+            self.try_log_horizon();
+        }
     }
 
     /// Holds the current call until the transactions that this shard has applied are irrevocable.
@@ -206,8 +213,10 @@ impl Shard {
             markers.sequencer.on_synced(synced.map(|it| it.serial), woken);
             markers.synced_count += count;
         }
-        if (self.is_failed || self.is_log_full) && markers.synced_count < markers.revocable.len() {
-            markers.sequencer.abandon(|shard| shard == self.index, woken);
+        let is_stuck =
+            (self.is_failed || self.is_log_full) && markers.synced_count < markers.revocable.len();
+        if is_stuck && markers.sequencer.marks().abandoned < markers.last_serial {
+            markers.sequencer.abandon(woken);
         }
         let is_due = markers.due_at.take_if(|at| *at <= now).is_some();
         let is_awaited = std::mem::take(&mut markers.is_awaited) || is_due;

@@ -27,6 +27,8 @@ pub(crate) struct Watermarks {
     pub(super) abandoned: u64,
     /// Those up to this one are waited for, so their shards sync regardless of the durability.
     pub(super) awaited: u64,
+    /// True once a shard has had no space for a horizon before a flush.
+    pub(super) is_horizon_missing: bool,
 }
 
 #[derive(Default)]
@@ -58,6 +60,10 @@ impl Sequencer {
     pub(super) fn resume_after(&self, serial: u64) {
         let marks = &mut self.state().marks;
         marks.horizon = marks.horizon.max(serial);
+    }
+
+    pub(super) fn on_horizon_missing(&self) {
+        self.state().marks.is_horizon_missing = true;
     }
 
     pub(super) fn marks(&self) -> Watermarks {
@@ -96,17 +102,14 @@ impl Sequencer {
         marks.awaited = marks.awaited.max(serial);
     }
 
-    /// Gives up on all outstanding transactions if one of them needs a shard that `is_lost`. They
+    /// Gives up on all outstanding transactions, after a failure that may affect one of them. They
     /// would otherwise delay the replies of healthy shards forever.
-    pub(crate) fn abandon(&self, is_lost: impl Fn(u16) -> bool, woken: &mut BTreeSet<u16>) {
+    pub(crate) fn abandon(&self, woken: &mut BTreeSet<u16>) {
         let State { marks, outstanding, .. } = &mut *self.state();
-        let shards = || outstanding.iter().flat_map(|it| &it.0.shards).map(|it| it.0);
-        if shards().any(is_lost) {
-            gridkv_cluster::probe!(true, "transactions are abandoned");
-            woken.extend(shards());
-            marks.horizon += outstanding.len() as u64;
-            marks.abandoned = marks.horizon;
-            outstanding.clear();
+        for (decision, _) in outstanding.drain(..) {
+            gridkv_cluster::probe!(true, "a transaction is abandoned");
+            (marks.horizon, marks.abandoned) = (decision.serial, decision.serial);
+            woken.extend(decision.shards.iter().map(|it| it.0));
         }
     }
 }

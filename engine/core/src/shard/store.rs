@@ -400,6 +400,7 @@ impl Shard {
         self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.owners.on_cleared(..);
         self.database_use.clear();
+        self.on_markers_cleared();
         self.on_write();
         Ok(())
     }

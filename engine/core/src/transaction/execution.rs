@@ -41,6 +41,9 @@ use crate::shards::Shards;
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
 
+/// Only expiry makes an exclusive transaction start over. This ends one that uses new keys each time.
+const RESTART_COUNT_MAX: u8 = 8;
+
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransactionId {
@@ -112,7 +115,7 @@ pub(crate) enum Next {
     /// The visits of [`Execution::next_core`].
     Visits,
     Commit,
-    /// It lists keys, and must start over as an exclusive transaction.
+    /// It must start over as an exclusive transaction. No core is left to visit.
     Restart,
 }
 
@@ -151,8 +154,10 @@ pub(crate) struct Execution {
     now: WallTime,
     /// The first time after `now` at which a copied record expires.
     next_expiry: WallTime,
-    /// The latest time at which a key was copied.
+    /// The latest times at which a key was copied, and at which one had no value.
     copied_at: WallTime,
+    absent_at: WallTime,
+    restart_count: u8,
 }
 
 impl Execution {
@@ -182,6 +187,8 @@ impl Execution {
             now: WallTime::EPOCH,
             next_expiry: WallTime::MAX,
             copied_at: WallTime::EPOCH,
+            absent_at: WallTime::EPOCH,
+            restart_count: 0,
         });
         let keys = execution.transaction.keys();
         let mut cores: CoreIds = SmallVec::new();
@@ -216,6 +223,7 @@ impl Execution {
         gridkv_cluster::probe!(true, "a transaction starts over");
         let mut new = Self::new(self.id, self.transaction, shards);
         (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
+        new.restart_count = self.restart_count + 1;
         new.make_exclusive(self.reachable);
         new
     }
@@ -227,12 +235,16 @@ impl Execution {
 
     /// Plans to lock and copy the keys that are known in advance, unless that has been done.
     pub(crate) fn plan(&mut self, shards: &Shards) {
-        if !self.used_shards.is_empty() || self.has_run() {
-            return;
+        if self.used_shards.is_empty() && !self.has_run() {
+            self.plan_cores(|_| true, shards);
         }
+    }
+
+    fn plan_cores(&mut self, includes: impl Fn(usize) -> bool, shards: &Shards) {
         let read = |(key, usage)| Read::new(crate::shard::Key::new(shards.token_key(), key), usage);
         let found = self.found_keys.iter().map(|it| (&it.key[..], it.usage));
-        let mut reads = self.transaction.reads().chain(found).map(read).collect();
+        let reads = self.transaction.reads().chain(found).map(read);
+        let mut reads = reads.filter(|it| includes(shards.core_of(it.token))).collect();
         sort_reads(&mut reads);
         reads.into_iter().for_each(|read| self.visit(read.token, shards).wanted.push_back(read));
     }
@@ -246,12 +258,6 @@ impl Execution {
         let participant = self.participant(shards.core_of(token));
         participant.is_served = false;
         participant
-    }
-
-    /// Returns true if a copied record had expired when a further key was copied. The copies are
-    /// then of no single point in time, and the transaction must start over.
-    pub(crate) fn is_outdated(&self) -> bool {
-        self.has_run() && !self.is_exclusive && self.next_expiry <= self.copied_at
     }
 
     /// Returns true if its task has started.
@@ -309,11 +315,8 @@ impl Execution {
         let locked =
             self.participants.iter_mut().find(|it| it.branch.is_some() && it.core > core)?;
         let released = (locked.core, locked.branch.take()?);
-        for participant in &mut self.participants {
-            (participant.wanted, participant.found, participant.is_served) = Default::default();
-        }
-        (self.used_shards, self.found_bytes, self.is_large) = Default::default();
-        self.plan(shards);
+        (locked.wanted, locked.found) = Default::default();
+        self.plan_cores(|it| it == released.0, shards);
         Some(released)
     }
 
@@ -328,7 +331,7 @@ impl Execution {
             (query.work)(shards.by_token(query.token))?;
             self.query = None;
         }
-        self.participant(core).is_served = !self.is_outdated();
+        self.participant(core).is_served = true;
         Ok(())
     }
 
@@ -354,6 +357,9 @@ impl Execution {
                 }
                 found => {
                     let found = Ok(found?);
+                    if matches!(found, Ok(None)) && !is_hidden(&read.key) {
+                        self.absent_at = self.absent_at.max(shard.now());
+                    }
                     self.found_bytes += copy_bytes(&read, &found);
                     self.participant(core).found.push((read, found));
                 }
@@ -397,6 +403,10 @@ impl Execution {
             task.supply(read, found);
         }
         self.found_bytes = 0;
+        // A key that was found absent may have expired together with one that still counts as live.
+        if self.next_expiry <= self.absent_at && self.restart_count < RESTART_COUNT_MAX {
+            return Ok(Next::Restart);
+        }
         match task.step(shards.by_token(token)) {
             Step::Paused => Err(shards.by_token(token).pause().into()),
             Step::Waiting => self.request(task, shards),
