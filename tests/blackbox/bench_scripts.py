@@ -52,6 +52,7 @@ RUNS = dict(
     slots=slots,
     subscribers=lambda: script("subscribers", binary, "scripts"),
     summarize=summarize,
+    suspension=lambda: script("suspension", directory, binary),
     transactions=lambda: script("transactions", directory, binary, "valkey-server"),
 )
 

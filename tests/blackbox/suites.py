@@ -25,6 +25,8 @@ SUITES = [
     Suite("full", "guarantees", "each promise of GUARANTEES.md, in its first variant", "guarantees",
           ["--quick --jobs 3"], FAULTS),
     Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
+    Suite("full", "backlog", "job queues with a backlog, a cold cache and a new leader", "apps/backlog.py",
+          ["--patient --jobs 5000"], NODE),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
           ["--seconds 120 --seed 1"], [VALKEY]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",

@@ -85,7 +85,7 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     Ok(boundaries)
 }
 
-fn is_late(shard: &Shard) -> bool {
+pub(crate) fn is_late(shard: &Shard) -> bool {
     shard.budget().clock().wall().saturating_since(shard.now()) > MERGED_TIME_MAX
 }
 

@@ -144,11 +144,11 @@ fn transactions_on_two_logs_share_their_syncs() {
     let disks = disks();
     let mut pair = pair_on(&disks);
     (0..50).for_each(|_| pair.exec(&["INCR a", "INCR b"]));
-    exchange(&mut pair);
     pair.run_until_idle();
     assert_eq!(pair.replies[49], "*2 :50 :50");
     let syncs = [0, 1].map(|id| shard(&mut pair, id).log_stats().unwrap().sync_count);
-    assert_eq!(syncs, [1, 1]);
+    // The first runs alone, and the others follow it.
+    assert_eq!(syncs, [2, 2]);
 }
 
 /// A flush removes the markers of a shard, which the other then seems to lack.

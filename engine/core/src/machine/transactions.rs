@@ -1,11 +1,16 @@
 //! The transactions of this core's clients, from start to reply. See
 //! [`transaction`](crate::transaction).
+//!
+//! A transaction over several cores holds its locks for two round trips between them. Those that
+//! need one of its keys *follow* it instead of queueing for that key one by one, and then run as a
+//! group. This is group commit for locks and messages. A group that fails is retried one by one.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use gridkv_cluster::Token;
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::requests::must_wait;
@@ -34,35 +39,47 @@ use crate::wait::Completed;
 /// path would be wasted.
 const FAST_PATH_KEY_COUNT_MAX: usize = 4_096;
 
+/// A group has at most this many transactions, and none that has more keys or bytes.
+const GROUP_COUNT_MAX: usize = 64;
+const MEMBER_KEY_COUNT_MAX: usize = 256;
+const MEMBER_BYTES_MAX: usize = 256 << 10;
+
 /// Receives the reply to a transaction that did not come from a connection.
 pub type ReplyCallback = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 /// The destination of a transaction's reply.
 enum ReplyTarget {
-    Client {
-        reply_position: ReplyPosition,
-        is_multi: bool,
-        reply_count: usize,
-    },
+    Client(ReplyPosition),
     Callback(ReplyCallback),
     /// The job of the transaction.
     Job,
 }
 
 /// A transaction that has not been replied to yet.
-struct OpenTransaction {
+struct Member {
+    transaction: Arc<Transaction>,
     target: ReplyTarget,
+    /// The tokens of its keys, if it may be grouped.
+    tokens: SmallVec<[Token; 4]>,
+    _charge: ChargeGuard,
+}
+
+/// An [`Execution`] that has not been reported yet.
+struct OpenTransaction {
+    members: Vec<Member>,
+    followers: Vec<Member>,
     participants: CoreIds,
     /// The reports received so far, merged into one.
     merged: Report,
     report_count: usize,
-    _charge: ChargeGuard,
 }
 
 #[derive(Default)]
 pub(super) struct Transactions {
     open: BTreeMap<u64, OpenTransaction>,
     started_count: u64,
+    /// The open execution to follow for each of these keys.
+    by_token: FxHashMap<Token, u64>,
 }
 
 impl Transactions {
@@ -198,21 +215,69 @@ impl Core {
     /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots. Slow scripts
     /// are then committed in several parts, and the last part may be declined.
     pub fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
-        let is_multi = transaction.is_multi();
-        let reply_count = if is_multi { 1 } else { transaction.request_count() };
-        let execution =
-            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
-        self.open_transaction(
-            execution,
-            ReplyTarget::Client { reply_position, is_multi, reply_count },
-        );
+        let mut member = self.member(transaction, ReplyTarget::Client(reply_position));
+        member.tokens = self.group_tokens(&member.transaction);
+        self.start_or_follow(vec![member]);
+        self.advance_transactions();
+    }
+
+    fn member(&self, transaction: Transaction, target: ReplyTarget) -> Member {
+        let charge = self.request_memory.charge(transaction.memory_bytes());
+        Member {
+            transaction: Arc::new(transaction),
+            target,
+            tokens: SmallVec::new(),
+            _charge: charge,
+        }
+    }
+
+    /// Returns the tokens of a small transaction that writes and spans cores, and otherwise none.
+    fn group_tokens(&self, transaction: &Transaction) -> SmallVec<[Token; 4]> {
+        if transaction.access() == Access::Read || transaction.memory_bytes() > MEMBER_BYTES_MAX {
+            return SmallVec::new();
+        }
+        let keys = transaction.keys().take(MEMBER_KEY_COUNT_MAX + 1);
+        let tokens: SmallVec<[Token; 4]> =
+            keys.map(|key| self.shards.token_key().token(key)).collect();
+        let spans_cores =
+            tokens.iter().any(|it| self.shards.core_of(*it) != self.shards.core_of(tokens[0]));
+        if spans_cores && tokens.len() <= MEMBER_KEY_COUNT_MAX { tokens } else { SmallVec::new() }
+    }
+
+    /// Starts a group of those `members` that need no key of an open one. The others follow.
+    fn start_or_follow(&mut self, members: Vec<Member>) {
+        let mut group = Vec::new();
+        for member in members {
+            let Transactions { open, by_token, .. } = &mut self.transactions;
+            match member
+                .tokens
+                .iter()
+                .find_map(|it| by_token.get(it))
+                .and_then(|it| open.get_mut(it))
+            {
+                Some(leader) => leader.followers.push(member),
+                None => group.push(member),
+            }
+            if group.len() == GROUP_COUNT_MAX {
+                self.start_group(std::mem::take(&mut group));
+            }
+        }
+        if !group.is_empty() {
+            self.start_group(group);
+        }
+    }
+
+    fn start_group(&mut self, members: Vec<Member>) {
+        gridkv_cluster::probe!(members.len() > 1, "transactions run as a group");
+        let group = members.iter().map(|it| Arc::clone(&it.transaction)).collect();
+        let execution = Execution::new(self.next_transaction_id(), group, &self.shards);
+        self.register(execution, members);
     }
 
     /// Like [`Core::begin`], for a caller without a connection.
     pub fn begin_with_callback(&mut self, transaction: Transaction, callback: ReplyCallback) {
-        let execution =
-            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
-        self.open_transaction(execution, ReplyTarget::Callback(callback));
+        self.start_group(vec![self.member(transaction, ReplyTarget::Callback(callback))]);
+        self.advance_transactions();
     }
 
     /// Runs the closure of a job as a transaction, which locks its keys as it uses them.
@@ -220,25 +285,26 @@ impl Core {
         let mut transaction = Transaction::default();
         let has_key = job.token() == Some(self.shards.token_key().token(job.key()));
         transaction.inner_keys.extend(has_key.then(|| job.key().to_vec()));
-        let mut execution =
-            Execution::new(self.next_transaction_id(), Arc::new(transaction), &self.shards);
+        let member = self.member(transaction, ReplyTarget::Job);
+        let group = [Arc::clone(&member.transaction)].into();
+        let mut execution = Execution::new(self.next_transaction_id(), group, &self.shards);
         (execution.job, execution.access) = (Some(job), Access::Write);
         execution.reachable.push(self.id);
         // This may be called while a branch advances, so the new one waits for its turn.
-        self.register_transaction(execution, ReplyTarget::Job);
+        self.register(execution, vec![member]);
     }
 
     /// Removes all keys of a standalone node. The reply is empty.
     pub fn flush_all(&mut self, callback: ReplyCallback) {
         let execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
-        self.open_transaction(execution, ReplyTarget::Callback(callback));
+        self.start_flush(execution, callback);
     }
 
     /// Like [`Core::flush_all`], but skips the shards that may have keys of numbered databases.
     pub fn flush_unshared(&mut self, callback: ReplyCallback) {
         let mut execution = Execution::flush_all(self.next_transaction_id(), &self.shards);
         execution.participants.iter_mut().for_each(|it| it.commit.spares_databases = true);
-        self.open_transaction(execution, ReplyTarget::Callback(callback));
+        self.start_flush(execution, callback);
     }
 
     fn next_transaction_id(&mut self) -> TransactionId {
@@ -246,30 +312,37 @@ impl Core {
         TransactionId { origin: self.id, number: self.transactions.started_count }
     }
 
-    fn open_transaction(&mut self, execution: Box<Execution>, target: ReplyTarget) {
-        self.register_transaction(execution, target);
+    fn start_flush(&mut self, execution: Box<Execution>, callback: ReplyCallback) {
+        self.register(
+            execution,
+            vec![self.member(Transaction::default(), ReplyTarget::Callback(callback))],
+        );
         self.advance_transactions();
     }
 
     /// Registers a transaction and sends it to its first core.
-    fn register_transaction(&mut self, mut execution: Box<Execution>, target: ReplyTarget) {
-        if execution.transaction.may_find_keys() && self.replication.is_none() {
+    fn register(&mut self, mut execution: Box<Execution>, members: Vec<Member>) {
+        if execution.transactions.iter().any(|it| it.may_find_keys()) && self.replication.is_none()
+        {
             let cores = self.shards.layout().cores_with_shards();
             execution.reachable = cores.filter(|core| !self.links.is_stopped(*core)).collect();
         }
         let number = execution.id.number;
         let mut open = OpenTransaction {
-            target,
+            members,
+            followers: Vec::new(),
             participants: execution.core_ids(),
             merged: Report { number, failure: None, has_written: false, execution: None },
             report_count: 0,
-            _charge: self.request_memory.charge(execution.transaction.memory_bytes()),
         };
         if let Some(&core) = open.participants.iter().find(|core| self.links.is_stopped(**core)) {
             open.merged.failure = Some(Error::CoreStopped { core }.into());
             open.merged.execution = Some(execution);
             return self.finish_transaction(open);
         }
+        self.transactions
+            .by_token
+            .extend(open.members.iter().flat_map(|it| &it.tokens).map(|it| (*it, number)));
         self.transactions.open.insert(number, open);
         self.send(execution.first_core(), TxnMessage::Visit(execution));
     }
@@ -305,9 +378,9 @@ impl Core {
         &mut self,
         execution: &Execution,
     ) -> Option<Completed<Result<Replies, Error>>> {
-        let Execution { id, transaction, is_exclusive, participants, .. } = execution;
+        let Execution { id, transactions, is_exclusive, participants, .. } = execution;
         let is_first_attempt = id.origin != self.id && participants.len() == 1 && !is_exclusive;
-        is_first_attempt.then(|| self.try_run_transaction(transaction))?
+        is_first_attempt.then(|| self.try_run_transaction(&transactions[0]))?
     }
 
     /// Reports the result of [`Core::try_run_forwarded`], once it is durable.
@@ -316,7 +389,8 @@ impl Core {
         mut execution: Box<Execution>,
         Completed { result, hold }: Completed<Result<Replies, Error>>,
     ) {
-        let failure = result.map(|replies| execution.replies = replies).err().map(Failure::from);
+        let failure =
+            result.map(|replies| execution.replies.push(replies)).err().map(Failure::from);
         if let (Some(hold), None) = (hold, &failure) {
             return self.commit_queue.hold_branch(hold, self.branches.add_completed(execution));
         }
@@ -341,61 +415,88 @@ impl Core {
         }
     }
 
-    fn finish_transaction(&mut self, OpenTransaction { target, mut merged, .. }: OpenTransaction) {
-        let result = match merged.failure {
-            None => {
-                let execution = merged.execution.as_mut().expect("the last core has reported");
-                Ok(std::mem::take(&mut execution.replies.out))
+    fn finish_transaction(&mut self, open: OpenTransaction) {
+        let OpenTransaction { members, mut followers, merged, .. } = open;
+        let Report { failure, has_written, mut execution, .. } = merged;
+        members
+            .iter()
+            .flat_map(|it| &it.tokens)
+            .for_each(|it| _ = self.transactions.by_token.remove(it));
+        let failure = failure.map(|failure| match failure {
+            Failure::Store(error) if has_written && error.outcome() == Outcome::NotApplied => {
+                Error::Partly(Box::new(error)).into()
             }
-            Some(Failure::Store(error))
-                if merged.has_written && error.outcome() == Outcome::NotApplied =>
-            {
-                Err(Error::Partly(Box::new(error)).into())
+            failure => failure,
+        });
+        let is_in_doubt =
+            matches!(&failure, Some(Failure::Store(it)) if it.outcome() != Outcome::NotApplied);
+        let can_repeat =
+            execution.as_ref().is_some_and(|it| it.access == Access::Read || !is_in_doubt);
+        let mut replies = execution
+            .iter_mut()
+            .flat_map(|it| std::mem::take(&mut it.replies))
+            .collect::<Vec<_>>()
+            .into_iter();
+        let is_group = members.len() > 1;
+        for mut member in members {
+            match failure.clone().map_or_else(|| Ok(replies.next()), Err) {
+                Ok(None) if is_group => followers.push(member),
+                Err(_) if is_group && can_repeat => {
+                    member.tokens.clear();
+                    self.start_group(vec![member]);
+                }
+                result => {
+                    let job = execution.as_mut().and_then(|it| it.job.take());
+                    self.reply(member, result.map(Option::unwrap_or_default), can_repeat, job);
+                }
             }
-            Some(failure) => Err(failure),
-        };
-        let (reply_position, is_multi, reply_count) = match target {
-            ReplyTarget::Callback(callback) => return callback(result),
+        }
+        self.start_or_follow(followers);
+    }
+
+    fn reply(
+        &mut self,
+        member: Member,
+        result: Result<Replies, Failure>,
+        can_repeat: bool,
+        job: Option<Box<dyn Job>>,
+    ) {
+        let first = match member.target {
+            ReplyTarget::Callback(callback) => return callback(result.map(|it| it.out)),
             ReplyTarget::Job => {
                 let outcome = result.map(drop).map_err(|failure| match failure {
                     Failure::Store(error) => error,
                     other => Error::Limit(other.to_string().into()),
                 });
-                let job = merged.execution.and_then(|it| it.job);
                 return job.into_iter().for_each(|job| self.complete_job(job, outcome.clone()));
             }
-            ReplyTarget::Client { reply_position, is_multi, reply_count } => {
-                (reply_position, is_multi, reply_count)
-            }
+            ReplyTarget::Client(first) => first,
         };
-        let slot = |index: usize| ReplyPosition {
-            sequence: reply_position.sequence + index as u64,
-            ..reply_position
-        };
+        let transaction = member.transaction;
+        let reply_count = if transaction.is_multi() { 1 } else { transaction.request_count() };
+        let slot =
+            |index: usize| ReplyPosition { sequence: first.sequence + index as u64, ..first };
         let reply = |index, bytes| CoreOutput::Reply(slot(index), bytes);
-        match (result, merged.execution) {
-            (Ok(mut out), execution) => {
-                let execution = execution.expect("the last core has reported");
+        match result {
+            Ok(Replies { mut out, boundaries }) => {
                 let mut start = 0;
-                for (index, &end) in execution.replies.boundaries.iter().enumerate() {
+                for (index, &end) in boundaries.iter().enumerate() {
                     self.outputs.push_back(reply(index, out[start..end].to_vec()));
                     start = end;
                 }
                 // The published messages of all requests are attached to the last reply.
                 out.drain(..start);
-                let done_count = execution.replies.boundaries.len() + 1;
+                let done_count = boundaries.len() + 1;
                 self.outputs.push_back(reply(done_count - 1, out));
                 if done_count < reply_count {
-                    self.begin(execution.transaction.skip(done_count), slot(done_count));
+                    self.begin(transaction.skip(done_count), slot(done_count));
                 }
             }
-            (Err(failure), Some(execution))
-                if !merged.has_written && can_retry(&execution, &failure) =>
-            {
-                self.outputs.push_back(CoreOutput::Declined(reply_position, execution.transaction));
+            Err(_) if can_repeat && transaction.fallback_bytes.is_some() => {
+                self.outputs.push_back(CoreOutput::Declined(first, transaction))
             }
-            (Err(failure), _) => {
-                let error = error_reply(&failure, is_multi);
+            Err(failure) => {
+                let error = error_reply(&failure, transaction.is_multi());
                 self.outputs.extend((0..reply_count).map(|index| reply(index, error.clone())));
             }
         }
@@ -403,26 +504,16 @@ impl Core {
 
     /// Aborts the transactions that involve a stopped core.
     pub(super) fn abort_transactions(&mut self, core: usize) {
-        for (number, mut open) in std::mem::take(&mut self.transactions.open) {
-            if open.participants.contains(&core) {
-                open.merged.failure = Some(Error::Interrupted.into());
-                self.finish_transaction(open);
-            } else {
-                self.transactions.open.insert(number, open);
-            }
+        let is_affected = |_: &u64, it: &mut OpenTransaction| it.participants.contains(&core);
+        for (_, mut open) in self.transactions.open.extract_if(.., is_affected).collect::<Vec<_>>()
+        {
+            open.merged.failure = Some(Error::Interrupted.into());
+            self.finish_transaction(open);
         }
         self.abandon_markers();
         self.branches.on_core_stopped(core);
         self.advance_transactions();
     }
-}
-
-/// Returns true if the caller wants to retry a failed transaction, and no write can be repeated.
-fn can_retry(execution: &Execution, failure: &Failure) -> bool {
-    let is_in_doubt =
-        matches!(failure, Failure::Store(error) if error.outcome() != Outcome::NotApplied);
-    execution.transaction.fallback_bytes.is_some()
-        && (execution.access == Access::Read || !is_in_doubt)
 }
 
 /// Returns the reply for a transaction that failed as a whole.

@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 use super::commit::Commit;
 use super::{Replies, Transaction};
 use crate::commands::failure::Failure;
+use crate::commands::requests::is_late;
 use crate::commands::scope::Reach;
 use crate::error::Error;
 use crate::job::{Access, Job};
@@ -53,6 +54,9 @@ pub(crate) struct TransactionId {
 
 /// The indexes of the cores that take part in a transaction.
 pub(crate) type CoreIds = SmallVec<[usize; 4]>;
+
+/// The transactions of an [`Execution`].
+pub(crate) type Group = SmallVec<[Arc<Transaction>; 1]>;
 
 /// A transaction message between cores.
 pub(crate) enum TxnMessage {
@@ -107,7 +111,7 @@ pub(crate) struct Participant {
 }
 
 /// The task of a transaction. It stays on the core where it has started.
-pub(crate) type TransactionTask = Task<Result<Replies, Error>>;
+pub(crate) type TransactionTask = Task<Result<Vec<Replies>, Error>>;
 
 /// What a transaction needs after a step of its task.
 #[derive(PartialEq, Eq)]
@@ -122,7 +126,8 @@ pub(crate) enum Next {
 /// A transaction in progress. It moves from core to core.
 pub(crate) struct Execution {
     pub(crate) id: TransactionId,
-    pub(crate) transaction: Arc<Transaction>,
+    /// Several if they would have waited for each other. They share their locks and their commit.
+    pub(crate) transactions: Group,
     /// A closure of the application, which runs instead of requests.
     pub(crate) job: Option<Box<dyn Job>>,
     /// [`Access::Any`] for a flush.
@@ -133,7 +138,8 @@ pub(crate) struct Execution {
     pub(crate) participants: SmallVec<[Participant; 2]>,
     /// The cores on which it may use undeclared keys.
     pub(crate) reachable: CoreIds,
-    pub(crate) replies: Replies,
+    /// Those of the first transactions. The others have not run.
+    pub(crate) replies: Vec<Replies>,
     /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
     pub(crate) query: Option<Query>,
@@ -161,20 +167,17 @@ pub(crate) struct Execution {
 }
 
 impl Execution {
-    pub(crate) fn new(
-        id: TransactionId,
-        transaction: Arc<Transaction>,
-        shards: &Shards,
-    ) -> Box<Self> {
+    pub(crate) fn new(id: TransactionId, transactions: Group, shards: &Shards) -> Box<Self> {
+        let is_read = transactions.iter().all(|it| it.access() == Access::Read);
         let mut execution = Box::new(Self {
             id,
-            access: transaction.access(),
-            transaction,
+            access: if is_read { Access::Read } else { Access::Write },
+            transactions,
             job: None,
             is_exclusive: false,
             participants: SmallVec::new(),
             reachable: CoreIds::new(),
-            replies: Replies::default(),
+            replies: Vec::new(),
             report_count: 1,
             query: None,
             task_core: None,
@@ -190,7 +193,7 @@ impl Execution {
             absent_at: WallTime::EPOCH,
             restart_count: 0,
         });
-        let keys = execution.transaction.keys();
+        let keys = reads(&execution.transactions).map(|(key, _)| key);
         let mut cores: CoreIds = SmallVec::new();
         for core in keys.map(|key| shards.core_of(shards.token_key().slot(key).first())) {
             if !cores.contains(&core) {
@@ -208,7 +211,7 @@ impl Execution {
     /// Creates a transaction that removes all keys. It is exclusive, so every other transaction is
     /// ordered either before it on all cores or after it on all cores.
     pub(crate) fn flush_all(id: TransactionId, shards: &Shards) -> Box<Self> {
-        let mut flush = Self::new(id, Arc::default(), shards);
+        let mut flush = Self::new(id, [Arc::default()].into(), shards);
         (flush.access, flush.is_exclusive) = (Access::Any, true);
         shards
             .layout()
@@ -221,7 +224,7 @@ impl Execution {
     /// declared. Its task must have been dropped.
     pub(crate) fn restart(self, shards: &Shards) -> Box<Self> {
         gridkv_cluster::probe!(true, "a transaction starts over");
-        let mut new = Self::new(self.id, self.transaction, shards);
+        let mut new = Self::new(self.id, self.transactions, shards);
         (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
         new.restart_count = self.restart_count + 1;
         new.make_exclusive(self.reachable);
@@ -243,7 +246,7 @@ impl Execution {
     fn plan_cores(&mut self, includes: impl Fn(usize) -> bool, shards: &Shards) {
         let read = |(key, usage)| Read::new(crate::shard::Key::new(shards.token_key(), key), usage);
         let found = self.found_keys.iter().map(|it| (&it.key[..], it.usage));
-        let reads = self.transaction.reads().chain(found).map(read);
+        let reads = reads(&self.transactions).chain(found).map(read);
         let mut reads = reads.filter(|it| includes(shards.core_of(it.token))).collect();
         sort_reads(&mut reads);
         reads.into_iter().for_each(|read| self.visit(read.token, shards).wanted.push_back(read));
@@ -419,17 +422,19 @@ impl Execution {
             return Err(shard.pause());
         }
         self.now = self.copied_at.max(shard.now());
-        let (transaction, is_large) =
-            (Arc::clone(&self.transaction), std::mem::take(&mut self.is_large));
+        let (transactions, is_large) =
+            (self.transactions.clone(), std::mem::take(&mut self.is_large));
         let reach = if self.reachable.is_empty() { Reach::None } else { Reach::Node };
         let closure = self.job.as_mut().and_then(|job| job.detach());
         let run = move |shards: &mut Shards| {
             if is_large {
-                shards.by_index(0).read_ahead_keys(transaction.reads())?;
+                shards.by_index(0).read_ahead_keys(reads(&transactions))?;
             }
-            let Some(closure) = closure else { return transaction.run(shards.by_index(0), reach) };
+            let Some(closure) = closure else {
+                return run_all(&transactions, shards.by_index(0), reach);
+            };
             closure(shards, &mut Vec::new());
-            Ok(Replies::default())
+            Ok(Vec::new())
         };
         let saved_now = shard.now();
         shard.set_now(self.now);
@@ -472,7 +477,8 @@ impl Execution {
     /// Records that the transaction uses a key. Returns true if it has not done so before.
     fn add_key(&mut self, token: Token, shards: &Shards) -> bool {
         if self.locked.is_empty() {
-            self.locked.extend(self.transaction.keys().map(|key| shards.token_key().token(key)));
+            self.locked
+                .extend(reads(&self.transactions).map(|(key, _)| shards.token_key().token(key)));
             self.locked.extend(self.found_keys.iter().map(|it| it.token));
         }
         self.locked.insert(token)
@@ -480,11 +486,11 @@ impl Execution {
 
     fn finish(
         &mut self,
-        Output { result, writes, .. }: Output<Result<Replies, Error>>,
+        Output { result, writes, .. }: Output<Result<Vec<Replies>, Error>>,
         shards: &Shards,
     ) -> Result<(), Failure> {
         self.replies = result?;
-        self.check_size(self.replies.out.len())?;
+        self.check_size(self.replies.iter().map(|it| it.out.len()).sum())?;
         // Requests that can run individually must not add up to a large commit.
         self.check_size(writes.iter().map(|it| it.value.as_ref().map_or(0, Vec::len)).sum())?;
 
@@ -522,7 +528,28 @@ impl Execution {
     }
 
     fn check_size(&self, bytes: usize) -> Result<(), Failure> {
-        let fits = self.transaction.fallback_bytes.is_none_or(|max| bytes <= max);
+        let fits =
+            self.transactions.iter().filter_map(|it| it.fallback_bytes).all(|max| bytes <= max);
         if fits { Ok(()) } else { Err(Failure::limit("the merged requests are too large")) }
     }
+}
+
+fn reads(transactions: &Group) -> impl Iterator<Item = (&[u8], Usage)> {
+    transactions.iter().flat_map(|it| it.reads())
+}
+
+/// Runs transactions on one write set, as long as they may share their time for expiry.
+fn run_all(
+    transactions: &Group,
+    shard: &mut Shard,
+    reach: Reach<'_>,
+) -> Result<Vec<Replies>, Error> {
+    let mut replies = Vec::with_capacity(transactions.len());
+    for transaction in transactions {
+        if !replies.is_empty() && is_late(shard) {
+            break;
+        }
+        replies.push(transaction.run(shard, reach)?);
+    }
+    Ok(replies)
 }

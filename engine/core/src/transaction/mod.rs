@@ -122,7 +122,8 @@ impl Watch {
     /// Returns true if the key is unmodified. Does not load its value.
     pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
-        Ok(shard.version_of(key)? == self.version && !has_expired)
+        // The version of an earlier write in the same write set is provisional.
+Ok(!shard.has_written(key) && shard.version_of(key)? == self.version && !has_expired)
     }
 }
 
