@@ -160,9 +160,9 @@ pub(crate) struct Execution {
     now: WallTime,
     /// The first time after `now` at which a copied record expires.
     next_expiry: WallTime,
-    /// The latest times at which a key was copied, and at which one had no value.
+    /// The latest times at which a key was copied, and at which one may have changed.
     copied_at: WallTime,
-    absent_at: WallTime,
+    changed_at: WallTime,
     restart_count: u8,
 }
 
@@ -190,7 +190,7 @@ impl Execution {
             now: WallTime::EPOCH,
             next_expiry: WallTime::MAX,
             copied_at: WallTime::EPOCH,
-            absent_at: WallTime::EPOCH,
+            changed_at: WallTime::EPOCH,
             restart_count: 0,
         });
         let keys = reads(&execution.transactions).map(|(key, _)| key);
@@ -360,8 +360,11 @@ impl Execution {
                 }
                 found => {
                     let found = Ok(found?);
-                    if matches!(found, Ok(None)) && !is_hidden(&read.key) {
-                        self.absent_at = self.absent_at.max(shard.now());
+                    if !is_hidden(&read.key) {
+                        let written_at =
+                            found.iter().flatten().map(|it| it.version.timestamp.wall());
+                        self.changed_at =
+                            self.changed_at.max(written_at.fold(shard.now(), WallTime::min));
                     }
                     self.found_bytes += copy_bytes(&read, &found);
                     self.participant(core).found.push((read, found));
@@ -406,8 +409,8 @@ impl Execution {
             task.supply(read, found);
         }
         self.found_bytes = 0;
-        // A key that was found absent may have expired together with one that still counts as live.
-        if self.next_expiry <= self.absent_at && self.restart_count < RESTART_COUNT_MAX {
+        // A further key may have expired together with one that still counts as live.
+        if self.next_expiry <= self.changed_at && self.restart_count < RESTART_COUNT_MAX {
             return Ok(Next::Restart);
         }
         match task.step(shards.by_token(token)) {

@@ -123,7 +123,7 @@ impl Watch {
     pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
         // The version of an earlier write in the same write set is provisional.
-Ok(!shard.has_written(key) && shard.version_of(key)? == self.version && !has_expired)
+        Ok(!shard.has_written(key) && shard.version_of(key)? == self.version && !has_expired)
     }
 }
 
