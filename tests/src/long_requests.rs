@@ -61,7 +61,7 @@ pub fn list_keys(client: &mut Client) {
     client.cmd_ok("WATCH other");
     let requests: [&[&str]; 5] =
         [&["DBSIZE"], &["SET", "a", "1"], &["DEL", "other"], &["KEYS", "*"], &["DBSIZE"]];
-    let replies = client.exec(&requests).unwrap();
+    let replies = client.exec(&requests).expect("nothing is watched");
     assert_eq!([&replies[0], &replies[4]], [&Value::Integer(1); 2]);
     assert_eq!(items(&replies[3]), [bulk("a")]);
 }

@@ -77,7 +77,7 @@ pub trait Job: Send {
 
     /// Lends the work of a retryable job to a task, which must call it. Until that call has
     /// returned, the job may only be asked for its properties.
-    fn lend(&mut self) -> Option<Box<dyn FnOnce(&mut Shards)>> {
+    fn lend(&mut self) -> Option<LentWork> {
         None
     }
 
@@ -99,6 +99,9 @@ pub trait Job: Send {
     /// Sends the caller the result of the last run, or the error in `outcome`.
     fn finish(self: Box<Self>, outcome: Result<(), Error>);
 }
+
+/// The work of a job, while a task runs it.
+pub type LentWork = Box<dyn FnOnce(&mut Shards)>;
 
 impl Work for dyn Job {
     fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
@@ -277,7 +280,7 @@ where
         self.result = Some(self.work.as_mut().expect("the work is not lent")(shards));
     }
 
-    fn lend(&mut self) -> Option<Box<dyn FnOnce(&mut Shards)>> {
+    fn lend(&mut self) -> Option<LentWork> {
         self.reclaim();
         let (mut work, (sender, receiver)) =
             (self.work.take().expect("the work is not lent"), oneshot::channel());

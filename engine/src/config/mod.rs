@@ -293,7 +293,8 @@ impl Config {
         let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let automatic = memory.clamp(256 << 20, RequestLimits::DEFAULT.bytes);
         // A request can always copy a value of the maximum size.
-        let bytes = self.request_memory.unwrap_or(automatic.max(self.max_value.saturating_mul(3)));
+        let bytes =
+            self.request_memory.unwrap_or_else(|| automatic.max(self.max_value.saturating_mul(3)));
         RequestLimits { bytes, script_time: self.script_timeout }
     }
 

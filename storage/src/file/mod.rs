@@ -310,13 +310,16 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the position up to which the WAL is durable and will not be rolled back.
     fn stable(&self) -> LogPosition {
-        self.revocable.map_or(self.log.durable(), |it| it.after.min(self.log.durable()))
+        let durable = self.log.durable();
+        self.revocable.map_or(durable, |it| it.after.min(durable))
     }
 
     /// Returns the position that must be stable before a record is exposed, unless it is.
     fn unstable_position(&self, meta: &RecordMeta) -> Option<LogPosition> {
         let is_revocable = self.revocable.is_some_and(|it| meta.version.timestamp >= it.since);
-        self.log.pending_position(meta.location).or(is_revocable.then(|| self.log.durable()))
+        self.log
+            .pending_position(meta.location)
+            .or_else(|| is_revocable.then(|| self.log.durable()))
     }
 
     /// Removes stable tombstones from the index.

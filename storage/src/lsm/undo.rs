@@ -44,7 +44,8 @@ impl LsmStorage {
             Some(entry) => entry.mutation(),
             None => self.cache.find_record(token, write.key).map(|it| it.mutation(write.key)),
         };
-        let old = mutation::encode(&old.unwrap_or(Mutation::new(write.key, None, Version::ZERO)));
+        let old =
+            mutation::encode(&old.unwrap_or_else(|| Mutation::new(write.key, None, Version::ZERO)));
         self.pending.bytes += old.len() as u64;
         self.pending.batch.insert(
             &self.trees.undo,

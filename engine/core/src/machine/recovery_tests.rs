@@ -37,11 +37,11 @@ fn try_recover(disks: &[SimulatedDisk; 2], mut tick_count: usize) -> io::Result<
         tick_count = tick_count.checked_sub(1).ok_or(io::ErrorKind::Interrupted)?;
         Ok(NOW.at)
     };
-    for id in 0..2 {
-        shard(&mut pair, id).roll_back(point, &all[id], run_disk)?;
+    for (id, own) in all.iter().enumerate() {
+        shard(&mut pair, id).roll_back(point, own, run_disk)?;
     }
-    for id in 0..2 {
-        if !shard(&mut pair, id).retire_recovered(point, &all[id], run_disk) {
+    for (id, own) in all.iter().enumerate() {
+        if !shard(&mut pair, id).retire_recovered(point, own, run_disk) {
             return Err(io::ErrorKind::Interrupted.into());
         }
     }

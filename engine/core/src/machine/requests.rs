@@ -441,7 +441,7 @@ impl Core {
                 match self.run_job(&mut *job, &mut attempt) {
                     Some(result) => self.finish_job(job, result),
                     None if job.access() == Access::Any && attempt.is_suspended() => {
-                        self.queue_job(job, attempt)
+                        self.queue_job(job, attempt);
                     }
                     None => return Some(QueuedWork::Job(job, attempt)),
                 }

@@ -493,7 +493,7 @@ impl Core {
                 }
             }
             Err(_) if can_repeat && transaction.fallback_bytes.is_some() => {
-                self.outputs.push_back(CoreOutput::Declined(first, transaction))
+                self.outputs.push_back(CoreOutput::Declined(first, transaction));
             }
             Err(failure) => {
                 let error = error_reply(&failure, transaction.is_multi());

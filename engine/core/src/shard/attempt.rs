@@ -54,9 +54,12 @@ struct Suspended {
     has_restarted: bool,
 }
 
+/// The outcome of a request, and its reply.
+type Answer = (PartOutcome, Vec<u8>);
+
 struct Execution {
-    task: Task<(PartOutcome, Vec<u8>)>,
-    output: Option<Result<Output<(PartOutcome, Vec<u8>)>>>,
+    task: Task<Answer>,
+    output: Option<Result<Output<Answer>>>,
     /// The records that were read, except for current pages, with their versions if they had values.
     reads: Vec<(Read, Option<Version>)>,
     pending_work: usize,

@@ -86,7 +86,8 @@ impl Sequencer {
         for index in serials.filter_map(|it| it.checked_sub(marks.horizon + 1)) {
             outstanding[index as usize].1 -= 1;
         }
-        while let Some((decision, _)) = outstanding.pop_front_if(|it| it.1 == 0) {
+        let count = outstanding.iter().take_while(|it| it.1 == 0).count();
+        for (decision, _) in outstanding.drain(..count) {
             marks.horizon = decision.serial;
             woken.extend(decision.shards.iter().map(|it| it.0));
         }

@@ -94,7 +94,7 @@ impl Session {
                 _ if self.writes.is_empty() || state.is_replicated() => return false,
                 (Some(queued), Run::Exec) if !queued.is_atomic() => vec![None],
                 (Some(queued), Run::Exec) if queued.effects().announces() => {
-                    queued.keys().map(|key| token(key)).collect()
+                    queued.keys().map(&token).collect()
                 }
                 (None, Run::Once) if command.accepts_arity(args.len()) => {
                     let Ok((_, inner, args)) = self.parse_once(state, args) else { return false };

@@ -59,7 +59,7 @@ impl<'a> Operation<'a> {
             })
         });
         let inputs = inputs.collect::<Result<_>>()?;
-        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: empty_quota.clone() })
+        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: empty_quota })
     }
 
     /// Parses `numkeys key [key ...]` at position `at` of a sorted set command.
@@ -150,7 +150,7 @@ impl<'a> Operation<'a> {
         if self.operator == UNION {
             // Growing would copy the whole vector in one step.
             let len: u64 = self.inputs.iter().map(|input| input.len).sum();
-            empty_quota.clone().charge_count(len)?;
+            empty_quota.charge_count(len)?;
             result.reserve(len as usize);
             (0..self.inputs.len())
                 .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;

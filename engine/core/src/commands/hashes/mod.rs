@@ -68,9 +68,9 @@ impl ReplyBudget {
         self.quota.charge_count(bytes.div_ceil(32) as u64 + 1)?;
         self.work_left = self.work_left.checked_sub(bytes + FIELD_WORK).ok_or(Error::Busy)?;
         if bytes > 8 << 10 {
-            pause()
+            pause();
         } else {
-            checkpoint()
+            checkpoint();
         }
         Ok(())
     }

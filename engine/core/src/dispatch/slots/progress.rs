@@ -53,7 +53,7 @@ impl SlotDriver<'_> {
             group.reported_at = self.now.at;
             match (group.sender, group.id) {
                 (sender, id) if sender.reply_to == Address::Local => {
-                    self.receive(sender, id, &report)
+                    self.receive(sender, id, &report);
                 }
                 (sender, id) => self.send(sender.reply_to, id, &report),
             }

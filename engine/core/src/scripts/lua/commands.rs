@@ -133,7 +133,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
         }
         match (command.name, &args[1..]) {
             _ if command.has(Flag::ListsKeys) => {
-                listing::run(self.scope, self.database, args, reply)?
+                listing::run(self.scope, self.database, args, reply)?;
             }
             ("ping", []) => reply.simple("PONG"),
             ("ping" | "echo", [message]) => reply.bulk(message),

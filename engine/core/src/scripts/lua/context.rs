@@ -160,9 +160,9 @@ impl Context {
         }
         // The next script must not find this one's host.
         if HOST.is_set() {
-            HOST.with(|_| coroutine::pause())
+            HOST.with(|_| coroutine::pause());
         } else {
-            coroutine::pause()
+            coroutine::pause();
         }
         self.pause_at.set(self.pace.borrow().budget.clock().coarse() + Duration::from_nanos(1));
         self.check_cpu_time()
