@@ -50,7 +50,7 @@ struct Operation<'a> {
 impl<'a> Operation<'a> {
     /// Checks that each key is absent, a set, or of `kind`.
     fn new(scope: &mut TxnScope<'_>, operator: u8, keys: &[&'a [u8]], kind: Kind) -> Result<Self> {
-        let empty_quota = scope.shard.quota();
+        let quota = scope.shard.quota();
         let inputs = keys.iter().map(|key| {
             let (shard, key) = locate(scope, key);
             let kind = shard.collection_kind(key)?.filter(|it| *it == Kind::Set).unwrap_or(kind);
@@ -59,7 +59,7 @@ impl<'a> Operation<'a> {
             })
         });
         let inputs = inputs.collect::<Result<_>>()?;
-        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota: empty_quota })
+        Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota })
     }
 
     /// Parses `numkeys key [key ...]` at position `at` of a sorted set command.
@@ -142,7 +142,7 @@ impl<'a> Operation<'a> {
 
     /// Returns the result, ordered by score and name.
     fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
-        let empty_quota = scope.shard.quota();
+        let mut quota = scope.shard.quota();
         if self.operator != DIFFERENCE {
             self.inputs.sort_by_key(|input| input.len);
         }
@@ -150,7 +150,7 @@ impl<'a> Operation<'a> {
         if self.operator == UNION {
             // Growing would copy the whole vector in one step.
             let len: u64 = self.inputs.iter().map(|input| input.len).sum();
-            empty_quota.charge_count(len)?;
+            quota.charge_count(len)?;
             result.reserve(len as usize);
             (0..self.inputs.len())
                 .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;
