@@ -34,6 +34,11 @@ pub struct Revocable {
     pub after: LogPosition,
 }
 
+impl Revocable {
+    /// All writes, while a node recovers. A store should not compact, and may use all its reserves.
+    pub const ALL: Self = Self { since: Timestamp::ZERO, after: LogPosition(0) };
+}
+
 /// The value of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marker {

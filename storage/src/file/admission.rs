@@ -8,6 +8,7 @@ use super::format::{record_bytes, toc_bytes};
 use super::index::RecordMeta;
 use super::log::{AppendError, Priority, Wal};
 use super::{FileStorage, is_expired};
+use crate::backend::Revocable;
 use crate::backend::{Error, Reserve, Tombstones};
 use crate::disk::Disk;
 
@@ -102,7 +103,15 @@ impl<D: Disk> FileStorage<D> {
         priority: Priority,
         operation: impl Fn(&mut Wal<D>, Priority) -> Result<T, AppendError>,
     ) -> Result<T, Error> {
-        let result = match operation(&mut self.log, priority) {
+        let is_recovering = self.revocable == Some(Revocable::ALL);
+        let result = match operation(
+            &mut self.log,
+            if is_recovering { Priority::Compaction } else { priority },
+        ) {
+            Err(AppendError::Busy) if is_recovering && self.log.is_blocked() => {
+                Err(AppendError::Unwritable)
+            }
+            Err(AppendError::Full) if is_recovering => Err(AppendError::Full),
             // Compaction frees nothing until a write of this kind has made the WAL irrevocable.
             Err(AppendError::Full)
                 if priority == Priority::Deletion

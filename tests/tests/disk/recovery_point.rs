@@ -1,10 +1,12 @@
 //! Writes to several shards are atomic at every durability: in a crash, and for other clients.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, encode, flatten, integer};
-use gridkv_tests::data::temp_path;
-use gridkv_tests::node::Node;
-use gridkv_tests::server::ServerProcess;
+use gridkv_tests::client::{Client, encode, flatten, integer, variadic};
+use gridkv_tests::data::{on_disk, reopened, temp_path, utf8};
+use gridkv_tests::node::{Node, SHAPES};
+use gridkv_tests::server::{ServerProcess, run_cli};
 
 const LIST_COUNT: usize = 6;
 const ELEMENT_COUNT: usize = 300;
@@ -81,5 +83,44 @@ fn concurrent_mset_and_del_leave_no_mixed_pair() {
         assert_ne!(integer::<i64>(&replies[3]), 1);
         let [one, other] = [first, last].map(|key| clients[0].call(&["GET", key]));
         assert_eq!(one, other);
+    }
+}
+
+/// A snapshot ends with a millisecond, which some transactions span.
+#[test]
+#[ignore = "slow"]
+fn snapshot_has_no_part_of_a_transaction() {
+    let root = tempfile::tempdir().unwrap();
+    let node = Node::open(on_disk(SHAPES[2], &root.path().join("data")));
+    let (keys, is_done) = (node.key_per_shard(), AtomicBool::new(false));
+    let write = |client: &mut Client, value: usize| {
+        client.call_ok(&variadic(
+            "MSET",
+            keys.iter().flat_map(|key| [key.clone(), value.to_string()]),
+        ));
+    };
+    write(&mut node.connect(), 0);
+    let snapshots: Vec<_> = std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let mut client = node.connect();
+                (1..)
+                    .take_while(|_| !is_done.load(Ordering::Relaxed))
+                    .for_each(|it| write(&mut client, it));
+            });
+        }
+        let snapshots =
+            (0..12).map(|it| node.blocking().snapshot(Some(&format!("s{it}")))).collect();
+        is_done.store(true, Ordering::Relaxed);
+        snapshots
+    });
+    for (number, snapshot) in snapshots.into_iter().enumerate() {
+        let data = root.path().join(format!("restored{number}"));
+        let from = snapshot.unwrap().path;
+        run_cli(&["restore", "--from", utf8(&from), "--data", utf8(&data), "--shards", "1"])
+            .assert_success();
+        let restored = Node::open(reopened(1, &data).shards(1));
+        let values: Vec<_> = keys.iter().map(|key| restored.blocking().get(key).unwrap()).collect();
+        assert!(values.iter().all(|it| it.is_some() && *it == values[0]), "{values:?}");
     }
 }

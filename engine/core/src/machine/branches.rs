@@ -386,7 +386,8 @@ impl Core {
                 break;
             }
             self.shards.discard_waits();
-            if let Some(to) = branch.coordinator.take_if(|_| next != Ok(BranchState::Prepared)) {
+            let is_preparing = matches!(next, Ok(BranchState::Preparing | BranchState::Prepared));
+            if let Some(to) = branch.coordinator.take_if(|_| !is_preparing) {
                 let commit = std::mem::take(&mut branch.commit);
                 let vote = Vote { core: self.id, commit, failure: next.err() };
                 self.send(to.core, TxnMessage::Vote(to.id, vote));
@@ -405,8 +406,8 @@ impl Core {
             if branch.state == BranchState::Voting {
                 break;
             }
-            let is_flush = branch.state == BranchState::Prepared && branch.commit.is_flush();
-            if is_flush || branch.state == BranchState::Reporting {
+            if (is_preparing && branch.commit.is_flush()) || branch.state == BranchState::Reporting
+            {
                 branch.pending_count += branch.holds.len();
                 branch.holds.drain(..).for_each(|hold| self.commit_queue.hold_branch(hold, id));
             } else if let Some(execution) = &mut branch.execution {
@@ -420,8 +421,12 @@ impl Core {
     fn step_branch(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
         match branch.state {
             BranchState::Preparing => {
-                branch.commit.prepare(&mut self.shards)?;
-                return Ok(BranchState::Prepared);
+                let is_prepared = branch.commit.prepare(&mut self.shards)?;
+                return Ok(if is_prepared {
+                    BranchState::Prepared
+                } else {
+                    BranchState::Preparing
+                });
             }
             BranchState::Prepared if branch.coordinator.is_some() => {
                 return Ok(BranchState::Locked);
@@ -552,8 +557,15 @@ impl Core {
                 self.links.send_txn_message(participant.core, TxnMessage::Commit(id, commit));
             }
         }
-        if branch.commit.is_owed() {
-            self.abandon_markers();
+        match &branch.commit.decision {
+            // The last core writes first, so the transaction is applied nowhere.
+            Some(_) if branch.execution.is_some() => self.abandon_markers(),
+            Some(unapplied) => {
+                let mut woken = BTreeSet::new();
+                self.shards.as_slice()[0].sequencer().condemn(unapplied.serial, &mut woken);
+                self.wake_shards(&woken);
+            }
+            None => {}
         }
         branch
             .tokens

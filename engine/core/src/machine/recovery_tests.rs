@@ -6,8 +6,10 @@ use gridkv_storage::Durability;
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 
-use super::tests::{NOW, Pair, core_with, token_key};
+use super::tests::{NOW, Pair, core_with, parse, token_key};
+use crate::core_forwarding::Mail;
 use crate::shard::{Shard, ShardOptions};
+use crate::transaction::Transaction;
 
 pub(super) fn disks() -> [SimulatedDisk; 2] {
     [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))
@@ -165,4 +167,79 @@ fn interrupted_flush_rolls_nothing_back() {
         let is_flushed = shard(&mut pair, 0).stats().key_count == 0;
         assert!(is_flushed || after_crash(&disks, &["GET b"]) == ["$1 1"], "{count}");
     }
+}
+
+#[test]
+fn failed_log_makes_its_partner_read_only() {
+    let disks = disks();
+    let mut pair = torn_rename(&disks, Durability::Commit, 0);
+    disks[1].set_faults(Faults { write_failure: 1.0, ..Faults::NONE });
+    pair.run_until_idle();
+    pair.send("SET c 1");
+    pair.run_until_idle();
+    assert!(
+        pair.replies[1..].iter().all(|it| it.contains("UNKNOWN") || it.contains("MISCONF")),
+        "{:?}",
+        pair.replies
+    );
+    disks[1].set_faults(Faults::NONE);
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$3 old", "$-1"]);
+}
+
+#[test]
+fn flush_lets_no_incomplete_transaction_stand() {
+    let disks = disks();
+    let mut pair = torn_rename(&disks, Durability::None, 0);
+    pair.cores[0].flush_all(Box::new(drop));
+    for id in (0..20).map(|it| it % 2) {
+        pair.deliver_mail(id);
+        pair.run_iteration(0);
+    }
+    assert_eq!(after_crash(&disks, &["GET a", "GET b"]), ["$3 old", "$-1"]);
+}
+
+#[test]
+fn rollback_completes_on_a_full_disk() {
+    let disks = disks();
+    drop(torn_rename(&disks, Durability::None, 0));
+    disks.iter().for_each(|it| it.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE }));
+    disks.iter().for_each(SimulatedDisk::crash);
+    let mut pair = try_recover(&disks, 10_000).unwrap();
+    pair.send_all(&["GET a", "GET b"]);
+    pair.run_until_idle();
+    assert_eq!(pair.replies, ["$3 old", "$-1"]);
+}
+
+/// Each core decides one of the transactions, and learns of the other afterwards.
+#[test]
+fn logs_have_transactions_in_the_same_order() {
+    let mut pair = pair_on(&disks());
+    pair.exec(&["INCR {a}1", "INCR {b}1"]);
+    let mut other = Transaction::multi();
+    for (command, args) in ["INCR {a}2", "INCR {b}2"].map(parse) {
+        other.push(command, command, &args);
+    }
+    pair.cores[1].begin_with_callback(other, Box::new(drop));
+    for _ in 0..4 {
+        let mut mail = Vec::new();
+        for core in &mut pair.cores {
+            core.post(|to, it| {
+                mail.push((to, it));
+                None
+            });
+        }
+        for (to, it) in mail {
+            let Mail::Transactions(batch) = it else { unreachable!("there are no other requests") };
+            pair.cores[to].on_transaction_batch(batch);
+        }
+    }
+    exchange(&mut pair);
+    let [one, other] = [(0, "{b}"), (1, "{a}")].map(|(id, tag)| {
+        let shard = shard(&mut pair, id);
+        let [first, second] = [1, 2].map(|it| {
+            shard.version_of(shard.key(format!("{tag}{it}").as_bytes())).unwrap().unwrap()
+        });
+        first < second
+    });
+    assert_eq!(one, other);
 }

@@ -57,6 +57,7 @@ impl Shard {
         if mutations.is_empty() {
             return Ok(());
         }
+        self.check_condemned()?;
         let admitted = self.admit_to_store(mutations, role);
         self.on_admission(admitted, mutations.len())
     }
@@ -77,6 +78,7 @@ impl Shard {
         if mutations.is_empty() {
             return Ok(());
         }
+        self.check_condemned()?;
         let readmit = |shard: &mut Self| {
             let admitted = shard.replica.store_mut().readmit(mutations, shard.now);
             shard.on_admission(admitted, mutations.len())

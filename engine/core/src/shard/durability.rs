@@ -176,7 +176,7 @@ impl Shard {
             assert!(durable >= self.durable, "the durable position never decreases");
             self.appended = self.replica.store().appended();
             self.durable = durable;
-            self.is_failed = self.replica.store().has_failed();
+            self.is_failed = self.replica.store().has_failed() || self.markers.is_condemned;
             self.is_log_full = self.replica.store().is_blocked();
         }
         self.reveal();
@@ -275,6 +275,6 @@ impl Shard {
     pub(crate) fn close(&mut self) {
         self.replica.store_mut().close();
         self.durable = self.markers.limit(self.replica.store().durable());
-        self.is_failed = self.replica.store().has_failed();
+        self.is_failed = self.replica.store().has_failed() || self.markers.is_condemned;
     }
 }

@@ -10,6 +10,8 @@
 //! - A shard applies transactions in the order of their serials, unless they were abandoned.
 //! - The lane of a revocable marker is not reused.
 //! - A shard's writes after an abandoned transaction are revocable until it has logged a horizon.
+//! - If a shard fails to log a transaction, the shards that have it or a later one become read-only.
+//!   The next start rolls them back, so that no old data is lost.
 //! - No shard is cleared while another has a marker that is not below a durable horizon.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -57,6 +59,8 @@ pub(super) struct Markers {
     pub(super) is_awaited: bool,
     /// True if the interval of `interval` durability has passed for a revocable write.
     pub(super) is_overdue: bool,
+    /// True if its latest writes will be rolled back at the next start. It then accepts no others.
+    pub(super) is_condemned: bool,
     /// True if the store has work to do with writes that have become irrevocable.
     pub(super) needs_tick: bool,
 }
@@ -109,10 +113,24 @@ impl Shard {
         self.lane_write(self.markers.next_lane(), Some(&marker))
     }
 
+    /// Fails if a further transaction over several logs could only be rolled back.
+    pub(crate) fn check_sequencer(&self) -> Result<()> {
+        if self.sequencer().marks().is_condemned(u64::MAX) { Err(Error::LogFailed) } else { Ok(()) }
+    }
+
+    /// Fails if the shard accepts no writes because of another one.
+    #[inline]
+    pub(super) const fn check_condemned(&self) -> Result<()> {
+        if self.markers.is_condemned { Err(Error::LogFailed) } else { Ok(()) }
+    }
+
     /// Returns true if no earlier transaction has yet to be applied to this shard.
     pub(crate) fn is_turn_of(&self, decision: &Decision) -> bool {
         let previous = decision.shards.iter().find(|it| it.0 == self.index).map_or(0, |it| it.1);
-        previous <= self.markers.last_serial || previous <= self.sequencer().marks().abandoned
+        previous <= self.markers.last_serial || {
+            let marks = self.sequencer().marks();
+            previous <= marks.abandoned || marks.is_condemned(previous)
+        }
     }
 
     /// Applies the admitted mutations of a transaction, the first of which is its marker.
@@ -171,8 +189,12 @@ impl Shard {
     }
 
     /// Makes this shard's markers irrelevant, before shards are cleared. The call is held until that
-    /// is durable. No transaction may be in progress.
-    pub(crate) fn retire_markers(&mut self) -> Result<()> {
+    /// is durable. Returns false if it must then be repeated. No transaction may be in progress.
+    pub(crate) fn retire_markers(&mut self) -> Result<bool> {
+        if !self.markers.revocable.is_empty() {
+            self.await_markers();
+            return Ok(false);
+        }
         if self.markers.logged.0 < self.markers.last_serial {
             match self.log_horizon(self.markers.last_serial, None) {
                 // A flush must be able to free the disk. The shards that it clears log a horizon instead.
@@ -181,8 +203,7 @@ impl Shard {
             }
         }
         self.hold_until(self.markers.logged.1);
-        self.await_markers();
-        Ok(())
+        Ok(true)
     }
 
     /// Replaces the markers that a clear has removed, if another shard still depends on them.
@@ -213,10 +234,17 @@ impl Shard {
             markers.sequencer.on_synced(synced.map(|it| it.serial), woken);
             markers.synced_count += count;
         }
-        let is_stuck =
-            (self.is_failed || self.is_log_full) && markers.synced_count < markers.revocable.len();
-        if is_stuck && markers.sequencer.marks().abandoned < markers.last_serial {
-            markers.sequencer.abandon(woken);
+        match markers.revocable.get(markers.synced_count) {
+            Some(lost) if self.replica.store().has_failed() => {
+                markers.sequencer.condemn(lost.serial, woken)
+            }
+            Some(_)
+                if self.is_log_full
+                    && markers.sequencer.marks().abandoned < markers.last_serial =>
+            {
+                markers.sequencer.abandon(woken)
+            }
+            _ => {}
         }
         let is_due = markers.due_at.take_if(|at| *at <= now).is_some();
         let is_awaited = std::mem::take(&mut markers.is_awaited) || is_due;
@@ -245,6 +273,8 @@ impl Shard {
             return;
         }
         let (marks, durable) = (self.sequencer().marks(), self.replica.store().durable());
+        self.markers.is_condemned |= marks.is_condemned(self.markers.last_serial);
+        self.is_failed |= self.markers.is_condemned;
         let unsynced = self.markers.revocable.get(self.markers.synced_count);
         if unsynced.is_some_and(|it| it.serial <= marks.awaited) {
             self.replica.store_mut().request_commit();
@@ -303,10 +333,10 @@ impl Shard {
         run_disk: RunDisk<'_>,
     ) -> io::Result<bool> {
         self.sequencer().resume_after(point.last_serial);
+        self.replica.store_mut().set_revocable(Some(Revocable::ALL));
         let Some(cut) = point.cut(own) else { return Ok(false) };
         let (undone, horizon) = (cut..=self.clock.latest(), own.lanes[0].1.horizon);
-        // Compaction must not delete the records that are restored.
-        self.pin_files();
+
         self.write_durably(|it| it.log_horizon(horizon, Some(undone.clone())), run_disk)?;
         match self.replica.store_mut().roll_back(undone) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
@@ -318,7 +348,7 @@ impl Shard {
         }
         self.advance_clock(self.replica.store().version_max().timestamp);
         self.write_durably(|it| it.log_horizon(horizon, None), run_disk)?;
-        self.unpin_files();
+
         Ok(true)
     }
 
@@ -329,9 +359,10 @@ impl Shard {
         own: &ShardMarkers,
         run_disk: RunDisk<'_>,
     ) -> bool {
+        let is_retired = own.lanes.len() == 1
+            || self.write_durably(|it| it.log_horizon(point.last_serial, None), run_disk).is_ok();
         self.replica.store_mut().set_revocable(None);
-        own.lanes.len() == 1
-            || self.write_durably(|it| it.log_horizon(point.last_serial, None), run_disk).is_ok()
+        is_retired
     }
 
     /// Deletes the lanes, if all shards have retired their markers. They would otherwise be
@@ -351,10 +382,11 @@ impl Shard {
         run_disk: RunDisk<'_>,
     ) -> io::Result<()> {
         while let Err(error) = self.with_blocking_reads(&write) {
-            if error != Error::Busy {
-                return Err(io::Error::other(error));
+            match error {
+                Error::Busy => self.tick(run_disk()?),
+                Error::DiskFull => return Err(io::ErrorKind::StorageFull.into()),
+                error => return Err(io::Error::other(error)),
             }
-            self.tick(run_disk()?);
         }
         self.hold = None;
         loop {

@@ -29,6 +29,15 @@ pub(crate) struct Watermarks {
     pub(super) awaited: u64,
     /// True once a shard has had no space for a horizon before a flush.
     pub(super) is_horizon_missing: bool,
+    /// The first that one of its shards has failed to log.
+    condemned: Option<u64>,
+}
+
+impl Watermarks {
+    /// Returns true if the next start may roll back this transaction, which never becomes durable.
+    pub(super) fn is_condemned(self, serial: u64) -> bool {
+        self.condemned.is_some_and(|first| serial >= first)
+    }
 }
 
 #[derive(Default)]
@@ -103,10 +112,23 @@ impl Sequencer {
         marks.awaited = marks.awaited.max(serial);
     }
 
-    /// Gives up on all outstanding transactions, after a failure that may affect one of them. They
-    /// would otherwise delay the replies of healthy shards forever.
+    /// Records that a shard will never log this transaction.
+    pub(crate) fn condemn(&self, serial: u64, woken: &mut BTreeSet<u16>) {
+        let State { marks, outstanding, .. } = &mut *self.state();
+        if serial > marks.horizon && !marks.is_condemned(serial) {
+            gridkv_cluster::probe!(true, "a transaction is condemned");
+            marks.condemned = Some(serial);
+            woken.extend(outstanding.iter().flat_map(|it| &it.0.shards).map(|it| it.0));
+        }
+    }
+
+    /// Lets all outstanding transactions stand, even if one remains incomplete. They would otherwise
+    /// delay the replies of healthy shards while a core is stopped or a log is blocked.
     pub(crate) fn abandon(&self, woken: &mut BTreeSet<u16>) {
         let State { marks, outstanding, .. } = &mut *self.state();
+        if marks.condemned.is_some() {
+            return;
+        }
         for (decision, _) in outstanding.drain(..) {
             gridkv_cluster::probe!(true, "a transaction is abandoned");
             (marks.horizon, marks.abandoned) = (decision.serial, decision.serial);

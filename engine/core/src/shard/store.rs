@@ -247,6 +247,7 @@ impl Shard {
         }
         let key = Key { bytes: mutation.key, token };
         if self.has_log {
+            self.check_condemned()?;
             self.load_if_unknown(key)?;
         }
         mutation.version = self.clock.tick(self.now);
@@ -396,6 +397,7 @@ impl Shard {
     }
 
     pub(crate) fn clear(&mut self) -> Result<()> {
+        self.check_condemned()?;
         let version = self.clock.tick(self.now);
         self.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.owners.on_cleared(..);

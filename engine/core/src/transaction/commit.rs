@@ -57,11 +57,6 @@ impl Commit {
         self.is_flush
     }
 
-    /// Returns true if the writes were decided, and are not applied yet.
-    pub(crate) const fn is_owed(&self) -> bool {
-        self.decision.is_some()
-    }
-
     /// Returns true unless an earlier transaction has yet to be applied to one of its shards.
     pub(crate) fn is_due(&self, shards: &Shards) -> bool {
         self.decision.as_ref().is_none_or(|it| shards.iter().all(|shard| shard.is_turn_of(it)))
@@ -106,10 +101,11 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
-    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<()> {
+    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`]. Returns false if
+    /// it must be repeated after its holds.
+    pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<bool> {
         if self.is_flush {
-            return shards.iter_mut().try_for_each(Shard::retire_markers);
+            return Ok(!try_map_all(shards.iter_mut(), Shard::retire_markers)?.contains(&false));
         }
         self.write_new_pages(shards)?;
         if !self.is_prepared {
@@ -117,7 +113,11 @@ impl Commit {
             self.is_prepared = true;
         }
         let markers = self.markers(shards);
-        if markers.is_empty() { Ok(()) } else { self.admit(shards, &markers).map(drop) }
+        if !markers.is_empty() {
+            shards.as_slice()[0].check_sequencer()?;
+            self.admit(shards, &markers)?;
+        }
+        Ok(true)
     }
 
     fn markers(&self, shards: &Shards) -> Vec<KeyWrite> {

@@ -23,8 +23,8 @@
 //! - A transaction acquires all its locks before it releases any, so no client sees it partially
 //!   applied.
 //! - After a crash, a node has either all of a transaction's writes or none, at every durability.
-//! - A full store rejects the entire transaction. It is partially applied only if a disk fills up
-//!   or fails between a core's vote and its write, and the client is then told so.
+//! - A full store rejects the entire transaction. If a disk fills up or fails between a core's vote
+//!   and its sync, the client is told that the outcome is unknown.
 
 pub(crate) mod commit;
 pub(crate) mod execution;

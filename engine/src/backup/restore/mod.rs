@@ -247,8 +247,11 @@ impl Restore<'_> {
         let directory = created.map_err(|error| error_chain(&error))?;
         let method = probe(temp_dir).map_err(write_error(temp_dir))?.method;
         let portions = self.portions.iter();
-        let portions =
-            portions.map(|(source, slots)| SlotSource { snapshot: &source.directory, slots });
+        let portions = portions.map(|(source, slots)| SlotSource {
+            snapshot: &source.directory,
+            slots,
+            is_standalone: source.info.part.is_none(),
+        });
         let portions: Vec<SlotSource<'_>> = portions.collect();
         let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
         let restored = restore_slots(&portions, &fetch, self.window, &directory, method);

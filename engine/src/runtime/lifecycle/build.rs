@@ -47,7 +47,7 @@ pub(super) fn build_core<D: Driver>(
     let mut core = new_core(id, node, stores);
     if node.config.is_on_disk() {
         core.shards.set_now(node.start_time);
-        let problem = "cannot complete the transactions that a crash interrupted";
+        let problem = "cannot roll back an incomplete transaction";
         recovery
             .run(&mut core, &io, node.started_at)
             .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;

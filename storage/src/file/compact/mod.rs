@@ -42,6 +42,7 @@ use super::purge::Purge;
 use super::recovery::scan;
 use super::{FileStorage, is_expired};
 use crate::backend::LogPosition;
+use crate::backend::Revocable;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
 /// Bytes per read, unless a single commit is longer.
@@ -196,7 +197,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Performs a bounded amount of compaction work.
     pub(super) fn compact(&mut self) {
-        if self.log.has_failed() {
+        if self.log.has_failed() || self.revocable == Some(Revocable::ALL) {
             return;
         }
         self.free_emptied();

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::{ShardRange, Slot};
 
+use super::cuts::consistent_cuts;
 use super::{
     MergeSource, OfflineError, RestoreStats, RestoreWindow, check_placement, recover_shard,
 };
@@ -21,6 +22,9 @@ pub struct SlotSource<'a> {
     pub snapshot: &'a Directory,
     /// Records of all other slots are skipped.
     pub slots: &'a BTreeSet<Slot>,
+    /// True for all slots of a standalone node. Its shards are read twice, to find their common
+    /// recovery point.
+    pub is_standalone: bool,
 }
 
 impl SlotSource<'_> {
@@ -52,14 +56,19 @@ pub fn restore_slots(
         shards.extend(source.shards().into_iter().map(|shard| (index, shard)));
     }
     let token_key = to.token_key();
+    let open = |number: usize, cut| {
+        let (index, shard) = shards[number];
+        fetch(index, shard).map_err(OfflineError::Fetch)?;
+        recover_shard(from[index].snapshot, shard, cut)
+    };
+    let cuts = match from {
+        [only] if only.is_standalone => consistent_cuts(shards.len(), window.cut, open)?,
+        _ => vec![window.cut; shards.len()],
+    };
     let source = MergeSource {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
-        open: &|number| {
-            let (index, shard) = shards[number];
-            fetch(index, shard).map_err(OfflineError::Fetch)?;
-            recover_shard(from[index].snapshot, shard, window.cut)
-        },
+        open: &|number| open(number, cuts[number]),
         includes: &|number, key| from[shards[number].0].slots.contains(&token_key.slot(key)),
     };
     source.restore_into(window, to, method)

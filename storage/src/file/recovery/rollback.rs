@@ -107,6 +107,7 @@ impl<D: Disk> FileStorage<D> {
         loop {
             match self.apply_newer(key_id, mutation, token, self.now, Priority::Compaction) {
                 Err(Error::Busy(_)) => self.log.request_commit(),
+                Err(Error::DiskFull) => return Err(io::ErrorKind::StorageFull.into()),
                 result => return result.map(drop).map_err(io::Error::other),
             }
             self.log.tick(self.log.now());

@@ -53,7 +53,8 @@ fn slot_restore_merges_only_selected_slots() {
     }
     let slots = &BTreeSet::from([Slot::for_key(deleted), Slot::for_key(kept)]);
     assert!(!slots.contains(&Slot::for_key(foreign)));
-    let sources = from.each_ref().map(|snapshot| SlotSource { snapshot, slots });
+    let sources =
+        from.each_ref().map(|snapshot| SlotSource { snapshot, slots, is_standalone: false });
     let fetch = |_, shard| if shard == 0 { Ok(()) } else { Err("not wanted".to_owned()) };
     let window = RestoreWindow::up_to(contract::version(2).timestamp);
     let restored = restore_slots(&sources, &fetch, window, &make("new", 1), SyncMethod::Dsync);
