@@ -320,7 +320,7 @@ impl Trio {
 
     /// Sends a request, and lets time pass until it has its reply.
     fn call(&mut self, line: &str) -> &str {
-        self.run(Level::Quorum, &[line]);
+        self.run(Level::Linearizable, &[line]);
         for _ in 0..10_000 {
             if !self.replies.is_empty() {
                 break;
@@ -357,13 +357,15 @@ fn fetch_sees_a_batch_before_the_adopted_one() {
     trio.is_lost = |from, to, it| {
         matches!(
             (from, to, it),
-            (_, 2, Forward(_) | Fetch { .. })
+            (_, _, Forward(_))
+                | (_, 2, Fetch { .. })
                 | (_, 3, Prepare(_))
                 | (1 | 2, 3, Accept { .. })
                 | (2, _, Commit(_))
         )
     };
-    assert_eq!(trio.call(&format!("INCR {tag}a")), ":3");
+    // A write would be in doubt, and its receipt would take a batch before the fetch.
+    assert_eq!(trio.call(&format!("GET {tag}a")), "$1\r\n2");
 }
 
 /// Only the leader has the write that replaced the hash.
