@@ -282,12 +282,6 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the size from which a single reply closes its connection.
-    #[cfg(feature = "node")]
-    pub(crate) fn reply_bytes_max(&self) -> usize {
-        self.output_limit.max(self.request_limits().bytes.saturating_add(self.max_value))
-    }
-
     /// Returns the limits of one request.
     pub(crate) fn request_limits(&self) -> RequestLimits {
         let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);

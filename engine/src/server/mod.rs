@@ -455,8 +455,7 @@ impl Server {
     /// Puts back a session that received replies, closing it if the longest has too many `bytes`.
     fn put_back_or_close(&mut self, state: &mut ServerState, session: Box<Session>, bytes: usize) {
         let bytes = bytes.max(session.split_bytes());
-        let exceeds_limit =
-            bytes > state.settings.output_limit && bytes > state.settings.reply_bytes_max();
+        let exceeds_limit = bytes > state.settings.output_limit && bytes > state.reply_bytes_max();
         self.put_back_unless(state, session, exceeds_limit);
     }
 

@@ -132,6 +132,14 @@ impl ServerState {
         self.client_memory.accounts(name, self.settings.request_limits().bytes.saturating_mul(2))
     }
 
+    /// Returns the size from which a single reply closes its connection.
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        let settings = &self.settings;
+        settings
+            .output_limit
+            .max(settings.request_limits().bytes.saturating_add(settings.max_value))
+    }
+
     /// Adds a slow or large request to the slow log.
     #[cold]
     fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {

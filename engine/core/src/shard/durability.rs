@@ -82,6 +82,11 @@ impl Shard {
         self.missing.is_empty().then_some(Completed { result, hold })
     }
 
+    /// Has all writes so far synced at once, whatever the durability.
+    pub(crate) fn request_sync(&mut self) {
+        self.replica.store_mut().request_commit();
+    }
+
     /// Holds this call's reply until all earlier writes are durable.
     pub fn sync_and_hold(&mut self) {
         self.replica.store_mut().request_commit();

@@ -73,6 +73,8 @@ impl Commit {
             for shard in shards.iter_mut().skip(self.done_count) {
                 if !self.spares_databases || shard.databases().is_empty() {
                     shard.clear()?;
+                    // A crash between the syncs of two shards keeps half of the flush.
+                    shard.request_sync();
                 }
                 self.done_count += 1;
             }

@@ -57,7 +57,7 @@ impl Session {
                 split.on_reply(number, PartOutcome::Reply, &reply);
                 self.publish_collected(state, split);
             }
-            if split.reply_bytes() > state.settings.reply_bytes_max() {
+            if split.reply_bytes() > state.reply_bytes_max() {
                 split.discard_replies();
                 state.counters.output_disconnects += 1;
                 self.abort(state.now);
