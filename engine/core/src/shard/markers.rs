@@ -236,13 +236,13 @@ impl Shard {
         }
         match markers.revocable.get(markers.synced_count) {
             Some(lost) if self.replica.store().has_failed() => {
-                markers.sequencer.condemn(lost.serial, woken)
+                markers.sequencer.condemn(lost.serial, woken);
             }
             Some(_)
                 if self.is_log_full
                     && markers.sequencer.marks().abandoned < markers.last_serial =>
             {
-                markers.sequencer.abandon(woken)
+                markers.sequencer.abandon(woken);
             }
             _ => {}
         }
