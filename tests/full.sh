@@ -29,7 +29,7 @@ check_requirements() {
     python3 tests/blackbox --prepare
 }
 
-# These are CPU-bound, and run at a low priority concurrently with tests that mostly wait.
+# These are CPU-bound, and run at a low priority while the tests wait.
 lints() {
     nice -n 19 cargo xtask lint
     # This example is outside the workspace. With the workspace's lock file it reuses the dependencies that are built.
@@ -49,14 +49,14 @@ bench/features.sh --check
 step "build"
 "${cargo_test[@]}" --no-run
 
+lints &
+lints=$!
+
 step "Rust tests"
 SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
 
 step "integration tests without io_uring"
 tests/without_io_uring.py "${cargo_test[@]}" --test={cluster,disk,embedding,leaks,serving,wake_ups} -- --include-ignored
-
-lints &
-lints=$!
 
 step "examples"
 # They were built with the tests, and check their own results. tokio_service never exits.

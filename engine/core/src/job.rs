@@ -2,7 +2,8 @@
 //! and the steps of task commands are jobs.
 //!
 //! A job whose value is on disk waits for the read and is then repeated. One that cannot know its
-//! reads in advance, or takes long, is repeated as a [task](crate::shard::task). Its result is returned once its writes are durable.
+//! reads in advance, or takes long, is repeated as a task. Its result is returned once its writes
+//! are durable.
 
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};

@@ -21,8 +21,7 @@ echo "'cargo xtask test --full' runs those and the ignored tests."
 const LINT: &str = r#"
 cargo clippy --workspace --all-targets -- -D warnings
 cargo clippy -p gridkv --lib --no-default-features --features embedded -- -D warnings
-RUSTDOCFLAGS='-D rustdoc::broken_intra_doc_links' cargo doc --workspace --no-deps --document-private-items
-RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
+RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --document-private-items
 "#;
 
 /// The table packs addresses into integers, for which the aliasing model is imprecise and very slow.

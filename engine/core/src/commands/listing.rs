@@ -1,7 +1,7 @@
 //! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` within a transaction or script.
 //!
 //! They see its earlier writes, and no other client's write until it ends: the scanned range is
-//! [frozen](crate::locks), or its slot leader runs nothing else. A transaction carries them as
+//! frozen, or its slot leader runs nothing else. A transaction carries them as
 //!
 //! ```text
 //!   GRIDKV LIST anchor command [argument ...]

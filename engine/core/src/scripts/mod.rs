@@ -3,7 +3,7 @@
 //! A script runs atomically on all its keys, like the requests between MULTI and EXEC
 //! ([`crate::transaction`]). Its writes are applied only after it has completed successfully. A
 //! script that exceeds a limit or is killed therefore has no effect. One that has to wait, or has
-//! used its time slice, runs as a [task](crate::shard::task), while other keys are served.
+//! used its time slice, runs as a task, while other keys are served.
 //!
 //! The language is Lua 5.1, as in Redis. A script is limited in CPU time and memory, and may access
 //! any key of a standalone node or, in a cluster, any key of the slot of its declared keys.

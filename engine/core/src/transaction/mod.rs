@@ -1,7 +1,7 @@
 //! Transactions: the requests between MULTI and EXEC, a script, or an atomic multi-key command.
 //!
 //! A transaction runs inline, without locks, on the core that owns its keys, if they are in one
-//! shard, unlocked and in memory. Every other transaction runs as a [task](crate::shard::task) under
+//! shard, unlocked and in memory. Every other transaction runs as a task under
 //! two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
 //!
 //! ```text
