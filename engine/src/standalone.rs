@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use gridkv_cluster::{Now, WallTime};
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::Layout;
 use gridkv_net::ring::{DataRing, Event};
 
 use crate::api::handle::Handle;

@@ -299,3 +299,24 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
+
+/// Runs `work` for every item, even after one has to wait, so that all missing values are read
+/// concurrently.
+///
+/// # Errors
+///
+/// The first error of `work`. [`Error::Busy`] is returned only if there is no other error.
+pub fn try_map_all<I, T>(
+    items: impl IntoIterator<Item = I>,
+    mut work: impl FnMut(I) -> Result<T, Error>,
+) -> Result<Vec<T>, Error> {
+    let (mut results, mut must_wait) = (Vec::new(), false);
+    for item in items {
+        match work(item) {
+            Ok(result) => results.push(result),
+            Err(Error::Busy) => must_wait = true,
+            Err(error) => return Err(error),
+        }
+    }
+    if must_wait { Err(Error::Busy) } else { Ok(results) }
+}

@@ -34,47 +34,28 @@
 )]
 
 pub mod account;
-#[cfg(feature = "commands")]
-pub mod acl;
-pub mod affinity;
-#[cfg(feature = "commands")]
-pub mod aof;
-#[cfg(feature = "commands")]
-pub mod blocking;
-pub mod calls;
 pub mod clock;
-pub mod collections;
 pub mod commands;
-mod commit_queue;
-pub mod core_forwarding;
 #[expect(unsafe_code, reason = "lets any function pause the running coroutine")]
 mod coroutine;
-pub mod disk_queue;
-pub mod dispatch;
-pub mod equivalent;
 pub mod error;
 pub mod glob;
-pub mod job;
-mod locks;
 pub mod machine;
 pub mod pubsub;
-#[cfg(feature = "commands")]
-pub mod rdb;
 pub mod replies;
 pub mod reply_to;
-pub mod request;
 pub mod resp;
 pub mod scan;
-#[cfg(feature = "commands")]
-pub mod scripts;
 pub mod shard;
-pub mod shards;
-pub mod simple_batch;
 
+pub mod exec;
+pub mod replication;
+pub mod root;
 pub mod transaction;
-mod types;
-pub mod views;
+pub mod types;
 pub mod wait;
-pub mod write_order;
 
 pub use self::coroutine::IS_IN_CLOSURE;
+
+/// Maximum key length, in bytes.
+pub const KEY_BYTES_MAX: usize = 64 << 10;

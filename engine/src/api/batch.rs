@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_lite::future::block_on;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
-use gridkv_core::equivalent::{self, OwnedArgs};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Job};
+use gridkv_core::exec::equivalent;
+use gridkv_core::exec::equivalent::OwnedArgs;
+use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::resp::Value;
-use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard};
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard, Shards};
 use gridkv_core::wait::{Completed, DurablePoints};
 
 use crate::api::handle::Handle;

@@ -11,9 +11,9 @@ use futures_lite::future;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::Shards;
 use gridkv_storage::Stats;
 
 use crate::api::handle::Handle;

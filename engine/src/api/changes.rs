@@ -92,7 +92,7 @@ impl Change {
         let key = key.to_vec();
         let Some(value) = value else { return Self::Deleted { key, version } };
         if value_type == ValueType::Collection {
-            let type_name = gridkv_core::collections::type_name(value_type, value);
+            let type_name = gridkv_core::root::type_name(value_type, value);
             return Self::Collection { key, type_name, version, expires_at };
         }
         if value_type != ValueType::Hash {

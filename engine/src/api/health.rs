@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::SLOT_COUNT;
-use gridkv_core::disk_queue::StuckWork;
-use gridkv_core::dispatch::readiness::UnreadyReason;
 use gridkv_core::error::Error;
+use gridkv_core::machine::disk_queue::StuckWork;
+use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;

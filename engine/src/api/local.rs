@@ -13,9 +13,10 @@ use std::time::Duration;
 use futures_lite::FutureExt as _;
 use gridkv_cluster::{Token, Version};
 use gridkv_core::error::{Error, Outcome};
-use gridkv_core::job::Access;
-use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
-use gridkv_core::shards::Shards;
+use gridkv_core::exec::job::Access;
+use gridkv_core::shard::{
+    Current, Expiry, SetOptions, SetOutcome, Shard, Shards, Update, Versioned,
+};
 use gridkv_core::wait::{Completed, DurablePoint};
 
 use crate::api::handle::Handle;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::error::Error;
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::Layout;
 use gridkv_storage::KeyRange;
 
 use super::handle::Handle;

@@ -11,11 +11,10 @@ use event_listener::EventListener;
 use futures_lite::Stream;
 use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::error::Error;
-use gridkv_core::glob;
 use gridkv_core::pubsub::directory::{Listener, Subscriber};
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::{Topic, TopicKind};
-use gridkv_core::shard::KEY_BYTES_MAX;
+use gridkv_core::{KEY_BYTES_MAX, glob};
 
 use crate::api::blocking::block_on_timeout;
 use crate::api::handle::Handle;

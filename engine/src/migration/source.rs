@@ -9,8 +9,8 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Take};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use gridkv_core::aof::{TouchedKeys, manifest};
-use gridkv_core::rdb::{Commands, Entries, Entry};
+use gridkv_core::commands::aof::{TouchedKeys, manifest};
+use gridkv_core::commands::rdb::{Commands, Entries, Entry};
 
 /// The validated input.
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! The interface through which `peers` accesses the core that runs its connections.
 
-use gridkv_core::dispatch::Replication;
+use gridkv_core::replication::Replication;
 use gridkv_net::ring::DataRing;
 
 use super::PeerState;

@@ -7,7 +7,7 @@
 //!        +------------- cluster state -------------------+
 //! ```
 //!
-//! - [`replicas`]: executes the outputs of [`gridkv_core::dispatch`]
+//! - [`replicas`]: executes the outputs of [`gridkv_core::replication`]
 //! - [`link`]: peer connections and their frames
 //! - [`control`]: membership, failure detection and changes of the topology
 //! - [`auth`]: which nodes may connect

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::member::Input;
 use gridkv_cluster::wire::call::Report;
 use gridkv_cluster::{NodeId, Token};
-use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
+use gridkv_core::replication::ReplicationSetup;
 use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 

@@ -3,8 +3,8 @@
 use gridkv_cluster::member::Input;
 use gridkv_cluster::wire::message::push_request;
 use gridkv_cluster::{NodeId, Now};
-use gridkv_core::dispatch::{Replication, ReplicationOutput};
-use gridkv_core::shards::Shards;
+use gridkv_core::replication::{Replication, ReplicationOutput};
+use gridkv_core::shard::Shards;
 
 use super::control;
 use super::host::PeerHost;

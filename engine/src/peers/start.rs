@@ -15,7 +15,7 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::{self, BootstrapMode, Consensus, LocalConfig};
 use gridkv_cluster::wire::VERSION_SINGLE_DATABASE;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
-use gridkv_core::dispatch;
+use gridkv_core::replication;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::Durability;
@@ -245,8 +245,8 @@ impl ClusterNode {
         Ok(cluster)
     }
 
-    pub(crate) fn replication_setup(options: &ClusterConfig) -> dispatch::ReplicationSetup {
-        dispatch::ReplicationSetup {
+    pub(crate) fn replication_setup(options: &ClusterConfig) -> replication::ReplicationSetup {
+        replication::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
             seed: random_u64(),

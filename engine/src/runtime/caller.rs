@@ -9,15 +9,14 @@ use std::sync::atomic::Ordering;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, JobResult, once, retryable};
-use gridkv_core::shards::Shards;
+use gridkv_core::exec::job::{Access, JobResult, once, retryable};
+use gridkv_core::shard::Shards;
 
-use crate::runtime::closure;
 use crate::runtime::mailbox::{CallTarget, Message};
 use crate::runtime::node::{CONTROL_CORE, Node};
-use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::check_yielding;
+use crate::runtime::{closure, spin};
 
 /// Posts work to the cores of a node, and waits for its results.
 #[derive(Clone)]

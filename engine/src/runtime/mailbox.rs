@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::{Event, EventListener};
-use gridkv_core::core_forwarding::Mail;
 use gridkv_core::error::Error;
-use gridkv_core::job::Job;
+use gridkv_core::exec::job::Job;
+use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_net::ring::Doorbell;
 
 use super::state::{CoreMetrics, CoreState};

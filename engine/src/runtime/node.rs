@@ -8,8 +8,8 @@ use std::time::Instant;
 use event_listener::Event;
 use gridkv_cluster::WallTime;
 use gridkv_core::account::LongScripts;
+use gridkv_core::shard::Layout;
 use gridkv_core::shard::sequencer::Sequencer;
-use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::shared::SharedReader;
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Now, TokenKey};
-use gridkv_core::core_forwarding::ReplyBatch;
-use gridkv_core::dispatch::ReplicationSetup;
+use gridkv_core::machine::core_forwarding::ReplyBatch;
+use gridkv_core::replication::ReplicationSetup;
 use gridkv_net::ring::DataRing;
 
 use super::node::Node;

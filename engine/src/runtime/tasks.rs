@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
 use gridkv_core::machine::{Core, LentShards};
 use gridkv_core::reply_to::ReplyPosition;
 use gridkv_core::shard::Shard;

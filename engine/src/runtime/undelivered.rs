@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gridkv_core::error::Error;
-use gridkv_core::job::Job;
+use gridkv_core::exec::job::Job;
 
 use crate::runtime::mailbox::Message;
 use crate::runtime::node::Node;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use gridkv_core::account::ClientCharge;
-use gridkv_core::blocking::BlockingCommand;
+use gridkv_core::commands::blocking::BlockingCommand;
 use gridkv_core::pubsub::waiters::Ticket;
 use gridkv_net::ring::ConnectionId;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use gridkv_cluster::ShardRange;
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::wire::ports::{NodePorts, PortSet};
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::Layout;
 
 use crate::config::Config;
 use crate::error::{OpenError, invalid_option};

@@ -9,11 +9,11 @@ use std::time::Duration;
 use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Instant, Now};
 use gridkv_core::account::{ClientMemory, UnreadReplies};
-use gridkv_core::core_forwarding::Mail;
-use gridkv_core::dispatch::LookupStats;
+use gridkv_core::commands::scripts::cache::ScriptCache;
 use gridkv_core::machine::CoreOutput;
+use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::pubsub::router::Delivery;
-use gridkv_core::scripts::cache::ScriptCache;
+use gridkv_core::replication::LookupStats;
 use gridkv_net::ring::DataRing;
 
 use super::Server;

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use gridkv_core::account::ChargeGuard;
+use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::machine::write_order::HeldQueue;
 use gridkv_core::pubsub::TopicKind;
-use gridkv_core::request::RequestHeader;
 use gridkv_core::transaction::split::Split;
-use gridkv_core::write_order::HeldQueue;
 
 /// The held work of one session. Messages have their own queue because they also wait for earlier
 /// announcements, which would otherwise start one at a time.

@@ -38,9 +38,9 @@ use std::time::Instant;
 
 use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
-use gridkv_core::core_forwarding::ReplyBatch;
+use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::machine::core_forwarding::ReplyBatch;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
-use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 

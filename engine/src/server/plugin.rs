@@ -7,14 +7,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use gridkv_cluster::WallTime;
+use gridkv_core::commands::scripts::cache::ScriptRegistry;
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::gaps::GapDetector;
-use gridkv_core::scripts::cache::ScriptRegistry;
-use gridkv_core::shard::Shard;
-use gridkv_core::shards::Layout;
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::{Layout, Shard, Shards};
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use gridkv_core::scripts::cache::ScriptRegistry;
+use gridkv_core::commands::scripts::cache::ScriptRegistry;
 
 use super::commands::Handler;
 use super::connection::tls::TlsListener;

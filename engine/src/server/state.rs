@@ -9,11 +9,11 @@ use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::user_lease::UserLease;
 use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
-use gridkv_core::acl::User;
-use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::acl::User;
+use gridkv_core::commands::acl::denied::Denial;
+use gridkv_core::commands::scripts::cache::ScriptCache;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
-use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_core::shard::SAMPLE_INTERVAL;
 
 use super::feed::Feed;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use gridkv_cluster::NodeId;
-use gridkv_core::dispatch::traces::{Span, SpanOutcome, SpanPart};
+use gridkv_core::replication::traces::{Span, SpanOutcome, SpanPart};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};

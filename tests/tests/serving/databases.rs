@@ -2,7 +2,8 @@
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden;
-use gridkv_core::commands::{Flag, KeySearch, table};
+use gridkv_core::commands::table;
+use gridkv_core::exec::{Flag, KeySearch};
 use gridkv_tests::assert_contains;
 use gridkv_tests::checks::{check_databases, check_replies};
 use gridkv_tests::client::{encode, flatten, variadic};

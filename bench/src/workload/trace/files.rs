@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
-use gridkv_core::rdb::{Commands, Entries, Value};
+use gridkv_core::commands::rdb::{Commands, Entries, Value};
 
 use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, clamped_len};
 use crate::workload::Operation;

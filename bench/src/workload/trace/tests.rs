@@ -1,6 +1,6 @@
 use std::io::Write as _;
 
-use gridkv_core::rdb::{Value, Writer};
+use gridkv_core::commands::rdb::{Value, Writer};
 
 use crate::options::parse_measure;
 use crate::workload::{Generator, Partition, Workload};

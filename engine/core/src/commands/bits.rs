@@ -1,12 +1,12 @@
 //! Bitmap commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP and BITFIELD. Bit 0 is the most
 //! significant bit of the first byte.
 
-use super::failure::{Failure, Result};
-use super::key_use::{KeyUses, READS, UPDATES};
-use super::scope::TxnScope;
 use super::strings::{check_len, clamp_range, len_to_i64};
-use super::{KeyCall, integer, is_keyword, parse_number};
+use crate::exec::key_use::{KeyUses, READS, UPDATES};
+use crate::exec::scope::TxnScope;
+use crate::exec::{KeyCall, integer, is_keyword, parse_number};
 use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
 
 /// Maximum number of bits in a value, as in Redis (512 MiB).
 const BIT_COUNT_MAX: u64 = 1 << 32;

@@ -3,11 +3,11 @@
 use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::failure::{Failure, Result};
-use super::scope::TxnScope;
 use super::strings::{add_floats, parse_expiry_option, parse_float};
-use super::{KeyCall, integer, is_keyword, parse_number, text};
 use crate::error::Error;
+use crate::exec::scope::TxnScope;
+use crate::exec::{KeyCall, integer, is_keyword, parse_number, text};
+use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Expiry, parse_integer};
 

@@ -9,11 +9,11 @@ use gridkv_cluster::model::token::database::{Database, NAMELESS_KEY, is_reserved
 use gridkv_cluster::model::token::hidden;
 use smallvec::SmallVec;
 
-use super::failure::{Failure, Result};
 use super::table::lookup;
-use super::{Command, Run, integer, is_keyword};
+use crate::KEY_BYTES_MAX;
 use crate::error::Error;
-use crate::shard::KEY_BYTES_MAX;
+use crate::exec::{Command, Run, integer, is_keyword};
+use crate::resp::failure::{Failure, Result};
 
 const ANCHOR: &[u8] = hidden::PREFIX;
 /// Reserved in advance, because growing a buffer costs more than copying a key.

@@ -3,11 +3,11 @@
 
 use gridkv_cluster::WallTime;
 
-use super::failure::{Failure, Result};
+use super::rdb;
 use super::strings::TimeUnit;
-use super::{KeyCall, integer, is_keyword};
-use crate::collections::pager::PageSource;
-use crate::rdb;
+use crate::exec::{KeyCall, integer, is_keyword};
+use crate::resp::failure::{Failure, Result};
+use crate::types::btree::pager::PageSource;
 
 /// The approximate time in nanoseconds.
 const DECODING_WORK_PER_BYTE: usize = 16;

@@ -4,11 +4,10 @@ use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::wire::codec::Packed as _;
 use gridkv_cluster::{ValueType, Version, WallTime};
 
-use super::failure::{Failure, Result};
 use super::strings::TimeUnit;
-use super::{KeyCall, integer, is_keyword, text};
-use crate::collections::root::Paging;
-use crate::collections::type_name;
+use crate::exec::{KeyCall, integer, is_keyword, text};
+use crate::resp::failure::{Failure, Result};
+use crate::root::{Paging, type_name};
 use crate::shard::parse_integer;
 
 /// The replies of `TTL` and related commands for an absent key or field, and for a persistent one.

@@ -15,18 +15,18 @@ use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, name_of};
 
 use super::databases::anchor;
-use super::failure::{Failure, Result};
-use super::scope::TxnScope;
 use super::table::lookup;
-use super::{Command, Flag, is_keyword};
-use crate::collections::type_name;
 use crate::coroutine::paced;
+use crate::exec::scope::TxnScope;
+use crate::exec::transaction::Transaction;
+use crate::exec::{Command, Flag, is_keyword};
 use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
+use crate::root::type_name;
 use crate::scan::command::{ScanCommand, StepRequest};
 use crate::scan::{STEP_INDEX_SLOTS, ScanStep};
 use crate::shard::Shard;
 use crate::shard::task_reads::Usage;
-use crate::transaction::Transaction;
 
 /// Adds a request with [`Flag::ListsKeys`] on `database` to a transaction.
 pub fn push(
@@ -61,7 +61,7 @@ pub(crate) fn run(
         return Err(Failure::limit(format!(
             "{} needs all keys of the database in one slot: use one of the databases 1 to 15, or a \
              cluster with --database-0 single",
-            super::text(args[0]).to_ascii_uppercase()
+            crate::exec::text(args[0]).to_ascii_uppercase()
         )));
     }
     let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());

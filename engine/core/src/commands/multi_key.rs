@@ -4,14 +4,14 @@ use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::name_of;
 
 use super::databases::parse_database;
-use super::failure::{Failure, Result};
-use super::is_keyword;
-use super::scope::TxnScope;
-use crate::collections::pager::PageSource;
-use crate::collections::root::{Owner, Paging};
 use crate::error::Error;
+use crate::exec::is_keyword;
+use crate::exec::scope::TxnScope;
 use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
+use crate::root::{Owner, Paging};
 use crate::shard::{Key, Versioned};
+use crate::types::btree::pager::PageSource;
 
 /// The number of pages that a long copy requests together.
 const READ_AHEAD_COUNT: u32 = 128;

@@ -12,23 +12,20 @@ use std::borrow::Cow;
 
 use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
-use super::Run;
-use super::failure::{Failure, Result};
-use super::requests::{Grouping, Request, run_requests};
-use super::scope::Reach;
-use super::scope::{PermissionCheck, TxnScope};
+use super::acl::User;
+use super::acl::denied::Denial;
 use super::table::lookup;
-use super::{Flag, KeyCall, text};
-use crate::acl::User;
-use crate::acl::denied::Denial;
 use crate::error::Error;
-use crate::job::Access;
+use crate::exec::job::Access;
+use crate::exec::requests::{Grouping, Request, run_requests};
+use crate::exec::scope::{PermissionCheck, Reach, TxnScope};
+use crate::exec::transaction::{Transaction, Watch};
+use crate::exec::{Flag, KeyCall, Run, text};
 use crate::pubsub::published;
-use crate::resp::Protocol;
-use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
+use crate::resp::{Protocol, Reply};
 use crate::shard::task_reads::Usage;
 use crate::shard::{RequestId, Shard};
-use crate::transaction::{Transaction, Watch};
 
 /// Precedes a watched key and its state.
 const WATCH: &[u8] = b"watch";
@@ -118,7 +115,7 @@ fn take_user(args: &mut &[&[u8]]) -> Result<Option<User>> {
 
 /// Parses the sequence number of a request within its ID: an integer from 0 to `i64::MAX`.
 pub fn parse_sequence(arg: &[u8]) -> Result<u64> {
-    super::parse_number(arg).ok_or(Failure::NotAnInteger)
+    crate::exec::parse_number(arg).ok_or(Failure::NotAnInteger)
 }
 
 /// `GRIDKV BLOCK` and `GRIDKV BLOCK_RO`
@@ -211,7 +208,7 @@ type Step<'w> = Request<'w, &'w [&'w [u8]]>;
 fn parse_requests<'w>(mut args: &'w [&'w [u8]]) -> Result<Vec<Step<'w>>> {
     let mut requests = Vec::new();
     while let Some((count, rest)) = args.split_first() {
-        let count = usize::try_from(super::integer(count)?).map_err(|_| Failure::Syntax)?;
+        let count = usize::try_from(crate::exec::integer(count)?).map_err(|_| Failure::Syntax)?;
         let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
         args = rest;
         if count == 0 {

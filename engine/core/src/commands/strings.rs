@@ -7,10 +7,10 @@ use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use rust_decimal::Decimal;
 
 use super::conditional::Condition;
-use super::failure::{Failure, Result};
-use super::key_use::{KeyUses, SETS, UPDATES};
-use super::{KeyCall, integer, is_keyword};
 use crate::error::Error;
+use crate::exec::key_use::{KeyUses, SETS, UPDATES};
+use crate::exec::{KeyCall, integer, is_keyword};
+use crate::resp::failure::{Failure, Result};
 use crate::resp::header::write_bulk;
 use crate::shard::Expiry;
 

@@ -13,30 +13,26 @@
 //! receive their writes, or until the transaction returns to copy further records. A branch waits
 //! for the log only after it has unlocked its keys, unless it is that of a flush.
 
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use gridkv_cluster::Instant;
-use gridkv_cluster::Token;
+use gridkv_cluster::{Instant, Token};
 use smallvec::SmallVec;
 
 use super::Core;
+use super::disk_queue::{QueueId, QueuedWork};
 use crate::account::WorkBudget;
-use crate::commands::failure::Failure;
-use crate::disk_queue::{QueueId, QueuedWork};
 use crate::error::Error;
-use crate::job::Access;
-use crate::locks::{BranchId, Locks, Waiter};
-use crate::shard::Shard;
+use crate::exec::job::Access;
+use crate::resp::failure::Failure;
 use crate::shard::task_reads::Query;
-use crate::shards::Shards;
+use crate::shard::{Shard, Shards};
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
-    BranchAddress, CoreIds, Execution, Report, TransactionId, TxnMessage, Vote,
+    BranchAddress, CoreIds, Execution, Next, Report, TransactionId, TransactionTask, TxnMessage,
+    Vote,
 };
-use crate::transaction::execution::{Next, TransactionTask};
-use crate::wait::DurablePoint;
-use crate::wait::{DurablePoints, Wait, Waits};
+use crate::transaction::locks::{BranchId, Locks, Waiter};
+use crate::wait::{DurablePoint, DurablePoints, Wait, Waits};
 
 /// The number of keys whose records a new branch prefetches.
 const PREFETCH_COUNT_MAX: usize = 32;

@@ -3,11 +3,11 @@
 use gridkv_cluster::Token;
 
 use super::Core;
+use super::disk_queue::DiskQueue;
 use super::requests::must_wait;
-use crate::disk_queue::DiskQueue;
-use crate::job::Access;
-use crate::locks::Locks;
+use crate::exec::job::Access;
 use crate::shard::Shard;
+use crate::transaction::locks::Locks;
 
 /// The shards of a core, with the state that determines whether work on a key must wait. Empty
 /// while nothing is lent.

@@ -1,6 +1,10 @@
 //! [`Core`], the state machine that both the server and the simulator drive.
 
+pub mod affinity;
 mod branches;
+mod commit_queue;
+pub mod core_forwarding;
+pub mod disk_queue;
 mod lent;
 #[cfg(test)]
 mod recovery_tests;
@@ -12,6 +16,7 @@ mod task_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transactions;
+pub mod write_order;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -22,22 +27,21 @@ use gridkv_storage::Storage;
 use gridkv_storage::shared::{ReadGate, SharedReader};
 
 use self::branches::Branches;
+use self::commit_queue::CommitQueue;
+use self::core_forwarding::{CoreLinks, Mail};
+use self::disk_queue::{DiskQueue, StuckWork};
 use self::slot_order::SlotOrder;
 use self::sweep::Sweep;
 use self::transactions::Transactions;
 use crate::account::{Account, WorkBudget};
 use crate::clock::Clock;
-use crate::commit_queue::CommitQueue;
-use crate::core_forwarding::{CoreLinks, Mail};
-use crate::disk_queue::{DiskQueue, StuckWork};
-use crate::dispatch::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
 use crate::error::Error;
-use crate::job::Job;
-use crate::locks::Locks;
+use crate::exec::job::Job;
+use crate::exec::transaction::Transaction;
+use crate::replication::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
 use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
-use crate::shard::{Shard, ShardOptions};
-use crate::shards::{Layout, Shards};
-use crate::transaction::Transaction;
+use crate::shard::{Layout, Shard, ShardOptions, Shards};
+use crate::transaction::locks::Locks;
 
 pub use self::lent::LentShards;
 pub use self::transactions::{AtomicRequest, ReplyCallback};
@@ -287,7 +291,7 @@ impl Core {
     #[inline]
     #[must_use]
     pub fn poll_output(&mut self) -> Option<CoreOutput> {
-        crate::dispatch::pop_front(&mut self.outputs)
+        crate::replication::pop_front(&mut self.outputs)
     }
 
     /// Posts batches to other cores, identified by index. If `post` returns a batch because the

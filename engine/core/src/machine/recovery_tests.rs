@@ -6,10 +6,10 @@ use gridkv_storage::Durability;
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 
+use super::core_forwarding::Mail;
 use super::tests::{NOW, Pair, core_with, parse, token_key};
-use crate::core_forwarding::Mail;
+use crate::exec::transaction::Transaction;
 use crate::shard::{Shard, ShardOptions};
-use crate::transaction::Transaction;
 
 pub(super) fn disks() -> [SimulatedDisk; 2] {
     [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))

@@ -7,24 +7,23 @@ use bytes::Bytes;
 use gridkv_cluster::Token;
 
 use super::branches::lock_key;
+use super::commit_queue::HeldReplies;
+use super::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
+use super::disk_queue::{DiskQueue, QueueId, QueuedWork};
 use super::slot_order::delayed_by;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
-use crate::commands::failure::Failure;
-use crate::commands::{Command, Flag, ReplySink, events};
-use crate::commit_queue::HeldReplies;
-use crate::core_forwarding::{ForwardedReply, ForwardedRequest, Mail, RequestBatch, ReturnPath};
-use crate::disk_queue::{DiskQueue, QueueId, QueuedWork};
-use crate::dispatch::QueuedRequest;
 use crate::error::Error;
-use crate::job::{Access, Job};
-use crate::locks::{Locks, Waiter};
+use crate::exec::job::{Access, Job};
+use crate::exec::request::{Request, RequestHeader};
+use crate::exec::{Command, Flag, ReplySink, events};
+use crate::replication::QueuedRequest;
 use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
-use crate::request::{Request, RequestHeader};
 use crate::resp::Reply;
+use crate::resp::failure::Failure;
 use crate::shard::attempt::{Attempt, Work};
-use crate::shard::{Key, Shard};
-use crate::shards::Shards;
+use crate::shard::{Key, Shard, Shards};
+use crate::transaction::locks::{Locks, Waiter};
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
 /// Returns true if new work must wait for earlier work on its key or for a lock.
@@ -91,7 +90,7 @@ impl Core {
         self.slot_order.has_parked()
     }
 
-    /// Like [`Core::try_run_request`], but keeps the [order](crate::write_order) of the client's
+    /// Like [`Core::try_run_request`], but keeps the [order](super::write_order) of the client's
     /// writes within a slot, and sends the keyspace events of the request.
     #[inline(always)]
     pub fn try_run_with_events(

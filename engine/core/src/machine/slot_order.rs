@@ -1,4 +1,4 @@
-//! The [write order](crate::write_order) within a slot of a standalone node.
+//! The [write order](super::write_order) within a slot of a standalone node.
 //!
 //! Requests run in order of arrival, except that one which waits for the disk or a lock delays only
 //! its own key. While a client has such a data write, its next announcement in the slot is *parked*,
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use gridkv_cluster::Slot;
 
-use crate::request::{Request, RequestHeader};
+use crate::exec::request::{Request, RequestHeader};
 
 /// The ID of a client, and a slot.
 pub(super) type ClientSlot = (u64, Slot);

@@ -16,11 +16,11 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, Token};
 
 use super::Core;
-use crate::collections::root::Id;
 use crate::error::{Error, Result};
-use crate::job::{Access, Job};
+use crate::exec::job::{Access, Job};
+use crate::root::Id;
+use crate::shard::Shards;
 use crate::shard::orphans::{Cursor, Deletion};
-use crate::shards::Shards;
 
 /// Maximum number of steps in flight on one core, and per event loop iteration.
 const STEP_COUNT_MAX: usize = 32;

@@ -12,8 +12,9 @@ use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use super::*;
 use crate::clock::ManualClock;
-use crate::commands::{Command, table};
-use crate::request::RequestHeader;
+use crate::commands::table;
+use crate::exec::Command;
+use crate::exec::request::RequestHeader;
 use crate::resp::Protocol;
 use crate::shard::dry_run::{DryRun, Effect};
 
@@ -394,7 +395,7 @@ fn large_value_crosses_cores_without_a_copy() {
 /// A socket that has space for this many bytes.
 struct Socket(usize);
 
-impl crate::core_forwarding::ReturnPath for Socket {
+impl super::core_forwarding::ReturnPath for Socket {
     fn send(&self, reply: &[u8]) -> bool {
         assert_eq!(reply, b"$1\r\nx\r\n");
         reply.len() <= self.0

@@ -17,7 +17,7 @@ use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 use super::events::Event;
-use crate::collections::type_name;
+use crate::root::type_name;
 
 /// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
 /// early.

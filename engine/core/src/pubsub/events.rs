@@ -6,7 +6,7 @@
 //!
 //! A core subscribes to the topic while events are enabled on its node and one of its clients may
 //! want them. While the topic has a subscriber, all nodes generate the events of all classes, and
-//! the subscriber's core filters them. [`crate::commands::events`] names the events of commands.
+//! the subscriber's core filters them. [`crate::exec::events`] names the events of commands.
 
 use std::fmt;
 use std::str::FromStr;

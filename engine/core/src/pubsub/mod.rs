@@ -40,3 +40,15 @@ pub mod tracking;
 pub mod waiters;
 
 pub use gridkv_cluster::wire::pubsub::{Entry, PeerMessage, Topic, TopicKind};
+
+use crate::KEY_BYTES_MAX;
+use crate::resp::failure::Failure;
+
+/// Checks the length of a channel name or pattern.
+pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
+    if name.len() > KEY_BYTES_MAX {
+        let text = format!("the channel name exceeds the limit of {KEY_BYTES_MAX} bytes");
+        return Err(Failure::limit(text));
+    }
+    Ok(())
+}

@@ -13,11 +13,10 @@ use smallvec::SmallVec;
 
 use super::directory::{self, Directory, KIND_COUNT};
 use super::events::{self, EventFlags};
-use super::{Topic, TopicKind};
+use super::{Topic, TopicKind, check_channel};
 use crate::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
-use crate::commands::check_channel;
-use crate::commands::failure::Failure;
 use crate::glob;
+use crate::resp::failure::Failure;
 
 /// The prefix of the channels that report the events of one key.
 pub(super) const KEYSPACE: &[u8] = b"__keyspace@";

@@ -8,7 +8,7 @@
 //!   wake-up is never lost with a client that leaves. A client that finds nothing keeps its place.
 //! - A new client queues behind the others without an attempt, unless the key has a backlog. Serving
 //!   a backlog through the queue would allow only one pop per round trip.
-//! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::blocking`].
+//! - A wake-up is only a hint. Elements move through ordinary commands; see [`crate::commands::blocking`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

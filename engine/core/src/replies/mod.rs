@@ -35,9 +35,9 @@ use bytes::Bytes;
 
 use self::marks::HoldMarks;
 use self::shared::SharedFrame;
-use crate::commands::failure::{Failure, is_unknown, partly_applied};
 use crate::error::Error;
 use crate::reply_to::PartOutcome;
+use crate::resp::failure::{Failure, is_unknown, partly_applied};
 use crate::resp::header::write_header;
 use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, Reply};

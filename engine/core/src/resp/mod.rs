@@ -23,6 +23,7 @@ pub(crate) mod inline;
 pub mod arguments;
 pub mod client;
 pub mod error;
+pub mod failure;
 pub mod limits;
 pub mod parser;
 pub mod reply;

@@ -10,11 +10,11 @@ use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
 use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};
-use crate::collections::Kind;
-use crate::commands::failure::Failure;
-use crate::commands::{integer, is_keyword, text};
+use crate::exec::{integer, is_keyword, text};
 use crate::glob;
+use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
+use crate::root::Kind;
 
 /// The overhead of a key in a reply, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;

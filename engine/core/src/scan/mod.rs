@@ -13,7 +13,7 @@ use gridkv_cluster::Token;
 use gridkv_storage::KeyRange;
 
 use crate::error::Error;
-use crate::shards::Shards;
+use crate::shard::Shards;
 
 /// The number of index slots that one step examines.
 pub const STEP_INDEX_SLOTS: usize = 256;

@@ -19,12 +19,11 @@ use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
 use super::task::{Isolation, Output, PART_WORK, Step, Task};
 use super::task_reads::{Exchange, Read, Usage};
-use super::{Key, Role, Shard};
+use super::{Key, Role, Shard, Shards};
 use crate::account::WorkBudget;
-use crate::collections::root::Id;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, try_map_all};
 use crate::reply_to::PartOutcome;
-use crate::shards::{Shards, try_map_all};
+use crate::root::Id;
 
 /// Work that owns its arguments. It appends its reply, if any, to the buffer.
 pub(crate) type Detached = Box<dyn FnOnce(&mut Shards, &mut Vec<u8>) -> PartOutcome>;

@@ -14,9 +14,10 @@ use smallvec::SmallVec;
 use super::overlay::WriteSet;
 use super::records::RecordDecoder;
 use super::task_reads::Usage;
-use super::{KEY_BYTES_MAX, Key, Overlay, Shard};
-use crate::collections::root::Paging;
+use super::{Key, Overlay, Shard};
+use crate::KEY_BYTES_MAX;
 use crate::error::{Error, Result};
+use crate::root::Paging;
 
 /// Further missing keys are requested when the command is retried.
 const MISSING_BYTES_MAX: usize = 1 << 20;

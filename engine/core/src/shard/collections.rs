@@ -1,4 +1,4 @@
-//! Opens [collections](crate::collections) on a shard, and writes their changes atomically.
+//! Opens [collections](crate::types::btree) on a shard, and writes their changes atomically.
 
 use std::sync::atomic::Ordering;
 
@@ -9,12 +9,11 @@ use smallvec::SmallVec;
 use super::task_reads::Usage;
 use super::{Key, SMALL_VALUE_BYTES, Shard};
 use crate::account::Quota;
-use crate::collections::pager::{PageSource, Pager};
-use crate::collections::root::{Id, Owner, PageKey, Paging};
-use crate::collections::{Collection, Kind, hash};
 use crate::coroutine::checkpoint_for;
-use crate::error::{Error, Result};
-use crate::shards::try_map_all;
+use crate::error::{Error, Result, try_map_all};
+use crate::root::{Id, Kind, Owner, PageKey, Paging};
+use crate::types::btree::Collection;
+use crate::types::btree::pager::{PageSource, Pager};
 
 /// The buffers that a shard reuses for all collections.
 #[derive(Default)]
@@ -199,7 +198,7 @@ impl Shard {
             self.assign_id(key, &mut pager.paging)?;
         }
         pager.encode_root(kind, root);
-        let expires_at = hash::record_expiry(root, expires_at);
+        let expires_at = crate::root::record_expiry(root, expires_at);
         if expires_at.is_some_and(|at| at <= self.now) || (pager.is_empty(kind) && !has_pages) {
             return self.remove(key).map(drop);
         }

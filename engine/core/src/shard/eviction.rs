@@ -4,9 +4,9 @@ use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Eviction, Record, RemovalCause};
 
 use super::{Key, Shard};
-use crate::collections::root::Paging;
 use crate::error::Result;
 use crate::pubsub::events::Event;
+use crate::root::Paging;
 
 /// The key that lists the named keyspaces. A cluster never evicts it, which would drop them all.
 pub const KEYSPACES_KEY: &str = "gridkv:keyspaces";

@@ -10,9 +10,10 @@ use smallvec::{SmallVec, smallvec};
 
 use super::collections::Mode;
 use super::{Key, Role, Shard, parse_integer};
-use crate::collections::Kind;
-use crate::collections::hash::{self, Selection, Summary};
 use crate::error::{Error, Result};
+use crate::root::Kind;
+use crate::types::hash::large;
+use crate::types::hash::large::{Selection, Summary};
 
 /// The size up to which a hash stays a single value.
 const SMALL_HASH_BYTES: usize = 8 << 10;
@@ -141,9 +142,9 @@ impl Shard {
         }
         let next_expiry =
             self.with_collection(key, Kind::Hash, Mode::Peek, |it| -> Result<_, E> {
-                start(context, hash::live_count(it)? as usize);
-                hash::for_each(it, |field| visit(context, field))?;
-                Ok(hash::next_expiry(it)?)
+                start(context, large::live_count(it)? as usize);
+                large::for_each(it, |field| visit(context, field))?;
+                Ok(large::next_expiry(it)?)
             })?;
         self.on_fields_cached(key, next_expiry);
         Ok(())
@@ -179,8 +180,8 @@ impl Shard {
         selection: Selection<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Summary> {
-        let summary =
-            self.with_collection(key, Kind::Hash, Mode::Peek, |it| hash::read(it, selection, out))?;
+        let summary = self
+            .with_collection(key, Kind::Hash, Mode::Peek, |it| large::read(it, selection, out))?;
         self.on_fields_cached(key, summary.next_expiry);
         Ok(summary)
     }
@@ -195,7 +196,7 @@ impl Shard {
     pub(crate) fn next_field_expiry(&mut self, key: Key<'_>) -> Result<Option<WallTime>> {
         let now = self.now;
         match small_fields(self.peek(key)?) {
-            Ok(None) => self.with_collection(key, Kind::Hash, Mode::Peek, hash::next_expiry),
+            Ok(None) => self.with_collection(key, Kind::Hash, Mode::Peek, large::next_expiry),
             small => Ok(small.ok().flatten().and_then(|fields| fields.next_expiry(now))),
         }
     }
@@ -246,7 +247,7 @@ impl Shard {
         Edit::normalize(edits);
         let Some(fields) = small_fields(record)? else {
             let (count, next_expiry) = self.update_collection(key, Kind::Hash, |it| {
-                Ok::<_, Error>((hash::edit(it, edits)?, hash::next_expiry(it)?))
+                Ok::<_, Error>((large::edit(it, edits)?, large::next_expiry(it)?))
             })?;
             self.on_fields_cached(key, next_expiry);
             return Ok(count);
@@ -282,7 +283,7 @@ impl Shard {
         let edits: Vec<_> = fields.live(self.now).map(Edit::Set).collect();
         self.replace_collection(key, Kind::Hash, |it| {
             it.set_expiry(expires_at);
-            hash::edit(it, &edits).map(drop)
+            large::edit(it, &edits).map(drop)
         })
     }
 

@@ -39,6 +39,9 @@ pub mod sequencer;
 mod sharing;
 mod snapshots;
 
+pub mod indexes;
+pub(crate) mod owners;
+mod shards;
 mod store;
 pub(crate) mod task;
 pub(crate) mod task_reads;
@@ -64,20 +67,18 @@ use self::dependencies::Dependencies;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 pub use self::hashes::{FieldMap, ShardHash};
+use self::indexes::Views;
 pub use self::key::Key;
 pub use self::once::RequestId;
+use self::owners::Owners;
+pub use self::shards::{Layout, RolledLogs, Shards, roll_logs};
 pub use self::sharing::SAMPLE_INTERVAL;
 pub use self::update::{Current, Update};
 use crate::account::WorkBudget;
-use crate::collections::owners::Owners;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::ReplicaReplyTo;
 pub(crate) use crate::resp::header::parse_integer;
-use crate::views::Views;
-
-/// Maximum key length, in bytes.
-pub const KEY_BYTES_MAX: usize = 64 << 10;
 
 /// Values up to this size in bytes count as small: a command may have many of them pending without
 /// special handling.

@@ -5,8 +5,8 @@ use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
 use super::{Key, Shard};
-use crate::collections::root::{Id, Owner, Paging};
 use crate::error::Result;
+use crate::root::{Id, Owner, Paging};
 
 /// The number of pages that one step deletes.
 const STEP_PAGE_COUNT: u32 = 256;

@@ -1,15 +1,13 @@
 //! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
 
 use bytes::Bytes;
-use gridkv_cluster::TokenKey;
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ValueType, WallTime};
+use gridkv_cluster::{TokenKey, ValueType, WallTime};
 use gridkv_storage::{Lookup, Record};
 
 use super::task_reads::Usage;
 use super::{Key, Shard};
 use crate::account::WorkBudget;
-use crate::collections::hash;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 
@@ -56,7 +54,7 @@ impl RecordDecoder<'_> {
         // If the record has no expiry, neither has the key.
         let expires_at = Some(record.expires_at?);
         if record.value_type == ValueType::Collection {
-            return hash::key_expiry(record.value, expires_at);
+            return crate::root::key_expiry(record.value, expires_at);
         }
         hash.map_or(expires_at, |hash| Fields::new(hash).key_expiry(expires_at))
     }
@@ -155,7 +153,7 @@ impl Shard {
             ValueType::Collection => {
                 self.check_sizes(key, &[])?;
                 let mut value = value.to_vec();
-                let expires_at = hash::record_expiry(&mut value, expires_at);
+                let expires_at = crate::root::record_expiry(&mut value, expires_at);
                 let root = super::collections::mutation(key.bytes, Some(&value));
                 self.apply(key.token, root.with_expiry(expires_at))
             }

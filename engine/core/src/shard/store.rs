@@ -9,7 +9,8 @@ use gridkv_storage::{
 };
 
 use super::task_reads::Usage;
-use super::{KEY_BYTES_MAX, Key, Overlay, Role, SMALL_VALUE_BYTES, Shard, parse_integer};
+use super::{Key, Overlay, Role, SMALL_VALUE_BYTES, Shard, parse_integer};
+use crate::KEY_BYTES_MAX;
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 

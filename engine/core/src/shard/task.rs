@@ -23,22 +23,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::ShardRange;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Instant, Slot, Token};
-use gridkv_storage::Ticket;
-use gridkv_storage::{Eviction, Storage};
+use gridkv_cluster::{Instant, ShardRange, Slot, Token};
+use gridkv_storage::{Eviction, Storage, Ticket};
 
-use super::ShardOptions;
 use super::batch::KeyList;
 use super::overlay::KeyWrite;
 use super::task_reads::{Exchange, Found, Link, Query, Read, TaskReads, Usage, copy_bytes};
-use super::{Key, Shard};
+use super::{Key, Shard, ShardOptions, Shards};
 use crate::account::WorkBudget;
 use crate::coroutine::{self, Coroutine};
 use crate::error::{Error, Result};
 use crate::pubsub::changed::Write;
-use crate::shards::Shards;
 use crate::wait::FIRST_PAUSE_TICKET;
 
 /// The time slice of an attempt and of a step, in the units of [`WorkBudget`]: about 500 pages.

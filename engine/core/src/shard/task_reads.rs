@@ -13,9 +13,9 @@ use gridkv_storage::Record;
 use rustc_hash::FxHashMap;
 
 use super::{Key, Shard, Versioned};
-use crate::collections::root::PageKey;
 use crate::coroutine;
 use crate::error::{Error, Result};
+use crate::root::PageKey;
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;

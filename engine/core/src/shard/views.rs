@@ -1,4 +1,4 @@
-//! A shard's access to its [`views`](crate::views).
+//! A shard's access to its [`views`](super::indexes).
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
@@ -7,7 +7,7 @@ use gridkv_cluster::{Instant, Token, WallTime};
 use gridkv_storage::{KeyRange, Lookup, ReadError, Reporting, Step, StoreEvent};
 
 use super::Shard;
-use crate::views::{ViewOptions, Views};
+use super::indexes::{ViewOptions, Views};
 
 /// The number of index slots whose keys are loaded per step.
 const LOAD_STEP_SLOTS: usize = 4_096;

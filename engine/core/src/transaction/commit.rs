@@ -8,13 +8,11 @@ use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 
 use crate::account::WorkBudget;
-use crate::collections::root::Id;
-use crate::error::{Error, Result};
-use crate::shard::Shard;
+use crate::error::{Error, Result, try_map_all};
+use crate::root::Id;
 use crate::shard::overlay::KeyWrite;
 use crate::shard::sequencer::{Decision, ShardIds};
-use crate::shard::{Key, Role};
-use crate::shards::{Shards, try_map_all};
+use crate::shard::{Key, Role, Shard, Shards};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;

@@ -24,20 +24,19 @@ use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
 use super::commit::Commit;
-use super::{Replies, Transaction};
-use crate::commands::failure::Failure;
-use crate::commands::requests::is_late;
-use crate::commands::scope::Reach;
+use super::locks::BranchId;
 use crate::error::Error;
-use crate::job::{Access, Job};
-use crate::locks::BranchId;
-use crate::shard::Shard;
+use crate::exec::job::{Access, Job};
+use crate::exec::requests::is_late;
+use crate::exec::scope::Reach;
+use crate::exec::transaction::{Replies, Transaction};
+use crate::resp::failure::Failure;
 use crate::shard::attempt::Work;
 use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shard::sequencer::ShardIds;
 use crate::shard::task::{Isolation, Output, PART_WORK, Step, Task};
 use crate::shard::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
-use crate::shards::Shards;
+use crate::shard::{Shard, Shards};
 
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;

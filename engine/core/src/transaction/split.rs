@@ -4,7 +4,7 @@
 //! first cut into one *piece* per key. A command that takes several steps, such as `DBSIZE`, is a
 //! part of its own, and divides the transaction into *stages*.
 //!
-//! Parts run concurrently, in as few rounds as the [write order](crate::write_order) allows:
+//! Parts run concurrently, in as few rounds as the [write order](crate::machine::write_order) allows:
 //!
 //! | round of a stage | parts |
 //! |---|---|
@@ -28,15 +28,15 @@ use gridkv_cluster::TokenKey;
 use gridkv_cluster::model::token::database::Database;
 use smallvec::SmallVec;
 
-use super::{Args, Transaction};
-use crate::commands::effects::Effects;
-use crate::commands::failure::{Failure, is_unknown, partly_applied};
 use crate::commands::multi_key::move_target;
 use crate::commands::slot_transaction::routing_key;
-use crate::commands::{Command, Flag, KeyOp, Run, is_keyword, parse_number, text};
+use crate::exec::effects::Effects;
+use crate::exec::transaction::{Args, Transaction};
+use crate::exec::{Command, Flag, KeyOp, Run, is_keyword, parse_number, text};
 use crate::pubsub::published;
 use crate::replies::Gather;
 use crate::reply_to::PartOutcome;
+use crate::resp::failure::{Failure, is_unknown, partly_applied};
 use crate::resp::reply::encode_error;
 use crate::resp::{Reply, scan_reply};
 

@@ -13,9 +13,9 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use super::btree::Direction;
 use super::stream::{Stream, StreamId};
 use super::{Buffer, concat, span, take, try_visit};
-use crate::collections::Direction;
 use crate::error::{Error, Result};
 
 const NAMES: usize = 1;

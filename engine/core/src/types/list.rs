@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use super::btree::{Collection, Direction};
 use super::{span, try_visit, window};
-use crate::collections::{Collection, Direction};
 use crate::error::{Error, Result};
 
 const ELEMENTS: usize = 0;

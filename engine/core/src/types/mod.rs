@@ -4,7 +4,9 @@
 //! Any method of a view that returns a `Result` can fail with [`Error::Busy`] if a page is on disk,
 //! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.
 
+pub mod btree;
 mod groups;
+pub mod hash;
 mod hyperloglog;
 mod list;
 mod reference;
@@ -16,14 +18,15 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use self::btree::{Collection, Direction};
 pub(crate) use self::groups::{Consumer, Group, Pending};
 pub(crate) use self::hyperloglog::{HyperLogLog, InvalidSketch};
 pub(crate) use self::list::List;
 pub(crate) use self::set::{Members, Set};
 pub(crate) use self::sorted_set::{Cut, SortedSet};
 pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
-use crate::collections::{Collection, Direction, Kind};
 use crate::error::Error;
+use crate::root::Kind;
 use crate::shard::{Key, Shard};
 
 /// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another

@@ -12,7 +12,7 @@
 use arrayvec::ArrayVec;
 
 use super::Buffer;
-use crate::collections::Collection;
+use super::btree::Collection;
 use crate::error::{Error, Result};
 
 /// A shorter first member would rarely repay the code.

@@ -13,12 +13,12 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
 use super::reference::Reference;
 use super::{Buffer, take, try_visit};
-use crate::collections::PRELOAD_KEY_COUNT;
-use crate::collections::{Collection, Direction, Kind};
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
+use crate::root::Kind;
 use crate::shard::{Key, Shard};
 
 pub(super) const MEMBERS: usize = 0;

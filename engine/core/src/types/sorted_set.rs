@@ -10,12 +10,13 @@ use std::ops::Range;
 
 use arrayvec::ArrayVec;
 
+use super::btree::{Collection, Direction, PRELOAD_KEY_COUNT};
 use super::reference::Reference;
 use super::set::{MEMBERS, Members, decode_score, member_key};
 use super::{Buffer, concat, span, take, try_visit};
-use crate::collections::{Collection, Direction, Kind, PRELOAD_KEY_COUNT};
 use crate::coroutine::{paced, sort_by};
 use crate::error::{Error, Result};
+use crate::root::Kind;
 
 const ORDER: usize = 1;
 const SIGN: u64 = 1 << 63;

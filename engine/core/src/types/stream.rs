@@ -10,8 +10,8 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use super::btree::{Collection, Direction};
 use super::{Buffer, concat, take, try_visit};
-use crate::collections::{Collection, Direction};
 use crate::error::{Error, Result};
 
 const ENTRIES: usize = 0;

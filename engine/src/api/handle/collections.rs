@@ -5,9 +5,10 @@ use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 
 use gridkv_cluster::Token;
-use gridkv_core::calls::{self, Call, End, EntryId, Scored, StreamEntry};
+use gridkv_core::commands::calls;
+use gridkv_core::commands::calls::{Call, End, EntryId, Scored, StreamEntry};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Completion, Job, ReplicationHooks};
+use gridkv_core::exec::job::{Access, Completion, Job, ReplicationHooks};
 use gridkv_core::pubsub::{Topic, TopicKind};
 
 use super::{Handle, KeyRequest};

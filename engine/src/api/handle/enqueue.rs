@@ -16,9 +16,9 @@ use std::task::{Context, Poll};
 use event_listener::Event;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::equivalent;
 use gridkv_core::error::Error;
-use gridkv_core::job::ReplicationHooks;
+use gridkv_core::exec::equivalent;
+use gridkv_core::exec::job::ReplicationHooks;
 use gridkv_core::shard::{SetOptions, SetOutcome, Shard};
 use gridkv_net::ring::Doorbell;
 

@@ -1,8 +1,8 @@
 //! Hashes: maps of fields to values, stored under one key.
 
-use gridkv_core::equivalent;
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::equivalent;
+use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{FieldMap, Shard};
 
 use super::{Handle, KeyRequest};

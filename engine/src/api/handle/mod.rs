@@ -16,14 +16,16 @@ use std::sync::{Arc, OnceLock};
 
 use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::{ShardRange, Token, Version};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::equivalent::{self, EquivalentCommand, OwnedArgs};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Completion, Job, JobHeader, ReplicationHooks, with_completion};
+use gridkv_core::exec::equivalent;
+use gridkv_core::exec::equivalent::{EquivalentCommand, OwnedArgs};
+use gridkv_core::exec::job::{
+    Access, Completion, Job, JobHeader, ReplicationHooks, with_completion,
+};
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
-use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
-use gridkv_core::shards::Shards;
+use gridkv_core::resp::failure::Failure;
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Shards};
 use gridkv_storage::{LogStats, Stats};
 
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};

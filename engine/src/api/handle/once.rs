@@ -1,7 +1,7 @@
 //! Idempotent calls, which take effect once however often they are retried.
 
 use gridkv_core::error::{Error, OnceRefusal};
-use gridkv_core::job::ReplicationHooks;
+use gridkv_core::exec::job::ReplicationHooks;
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
 use super::{Handle, KeyRequest};

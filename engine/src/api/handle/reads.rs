@@ -7,7 +7,7 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{
     Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Shard, Versioned,
 };

@@ -2,9 +2,8 @@
 
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
-use gridkv_core::shard::{Current, Shard, Update};
-use gridkv_core::shards::Shards;
+use gridkv_core::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
+use gridkv_core::shard::{Current, Shard, Shards, Update};
 
 use super::Handle;
 use crate::api::local::{JoinHandle, Local, run_and_report};

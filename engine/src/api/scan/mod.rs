@@ -14,9 +14,10 @@ use futures_lite::Stream;
 use futures_lite::future::block_on;
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, JobResult};
+use gridkv_core::exec::job;
+use gridkv_core::exec::job::JobResult;
 use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::Shards;
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;

@@ -7,7 +7,7 @@
 use gridkv_cluster::ShardRange;
 use gridkv_core::error::Error;
 use gridkv_core::scan;
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::Shards;
 use gridkv_storage::KeyRange;
 
 use super::start_step;

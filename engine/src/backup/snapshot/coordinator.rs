@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
-use gridkv_core::dispatch::readiness::UnreadyReason;
 use gridkv_core::error::Error;
-use gridkv_core::shard::Shard;
-use gridkv_core::shards::{Shards, roll_logs};
+use gridkv_core::replication::readiness::UnreadyReason;
+use gridkv_core::shard::{Shard, Shards, roll_logs};
 use gridkv_storage::directory::{ClusterPart, SnapshotName, SnapshotSpec};
 
 use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};

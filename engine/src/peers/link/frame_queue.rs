@@ -111,7 +111,7 @@ mod tests {
         assert!(queue.frame_for(usize::MAX).is_none());
         assert_eq!(take_bodies(&mut queue), [(1, 10)]);
         // The largest value with the longest key fits.
-        let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
+        let value_and_key = (512 << 20) + gridkv_core::KEY_BYTES_MAX;
         assert!(queue.frame_for(value_and_key + OVERHEAD_BYTES_MAX).is_some());
     }
 }

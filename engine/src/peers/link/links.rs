@@ -26,7 +26,7 @@ use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Integrity, Kind};
 use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
-use gridkv_core::dispatch::PeerShard;
+use gridkv_core::replication::PeerShard;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 

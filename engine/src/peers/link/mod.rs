@@ -25,7 +25,7 @@ use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
-use gridkv_core::dispatch::PeerShard;
+use gridkv_core::replication::PeerShard;
 use gridkv_net::ring::ConnectionId;
 
 use self::frame_queue::FrameQueue;

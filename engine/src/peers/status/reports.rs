@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::NodeId;
 use gridkv_cluster::wire::call::{Call, CallReply, Report};
-use gridkv_core::dispatch::Replication;
 use gridkv_core::error::Error;
+use gridkv_core::replication::Replication;
 use gridkv_core::shard::{HANG_THRESHOLD, Shard};
 
 use super::Status;

@@ -1,5 +1,5 @@
 //! Exports traced operations to the log and to an OTLP collector. See
-//! [`gridkv_core::dispatch::traces`].
+//! [`gridkv_core::replication::traces`].
 //!
 //! ```text
 //!   set done  operation=5f3a12c90001 key="user:1" took=812us                   on the coordinator
@@ -8,7 +8,7 @@
 //! ```
 
 use gridkv_cluster::NodeId;
-use gridkv_core::dispatch::traces::{Span, SpanPart};
+use gridkv_core::replication::traces::{Span, SpanPart};
 
 use crate::peers::host::PeerHost;
 

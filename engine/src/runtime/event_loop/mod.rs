@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
-use gridkv_core::core_forwarding::Mail;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
+use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_net::ring::Wait;
 
 use super::executor::{self, AsyncFd};

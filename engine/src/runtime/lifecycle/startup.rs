@@ -16,8 +16,7 @@ use event_listener::Event;
 use futures_lite::FutureExt;
 use gridkv_cluster::{TokenKey, WallTime};
 use gridkv_core::error::error_chain;
-use gridkv_core::shard::SMALL_VALUE_BYTES;
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::{Layout, SMALL_VALUE_BYTES};
 use gridkv_net::ring::Doorbell;
 use gridkv_storage::{Backend, Registry};
 

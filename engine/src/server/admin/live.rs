@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use futures_lite::future::block_on;
-use gridkv_core::commands::text;
 use gridkv_core::error::Error;
+use gridkv_core::exec::text;
 use serde::Serialize;
 
 use super::history::{History, Sample};

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::catalog::{Catalog, Kind};
-use gridkv_core::acl::DEFAULT_USER;
-use gridkv_core::acl::denied::Reason;
-use gridkv_core::acl::rules::{self, Selector, matching_commands};
-use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::acl::denied::Reason;
+use gridkv_core::commands::acl::rules::{Selector, matching_commands};
+use gridkv_core::commands::acl::{DEFAULT_USER, rules};
 use gridkv_core::commands::table::{all, lookup, resolve};
-use gridkv_core::commands::{Flag, integer, is_keyword, text};
+use gridkv_core::exec::{Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
+use gridkv_core::resp::failure::Failure;
 
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall, TaskCall};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{Command, Flag, Run, integer, is_keyword};
+use gridkv_core::exec::{Command, Flag, Run, integer, is_keyword};
+use gridkv_core::resp::failure::Failure;
 
 use super::{Result, TaskCall};
 use crate::server::driver::ServerCore;

@@ -1,12 +1,12 @@
 //! COMMAND and its subcommands, which describe the commands to clients.
 
-use gridkv_core::acl::rules::categories;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::key_use::KeySeries;
+use gridkv_core::commands::acl::rules::categories;
 use gridkv_core::commands::table::{ALL, find, resolve};
-use gridkv_core::commands::{Command, Flag, KeySearch, Run, is_keyword, text};
+use gridkv_core::exec::key_use::KeySeries;
+use gridkv_core::exec::{Command, Flag, KeySearch, Run, is_keyword, text};
 use gridkv_core::glob;
 use gridkv_core::resp::Reply;
+use gridkv_core::resp::failure::Failure;
 
 use super::reply::ReplyExt as _;
 use super::{Result, SessionCall};

@@ -1,7 +1,8 @@
 //! Maps command names to their handlers, for the commands that need a connection, a task or the
 //! node.
 
-use gridkv_core::commands::{Command, Run, table};
+use gridkv_core::commands::table;
+use gridkv_core::exec::{Command, Run};
 
 use super::Handler::{self, Session};
 use super::cluster::{self, sentinel};

@@ -22,9 +22,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_keyword, text};
+use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::reply_to::ReplyPosition;
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Protocol, Reply};
 
 use self::scope::TaskClient;

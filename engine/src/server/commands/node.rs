@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_keyword, text};
+use gridkv_core::exec::{integer, is_keyword, text};
+use gridkv_core::resp::failure::Failure;
 use gridkv_storage::Durability;
 
 use super::reply::ReplyExt as _;

@@ -1,12 +1,11 @@
 //! Snapshots: BGSAVE, SAVE, LASTSAVE, GRIDKV SNAPSHOT.
 
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_keyword, text};
+use gridkv_core::exec::{is_keyword, text};
+use gridkv_core::resp::failure::Failure;
 
 use super::reply::ReplyExt as _;
 use super::{Result, TaskCall};
-use crate::backup::snapshot::Snapshots;
-use crate::backup::snapshot::{SnapshotError, start};
+use crate::backup::snapshot::{SnapshotError, Snapshots, start};
 
 impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {

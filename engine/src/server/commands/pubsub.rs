@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_keyword, text};
-use gridkv_core::glob;
+use gridkv_core::exec::{integer, is_keyword, text};
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::router::ClientRef;
 use gridkv_core::pubsub::tracking::{Mode, Options};
-use gridkv_core::shard::KEY_BYTES_MAX;
+use gridkv_core::resp::failure::Failure;
+use gridkv_core::{KEY_BYTES_MAX, glob};
 
 use super::reply::ReplyExt as _;
 use super::session::parse_on_off;

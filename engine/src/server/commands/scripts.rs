@@ -1,10 +1,10 @@
-//! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::scripts`].
+//! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::commands::scripts`].
 
 use gridkv_cluster::catalog::Kind;
 use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::scripts::cache::digest;
+use gridkv_core::commands::scripts::cache::digest;
+use gridkv_core::resp::failure::Failure;
 
 use super::keys::reads::join_all;
 use super::{Result, SessionCall, TaskCall};
@@ -33,7 +33,7 @@ pub(super) async fn load_in_cluster(mut call: TaskCall) -> Result {
 /// Compiles and caches a script, and returns its digest.
 fn register(state: &mut ServerState, source: &[u8]) -> Result<String> {
     #[cfg(feature = "scripts")]
-    gridkv_core::scripts::lua::check(state.core.budget(), source)?;
+    gridkv_core::commands::scripts::lua::check(state.core.budget(), source)?;
     if state.is_replicated() {
         state
             .node

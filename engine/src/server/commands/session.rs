@@ -1,13 +1,13 @@
 //! Connection commands, and others that the client's own core can serve immediately.
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::acl::DEFAULT_USER;
-use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::acl::DEFAULT_USER;
+use gridkv_core::commands::acl::denied::Denial;
 use gridkv_core::commands::databases::parse_database;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{REDIS_VERSION, integer, is_keyword, text};
+use gridkv_core::exec::{REDIS_VERSION, integer, is_keyword, text};
 use gridkv_core::pubsub::tracking::Mode;
 use gridkv_core::resp::Protocol;
+use gridkv_core::resp::failure::Failure;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::docs::checked_pattern;

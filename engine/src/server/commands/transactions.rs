@@ -8,13 +8,12 @@ use std::rc::Rc;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{Command, Run};
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
-use gridkv_core::shard::Key;
-use gridkv_core::shards::Shards;
-use gridkv_core::transaction::{Transaction, Watch};
+use gridkv_core::exec::job::Access;
+use gridkv_core::exec::transaction::{Transaction, Watch};
+use gridkv_core::exec::{Command, Run};
+use gridkv_core::resp::failure::Failure;
+use gridkv_core::shard::{Key, Shards};
 
 use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;

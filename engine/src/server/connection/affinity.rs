@@ -1,4 +1,4 @@
-//! Moves a connection to the core that owns most of its keys. See [`gridkv_core::affinity`].
+//! Moves a connection to the core that owns most of its keys. See [`gridkv_core::machine::affinity`].
 //!
 //! The old core starts no further request, sends all outstanding replies, and then posts the socket
 //! with the client's settings and its buffered input. The client notices nothing.

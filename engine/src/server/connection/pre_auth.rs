@@ -13,7 +13,7 @@
 
 use std::time::Instant;
 
-use gridkv_core::commands::failure::Failure;
+use gridkv_core::resp::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::input::Input;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use gridkv_core::core_forwarding::ReturnPath;
+use gridkv_core::machine::core_forwarding::ReturnPath;
 use gridkv_net::ring::RemoteSender;
 
 use crate::runtime::mailbox::Port;

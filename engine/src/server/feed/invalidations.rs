@@ -5,12 +5,12 @@
 
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_core::account::{ClientCharge, ENTRY_BYTES};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::text;
+use gridkv_core::exec::text;
 use gridkv_core::pubsub::directory::Subscriber;
 use gridkv_core::pubsub::router::{ClientRef, Redirect};
 use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::pubsub::{Entry, Topic, TopicKind};
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 

@@ -3,11 +3,11 @@
 
 use std::time::Instant;
 
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::fanout::{Connections, Disconnect, Limits, OutputState};
 use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::reply_to::ReplyPosition;
+use gridkv_core::resp::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::{FlushList, serving_session};

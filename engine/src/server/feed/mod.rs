@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::fanout::Fanout;
 use gridkv_core::pubsub::subscriptions::SubscribingClient;
 use gridkv_core::pubsub::tracking::TrackingTable;
+use gridkv_core::resp::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
 use super::Server;

@@ -2,12 +2,12 @@
 
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
-use gridkv_core::acl::denied::Denial;
+use gridkv_core::commands::acl::denied::Denial;
 use gridkv_core::commands::databases::{anchor_in_zero, qualify};
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::unsupported::data_type_of;
-use gridkv_core::commands::{Command, Flag, Run, text};
-use gridkv_core::transaction::Args;
+use gridkv_core::exec::transaction::Args;
+use gridkv_core::exec::{Command, Flag, Run, text};
+use gridkv_core::resp::failure::Failure;
 
 use super::{Pause, Session, pubsub};
 use crate::server::state::ServerState;

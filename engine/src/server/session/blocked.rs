@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gridkv_core::KEY_BYTES_MAX;
 use gridkv_core::account::ENTRY_BYTES;
-use gridkv_core::blocking::{Action, BlockingCommand};
-use gridkv_core::commands::{Command, text};
+use gridkv_core::commands::blocking::{Action, BlockingCommand};
+use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::exec::{Command, text};
 use gridkv_core::pubsub::waiters::Waiter;
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::resp::Reply;
-use gridkv_core::shard::KEY_BYTES_MAX;
-use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
 
 use super::{Phase, Session};

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::replies::shared::DeferredPushes;
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Parser, Reply};
 
 use super::{Phase, Session};

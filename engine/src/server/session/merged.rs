@@ -11,12 +11,12 @@
 //! runs key by key, without isolation.
 
 use gridkv_cluster::model::token::database::name_of;
-use gridkv_core::commands::{Command, Run};
+use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::exec::{Command, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
 use gridkv_core::resp::Parser;
-use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Completed;
 
 use super::transaction::Replay;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Requests of one connection start and are replied to in order. Those on the same key also
-//!   execute in order, and announcements [follow earlier data writes](gridkv_core::write_order).
+//!   execute in order, and announcements [follow earlier data writes](gridkv_core::machine::write_order).
 //! - A write that has started completes, whatever happens to its connection.
 //! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
 //!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
@@ -33,18 +33,18 @@ use std::time::Instant;
 
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::WorkBudget;
-use gridkv_core::affinity::Affinity;
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Command, Flag, KeySearch};
+use gridkv_core::exec::{Command, Flag, KeySearch};
+use gridkv_core::machine::affinity::Affinity;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::ReplyQueue;
 use gridkv_core::replies::shared::DeferredPushes;
+use gridkv_core::resp::failure::Failure;
 
+use gridkv_core::KEY_BYTES_MAX;
+use gridkv_core::machine::write_order::DataWrites;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
-use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::wait::DurablePoint;
-use gridkv_core::write_order::DataWrites;
 use gridkv_net::ring::ConnectionId;
 use smallvec::SmallVec;
 

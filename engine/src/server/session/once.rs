@@ -1,13 +1,13 @@
 //! `GRIDKV ONCE id [SEQ number] command ...`: an idempotent request, which takes effect once
 //! however often a client retries it.
 
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::slot_transaction::{encode, parse_sequence, routing_key};
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Command, Flag, Run, is_keyword};
+use gridkv_core::exec::transaction::{Args, Transaction};
+use gridkv_core::exec::{Command, Flag, Run, is_keyword};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::{Key, RequestId};
-use gridkv_core::transaction::{Args, Transaction};
 use gridkv_core::wait::Completed;
 
 use super::Session;

@@ -1,20 +1,20 @@
 //! Holds the announcements of a session until its earlier data writes are complete. See
-//! [`gridkv_core::write_order`].
+//! [`gridkv_core::machine::write_order`].
 
 use gridkv_cluster::{ShardRange, Token};
 use gridkv_core::account::{ENTRY_BYTES, WorkBudget};
-use gridkv_core::commands::effects::Effects;
 use gridkv_core::commands::strings::len_to_i64;
-use gridkv_core::commands::{Command, Run};
+use gridkv_core::exec::effects::Effects;
+use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::exec::transaction::Args;
+use gridkv_core::exec::{Command, Run};
+use gridkv_core::machine::write_order::Completion;
 use gridkv_core::pubsub::router::messages;
 use gridkv_core::pubsub::{TopicKind, published};
 use gridkv_core::replies::{Gather, ReplyQueue};
 use gridkv_core::reply_to::PartOutcome;
-use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
-use gridkv_core::transaction::Args;
 use gridkv_core::wait::{DurablePoint, HoldState};
-use gridkv_core::write_order::Completion;
 
 use super::Session;
 use crate::server::held_state::{Held, HeldMessage, HeldRequest};
@@ -146,7 +146,7 @@ impl Session {
         args: &[&[u8]],
     ) {
         let must_wait = self.replies.waiting_count() > 0 || self.must_hold_messages(state);
-        if must_wait && gridkv_core::commands::check_channel(args[1]).is_ok() {
+        if must_wait && gridkv_core::pubsub::check_channel(args[1]).is_ok() {
             let sequence = self.defer_reply(state, Gather::One, 1, &[]).sequence;
             self.hold_message(state, (kind, args[1], args[2]), Some(sequence));
         } else {

@@ -1,16 +1,16 @@
 //! The subscriptions, pushed messages and client-side cache of a client; see
 //! [`feed`](crate::server::feed).
 
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::strings::len_to_i64;
-use gridkv_core::commands::{Command, Flag, Run, check_channel};
-use gridkv_core::pubsub::TopicKind;
+use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::pubsub::router::PublishIntent;
 use gridkv_core::pubsub::tracking::Mode;
+use gridkv_core::pubsub::{TopicKind, check_channel};
 use gridkv_core::replies::Gather;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
-use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::Reply;
+use gridkv_core::resp::failure::Failure;
 
 use super::Session;
 use crate::server::driver::ServerCore;

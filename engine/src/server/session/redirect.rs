@@ -12,8 +12,8 @@
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::{Slot, Token};
-use gridkv_core::commands::Command;
-use gridkv_core::commands::failure::Failure;
+use gridkv_core::exec::Command;
+use gridkv_core::resp::failure::Failure;
 
 use super::client::{Client, ReplyMode};
 use crate::config::ClientAddress;

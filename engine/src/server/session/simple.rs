@@ -1,4 +1,4 @@
-//! The fast path for [simple requests](gridkv_core::simple_batch).
+//! The fast path for [simple requests](gridkv_core::commands::simple_batch).
 //!
 //! It does what [`Session::execute`] does, but checks once per batch that no feature applies, such
 //! as ACL rules, tracking or a transaction. A simple request cannot enable one. The limits on output
@@ -7,9 +7,9 @@
 use bytes::Bytes;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::{Command, ReplySink};
+use gridkv_core::commands::simple_batch::{SimpleBatch, SimpleRequest};
+use gridkv_core::exec::{Command, ReplySink};
 use gridkv_core::reply_to::PartOutcome;
-use gridkv_core::simple_batch::{SimpleBatch, SimpleRequest};
 use gridkv_core::wait::Completed;
 
 use super::merged::Merged;

@@ -10,10 +10,10 @@ use gridkv_cluster::Slot;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::slot_transaction::{encode, routing_key};
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Command, Flag, Run};
+use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::exec::transaction::{Args, Transaction};
+use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
-use gridkv_core::request::RequestHeader;
-use gridkv_core::transaction::{Args, Transaction};
 
 use super::{Session, WINDOW_BYTES};
 use crate::server::commands::transactions::bypasses_queue;

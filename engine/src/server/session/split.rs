@@ -1,10 +1,10 @@
 //! Drives the [`Split`] transaction of a session. Later requests wait for its reply.
 
 use gridkv_core::account::WorkBudget;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{Run, text};
+use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::exec::{Run, text};
 use gridkv_core::reply_to::{PartOutcome, ReplyTo};
-use gridkv_core::transaction::Transaction;
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::transaction::split::{InFlight, PartKind, Split};
 
 use super::{COLLECTION_READ_COUNT_MAX, Session};

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use gridkv_cluster::catalog::Entry;
-use gridkv_core::acl::{DEFAULT_USER, User};
-use gridkv_core::commands::text;
+use gridkv_core::commands::acl::{DEFAULT_USER, User};
+use gridkv_core::exec::text;
 
 use super::{Table, Users, edit, read_acl_file, with_default};
 

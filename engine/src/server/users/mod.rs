@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use gridkv_core::acl::rules::{Selector, has_whitespace, join_selectors};
-use gridkv_core::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
-use gridkv_core::commands::text;
+use gridkv_core::commands::acl::rules::{Selector, has_whitespace, join_selectors};
+use gridkv_core::commands::acl::{DEFAULT_USER, PasswordDigest, User, password_digest};
+use gridkv_core::exec::text;
 use gridkv_storage::atomic_file::{Access, replace};
 
 pub(crate) use self::acl_log::AclLog;

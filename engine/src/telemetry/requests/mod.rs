@@ -19,7 +19,7 @@ pub(crate) mod slowlog;
 use std::time::{Duration, Instant};
 
 use gridkv_core::commands::table::{all, index_of};
-use gridkv_core::commands::{Command, Flag, Run};
+use gridkv_core::exec::{Command, Flag, Run};
 use hdrhistogram::Histogram;
 
 use self::hot_keys::HotKeys;

@@ -1,7 +1,7 @@
 //! Redacts passwords, scripts, values and message payloads from requests for logging.
 
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{Flag, Run};
+use gridkv_core::exec::{Flag, Run};
 
 /// The placeholder for a redacted argument.
 const REDACTED: &[u8] = b"(redacted)";
@@ -37,7 +37,7 @@ pub(crate) fn name_and_keys<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gridkv_core::commands::text;
+    use gridkv_core::exec::text;
 
     #[test]
     fn redacted_arguments_contain_no_secrets() {

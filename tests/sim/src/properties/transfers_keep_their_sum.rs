@@ -3,7 +3,7 @@
 //! The collection in the same slot is never damaged.
 
 use gridkv_cluster::{Instant, Version};
-use gridkv_core::collections::is_intact;
+use gridkv_core::types::btree::is_intact;
 
 use super::{flush_cutoff, majority};
 use crate::workloads::transfers::{ACCOUNT_COUNT, Audit, account, parse_balance};

@@ -7,20 +7,20 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::Command;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, Job, JobResult};
+use gridkv_core::exec::job::{Job, JobResult};
+use gridkv_core::exec::request::RequestHeader;
+use gridkv_core::exec::transaction::{Transaction, Watch};
+use gridkv_core::exec::{Command, job};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
-use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
 };
 use gridkv_core::scan;
 use gridkv_core::scan::command::{ScanCommand, StepRequest};
-use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
 
 use super::SharedNode;

@@ -1,6 +1,6 @@
 //! The history of client requests and replies, ordered by a single logical clock.
 
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::Layout;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The time of an event that never happened.

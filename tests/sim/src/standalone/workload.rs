@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::{ShardRange, Timestamp, Token};
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, JobHeader, ReplicationHooks};
+use gridkv_core::exec::job;
+use gridkv_core::exec::job::{JobHeader, ReplicationHooks};
+use gridkv_core::exec::transaction::Watch;
 use gridkv_core::resp::Value;
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan;
-use gridkv_core::shard::{Key, Shard};
-use gridkv_core::shards::{Shards, roll_logs};
-use gridkv_core::transaction::Watch;
+use gridkv_core::shard::{Key, Shard, Shards, roll_logs};
 use gridkv_storage::KeyRange;
-use gridkv_storage::file::cuts_of_copies;
-use gridkv_storage::file::{RestoreWindow, read_copies};
+use gridkv_storage::file::{RestoreWindow, cuts_of_copies, read_copies};
 
 use super::connection::Connection;
 use super::history::{Action, List, Outcome};

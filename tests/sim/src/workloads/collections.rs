@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::Slot;
-use gridkv_core::collections::{Collection, Direction, Kind};
 use gridkv_core::error::Error;
+use gridkv_core::root::Kind;
 use gridkv_core::shard::Shard;
+use gridkv_core::types::btree::{Collection, Direction};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The tag of all calls on the collection.

@@ -3,10 +3,10 @@
 
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::{Now, ShardRange, Token, Version, WallTime};
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;
-use gridkv_core::views::ViewOptions;
+use gridkv_core::shard::indexes::ViewOptions;
 use gridkv_storage::shared::SharedReader;
 use gridkv_storage::{ReadError, Record};
 

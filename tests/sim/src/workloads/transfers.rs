@@ -49,8 +49,7 @@ pub(crate) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Er
 /// Returns all balances, separated by spaces.
 pub(crate) fn audit(shard: &mut Shard) -> Result<Vec<u8>, Error> {
     let balance = |number| shard.get(&account(number)).map(|it| parse_balance(it).to_string());
-    gridkv_core::shards::try_map_all(0..ACCOUNT_COUNT, balance)
-        .map(|all| all.join(" ").into_bytes())
+    gridkv_core::error::try_map_all(0..ACCOUNT_COUNT, balance).map(|all| all.join(" ").into_bytes())
 }
 
 /// A transfer that may have taken effect.

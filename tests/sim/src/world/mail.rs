@@ -11,7 +11,7 @@ use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::ReplyTo;
 use gridkv_cluster::topology::gc::GcReport;
 use gridkv_cluster::topology::slots::Backfill;
-use gridkv_core::core_forwarding::Mail;
+use gridkv_core::machine::core_forwarding::Mail;
 
 use crate::world::driver::Call;
 

@@ -19,17 +19,16 @@ use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, MemberOutput, Membership};
 use gridkv_cluster::quorum::{Level, PeerLag, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;
-use gridkv_cluster::topology::{Change, Refusal, Topology};
+use gridkv_cluster::topology::{Change, Refusal, Survey, Topology};
 use gridkv_cluster::wire::message;
 use gridkv_cluster::{
     Instant, MemberId, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
 };
-use gridkv_core::dispatch::{PeerShard, Replication, ReplicationOutput};
+use gridkv_core::replication::{PeerShard, Replication, ReplicationOutput};
 use gridkv_core::reply_to::LinkId;
-use gridkv_core::shards::Layout;
+use gridkv_core::shard::Layout;
 use gridkv_storage::Storage;
 use rkyv::util::AlignedVec;
 

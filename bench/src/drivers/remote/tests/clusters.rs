@@ -3,7 +3,7 @@
 use std::sync::{Mutex, OnceLock};
 
 use gridkv_cluster::Slot;
-use gridkv_core::rdb::Commands;
+use gridkv_core::commands::rdb::Commands;
 
 use super::*;
 use crate::workload::CustomCommand;

@@ -5,7 +5,8 @@
 
 use super::sets::Scores;
 use super::*;
-use crate::collections::{Kind, PRELOAD_KEY_COUNT};
+use crate::root::Kind;
+use crate::types::btree::PRELOAD_KEY_COUNT;
 use crate::types::{Members, Set, SortedSet};
 
 /// The operation, as a parameter of a handler.

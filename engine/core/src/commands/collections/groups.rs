@@ -2,7 +2,7 @@
 
 use super::streams::{parse_bound, parse_id, parse_ids, write_entry, write_id};
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{Group, Pending, Stream, StreamId};
 
 /// `XAUTOCLAIM` examines this many pending entries for each that it may claim.

@@ -1,7 +1,7 @@
 //! HyperLogLog commands.
 
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{HyperLogLog, InvalidSketch};
 
 /// The approximate work of merging a sketch.

@@ -1,7 +1,7 @@
 //! List commands.
 
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{List, span};
 
 pub(super) const ENDS: [&str; 2] = ["LEFT", "RIGHT"];

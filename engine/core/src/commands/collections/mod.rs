@@ -2,7 +2,7 @@
 //! The handlers parse arguments and write replies; the data structures are in [`crate::types`].
 //!
 //! The handler of a blocking command makes one attempt and replies with null if there is no data.
-//! That is its behaviour in a transaction or script. Otherwise [`crate::blocking`] repeats it.
+//! That is its behaviour in a transaction or script. Otherwise [`super::blocking`] repeats it.
 
 pub(super) mod algebra;
 pub(super) mod groups;
@@ -22,14 +22,14 @@ use arrayvec::ArrayString;
 use gridkv_cluster::WallTime;
 use gridkv_cluster::model::token::database::name_of;
 
-use super::failure::{Failure, Result};
-use super::scope::TxnScope;
-use super::{Command, integer, is_keyword, parse_number, text};
 pub(crate) use crate::account::Quota;
-use crate::collections::Direction;
 use crate::coroutine::{checkpoint, paced, sort_by};
+use crate::exec::scope::TxnScope;
+use crate::exec::{Command, integer, is_keyword, parse_number, text};
 use crate::resp::Reply;
+use crate::resp::failure::{Failure, Result};
 use crate::shard::{Key, Shard};
+use crate::types::btree::Direction;
 
 /// The end at which a command starts, as a parameter of its handler.
 pub(super) const FRONT: bool = true;

@@ -3,7 +3,7 @@
 use super::algebra::{collector, store_scored};
 use super::sets::Scores;
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{Cut, SortedSet, span, window};
 
 /// The meaning of the bounds of a range, as a parameter of a handler.

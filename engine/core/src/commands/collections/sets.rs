@@ -1,12 +1,12 @@
 //! Commands on one set, and the sampling and scanning that sorted sets share with them.
 
 use super::*;
-use crate::collections::Kind;
-use crate::commands::KeyCall;
 use crate::coroutine::paced;
+use crate::exec::KeyCall;
 use crate::glob;
 use crate::resp::Protocol;
 use crate::resp::reply::write_double;
+use crate::root::Kind;
 use crate::types::{Members, Set};
 
 /// A scan returns a collection of up to this many members in one call, as Redis does.

@@ -4,8 +4,8 @@ use gridkv_cluster::model::token::database::Database;
 
 use super::algebra::collector;
 use super::*;
-use crate::collections::Kind;
 use crate::error::Error;
+use crate::root::Kind;
 use crate::shard::task_reads::Usage;
 use crate::types::{List, Members, SortedSet, window};
 

@@ -2,8 +2,9 @@
 
 use super::sets::{Scores, look_up, scan_members, write_sample};
 use super::*;
-use crate::collections::{Kind, PRELOAD_KEY_COUNT};
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
+use crate::root::Kind;
+use crate::types::btree::PRELOAD_KEY_COUNT;
 use crate::types::{SortedSet, window};
 
 pub(super) const ENDS: [&str; 2] = ["MIN", "MAX"];

@@ -3,7 +3,7 @@
 use super::groups::{command_group, subcommand_group, subcommand_syntax};
 use super::streams::{parse_bound, write_entries, write_entry, write_id};
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{Group, Stream, StreamId, span};
 
 /// The number of pending entries that `XPENDING` examines at a time.

@@ -1,7 +1,7 @@
 //! Commands on the entries of a stream, and the syntax of IDs.
 
 use super::*;
-use crate::commands::KeyCall;
+use crate::exec::KeyCall;
 use crate::types::{EntryFields, Stream, StreamId, span, window};
 
 /// Approximate trimming removes a multiple of this many entries, so that most appends to a capped

@@ -7,14 +7,14 @@ use gridkv_cluster::hash::{Edit, Field};
 use smallvec::SmallVec;
 
 use super::{ReplyBudget, Result, live_count, reply_with_fields};
-use crate::collections::hash::Selection;
-use crate::commands::failure::Failure;
 use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_expiry_condition, round_to_seconds};
 use crate::commands::strings::TimeUnit;
-use crate::commands::{KeyCall, integer, is_keyword, text};
 use crate::error::Error;
+use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::resp::Reply;
+use crate::resp::failure::Failure;
 use crate::shard::Expiry;
+use crate::types::hash::large::Selection;
 
 type Args<'w> = &'w [&'w [u8]];
 

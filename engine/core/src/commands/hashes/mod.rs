@@ -9,15 +9,14 @@ use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::smallvec;
 
 use super::collections::Quota;
-use super::failure::{Failure, Result};
 use super::strings::{add_floats, len_to_i64, parse_float};
-use super::{KeyCall, integer, is_keyword, text};
-use crate::collections::hash::{POSITION_END, Selection, Summary, position};
-use crate::coroutine::paced;
-use crate::coroutine::{checkpoint, pause};
+use crate::coroutine::{checkpoint, paced, pause};
 use crate::error::Error;
+use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::glob;
+use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
+use crate::types::hash::large::{POSITION_END, Selection, Summary, position};
 
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;

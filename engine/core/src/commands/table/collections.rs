@@ -1,14 +1,13 @@
 //! The commands on lists, sets, sorted sets, streams and HyperLogLogs, sorted by name.
 
 use super::row::*;
-use crate::commands::Flag;
 use crate::commands::collections::algebra::{self, DIFFERENCE, INTERSECTION, UNION};
 use crate::commands::collections::ranges::{self, BY_NAME, BY_RANK, BY_SCORE};
 use crate::commands::collections::{
     BACK, FRONT, groups, hyperloglogs, lists, sets, sort, sorted_sets, stream_info, stream_reads,
     streams,
 };
-use crate::commands::{Command, Run};
+use crate::exec::{Command, Flag, Run};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Command] = &[

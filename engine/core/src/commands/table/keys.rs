@@ -1,9 +1,9 @@
 //! The commands on keys of any type, and on strings and hashes, sorted by name.
 
 use super::row::*;
-use crate::commands::Flag;
 use crate::commands::hashes::{self, expiry as fields};
-use crate::commands::{Command, KeyOp, Run, bits, conditional, dumps, keys, multi_key, strings};
+use crate::commands::{bits, conditional, dumps, keys, multi_key, strings};
+use crate::exec::{Command, Flag, KeyOp, Run};
 use crate::shard::Shard;
 
 #[rustfmt::skip]

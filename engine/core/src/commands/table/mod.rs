@@ -11,7 +11,7 @@ mod server;
 
 use std::sync::LazyLock;
 
-use super::{Command, Run};
+use crate::exec::{Command, Run};
 
 /// The table is empty in builds that serve no clients.
 #[cfg(not(feature = "commands"))]

@@ -1,13 +1,13 @@
 //! The notation for rows of the command table. Columns: name, arity, flags, group, first Redis
 //! version, execution, summary.
 
-use crate::commands::effects::Effects;
-pub(super) use crate::commands::key_use::{
+use crate::exec::effects::Effects;
+pub(super) use crate::exec::key_use::{
     ADDS, APPENDS, CHANGES, COMBINES, COPIES, DELETES, MERGES, MOVES, READS, READS_METADATA,
     REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
 };
-use crate::commands::key_use::{AccessSpec, KeyUses, KeyUsesFn};
-use crate::commands::{Command, Flag, KeySearch, KeySpec, Run};
+use crate::exec::key_use::{AccessSpec, KeyUses, KeyUsesFn};
+use crate::exec::{Command, Flag, KeySearch, KeySpec, Run};
 
 type Flags = &'static [Flag];
 

@@ -1,10 +1,9 @@
 //! The commands for connections, transactions, scripts, pub/sub and administration, sorted by name.
 
 use super::row::*;
-use crate::commands::listing;
-use crate::commands::{Command, Flag, Run, keys, slot_transaction};
+use crate::commands::{keys, listing, scripts, slot_transaction};
+use crate::exec::{Command, Flag, Run};
 use crate::pubsub::TopicKind;
-use crate::scripts;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Command] = &[

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_cluster::{Mutation, WallTime};
-use gridkv_core::collections;
+use gridkv_core::types::btree;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, is_file_backend};
 use serde_json::{Value, json};
@@ -102,7 +102,7 @@ fn check_shards(directory: &Directory, role: Role) -> Result<Vec<ShardReport>, S
         // The pages of an expired collection may have been deleted.
         role == Role::Member
             || root.expires_at.is_some_and(|at| at <= now)
-            || collections::is_intact(root.value.unwrap_or_default(), read)
+            || btree::is_intact(root.value.unwrap_or_default(), read)
     };
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();

@@ -1,7 +1,7 @@
 //! `gridkv import`: copies the keys of a Redis or Valkey dump or append-only log to a running node.
 //!
 //! 1. Validate all input, so that nothing of a corrupt file is written.
-//! 2. Replay the logged commands in this process ([`gridkv_core::aof`]), on the keys that they
+//! 2. Replay the logged commands in this process ([`gridkv_core::commands::aof`]), on the keys that they
 //!    name.
 //! 3. Write the final value of each key. The other keys of the dump are streamed.
 //!
@@ -20,8 +20,8 @@ use gridkv::{KEY_BYTES_MAX, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_cluster::{ShardRange, TokenKey};
-use gridkv_core::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
-use gridkv_core::rdb::{Value, dump};
+use gridkv_core::commands::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
+use gridkv_core::commands::rdb::{Value, dump};
 use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use super::admin::node_flag;

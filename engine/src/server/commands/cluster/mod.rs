@@ -13,11 +13,11 @@ use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{NodeId, Slot, Token};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
+use gridkv_core::exec::{integer, is_keyword};
 use gridkv_core::resp::Reply;
-use gridkv_core::shards::Shards;
+use gridkv_core::resp::failure::Failure;
+use gridkv_core::shard::Shards;
 
 use super::reply::ReplyExt as _;
 use super::scope::Scope;

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::NodeId;
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::is_keyword;
-use gridkv_core::dispatch::readiness::UnreadyReason;
+use gridkv_core::exec::is_keyword;
 use gridkv_core::pubsub::router::SWITCH_MASTER;
+use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::resp::Reply;
+use gridkv_core::resp::failure::Failure;
 
 use crate::peers::redis_view::router::Routes;
 use crate::peers::redis_view::slot_map::MapNode;

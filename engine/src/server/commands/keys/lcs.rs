@@ -1,11 +1,11 @@
 //! `LCS`, which reads both values atomically on a standalone node, and one after the other in a
 //! cluster.
 
-use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::commands::{integer, is_keyword};
+use gridkv_core::exec::transaction::Transaction;
+use gridkv_core::exec::{integer, is_keyword};
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::resp::{Reply, Value, parse_reply};
-use gridkv_core::transaction::Transaction;
 
 use super::reads::type_of;
 use crate::Error;

@@ -2,9 +2,9 @@
 
 use std::task::Poll;
 
-use gridkv_core::collections::type_name;
 use gridkv_core::error::Error;
-use gridkv_core::job::Access;
+use gridkv_core::exec::job::Access;
+use gridkv_core::root::type_name;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;

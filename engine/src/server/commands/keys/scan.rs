@@ -9,14 +9,13 @@ use gridkv_cluster::model::token::database::{Database, name_of};
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{ShardRange, Slot, Token};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::is_keyword;
 use gridkv_core::error::Error;
+use gridkv_core::exec::is_keyword;
 use gridkv_core::machine::Core;
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::scan::command::{ScanCommand, StepRequest};
-use gridkv_core::shard::Shard;
-use gridkv_core::shards::Shards;
+use gridkv_core::shard::{Shard, Shards};
 
 use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};

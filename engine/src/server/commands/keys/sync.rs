@@ -13,14 +13,13 @@ use std::time::Duration;
 
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Token, WallTime};
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{is_keyword, text};
-use gridkv_core::error::Error;
-use gridkv_core::job::Access;
-use gridkv_core::rdb::{Value, Writer, read_value};
+use gridkv_core::commands::rdb::{Value, Writer, read_value};
+use gridkv_core::error::{Error, try_map_all};
+use gridkv_core::exec::job::Access;
+use gridkv_core::exec::{is_keyword, text};
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Key, Shard};
-use gridkv_core::shards::{Shards, try_map_all};
+use gridkv_core::shard::{Key, Shard, Shards};
 
 use super::reads::join_all;
 use crate::api::handle::Handle;

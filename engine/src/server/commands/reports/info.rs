@@ -4,11 +4,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use gridkv_cluster::model::token::database::Database;
-use gridkv_core::acl::denied::Reason;
-use gridkv_core::commands::{REDIS_VERSION, text};
+use gridkv_core::commands::acl::denied::Reason;
+use gridkv_core::exec::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
-use gridkv_storage::LogStats;
-use gridkv_storage::Stats;
+use gridkv_storage::{LogStats, Stats};
 
 use super::latency::{request_stats, write_command_stats, write_latency_stats};
 use crate::api::census::{self, ShardCounts};

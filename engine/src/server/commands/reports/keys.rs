@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::model::token::database::name_of;
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, is_keyword};
 use gridkv_core::error::Error;
+use gridkv_core::exec::{integer, is_keyword};
+use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::Key;
 
 use crate::api::handle::Handle;

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::{integer, text};
 use gridkv_core::error::Error;
+use gridkv_core::exec::{integer, text};
 use gridkv_core::resp::Reply;
+use gridkv_core::resp::failure::Failure;
 
 use crate::api::handle::Handle;
 use crate::server::commands::reply::ReplyExt as _;

@@ -1,0 +1,367 @@
+//! A blocking command as a series of ordinary, non-blocking attempts from the client's core.
+//!
+//! ```text
+//!   attempt --no data--> join the queues of its keys --woken--> attempt --data--> reply
+//!                                        ^------------no data------+
+//! ```
+//!
+//! [`crate::pubsub::waiters`] holds the queues. The owner of a key knows nothing about waiters, so
+//! a failover needs no recovery of its own.
+//!
+//! # Invariants
+//!
+//! - At most one request is in flight, and the command never ends while one is. An element that a
+//!   request has removed is therefore always in the reply, even after the timeout.
+//! - A wake-up during an attempt causes another attempt, because this one may have missed the change.
+//! - In a cluster, keys of several slots are tried one at a time, in the order of the arguments.
+
+use std::time::Duration;
+
+use gridkv_cluster::{TokenKey, WallTime};
+
+use crate::commands::collections::check_blocking_pop;
+use crate::commands::collections::stream_reads::{StreamRead, write_header};
+use crate::commands::slot_transaction::routing_key;
+use crate::commands::table::find;
+use crate::exec::transaction::Transaction;
+use crate::exec::{Command, KeySearch};
+use crate::pubsub::waiters::Interest;
+use crate::resp::reply::encode_error;
+use crate::resp::{Protocol, Reply};
+
+/// The next step for the driver.
+pub enum Action {
+    /// Run this request and pass its reply to [`BlockingCommand::on_reply`].
+    Send(Transaction),
+    /// Join the queues of [`BlockingCommand::keys`]. This happens at most once.
+    Join,
+    /// Report to the queues that an attempt starts.
+    Retry,
+    /// Report to the queues that an attempt has found nothing.
+    Empty,
+    /// Leave the queues and send this reply. The command is complete.
+    Reply(Vec<u8>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    /// The next request of an attempt is due.
+    Ready,
+    InFlight,
+    /// An attempt has just found nothing.
+    Empty,
+    Waiting,
+    Complete(Vec<u8>),
+}
+
+/// One blocking command. After each input, call [`BlockingCommand::poll`] until it returns `None`.
+#[derive(Debug)]
+pub struct BlockingCommand {
+    command: &'static Command,
+    args: Vec<Vec<u8>>,
+    protocol: Protocol,
+    /// The positions of the keys that the command waits for.
+    keys: std::ops::Range<usize>,
+    interest: Interest,
+    timeout: Option<Duration>,
+    /// The positions of the `$` arguments that have yet to be replaced by IDs.
+    unresolved: Vec<usize>,
+    /// If the keys are tried one at a time, the position of the next.
+    next_key: Option<usize>,
+    /// The parts of the reply from streams that were read one at a time.
+    streams: Vec<Vec<u8>>,
+    state: State,
+    has_joined: bool,
+    is_woken: bool,
+    is_paused: bool,
+    /// True until an attempt has found nothing.
+    is_untried: bool,
+    /// The reply to give instead of waiting any longer.
+    interruption: Option<Vec<u8>>,
+}
+
+impl BlockingCommand {
+    /// Prepares a command with [`Flag::Blocking`](crate::exec::Flag::Blocking). Returns `None`
+    /// if the request must run as an ordinary command, because it is invalid or does not block.
+    /// `cluster` places the keys, and is `None` on a standalone node.
+    pub fn new(
+        command: &'static Command,
+        args: &[&[u8]],
+        protocol: Protocol,
+        now: WallTime,
+        cluster: Option<&TokenKey>,
+    ) -> Option<Self> {
+        let (timeout_ms, interest) = if command.keys.search == KeySearch::Streams {
+            let StreamRead { timeout_ms, group, .. } = StreamRead::parse(args, now).ok()?;
+            (timeout_ms?, group.map_or(Interest::Stream, |(name, _)| Interest::Group(name.into())))
+        } else {
+            let interest =
+                if command.group == "list" { Interest::List } else { Interest::SortedSet };
+            (check_blocking_pop(command, args, now).ok()?, interest)
+        };
+        let (first, names) = (command.key_positions(args).next()?, command.key_args(args));
+        let spans_slots =
+            cluster.is_some_and(|it| routing_key(it, names.iter().copied()).is_none());
+        if spans_slots && is_move(command) {
+            return None;
+        }
+        let keys = first..first + if is_move(command) { 1 } else { names.len() };
+        let is_unresolved = |at: &usize| interest == Interest::Stream && args[*at] == b"$";
+        Some(Self {
+            command,
+            args: args.iter().map(|arg| arg.to_vec()).collect(),
+            protocol,
+            unresolved: (keys.end..args.len()).filter(is_unresolved).collect(),
+            keys,
+            interest,
+            timeout: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms)),
+            next_key: spans_slots.then_some(first),
+            streams: Vec::new(),
+            state: State::Ready,
+            has_joined: false,
+            is_woken: false,
+            is_paused: false,
+            is_untried: true,
+            interruption: None,
+        })
+    }
+
+    /// Returns the command and its arguments.
+    pub fn request(&self) -> (&'static Command, Vec<&[u8]>) {
+        (self.command, self.args.iter().map(Vec::as_slice).collect())
+    }
+
+    /// Returns the keys to wait for.
+    pub fn keys(&self) -> Vec<&[u8]> {
+        self.args[self.keys.clone()].iter().map(Vec::as_slice).collect()
+    }
+
+    /// Returns the change to wait for.
+    pub const fn interest(&self) -> &Interest {
+        &self.interest
+    }
+
+    /// Returns the time after which the driver must call [`BlockingCommand::interrupt`].
+    pub const fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    /// Makes a new command wait for its turn before its first attempt.
+    pub fn queue_first(&mut self) {
+        self.state = State::Waiting;
+    }
+
+    /// Reports that a key may have changed.
+    pub const fn wake(&mut self) {
+        self.is_woken = true;
+    }
+
+    /// Ends the wait with an error, or with the reply for a timeout. An attempt in progress
+    /// completes first and takes precedence.
+    pub fn interrupt(&mut self, error: Option<&str>) {
+        if self.interruption.is_none() {
+            // A timeout is reported only if the keys were empty at some point.
+            if error.is_none() && self.is_untried && self.state == State::Waiting {
+                self.state = State::Ready;
+            }
+            self.interruption = Some(error.map_or_else(|| self.header(0), encode_error));
+        }
+    }
+
+    /// Like [`BlockingCommand::interrupt`], but the reply is empty.
+    pub fn cancel(&mut self) {
+        self.interruption.get_or_insert_default();
+    }
+
+    /// Holds back further requests while `is_delayed` returns true for the command.
+    pub fn pause_if(&mut self, is_delayed: impl FnOnce(&Command) -> bool) {
+        self.is_paused = is_delayed(self.command);
+    }
+
+    /// Returns the next step, or `None` until the next input.
+    pub fn poll(&mut self) -> Option<Action> {
+        match &mut self.state {
+            State::InFlight => return None,
+            State::Empty => {
+                (self.state, self.is_untried) = (State::Waiting, false);
+                return Some(Action::Empty);
+            }
+            State::Complete(reply) => return Some(Action::Reply(std::mem::take(reply))),
+            State::Waiting if self.interruption.is_some() => {
+                return self.interruption.take().map(Action::Reply);
+            }
+            State::Waiting if !self.has_joined => {
+                self.has_joined = true;
+                return Some(Action::Join);
+            }
+            _ if self.is_paused => return None,
+            State::Waiting if !self.is_woken => return None,
+            State::Waiting => {
+                (self.state, self.is_woken) = (State::Ready, false);
+                return Some(Action::Retry);
+            }
+            State::Ready => {}
+        }
+        self.state = State::InFlight;
+        let mut request = self.next_request();
+        request.protocol = self.protocol;
+        Some(Action::Send(request))
+    }
+
+    fn next_request(&self) -> Transaction {
+        if let Some(at) = self.unresolved.last() {
+            let args: [&[u8]; 6] =
+                [b"XREVRANGE", &self.args[at - self.keys.len()], b"+", b"-", b"COUNT", b"1"];
+            return Transaction::single(find(args[0]).expect("the command is in the table"), &args);
+        }
+        let Some(key) = self.next_key else {
+            return Transaction::single(self.command, &self.request().1);
+        };
+        let id = key + self.keys.len();
+        let rest = if self.reads_streams() { id..id + 1 } else { self.keys.end..self.args.len() };
+        let positions = (0..self.keys.start).chain([key]).chain(rest);
+        let mut args: Vec<&[u8]> = positions.map(|at| &self.args[at][..]).collect();
+        if let KeySearch::Counted(at) = self.command.keys.search {
+            args[at] = b"1";
+        }
+        Transaction::single(self.command, &args)
+    }
+
+    /// Handles the encoded reply to the request in flight.
+    pub fn on_reply(&mut self, reply: &[u8]) {
+        assert_eq!(self.state, State::InFlight, "each request has one reply");
+        self.state = State::Ready;
+        let is_error = reply.starts_with(b"-");
+        if !is_error && let Some(at) = self.unresolved.pop() {
+            // The ID follows the headers of the reply, of the entry and of the ID itself.
+            let id = reply.split(|byte| *byte == b'\n').nth(3);
+            self.args[at] = id.map_or(&b"0"[..], <[u8]>::trim_ascii_end).to_vec();
+            return;
+        }
+        // Entries that were already delivered must reach the client despite a later error.
+        let is_ignored = is_error && (!self.streams.is_empty() || self.keeps_waiting(reply));
+        if !is_ignored && !matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n") {
+            let is_part = self.next_key.is_some() && self.reads_streams();
+            match reply.strip_prefix(&self.header(1)[..]).filter(|_| is_part) {
+                Some(stream) => self.streams.push(stream.to_vec()),
+                None => return self.state = State::Complete(reply.to_vec()),
+            }
+        }
+        if let Some(key) = &mut self.next_key {
+            *key += 1;
+            if *key < self.keys.end {
+                return;
+            }
+            *key = self.keys.start;
+        }
+        self.state = match self.streams.len() {
+            0 => State::Empty,
+            count => State::Complete([self.header(count), self.streams.concat()].concat()),
+        };
+    }
+
+    /// Returns true if a waiting client ignores an error: the slot is unavailable and nothing has
+    /// changed, or its only key has another type for now.
+    fn keeps_waiting(&self, error: &[u8]) -> bool {
+        let ignores_type = self.keys.len() == 1
+            && !is_move(self.command)
+            && !matches!(self.interest, Interest::Group(_));
+        !self.is_untried
+            && (error.starts_with(b"-NOQUORUM")
+                || (ignores_type && error.starts_with(b"-WRONGTYPE")))
+    }
+
+    fn reads_streams(&self) -> bool {
+        self.command.keys.search == KeySearch::Streams
+    }
+
+    /// Returns the header for `count` streams. For none, that is the reply to any timeout.
+    fn header(&self, count: usize) -> Vec<u8> {
+        let mut out = Vec::new();
+        write_header(&mut Reply::new(&mut out, self.protocol), count);
+        out
+    }
+}
+
+fn is_move(command: &Command) -> bool {
+    matches!(command.name, "blmove" | "brpoplpush")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exec::text;
+
+    /// Runs a request in a cluster. Each step is an input and the actions that it must cause.
+    fn check(request: &str, steps: &[(&str, &str)]) {
+        let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+        let command = find(args[0]).unwrap();
+        let mut blocking = BlockingCommand::new(
+            command,
+            &args,
+            Protocol::Resp2,
+            WallTime::EPOCH,
+            Some(&TokenKey::new([7; 16])),
+        )
+        .unwrap();
+        for (input, expected) in steps {
+            match *input {
+                "" => {}
+                "queue" => blocking.queue_first(),
+                "pause" | "resume" => blocking.pause_if(|_| *input == "pause"),
+                "wake" => blocking.wake(),
+                "timeout" => blocking.interrupt(None),
+                reply => blocking.on_reply(reply.replace('|', "\r\n").as_bytes()),
+            }
+            let action = std::iter::from_fn(|| blocking.poll())
+                .find(|it| !matches!(it, Action::Empty | Action::Retry));
+            let action = action.map(|action| match action {
+                Action::Send(request) => text(&request.args(0).join(&b' ')),
+                Action::Join | Action::Empty | Action::Retry => "join".to_owned(),
+                Action::Reply(reply) => text(&reply).replace("\r\n", "|"),
+            });
+            assert_eq!(action.unwrap_or_default(), *expected, "after {input}");
+        }
+    }
+
+    const POP: &str = "BLPOP a 1";
+    const RETRYING: [(&str, &str); 4] = [("", POP), ("*-1|", "join"), ("", ""), ("wake", POP)];
+
+    #[test]
+    fn timeout_waits_for_the_request_in_flight() {
+        for reply in ["*2|+a|+x|", "*-1|", "-UNKNOWN|"] {
+            check(POP, &[&RETRYING[..], &[("timeout", ""), (reply, reply)]].concat());
+        }
+    }
+
+    #[test]
+    fn queued_command_tries_once_before_its_timeout() {
+        check(POP, &[("queue", "join"), ("", ""), ("timeout", POP), ("*-1|", "*-1|")]);
+    }
+
+    #[test]
+    fn pause_delays_a_retry() {
+        check(POP, &[&RETRYING[..3], &[("pause", ""), ("wake", ""), ("resume", POP)]].concat());
+    }
+
+    #[test]
+    fn wakeup_during_an_attempt_causes_another() {
+        check(POP, &[&RETRYING[..], &[("wake", ""), ("*-1|", POP), ("-NOQUORUM|", "")]].concat());
+    }
+
+    #[test]
+    fn slots_are_tried_one_at_a_time() {
+        let (a, b) = ("BLMPOP 0 1 a LEFT", "BLMPOP 0 1 b LEFT");
+        check(
+            "BLMPOP 0 2 a b LEFT",
+            &[("", a), ("*-1|", b), ("*-1|", "join"), ("wake", a), ("+x|", "+x|")],
+        );
+        let steps = [
+            ("", "XREVRANGE b + - COUNT 1"),
+            ("*1|*2|$3|7-1|*0|", "XREAD BLOCK 0 STREAMS a 5"),
+            ("*1|+a|", "XREAD BLOCK 0 STREAMS b 7-1"),
+            ("*1|+b|", "*2|+a|+b|"),
+        ];
+        check("XREAD BLOCK 0 STREAMS a b 5 $", &steps);
+    }
+}

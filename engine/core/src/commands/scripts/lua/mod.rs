@@ -1,0 +1,250 @@
+//! Runs scripts in Luau, a dialect of Lua 5.1 that is designed for untrusted code.
+//!
+//! Lua 5.1 has had no release since 2012, so each server that embeds it must patch its
+//! vulnerabilities. Luau is maintained, can be interrupted within loops, calls and patterns, and
+//! has read-only tables.
+//!
+//! # Invariants
+//!
+//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in
+//!   `clients.md`.
+//! - Nothing that a script does is visible to the next one, although interpreters are reused.
+//! - An interpreter runs one script at a time, so a paused script has one to itself.
+//! - A script that exceeds a limit fails, even if it catches the error.
+
+mod binary;
+mod commands;
+mod context;
+mod json;
+mod library;
+mod msgpack;
+mod native;
+mod runner;
+mod server;
+mod source;
+#[expect(unsafe_code, reason = "uses the C API of the interpreter")]
+mod stack;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use gridkv_cluster::model::token::database::name_of;
+use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
+
+use self::commands::CommandRunner;
+use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_EXCEEDED};
+use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
+use self::runner::Runner;
+use self::server::HOST;
+use self::source::split_shebang;
+use self::stack::Stack;
+use self::values::ReplyWriter;
+use super::Result;
+use super::cache::digest;
+use crate::account::WorkBudget;
+use crate::commands::databases::is_anchor;
+use crate::coroutine;
+use crate::error::Error;
+use crate::exec::scope::TxnScope;
+use crate::exec::text;
+use crate::exec::transaction::Args;
+use crate::resp::Reply;
+use crate::resp::failure::Failure;
+use crate::shard::task_reads::Link;
+
+/// Maximum total source length of the compiled scripts that a core caches, in bytes.
+const COMPILED_BYTES_MAX: usize = 1 << 20;
+
+const IDLE_COUNT_MAX: usize = 32;
+
+thread_local! {
+    /// The idle interpreters of this core.
+#[expect(clippy::vec_box, reason = "each script moves one out and back")]
+static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A Lua interpreter, with the scripts that it has compiled.
+struct Interpreter {
+    lua: Lua,
+    runner: Runner,
+    /// Scripts by their source, without the shebang.
+    compiled: BTreeMap<Box<[u8]>, Rc<Function>>,
+    compiled_bytes: usize,
+    memory_bytes_max: usize,
+    context: Rc<Context>,
+}
+
+fn to_failure(error: &mlua::Error) -> Failure {
+    match (error, error_message(error)) {
+        (_, message) if message == OUT_OF_MEMORY => Failure::limit(MEMORY_EXCEEDED),
+        (mlua::Error::SyntaxError { .. }, message) => {
+            Failure::text(format!("ERR Error compiling script (new function): {message}"))
+        }
+        (_, message) => Failure::text(format!("ERR {message}")),
+    }
+}
+
+fn out_of_memory(budget: &WorkBudget) -> Failure {
+    Error::RequestMemory { max_bytes: budget.limits().get().bytes }.into()
+}
+
+/// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
+fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
+    let message = match (error, as_number(error)) {
+        (Value::Error(error), _) => return Ok(to_failure(error)),
+        (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
+            return Ok(Failure::limit(MEMORY_EXCEEDED));
+        }
+        (Value::String(message), _) => {
+            let message = text(&message.as_bytes())
+                .replace("attempt to modify a readonly", "Attempt to modify a readonly");
+            format!("ERR {message}")
+        }
+        (Value::Table(table), _) => match table.raw_get("err")? {
+            Value::String(message) => text(&message.as_bytes()),
+            _ => "ERR unknown error".to_owned(),
+        },
+        (Value::Boolean(value), _) => format!("ERR {value}"),
+        (_, Some(number)) => format!("ERR {}", format_number(number, PRECISION)),
+        _ => format!("ERR {}", type_name(error)),
+    };
+    Ok(Failure::text(match line {
+        Some(line) => format!("{message} script: {}, on @user_script:{line}.", digest(script)),
+        None => message,
+    }))
+}
+
+impl Interpreter {
+    fn new(budget: &WorkBudget) -> mlua::Result<Self> {
+        let libraries =
+            StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::COROUTINE | StdLib::DEBUG;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        let context = Rc::new(Context::new(budget));
+        let runner = library::environment(&lua, &context)?;
+        // The sandbox also protects tables that scripts can reach indirectly, such as the string
+        // metatable.
+        lua.sandbox(true)?;
+
+        let checked = Rc::clone(&context);
+        lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
+        let compiled = BTreeMap::new();
+        Ok(Self { lua, runner, compiled, compiled_bytes: 0, memory_bytes_max: 0, context })
+    }
+
+    fn compile(&mut self, source: &[u8]) -> mlua::Result<Rc<Function>> {
+        if let Some(function) = self.compiled.get(source) {
+            return Ok(Rc::clone(function));
+        }
+        let function =
+            Rc::new(source::compile(&self.lua, source, "@user_script", &self.runner.globals)?);
+        if self.compiled_bytes + source.len() > COMPILED_BYTES_MAX {
+            self.compiled.clear();
+            self.compiled_bytes = 0;
+        }
+        self.compiled_bytes += source.len();
+        self.compiled.insert(source.into(), Rc::clone(&function));
+        Ok(function)
+    }
+
+    /// Collects garbage if there is much of it. Returns false if that does not free the memory.
+    fn trim(&mut self) -> bool {
+        let is_small = || self.lua.used_memory() <= GARBAGE_BYTES_MAX;
+        if is_small() || self.runner.release_arguments().is_err() {
+            return is_small();
+        }
+        // The first cycle may have started while the script was running.
+        for _ in 0..2 {
+            while !is_small() && self.lua.gc_step().is_ok_and(|is_complete| !is_complete) {
+                coroutine::checkpoint();
+            }
+        }
+        is_small()
+    }
+}
+
+/// Runs `work` with an idle interpreter. `link` is that of the running task, if any.
+fn with_lua<T>(
+    budget: &WorkBudget,
+    link: Option<&Rc<Link>>,
+    work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>,
+) -> Result<T> {
+    let mut interpreter = match IDLE.with_borrow_mut(Vec::pop) {
+        Some(interpreter) => interpreter,
+        None => Box::new(Interpreter::new(budget).map_err(|error| to_failure(&error))?),
+    };
+    interpreter.context.reset(budget, link);
+    let max_bytes = budget.limits().get().bytes;
+    if std::mem::replace(&mut interpreter.memory_bytes_max, max_bytes) != max_bytes {
+        interpreter.lua.set_memory_limit(max_bytes).map_err(|error| to_failure(&error))?;
+    }
+    let result = work(&mut interpreter).map_err(|error| to_failure(&error));
+    let result = match interpreter.context.limit_error() {
+        Some(_) if interpreter.context.is_suspended() => Err(Error::Busy.into()),
+        Some(MEMORY_EXCEEDED) => Err(out_of_memory(budget)),
+        Some(error) => Err(Failure::limit(error)),
+        None => result.map_err(|it| {
+            if it == Failure::limit(MEMORY_EXCEEDED) { out_of_memory(budget) } else { it }
+        }),
+    };
+    interpreter.context.finish();
+    // An interpreter whose memory cannot be freed is dropped.
+    if interpreter.trim() && IDLE.with_borrow(Vec::len) < IDLE_COUNT_MAX {
+        IDLE.with_borrow_mut(|idle| idle.push(interpreter));
+    }
+    result
+}
+
+/// Checks that a script compiles. This typically takes 25 ms for a script of the maximum size.
+///
+/// # Errors
+///
+/// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
+pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
+    let (_, source) = split_shebang(script)?;
+    with_lua(budget, None, |interpreter| interpreter.compile(source).map(drop))
+}
+
+/// Runs a script. Its only lasting effects are its writes and its reply or error.
+pub(super) fn run(
+    scope: &mut TxnScope<'_>,
+    script: &[u8],
+    keys: &[&[u8]],
+    arguments: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (flags, source) = split_shebang(script)?;
+    source::check_len(source).map_err(Failure::limit)?;
+    let (budget, link) = (scope.budget().clone(), scope.shard.task_link().cloned());
+    let mut commands = CommandRunner::new(scope, keys, flags);
+    let names: Args<'_> =
+        keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
+    let result = with_lua(&budget, link.as_ref(), |interpreter| {
+        let function = interpreter.compile(source)?;
+        let Interpreter { runner, context, .. } = interpreter;
+
+        let write = |stack: &mut Stack| {
+            let result = stack.top();
+            ReplyWriter { stack, reply, context }.write(result, 0)
+        };
+        let raised = HOST.set(&mut commands, || runner.call(&function, [&names, arguments], write));
+        let Some(error) = raised? else { return Ok(Ok(())) };
+        let line = runner.take_error_line()?;
+        // If the script runs again, its error message would waste a digest of the source.
+        if context.is_suspended() {
+            Ok(Ok(()))
+        } else {
+            raised_failure(script, &error, line).map(Err)
+        }
+    });
+    if result == Err(Error::Busy.into()) {
+        commands.scope.shard.suspend();
+    }
+    match result? {
+        Err(failure) if failure == Failure::limit(MEMORY_EXCEEDED) => Err(out_of_memory(&budget)),
+        result => result,
+    }
+}

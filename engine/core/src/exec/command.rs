@@ -1,0 +1,473 @@
+//! A row of the [command table](crate::commands::table), and the ways in which a command runs.
+//!
+//! | kind | runs | examples |
+//! |---|---|---|
+//! | [`Run::Key`] | on the core that owns its key | GET, SET, INCR, EXPIRE, HSET |
+//! | [`Run::PerKey`] | once per key, on the core that owns that key | DEL, EXISTS, MGET, MSET |
+//! | [`Run::Session`] | immediately, on the client's core | PING, HELLO, CLIENT ID |
+//! | [`Run::Task`] | as an incremental task that blocks only its own client | SCAN, INFO |
+//! | [`Run::MultiKey`] | atomically on all its keys, as a [`crate::transaction`] | RENAME, EVAL |
+//!
+//! # Atomicity
+//!
+//! A single-key command is atomic. On a single node, transactions are also atomic, as are `MGET`,
+//! `EXISTS` and `TOUCH` unless their values are very large. `MSET`, `DEL` and `UNLINK` are atomic
+//! per key.
+
+use std::fmt;
+
+use bytes::Bytes;
+use gridkv_cluster::Token;
+use gridkv_cluster::wire::pubsub::TopicKind;
+use smallvec::SmallVec;
+
+use super::effects::Effects;
+use super::job::Access;
+use super::key_use::AccessSpec;
+use super::scope::TxnScope;
+use crate::error::Error;
+use crate::reply_to::PartOutcome;
+use crate::resp::failure::Failure;
+use crate::resp::{Protocol, Reply};
+use crate::shard::task_reads::Usage;
+use crate::shard::{Key, Role, Shard};
+
+/// The Redis version that the server reports to clients and scripts. redis-py disables its
+/// client-side cache for earlier versions.
+pub const REDIS_VERSION: &str = "7.4.0";
+
+/// The positions of a command's keys among its arguments. The command's name has position 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeySpec {
+    /// The lowest position that a key can have; 0 for a command without keys.
+    pub first: usize,
+    /// The last fixed position of a key; 0 for none. Negative numbers count from the end.
+    pub last: isize,
+    /// The distance between two keys.
+    pub step: usize,
+    /// How to find the keys that have no fixed position.
+    pub search: KeySearch,
+}
+
+/// The location of keys whose positions depend on the arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeySearch {
+    /// There are no such keys.
+    None,
+    /// The argument at this position is the number of keys that follow it.
+    Counted(usize),
+    /// The first half of the arguments after `STREAMS`.
+    Streams,
+    /// The argument after the last `STORE`.
+    Store,
+}
+
+/// The handler of a single-key command.
+pub(crate) type KeyHandler = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
+
+/// The handler of an atomic multi-key command.
+pub(crate) type MultiKeyHandler =
+    fn(&mut TxnScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
+
+/// Where and how a command runs.
+#[derive(Clone, Copy)]
+pub enum Run {
+    /// On the core that owns the key.
+    Key(KeyHandler),
+    /// Once for each key.
+    PerKey(KeyOp),
+    /// Immediately, in the driver of the client's core.
+    Session,
+    /// Incrementally, in the driver.
+    Task,
+    /// Atomically on the records of its keys. In a cluster, they must be in one slot.
+    MultiKey(MultiKeyHandler),
+    /// Runs the requests that the client has queued.
+    Exec,
+    /// Adds subscriptions to the connection.
+    Subscribe(TopicKind),
+    /// Removes subscriptions from the connection.
+    Unsubscribe(TopicKind),
+    /// Publishes a message, either immediately or after its transaction commits.
+    Publish(TopicKind),
+    /// Runs a script identified by its digest.
+    EvalSha,
+    /// Runs the command that follows the first three arguments at another consistency level.
+    WithLevel,
+    /// Runs the command that follows a request ID, unless its key already has a reply recorded for
+    /// that ID.
+    Once,
+    /// The parent of a group of subcommands. On its own it only describes them.
+    Container,
+}
+
+/// The per-key operation of a multi-key command, and the form of its reply.
+#[derive(Clone, Copy)]
+pub enum KeyOp {
+    /// The reply is the number of keys for which this returns true.
+    Count(fn(&mut Shard, Key<'_>) -> Result<bool, Error>),
+    /// The reply is an array of the values.
+    Get,
+    /// Keys and values alternate; the reply is `OK`.
+    Set,
+}
+
+/// A row of the [`table`].
+#[derive(Clone, Copy)]
+pub struct Command {
+    /// The name in lowercase.
+    pub name: &'static str,
+    /// The number of arguments, including the name; negative for a minimum.
+    pub arity: i32,
+    /// The positions of the keys.
+    pub keys: KeySpec,
+    /// How the command accesses its keys.
+    pub uses: AccessSpec,
+    /// The flags, as listed by `COMMAND INFO`.
+    pub flags: &'static [Flag],
+    /// One bit for each of `flags`.
+    pub(crate) flag_bits: u16,
+    /// The kinds of writes that it may make.
+    pub effects: Effects,
+    /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
+    pub group: &'static str,
+    /// The Redis or Valkey version that introduced the command.
+    pub since: &'static str,
+    /// One sentence for `COMMAND DOCS`.
+    pub summary: &'static str,
+    /// Where and how it runs.
+    pub run: Run,
+}
+
+/// The properties of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "most are Redis flags of the same name")]
+pub enum Flag {
+    Write,
+    ReadOnly,
+    DenyOom,
+    Admin,
+    Fast,
+    Loading,
+    Stale,
+    NoAuth,
+    NoScript,
+    Blocking,
+    /// The arguments may contain passwords and are never logged.
+    Secret,
+    /// Sent only between nodes. Clients cannot use it.
+    Internal,
+    /// It may use keys that are not among its arguments.
+    FindsKeys,
+    /// It runs in the driver, except as part of a transaction. See [`listing`].
+    ListsKeys,
+}
+
+impl Flag {
+    /// Returns the Redis name of the flag, or `None` if it is hidden from clients.
+    pub const fn name(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Write => "write",
+            Self::ReadOnly => "readonly",
+            Self::DenyOom => "denyoom",
+            Self::Admin => "admin",
+            Self::Fast => "fast",
+            Self::Loading => "loading",
+            Self::Stale => "stale",
+            Self::NoAuth => "no_auth",
+            Self::NoScript => "noscript",
+            Self::Blocking => "blocking",
+            Self::Secret | Self::Internal | Self::FindsKeys | Self::ListsKeys => return None,
+        })
+    }
+}
+
+/// An invocation of a single-key command on the core that owns the key.
+pub struct KeyCall<'a, 'r> {
+    pub(crate) shard: &'a mut Shard,
+    pub(crate) key: Key<'a>,
+    /// All arguments, starting with the command's name.
+    pub(crate) args: &'a [&'a [u8]],
+    pub(crate) reply: Reply<'r>,
+    /// See [`ReplySink::value`].
+    pub(crate) value: Option<&'r mut Option<Bytes>>,
+}
+
+/// The destination of the reply to a single-key command.
+pub struct ReplySink<'r> {
+    /// Receives the encoded reply, or the text of an error.
+    pub out: &'r mut Vec<u8>,
+    /// The protocol of the reply.
+    pub protocol: Protocol,
+    /// If present, a reply that consists of one large value may be stored here by reference, and
+    /// nothing is appended to `out`.
+    pub value: Option<&'r mut Option<Bytes>>,
+}
+
+impl fmt::Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Command").field(&self.name).finish()
+    }
+}
+
+impl Command {
+    /// Returns true if the command has `flag`.
+    #[inline]
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flag_bits & 1 << flag as u16 != 0
+    }
+
+    /// Returns what a request with `arg_count` arguments needs of the records of its keys.
+    pub(crate) fn usage(&self, arg_count: usize) -> Usage {
+        match self.run {
+            Run::PerKey(KeyOp::Count(_)) => Usage::Touch,
+            Run::PerKey(KeyOp::Set) => Usage::Version,
+            _ if arg_count == 3 && self.name == "set" => Usage::Version,
+            _ => Usage::Access,
+        }
+    }
+
+    /// Returns true for a read-only command that runs once per key.
+    #[inline]
+    pub fn is_per_key_read(&self) -> bool {
+        matches!(self.run, Run::PerKey(_)) && self.has(Flag::ReadOnly)
+    }
+
+    /// Returns true if the command runs on the records of a transaction, and can therefore run in a
+    /// script. Other commands run on the client's core.
+    pub const fn runs_in_transaction(&self) -> bool {
+        matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::MultiKey(_) | Run::Publish(_))
+    }
+
+    /// Returns true if the command publishes or subscribes, and so needs channel permissions.
+    #[inline]
+    pub const fn has_channels(&self) -> bool {
+        matches!(self.run, Run::Publish(_) | Run::Subscribe(_))
+    }
+
+    /// Returns the kind and names of the channels or patterns in a publish or subscribe request.
+    pub fn channels<'a, 'w>(&self, args: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
+        match self.run {
+            Run::Publish(kind) => (kind, args.get(1..2).unwrap_or_default()),
+            Run::Subscribe(kind) => (kind, args.get(1..).unwrap_or_default()),
+            _ => (TopicKind::Channel, &[]),
+        }
+    }
+
+    /// Returns true if the command runs a script with keys.
+    pub fn is_script(&self) -> bool {
+        self.group == "scripting" && self.keys.first > 0
+    }
+
+    /// Returns [`Role::Consumer`] for the writes that Valkey serves at its memory limit, and for moves
+    /// between lists. A command that runs others leaves the role to them.
+    #[inline(always)]
+    pub(crate) fn role(&self) -> Role {
+        let is_consumer = match self.run {
+            _ if !self.has(Flag::Write) || self.has(Flag::Internal) => false,
+            Run::MultiKey(_) if self.group == "list" => true,
+            Run::MultiKey(_) if self.is_script() => false,
+            _ => !self.has(Flag::DenyOom),
+        };
+        if is_consumer { Role::Consumer } else { Role::Producer }
+    }
+
+    /// Returns the kind of access that the command makes to a replicated key.
+    #[inline]
+    pub(crate) fn access(&self) -> Access {
+        if self.has(Flag::ReadOnly) { Access::Read } else { Access::Write }
+    }
+
+    /// Returns true if another node may forward a single-key part of this command with `arg_count`
+    /// arguments. The part must have exactly one key, which must be among the arguments.
+    pub fn can_be_forwarded(&self, arg_count: usize) -> bool {
+        match self.run {
+            Run::Key(_) => self.accepts_arity(arg_count) && self.keys.first < arg_count,
+            Run::PerKey(KeyOp::Set) => arg_count == 2,
+            Run::PerKey(_) => arg_count == 1,
+            _ => false,
+        }
+    }
+
+    /// Returns the arguments with which a single-key part is forwarded: the command name, followed
+    /// by the part's own arguments.
+    pub(crate) fn forwarded_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        let part_args = if matches!(self.run, Run::PerKey(_)) { &args[1..] } else { args };
+        std::iter::once(self.name.as_bytes()).chain(part_args.iter().copied()).collect()
+    }
+
+    /// Returns the position of the key in the arguments of a single-key part.
+    pub fn part_key_index(&self) -> usize {
+        if matches!(self.run, Run::PerKey(_)) { 0 } else { self.keys.first }
+    }
+
+    /// Returns true if the command accepts `arg_count` arguments, including its name.
+    #[inline]
+    pub fn accepts_arity(&self, arg_count: usize) -> bool {
+        let arity = self.arity.unsigned_abs() as usize;
+        if self.arity >= 0 { arg_count == arity } else { arg_count >= arity }
+    }
+
+    /// Returns true if the command must complete before the connection's next request is parsed,
+    /// because it may change how requests are parsed or may take long.
+    #[inline]
+    pub fn is_barrier(&self) -> bool {
+        !matches!(self.run, Run::Key(_) | Run::PerKey(_))
+    }
+
+    /// Returns true if the command may reach other cores by a different path than earlier requests
+    /// did.
+    #[inline]
+    pub fn may_overtake(&self) -> bool {
+        !matches!(self.run, Run::Key(_) | Run::PerKey(_) | Run::Session | Run::Container)
+    }
+
+    /// Returns the keys of a request.
+    pub fn key_args<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        self.key_positions(args).map(|at| args[at]).collect()
+    }
+
+    /// Returns the positions of all keys of a request.
+    pub fn key_positions(&self, args: &[&[u8]]) -> impl Iterator<Item = usize> + use<> {
+        let (first, count) = match self.keys.search {
+            KeySearch::None => (0, 0),
+            KeySearch::Counted(at) => {
+                (at + 1, args.get(at).and_then(|arg| parse_number(arg)).unwrap_or(0))
+            }
+            KeySearch::Streams => option_positions(args, 1, "STREAMS")
+                .next()
+                .map_or((0, 0), |at| (at + 1, (args.len() - at - 1) / 2)),
+            KeySearch::Store => {
+                option_positions(args, 2, "STORE").last().map_or((0, 0), |at| (at + 1, 1))
+            }
+        };
+        let found = (first..args.len()).step_by(self.keys.step.max(1)).take(count);
+        self.key_indexes(args.len()).chain(found)
+    }
+
+    /// Returns the positions of the command name, the key count and the keys in a request.
+    pub fn name_and_key_positions(&self, args: &[&[u8]]) -> Vec<usize> {
+        let name_count = 1 + self.name.matches('|').count();
+        let mut positions: Vec<usize> = (0..name_count).chain(self.key_positions(args)).collect();
+        if let KeySearch::Counted(at) = self.keys.search {
+            positions.insert(positions.partition_point(|it| *it < at), at);
+        }
+        positions.retain(|position| *position < args.len());
+        positions
+    }
+
+    /// Returns the fixed positions of keys among `arg_count` arguments.
+    pub fn key_indexes(&self, arg_count: usize) -> impl Iterator<Item = usize> + use<> {
+        let KeySpec { first, last, step, .. } = self.keys;
+        let end = match last {
+            0 => 0,
+            ..0 => arg_count.saturating_sub(last.unsigned_abs()) + 1,
+            _ => last.unsigned_abs() + 1,
+        };
+        // A command without keys has a step of 0, which `step_by` rejects.
+        (first..end.min(arg_count)).step_by(step.max(1))
+    }
+
+    /// Runs the part of a request that concerns one key, on the core that owns the key. Appends the
+    /// reply or the error text to `out`.
+    ///
+    /// A command that has to wait is repeated, inline or as a [task](crate::shard::task). It must
+    /// therefore change nothing before the last step that can wait.
+    #[inline]
+    pub(crate) fn run_part(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        out: &mut Vec<u8>,
+        protocol: Protocol,
+    ) -> PartOutcome {
+        self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
+    }
+
+    /// Like [`Command::run_part`], for a caller that may accept a value by reference. The value is
+    /// meaningful only with [`PartOutcome::Reply`].
+    #[inline(always)]
+    pub(crate) fn run_part_into(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        sink: ReplySink<'_>,
+    ) -> PartOutcome {
+        let ReplySink { out, protocol, value } = sink;
+        let start_len = out.len();
+        self.try_part(shard, token, args, ReplySink { out, protocol, value })
+            .unwrap_or_else(|failure| fail_part(&failure, out, start_len))
+    }
+
+    /// Like [`Command::run_part_into`], but returns a failure, and leaves its partial reply.
+    #[inline(always)]
+    pub(super) fn try_part(
+        &self,
+        shard: &mut Shard,
+        token: Token,
+        args: &[&[u8]],
+        ReplySink { out, protocol, value }: ReplySink<'_>,
+    ) -> Result<PartOutcome, Failure> {
+        match self.run {
+            Run::Key(run) => {
+                let key = Key { bytes: args[self.keys.first], token };
+                let reply = Reply::new(out, protocol);
+                let call = |shard: &mut Shard| run(&mut KeyCall { shard, key, args, reply, value });
+                shard.with_role(self.role(), call).map(|()| PartOutcome::Reply)
+            }
+            Run::PerKey(op) => super::per_key::run(op, shard, token, args, out, protocol),
+            _ => unreachable!("the command has no single-key parts"),
+        }
+    }
+}
+
+/// Returns the positions of the option `name` of `SORT`, `XREAD` or `XREADGROUP`, whose options begin
+/// at `start`. The values of options are skipped, because they may look like options.
+pub(crate) fn option_positions(
+    args: &[&[u8]],
+    start: usize,
+    name: &str,
+) -> impl Iterator<Item = usize> {
+    let next = |at: &usize| {
+        let arg = args.get(*at)?;
+        let is_among = |names: &[&str]| names.iter().any(|name| is_keyword(arg, name));
+        let has_one_value = is_among(&["BLOCK", "BY", "COUNT", "GET", "STORE"]);
+        Some(at + 1 + if is_among(&["GROUP", "LIMIT"]) { 2 } else { usize::from(has_one_value) })
+    };
+    std::iter::successors(Some(start), next)
+        .filter(move |at| args.get(*at).is_some_and(|arg| is_keyword(arg, name)))
+}
+
+/// Replaces the partial reply after `start_len` with the text of `failure`.
+#[cold]
+pub(super) fn fail_part(failure: &Failure, out: &mut Vec<u8>, start_len: usize) -> PartOutcome {
+    out.truncate(start_len);
+    if *failure == Failure::Store(Error::Busy) {
+        return PartOutcome::Wait;
+    }
+    out.extend_from_slice(failure.to_string().as_bytes());
+    PartOutcome::Failed
+}
+
+/// Parses an integer argument with the rules of Redis.
+pub fn integer(arg: &[u8]) -> Result<i64, Failure> {
+    crate::shard::parse_integer(arg).ok_or(Failure::NotAnInteger)
+}
+
+/// Like [`integer`], but returns `None` if the argument is invalid or out of range for `T`.
+pub(crate) fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+    integer(arg).ok()?.try_into().ok()
+}
+
+/// Returns true if `arg` equals `keyword`, ignoring ASCII case.
+#[inline]
+pub fn is_keyword(arg: &[u8], keyword: &str) -> bool {
+    arg.eq_ignore_ascii_case(keyword.as_bytes())
+}
+
+/// Converts an argument to text for an error message.
+pub fn text(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg).into_owned()
+}

@@ -1,0 +1,399 @@
+//! Jobs: closures that run on a core and return a result to a waiting caller. Embedded API calls
+//! and the steps of task commands are jobs.
+//!
+//! A job whose value is on disk waits for the read and is then repeated. One that cannot know its
+//! reads in advance, or takes long, is repeated as a task. Its result is returned once its writes
+//! are durable.
+
+use gridkv_cluster::quorum::Level;
+use gridkv_cluster::{Token, Version};
+
+use super::equivalent::{EquivalentCommand, OwnedArgs};
+use crate::error::Error;
+use crate::reply_to::PartOutcome;
+use crate::resp::Value;
+use crate::shard::Shards;
+use crate::shard::attempt::{Detached, Work};
+
+/// How a job accesses keys. This determines whether it goes through replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// The job affects only this core.
+    Local,
+    /// The job may access any key of this core. The keys must not be replicated.
+    Any,
+    /// The job only reads the key.
+    Read,
+    /// The job may write or delete the key, once.
+    Write,
+}
+
+/// Work that runs on a core with access to its shards.
+pub trait Job: Send {
+    /// Returns how the job accesses its key.
+    fn access(&self) -> Access {
+        Access::Local
+    }
+
+    /// Returns the key, which is empty for a job that affects only this core.
+    fn key(&self) -> &[u8] {
+        &[]
+    }
+
+    /// Returns the memory used by the job's data in bytes. Must stay constant while the job waits.
+    fn memory_bytes(&self) -> usize {
+        self.key().len()
+    }
+
+    /// Returns a name for reports about stuck work.
+    fn name(&self) -> &'static str {
+        "a call"
+    }
+
+    /// Returns true if a caller still waits for the result, or if the job must complete regardless.
+    fn is_wanted(&self) -> bool {
+        true
+    }
+
+    /// Jobs for one key that return the same level take effect in order, as the operations of a batch
+    /// do. It may differ from the job's own level.
+    fn ordered_at(&self) -> Option<Level> {
+        None
+    }
+
+    /// Returns the consistency level.
+    fn level(&self) -> Level {
+        Level::Quorum
+    }
+
+    /// Returns the token of the key. The job does not overtake other work that is queued for that
+    /// token.
+    fn token(&self) -> Option<Token>;
+
+    /// Returns true if the job may be retried after waiting.
+    fn is_retryable(&self) -> bool;
+
+    /// Runs the job and stores its result.
+    fn run(&mut self, shards: &mut Shards);
+
+    /// Lends the work of a retryable job to a task, which must call it. Until that call has
+    /// returned, the job may only be asked for its properties.
+    fn lend(&mut self) -> Option<LentWork> {
+        None
+    }
+
+    /// Sets the version that the job read, which may be that of a tombstone, or the version
+    /// assigned to its write. For replicated keys this is called before `finish`, because the
+    /// version is not final while the job runs.
+    fn on_version(&mut self, _version: Version) {}
+
+    /// Returns the equivalent client command, so that another node can run the job.
+    fn command(&self) -> Option<OwnedArgs> {
+        None
+    }
+
+    /// Sets the result from the reply to that command. Returns true if the reply is valid.
+    fn on_reply(&mut self, _reply: Value) -> bool {
+        false
+    }
+
+    /// Sends the caller the result of the last run, or the error in `outcome`.
+    fn finish(self: Box<Self>, outcome: Result<(), Error>);
+}
+
+/// The work of a job, while a task runs it.
+pub type LentWork = Box<dyn FnOnce(&mut Shards)>;
+
+impl Work for dyn Job {
+    fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
+        self.run(shards);
+        PartOutcome::Reply
+    }
+
+    fn detach(&mut self) -> Option<Detached> {
+        let work = self.lend()?;
+        Some(Box::new(|shards, _| {
+            work(shards);
+            PartOutcome::Reply
+        }))
+    }
+}
+
+/// The key that a job accesses, and how.
+pub struct JobHeader {
+    /// The kind of access.
+    pub access: Access,
+    /// Empty for a job without a key.
+    pub key: Vec<u8>,
+    /// The consistency level.
+    pub level: Level,
+    /// The memory used by the job's other data, in bytes.
+    pub payload_bytes: usize,
+    /// See [`Job::ordered_at`].
+    pub ordered_at: Option<Level>,
+}
+
+/// Stores the version of a write in the result.
+pub(crate) type SetVersion<T> = fn(&mut T, Version);
+
+/// Hooks that a job needs if its key is replicated.
+pub struct ReplicationHooks<T> {
+    /// Set if the result contains the version of the write.
+    pub set_version: Option<SetVersion<T>>,
+    /// Set if another node can run the job as a command.
+    pub equivalent: Option<EquivalentCommand<T>>,
+}
+
+impl<T> Default for ReplicationHooks<T> {
+    fn default() -> Self {
+        Self { set_version: None, equivalent: None }
+    }
+}
+
+impl JobHeader {
+    /// The header of a job without a key.
+    pub(crate) const KEYLESS: Self = Self {
+        access: Access::Local,
+        key: Vec::new(),
+        level: Level::Quorum,
+        payload_bytes: 0,
+        ordered_at: None,
+    };
+    /// The header of a job that may access any key.
+    pub const ANY_KEY: Self = Self {
+        access: Access::Any,
+        key: Vec::new(),
+        level: Level::Quorum,
+        payload_bytes: 0,
+        ordered_at: None,
+    };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JobKind {
+    Once,
+    Retryable,
+    /// Retryable, and dropped if its caller is gone.
+    ScanStep,
+}
+
+/// The destination of a job's result. It is dropped without a result if the core stops.
+pub trait Completion<T>: Send {
+    /// Takes the result, on the job's core.
+    fn complete(self, result: Result<T, Error>);
+
+    /// Returns true if the result is known to be unwanted.
+    fn is_abandoned(&self) -> bool {
+        false
+    }
+}
+
+impl<T: Send> Completion<T> for oneshot::Sender<Result<T, Error>> {
+    fn complete(self, result: Result<T, Error>) {
+        // The receiver may have been dropped.
+        let _ = self.send(result);
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.is_closed()
+    }
+}
+
+impl<T, F: FnOnce(Result<T, Error>) + Send> Completion<T> for F {
+    fn complete(self, result: Result<T, Error>) {
+        self(result);
+    }
+}
+
+/// A job made of a closure and the destination of its result.
+struct ClosureJob<T, F, C> {
+    token: Option<Token>,
+    header: JobHeader,
+    kind: JobKind,
+    /// `None` while it is lent.
+    work: Option<F>,
+    /// Returns the work and its result from a task.
+    lent: Option<oneshot::Receiver<(F, Result<T, Error>)>>,
+    hooks: ReplicationHooks<T>,
+    result: Option<Result<T, Error>>,
+    sender: C,
+}
+
+/// Receives the result of a job. Fails if the job's core stops.
+pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
+
+impl<T, F, C> ClosureJob<T, F, C> {
+    /// Takes back the work and the result from a task that has ended.
+    #[inline]
+    fn reclaim(&mut self) {
+        if let Some((work, result)) = self.lent.take().and_then(|it| it.try_recv().ok()) {
+            (self.work, self.result) = (Some(work), Some(result));
+        }
+    }
+}
+
+impl<T, F, C> Job for ClosureJob<T, F, C>
+where
+    T: Send + 'static,
+    F: FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    C: Completion<T>,
+{
+    fn access(&self) -> Access {
+        self.header.access
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.header.key
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let args = self.hooks.equivalent.iter().flat_map(|it| &it.args);
+        let command_bytes = args.map(|arg| size_of::<Vec<u8>>() + arg.len()).sum::<usize>();
+        size_of::<Self>() + self.header.key.len() + self.header.payload_bytes + command_bytes
+    }
+
+    fn name(&self) -> &'static str {
+        if self.kind == JobKind::ScanStep { "a key scan" } else { "a call" }
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.kind != JobKind::ScanStep || !self.sender.is_abandoned()
+    }
+
+    fn ordered_at(&self) -> Option<Level> {
+        self.header.ordered_at
+    }
+
+    fn level(&self) -> Level {
+        self.header.level
+    }
+
+    fn token(&self) -> Option<Token> {
+        self.token
+    }
+
+    fn is_retryable(&self) -> bool {
+        self.kind != JobKind::Once
+    }
+
+    fn run(&mut self, shards: &mut Shards) {
+        self.reclaim();
+        self.result = Some(self.work.as_mut().expect("the work is not lent")(shards));
+    }
+
+    fn lend(&mut self) -> Option<LentWork> {
+        self.reclaim();
+        let (mut work, (sender, receiver)) =
+            (self.work.take().expect("the work is not lent"), oneshot::channel());
+        self.lent = Some(receiver);
+        Some(Box::new(move |shards| {
+            let result = work(shards);
+            // The job may have been dropped.
+            let _ = sender.send((work, result));
+        }))
+    }
+
+    fn on_version(&mut self, version: Version) {
+        self.reclaim();
+        if let (Some(set_version), Some(Ok(result))) = (self.hooks.set_version, &mut self.result) {
+            set_version(result, version);
+        }
+    }
+
+    fn command(&self) -> Option<OwnedArgs> {
+        self.hooks.equivalent.as_ref().map(|equivalent| equivalent.args.clone())
+    }
+
+    fn on_reply(&mut self, reply: Value) -> bool {
+        self.reclaim();
+        self.result = self.hooks.equivalent.as_ref().and_then(|it| (it.decode)(reply)).map(Ok);
+        self.result.is_some()
+    }
+
+    fn finish(mut self: Box<Self>, outcome: Result<(), Error>) {
+        self.reclaim();
+        let Self { result, sender, work, .. } = *self;
+        // The caller may rely on the release of what the closure holds.
+        drop(work);
+        sender.complete(outcome.and_then(|()| result.expect("the job has run")));
+    }
+}
+
+/// Creates a job that is retried after waiting. Before it fails with [`Error::Busy`], it must
+/// either change nothing or keep track of its changes.
+pub fn retryable<T: Send + 'static>(
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
+    keyless(JobKind::Retryable, Access::Local, work)
+}
+
+/// Like [`retryable`], for a job with a key. If the key is replicated, the job runs as a dry run.
+pub fn retryable_with_key<T: Send + 'static>(
+    header: JobHeader,
+    token: Option<Token>,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    hooks: ReplicationHooks<T>,
+) -> (Box<dyn Job>, JobResult<T>) {
+    let (sender, receiver) = oneshot::async_channel();
+    (with_completion(header, token, work, hooks, sender), receiver)
+}
+
+/// Like [`retryable_with_key`], but passes the result to `sender`.
+pub fn with_completion<T: Send + 'static>(
+    header: JobHeader,
+    token: Option<Token>,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    hooks: ReplicationHooks<T>,
+    sender: impl Completion<T> + 'static,
+) -> Box<dyn Job> {
+    let kind = JobKind::Retryable;
+    Box::new(ClosureJob {
+        token,
+        header,
+        kind,
+        work: Some(work),
+        lent: None,
+        hooks,
+        result: None,
+        sender,
+    })
+}
+
+/// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
+/// waiting.
+pub fn scan_step<T: Send + 'static>(
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
+    keyless(JobKind::ScanStep, Access::Local, work)
+}
+
+/// Creates a job that runs exactly once.
+pub fn once<T: Send + 'static>(
+    access: Access,
+    work: impl FnOnce(&mut Shards) -> T + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
+    let mut work = Some(work);
+    let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
+    keyless(JobKind::Once, access, run)
+}
+
+fn keyless<T: Send + 'static>(
+    kind: JobKind,
+    access: Access,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
+    let (sender, receiver) = oneshot::async_channel();
+    let header = JobHeader { access, ..JobHeader::KEYLESS };
+    let hooks = ReplicationHooks::default();
+    let job = ClosureJob {
+        token: None,
+        header,
+        kind,
+        work: Some(work),
+        lent: None,
+        hooks,
+        result: None,
+        sender,
+    };
+    (Box::new(job), receiver)
+}

@@ -1,0 +1,24 @@
+//! The executor: requests and a [`View`](crate::shard::View) in, replies and a write set out.
+//!
+//! - [`Command`] describes a command. Its handler is in [`crate::commands`].
+//! - `requests` is the request loop, and [`scope`] runs one request of it.
+//! - `task` suspends a request that cannot complete inline, and `attempt` drives a task on one shard.
+//! - [`request`], [`transaction`] and [`job`] own the arguments of work that has to wait.
+
+mod command;
+pub mod effects;
+pub mod equivalent;
+pub mod events;
+pub mod job;
+pub mod key_use;
+mod per_key;
+pub mod request;
+pub(crate) mod requests;
+pub mod scope;
+pub mod transaction;
+
+pub use self::command::{
+    Command, Flag, KeyCall, KeyOp, KeySearch, KeySpec, REDIS_VERSION, ReplySink, Run, integer,
+    is_keyword, text,
+};
+pub(crate) use self::command::{option_positions, parse_number};

@@ -1,0 +1,147 @@
+//! The request loop. It runs the requests of a `MULTI`, a script or merged requests on one write set,
+//! on a standalone node and at a slot leader, inline and as a [task](crate::shard::task).
+
+use std::time::Duration;
+
+use gridkv_cluster::Token;
+
+use super::command::fail_part;
+use super::scope::{TxnScope, run_request};
+use super::transaction::Watch;
+use super::{Command, Flag};
+use crate::error::Result;
+use crate::reply_to::PartOutcome;
+use crate::resp::{Protocol, Reply};
+use crate::shard::attempt::{Attempt, Detached, Work};
+use crate::shard::{Shard, Shards};
+
+/// Merged requests share their locks and the time for expiry. Those that have not run after this
+/// long are left to another transaction.
+const MERGED_TIME_MAX: Duration = Duration::from_millis(10);
+
+/// A request of a transaction.
+#[derive(Clone, Copy)]
+pub(crate) enum Request<'w, A> {
+    /// It has run before the others, or was rejected, and has this reply.
+    Replied(&'w [u8]),
+    Run(&'static Command, A),
+}
+
+/// How requests form a transaction.
+#[derive(Clone, Copy)]
+pub(crate) enum Grouping<'a> {
+    /// Their replies form an array, unless one of these keys has changed. They fail together for
+    /// lack of a resource.
+    Multi(&'a [Watch]),
+    /// They have separate replies, and fail separately. Only the first is certain to run.
+    Merged,
+}
+
+/// Runs requests and appends their replies to `out`. Returns the offsets between separate replies.
+///
+/// Any error aborts all of them. After [`Error::Busy`](crate::error::Error::Busy), they must run as
+/// a task.
+pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
+    scope: &mut TxnScope<'_>,
+    requests: impl ExactSizeIterator<Item = Request<'w, A>>,
+    grouping: Grouping<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<Vec<usize>> {
+    let (count, mut boundaries, mut has_scripts) = (requests.len(), Vec::new(), false);
+    if let Grouping::Multi(watches) = grouping {
+        for watch in watches {
+            if !scope.shard.run_paced(|shard| watch.is_unchanged(shard, shard.key(&watch.key)))? {
+                Reply::new(out, protocol).null_array();
+                return Ok(boundaries);
+            }
+        }
+        out.reserve(16 * count);
+        Reply::new(out, protocol).array(count);
+    }
+    for (request, number) in requests.zip(1..) {
+        let spent = scope.budget().spent();
+        match request {
+            Request::Replied(reply) => out.extend_from_slice(reply),
+            Request::Run(command, args) => {
+                has_scripts |= command.is_script();
+                // The time of the last request is measured by whoever has started the transaction.
+                let is_timed = number < count && !command.has(Flag::Fast);
+                let started_at = is_timed.then(|| scope.budget().clock().monotonic());
+                run_request(command, args.as_ref(), scope, protocol, out)?;
+                started_at.into_iter().for_each(|at| scope.budget().add_since(at));
+            }
+        }
+        scope.shard.check_write_set()?;
+        match (grouping, scope.abort_reason.take()) {
+            (Grouping::Multi(_), Some(reason)) => return Err(reason),
+            _ if number == count => break,
+            (Grouping::Merged, _) if has_scripts && is_late(scope.shard) => break,
+            (Grouping::Merged, _) => boundaries.push(out.len()),
+            (Grouping::Multi(_), None) => {}
+        }
+        scope.shard.charge_since(spent)?;
+    }
+    Ok(boundaries)
+}
+
+pub(crate) fn is_late(shard: &Shard) -> bool {
+    shard.budget().clock().wall().saturating_since(shard.now()) > MERGED_TIME_MAX
+}
+
+/// A single-key request, or the part of a request that concerns one key.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyRequest<'a> {
+    pub(crate) command: &'static Command,
+    pub(crate) token: Token,
+    pub(crate) args: &'a [&'a [u8]],
+    pub(crate) protocol: Protocol,
+}
+
+impl KeyRequest<'_> {
+    /// Runs the request or its next step, and sends its events. Appends the reply or the error text
+    /// to `out`.
+    #[inline]
+    pub(crate) fn run(
+        mut self,
+        shards: &mut Shards,
+        attempt: &mut Attempt,
+        out: &mut Vec<u8>,
+    ) -> PartOutcome {
+        let (Self { command, token, args, .. }, start_len) = (self, out.len());
+        let has_events = super::events::start(shards.changed_keys(), command);
+        let part = attempt.run(shards, token, &mut self, out);
+        let part = part.unwrap_or_else(|error| fail_part(&error.into(), out, start_len));
+        if has_events {
+            super::events::finish_part(
+                shards.by_token(token),
+                command,
+                args,
+                part,
+                (out, start_len),
+            );
+        }
+        part
+    }
+}
+
+impl Work for KeyRequest<'_> {
+    #[inline]
+    fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
+        let (Self { command, token, args, protocol }, shard) = (*self, shards.by_token(self.token));
+        let started_at = (!command.has(Flag::Fast)).then(|| shard.budget().clock().monotonic());
+        let part = command.run_part(shard, token, args, out, protocol);
+        started_at.into_iter().for_each(|at| shard.budget().add_since(at));
+        part
+    }
+
+    fn detach(&mut self) -> Option<Detached> {
+        let Self { command, token, args, protocol } = *self;
+        let (bytes, lens) = (args.concat(), args.iter().map(|it| it.len()).collect::<Vec<_>>());
+        Some(Box::new(move |shards, out| {
+            let mut rest = &bytes[..];
+            let args: Vec<_> = lens.iter().filter_map(|len| rest.split_off(..*len)).collect();
+            command.run_part(shards.by_token(token), token, &args, out, protocol)
+        }))
+    }
+}

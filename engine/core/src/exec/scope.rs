@@ -1,0 +1,337 @@
+//! The records available to a transaction or script, and the execution of one request on them.
+
+use std::time::Duration;
+
+use gridkv_cluster::model::token::database::name_of;
+use gridkv_cluster::{Slot, Token};
+
+use super::{Command, Flag, KeyOp, ReplySink, Run, events, text};
+use crate::account::WorkBudget;
+use crate::coroutine;
+use crate::error::Error;
+use crate::pubsub::changed::ChangedKeys;
+use crate::pubsub::{Entry, TopicKind};
+use crate::reply_to::PartOutcome;
+use crate::resp::failure::{Failure, Result as CommandResult};
+use crate::resp::{Protocol, Reply};
+use crate::shard::{Key, Role, Shard};
+
+/// Size of the logged denials of one script, beyond which further ones are not logged.
+const DENIAL_BYTES_MAX: usize = 8 << 10;
+
+/// The permissions of the user that runs a script.
+pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
+    /// Returns the reason why the user may not send this request, if any.
+    fn denial(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
+
+    /// Appends the entry for the ACL log, if the user may not send this request.
+    fn log_denial(&self, command: &Command, args: &[&[u8]], entries: &mut Vec<u8>);
+
+    /// Returns true if this request may read any key, as the patterns of `SORT` do.
+    fn may_read_all_keys(&self, args: &[&[u8]]) -> bool;
+}
+
+/// The keys that a request may use although they are not among its arguments.
+#[derive(Clone, Copy)]
+pub(crate) enum Reach<'s> {
+    None,
+    /// Those of the slot whose leader runs the request.
+    Slot(Slot),
+    /// Any key, which is locked when it is first used.
+    Node,
+    /// Like `Node`, for an inline attempt. It ends at a key for which this is false.
+    Unlocked(&'s dyn Fn(Token) -> bool),
+}
+
+/// The shard on which a transaction runs, and the state that its requests share.
+pub struct TxnScope<'s> {
+    pub(crate) shard: &'s mut Shard,
+    reach: Reach<'s>,
+    /// The permissions of scripts. `None` grants all.
+    permissions: Option<&'s dyn PermissionCheck>,
+    /// The command that started the running script.
+    script: Option<&'static Command>,
+    /// The first error that [aborts the transaction](Error::aborts_transaction).
+    pub(crate) abort_reason: Option<Error>,
+
+    /// A key whose token is already known. Most scripts use a single key several times.
+    pub(crate) known_key: Option<Key<'s>>,
+    /// Encoded entries of the messages that are sent with the reply. See [`crate::pubsub::published`].
+    pub(crate) published: Vec<u8>,
+    /// The entries for the denials of the running script. Unlike messages, they survive its failure.
+    denials: Vec<u8>,
+}
+
+impl<'s> TxnScope<'s> {
+    pub(crate) fn new(shard: &'s mut Shard, reach: Reach<'s>) -> Self {
+        Self {
+            shard,
+            reach,
+            permissions: None,
+            script: None,
+            abort_reason: None,
+
+            known_key: None,
+            published: Vec::new(),
+            denials: Vec::new(),
+        }
+    }
+
+    /// Sets the permissions that apply to scripts.
+    pub(crate) fn with_permissions(mut self, permissions: Option<&'s dyn PermissionCheck>) -> Self {
+        self.permissions = permissions;
+        self
+    }
+
+    /// Writes the error of a request, and records whether it aborts the transaction. Returns
+    /// [`Error::Busy`] instead of writing it.
+    #[cold]
+    pub(crate) fn fail(&mut self, failure: Failure, mut reply: Reply<'_>) -> Result<(), Error> {
+        match &failure {
+            Failure::Store(Error::Busy) => return Err(Error::Busy),
+            Failure::Store(error) if error.aborts_transaction() => {
+                self.abort_reason.get_or_insert_with(|| error.clone());
+            }
+            _ => {}
+        }
+        reply.error(failure);
+        Ok(())
+    }
+
+    /// Checks that the request may use a key that is not among its arguments.
+    pub(crate) fn claim(&mut self, bytes: &[u8]) -> CommandResult {
+        let key = self.key(bytes);
+        let reason = match self.reach {
+            Reach::Node => return Ok(()),
+            Reach::Slot(slot) if slot == key.token.slot() => return Ok(()),
+            Reach::Unlocked(is_available) if is_available(key.token) => return Ok(()),
+            Reach::Unlocked(_) => return Err(self.shard.suspend().into()),
+            Reach::Slot(_) => {
+                " and does not hash to their slot: use a hash tag, a numbered database or \
+                 --database-0 single"
+            }
+            Reach::None => "",
+        };
+        let name = text(name_of(&bytes[..bytes.len().min(128)]));
+        Err(Failure::Text(format!(
+            "ERR Script attempted to access the key '{name}', which is not among its KEYS{reason}"
+        )))
+    }
+
+    /// Returns true if the request may list the keys of `slot`, or else those of the whole node.
+    pub(crate) fn may_list(&self, slot: Option<Slot>) -> bool {
+        match self.reach {
+            Reach::Node | Reach::Unlocked(_) => true,
+            Reach::Slot(own) => slot == Some(own),
+            Reach::None => false,
+        }
+    }
+
+    /// Returns an error if this many bytes of replies or messages exceed the memory budget. A short
+    /// request can name a large value many times.
+    pub(super) fn size_error(&self, bytes: usize) -> Option<Failure> {
+        let max_bytes = self.shard.request_bytes_max();
+        (bytes > max_bytes).then(|| Error::RequestMemory { max_bytes }.into())
+    }
+
+    pub(crate) fn may_read_all_keys(&self, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|it| it.may_read_all_keys(args))
+    }
+
+    pub(crate) fn now(&self) -> gridkv_cluster::WallTime {
+        self.shard.now()
+    }
+
+    /// Returns true if the user may send this request.
+    #[cfg(feature = "scripts")]
+    pub(crate) fn is_permitted(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|permissions| permissions.denial(command, args).is_none())
+    }
+
+    /// Returns an error if the running script may not send this request.
+    pub(crate) fn script_denial(&mut self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
+        if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
+            let text = "ERR Write commands are not allowed from read-only scripts.";
+            return Some(Failure::text(text));
+        }
+        let reason = self.permissions?.denial(command, args)?;
+        if self.denials.len() < DENIAL_BYTES_MAX {
+            self.permissions?.log_denial(command, args, &mut self.denials);
+        }
+        Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
+    }
+
+    /// Runs `work` atomically. If it fails, its writes and messages are rolled back.
+    pub(crate) fn atomically<T, E>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let savepoint = self.shard.savepoint();
+        let published_len = self.published.len();
+        let result = work(self);
+        if result.is_err() {
+            self.published.truncate(published_len);
+        }
+        self.shard.end_savepoint(savepoint, result.is_ok());
+        result
+    }
+
+    /// Like [`Shard::with_role`].
+    pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.shard.role;
+        self.shard.role = outer.max(role);
+        let result = work(self);
+        self.shard.role = outer;
+        result
+    }
+
+    /// Buffers a message until the writes commit. Returns the number of its subscribers on this
+    /// node.
+    fn publish(&mut self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> CommandResult<usize> {
+        crate::pubsub::check_channel(channel)?;
+        self.size_error(self.published.len() + channel.len() + payload.len())
+            .map_or(Ok(()), Err)?;
+        Entry::Message { kind, channel, payload }.encode(&mut self.published);
+        let (audience, steps) = self.changed_keys().directory().audience(kind, channel);
+        self.budget().add_time(Duration::from_nanos(steps));
+        Ok(audience.count)
+    }
+
+    fn changed_keys(&self) -> &ChangedKeys {
+        self.shard.changed_keys()
+    }
+
+    pub(crate) fn budget(&self) -> &WorkBudget {
+        self.shard.budget()
+    }
+
+    pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
+        if let Some(known) = self.known_key.filter(|known| known.bytes == bytes) {
+            return Key { bytes, token: known.token };
+        }
+        self.shard.key(bytes)
+    }
+}
+
+/// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
+/// Fails with [`Error::Busy`] if the transaction must be suspended, or if its task was cancelled.
+pub(crate) fn run_request(
+    command: &'static Command,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    let start_len = out.len();
+    let refusal = scope.script_denial(command, args).or_else(|| scope.size_error(start_len));
+    if let Some(refusal) = refusal {
+        return scope.fail(refusal, Reply::new(out, protocol));
+    }
+    match command.run {
+        Run::Key(_) => {
+            let token = scope.key(args[command.keys.first]).token;
+            run_part(command, scope, token, args, protocol, out)?;
+        }
+        Run::PerKey(op) => return run_per_key(command, op, args, scope, protocol, out),
+        Run::MultiKey(run) => {
+            let outer_script = scope.script;
+            scope.script = if command.is_script() { Some(command) } else { outer_script };
+            let has_events = events::start(scope.changed_keys(), command);
+            let result =
+                scope.with_role(command.role(), |it| run(it, args, &mut Reply::new(out, protocol)));
+            if has_events {
+                let reply = result.is_ok().then(|| &out[start_len..]);
+                scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
+            }
+            scope.script = outer_script;
+            if command.is_script() {
+                let denials = std::mem::take(&mut scope.denials);
+                if result != Err(Failure::Store(Error::Busy)) {
+                    scope.published.extend(denials);
+                }
+            }
+            if let Err(failure) = result {
+                out.truncate(start_len);
+                scope.fail(failure, Reply::new(out, protocol))?;
+            }
+        }
+        Run::Publish(kind) => match scope.publish(kind, args[1], args[2]) {
+            Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),
+            Err(failure) => scope.fail(failure, Reply::new(out, protocol))?,
+        },
+        _ => unreachable!("the command cannot run in a transaction"),
+    }
+    Ok(())
+}
+
+/// Runs the part of a request that concerns one key.
+fn run_part(
+    command: &Command,
+    scope: &mut TxnScope<'_>,
+    token: Token,
+    args: &[&[u8]],
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<PartOutcome, Error> {
+    let start_len = out.len();
+    let has_events = events::start(scope.changed_keys(), command);
+    let sink = ReplySink { out, protocol, value: None };
+    let result = command.try_part(scope.shard, token, args, sink);
+    if has_events {
+        let reply = result.is_ok().then(|| &out[start_len..]);
+        scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
+    }
+    result.or_else(|failure| {
+        out.truncate(start_len);
+        scope.fail(failure, Reply::new(out, protocol)).map(|()| PartOutcome::Failed)
+    })
+}
+
+fn run_per_key(
+    command: &'static Command,
+    op: KeyOp,
+    args: &[&[u8]],
+    scope: &mut TxnScope<'_>,
+    protocol: Protocol,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    if matches!(op, KeyOp::Set) && args.len().is_multiple_of(2) {
+        Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
+        return Ok(());
+    }
+    let (parts, start_len, mut match_count) = (args[1..].chunks(command.keys.step), out.len(), 0);
+    if scope.script.is_some() && parts.len() > 1 && !matches!(op, KeyOp::Set) {
+        let usage = command.usage(args.len());
+        scope.shard.read_ahead_keys(parts.clone().map(|part| (part[0], usage)))?;
+    }
+    // An invalid key or value must fail the command before its first write.
+    let check = |it: &[&[u8]]| scope.shard.check_sizes(scope.key(it[0]), it[1]);
+    if matches!(op, KeyOp::Set)
+        && let Err(error) = coroutine::paced(parts.clone()).try_for_each(check)
+    {
+        return scope.fail(error.into(), Reply::new(out, protocol));
+    }
+    if matches!(op, KeyOp::Get) {
+        Reply::new(out, protocol).array(parts.len());
+    }
+    for part in parts {
+        if let Some(failure) = scope.size_error(out.len()) {
+            out.truncate(start_len);
+            return scope.fail(failure, Reply::new(out, protocol));
+        }
+        let (token, spent) = (scope.key(part[0]).token, scope.budget().spent());
+        match run_part(command, scope, token, part, protocol, out)? {
+            PartOutcome::Count(counts) => match_count += i64::from(counts),
+            // The error of this key is the reply.
+            PartOutcome::Failed if !matches!(op, KeyOp::Get) => return Ok(()),
+            _ => {}
+        }
+        scope.shard.charge_since(spent)?;
+    }
+    match op {
+        KeyOp::Count(_) => Reply::new(out, protocol).integer(match_count),
+        KeyOp::Set => Reply::new(out, protocol).ok(),
+        KeyOp::Get => {}
+    }
+    Ok(())
+}

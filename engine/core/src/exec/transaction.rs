@@ -1,0 +1,283 @@
+//! The requests of a [transaction](crate::transaction), with their arguments and watched keys.
+
+use std::sync::Arc;
+
+use gridkv_cluster::{Version, WallTime};
+use smallvec::SmallVec;
+
+use super::effects::Effects;
+use super::job::Access;
+use super::requests::{Grouping, Request, run_requests};
+use super::scope::{PermissionCheck, Reach, TxnScope};
+use super::{Command, Flag, Run};
+#[cfg(feature = "commands")]
+use crate::commands::scripts::cache::digest;
+use crate::error::Result;
+use crate::pubsub::published;
+use crate::resp::reply::encode_error;
+use crate::resp::{Protocol, encode_command};
+use crate::shard::task_reads::Usage;
+use crate::shard::{Key, Shard};
+
+/// The arguments of a request, starting with the command name.
+pub type Args<'w> = SmallVec<[&'w [u8]; 8]>;
+
+#[derive(Debug)]
+pub(crate) struct QueuedCommand {
+    command: &'static Command,
+    /// The command that the client sent. It differs from `command` if it was translated.
+    original: &'static Command,
+    /// The end index of the request's arguments, which start where those of the previous request
+    /// end.
+    args_end: usize,
+    /// The reply, if it is known before the transaction runs.
+    pub(crate) reply: Option<Vec<u8>>,
+}
+
+/// Requests that run atomically.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// The concatenated arguments of all requests.
+    bytes: Vec<u8>,
+    /// The end offset of each argument.
+    ends: Vec<usize>,
+    pub(crate) requests: Vec<QueuedCommand>,
+    /// True if the replies form the reply to an EXEC.
+    pub(crate) is_multi: bool,
+    /// The permissions of the transaction's scripts. `None` grants all. The caller checks the other
+    /// requests.
+    pub permissions: Option<Arc<dyn PermissionCheck>>,
+    /// The transaction is aborted if any of these keys has changed.
+    pub watches: Vec<Watch>,
+    /// Further keys to lock and read, for a request that wraps another one or for a script.
+    pub inner_keys: Vec<Vec<u8>>,
+    /// The protocol of the replies.
+    pub protocol: Protocol,
+    /// Set if the caller can also serve the requests, or the keys of a read, one at a time. The
+    /// transaction is then declined if its values or replies exceed this many bytes, or if it
+    /// fails without writing.
+    pub fallback_bytes: Option<usize>,
+}
+
+/// A watched key, with its state at the time of `WATCH`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Watch {
+    /// The key.
+    pub key: Vec<u8>,
+    /// `None` if the key had no value.
+    pub version: Option<Version>,
+    /// When the next field of a hash expires. That modifies the hash without changing its version.
+    pub field_expires_at: Option<WallTime>,
+}
+
+impl Watch {
+    /// Captures the current state of a key. This loads the value, because the field expiries are
+    /// stored in it.
+    ///
+    /// # Errors
+    ///
+    /// As [`Shard::peek`].
+    pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self> {
+        let version = shard.peek(key)?.map(|record| record.version);
+        Ok(Self {
+            key: key.bytes.to_vec(),
+            version,
+            field_expires_at: shard.next_field_expiry(key)?,
+        })
+    }
+
+    /// Returns true if the key is unmodified. Does not load its value.
+    pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool> {
+        let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
+        // The version of an earlier write in the same write set is provisional.
+        Ok(!shard.has_written(key) && shard.version_of(key)? == self.version && !has_expired)
+    }
+}
+
+/// The replies of a transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Replies {
+    /// The published messages are attached to the last.
+    pub(crate) out: Vec<u8>,
+    /// The offsets in `out` between the replies, unless they form the reply to an EXEC.
+    pub(crate) boundaries: Vec<usize>,
+}
+
+impl Transaction {
+    /// Creates a transaction for the requests between MULTI and EXEC.
+    pub fn multi() -> Self {
+        // Preallocate for a typical transaction, because growing the buffers would cost more than
+        // running it.
+        let bytes = Vec::with_capacity(1_024);
+        let ends = Vec::with_capacity(32);
+        let requests = Vec::with_capacity(16);
+        Self { bytes, ends, requests, is_multi: true, ..Self::default() }
+    }
+
+    /// Creates a transaction of one command.
+    pub fn single(command: &'static Command, args: &[&[u8]]) -> Self {
+        let mut transaction = Self::default();
+        transaction.push(command, command, args);
+        transaction
+    }
+
+    /// Adds a request. `command` is the command to run, and `original` the one the client sent.
+    pub fn push(&mut self, command: &'static Command, original: &'static Command, args: &[&[u8]]) {
+        self.bytes.reserve(args.iter().map(|arg| arg.len()).sum());
+        self.ends.reserve(args.len());
+        for arg in args {
+            self.bytes.extend_from_slice(arg);
+            self.ends.push(self.bytes.len());
+        }
+        let args_end = self.ends.len();
+        self.requests.push(QueuedCommand { command, original, args_end, reply: None });
+    }
+
+    /// Returns a transaction of the same client, without requests.
+    pub(crate) fn empty_like(&self, is_multi: bool) -> Self {
+        Self {
+            is_multi,
+            permissions: self.permissions.clone(),
+            protocol: self.protocol,
+            fallback_bytes: self.fallback_bytes,
+            ..Self::default()
+        }
+    }
+
+    /// Returns merged requests without the first `count`.
+    pub(crate) fn skip(&self, count: usize) -> Self {
+        let mut rest = self.empty_like(false);
+        for (index, request) in self.requests.iter().enumerate().skip(count) {
+            rest.push(request.command, request.original, &self.args(index));
+        }
+        rest
+    }
+
+    /// Returns true if a request may use keys that are not among its arguments.
+    pub(crate) fn may_find_keys(&self) -> bool {
+        self.requests.iter().any(|it| it.command.is_script() || it.command.has(Flag::FindsKeys))
+    }
+
+    /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.
+    pub fn original_command(&self, index: usize) -> &'static Command {
+        self.requests[index].original
+    }
+
+    /// Returns how the transaction accesses its keys.
+    pub(crate) fn access(&self) -> Access {
+        let reads = |it: &QueuedCommand| it.reply.is_some() || it.command.access() == Access::Read;
+        if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
+    }
+
+    /// Returns the kinds of writes that the requests may make.
+    pub fn effects(&self) -> Effects {
+        (0..self.request_count()).fold(Effects::NONE, |all, it| all | self.effects_at(it))
+    }
+
+    pub(crate) fn effects_at(&self, index: usize) -> Effects {
+        match self.command(index) {
+            command if command.effects == Effects::UNTYPED => command.effects_of(&self.args(index)),
+            command => command.effects,
+        }
+    }
+
+    /// Returns the size of the requests in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.ends[..]) + size_of_val(&self.requests[..])
+    }
+
+    /// Returns the number of requests.
+    pub fn request_count(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Returns true if the replies are the elements of one array, as for EXEC.
+    pub const fn is_multi(&self) -> bool {
+        self.is_multi
+    }
+
+    /// Returns the command of a request.
+    pub fn command(&self, index: usize) -> &'static Command {
+        self.requests[index].command
+    }
+
+    /// Returns the arguments of a request, including the command name.
+    pub fn args(&self, index: usize) -> Args<'_> {
+        let first = index.checked_sub(1).map_or(0, |previous| self.requests[previous].args_end);
+        let arg = |number: usize| {
+            let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+            &self.bytes[start..self.ends[number]]
+        };
+        (first..self.requests[index].args_end).map(arg).collect()
+    }
+
+    /// Sets the reply of a request that does not run with the others, because it has already run or
+    /// was rejected.
+    pub fn set_reply(&mut self, index: usize, reply: Vec<u8>) {
+        self.requests[index].reply = Some(reply);
+    }
+
+    /// Gives every request that has no reply yet this error, so that it does not run.
+    pub fn reject_remaining(&mut self, message: &str) {
+        let error = encode_error(message);
+        self.requests.iter_mut().for_each(|it| _ = it.reply.get_or_insert_with(|| error.clone()));
+    }
+
+    /// Returns the reply of a request, if it was set.
+    pub fn reply(&self, index: usize) -> Option<&[u8]> {
+        self.requests[index].reply.as_deref()
+    }
+
+    /// Returns true if the transaction can run atomically, which requires that no command takes
+    /// several steps.
+    pub fn is_atomic(&self) -> bool {
+        self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
+    }
+
+    /// Returns the keys that the transaction uses or watches, possibly with duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.reads().map(|(key, _)| key)
+    }
+
+    /// Like [`Transaction::keys`], with what is needed of each record.
+    pub(crate) fn reads(&self) -> impl Iterator<Item = (&[u8], Usage)> {
+        let unreplied = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
+        let used = unreplied.flat_map(|index| {
+            let (command, args) = (self.command(index), self.args(index));
+            let usage = command.usage(args.len());
+            command.key_args(&args).into_iter().map(move |key| (key, usage))
+        });
+        let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
+        used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
+    }
+
+    /// Encodes the requests as a client would send them.
+    #[cfg(feature = "commands")]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
+        for (index, QueuedCommand { original, .. }) in self.requests.iter().enumerate() {
+            let sha = matches!(original.run, Run::EvalSha).then(|| digest(self.args(index)[1]));
+            let mut args = self.args(index);
+            if let Some(sha) = &sha {
+                (args[0], args[1]) = (original.name.as_bytes(), sha.as_bytes());
+            }
+            encode_command(&mut out, &args);
+        }
+        out
+    }
+
+    /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].
+    pub(crate) fn run(&self, shard: &mut Shard, reach: Reach<'_>) -> Result<Replies> {
+        let scope = &mut TxnScope::new(shard, reach).with_permissions(self.permissions.as_deref());
+        let requests = (0..self.request_count()).map(|index| match self.reply(index) {
+            Some(reply) => Request::Replied(reply),
+            None => Request::Run(self.command(index), self.args(index)),
+        });
+        let grouping =
+            if self.is_multi { Grouping::Multi(&self.watches) } else { Grouping::Merged };
+        let mut out = Vec::new();
+        let boundaries = run_requests(scope, requests, grouping, self.protocol, &mut out)?;
+        published::attach(&mut out, &scope.published);
+        Ok(Replies { out, boundaries })
+    }
+}

@@ -1,0 +1,120 @@
+//! Checks whether requests at `quorum` would be served, which is what a ready node promises.
+
+use std::collections::BTreeSet;
+
+use gridkv_cluster::quorum::{OpError, ReplicaState};
+use gridkv_cluster::{NodeId, Now, Token};
+use gridkv_storage::shared::ReadGate;
+
+use super::Replication;
+use crate::shard::{Shard, Shards};
+
+/// A reason why a core does not serve all keys at `quorum`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnreadyReason {
+    /// The core has no cluster state yet, or the node is not a member.
+    NotMember,
+    /// The local replicas are frozen during a topology change.
+    Frozen,
+    /// The core is checking with its peers that it still has all writes that it acknowledged.
+    Verifying,
+    /// The core has lost its data.
+    Empty,
+    /// The local replicas may be missing acknowledged writes. Holds the number of affected ranges
+    /// and the total number.
+    Recovering(usize, usize),
+    /// A cluster-wide flush has not been applied to this core yet.
+    Flushing,
+    /// The core issues no versions because of clock skew against other nodes.
+    ClockSkew(OpError),
+    /// The number of slots with fewer reachable replicas than `quorum` requires.
+    NoQuorum(u16),
+}
+
+impl Replication {
+    /// Returns the reasons why the core is not ready, which are empty if it is ready.
+    pub fn unready_reasons(&self, now: Now, shards: &Shards) -> Vec<UnreadyReason> {
+        let Some(state) = self.state.as_ref().filter(|state| state.local.is_some()) else {
+            return vec![UnreadyReason::NotMember];
+        };
+        let mut reasons = Vec::new();
+        if self.is_recovering() {
+            let (complete_count, count) = self.recovery_progress();
+            reasons.push(UnreadyReason::Recovering(count - complete_count, count));
+        }
+        match self.watermarks.effective_state(state.replica_state) {
+            ReplicaState::Serving | ReplicaState::Recovering => {}
+            ReplicaState::Frozen => reasons.push(UnreadyReason::Frozen),
+            ReplicaState::Verifying => reasons.push(UnreadyReason::Verifying),
+            ReplicaState::Empty => reasons.push(UnreadyReason::Empty),
+        }
+        if !self.flush.is_done() {
+            reasons.push(UnreadyReason::Flushing);
+        }
+        reasons.extend(self.coordinator.clock_error(now).map(UnreadyReason::ClockSkew));
+        let readable = self.readable_nodes();
+        let acks_min = state.topology.acks_min();
+        let is_served = |token: Token| {
+            let set = state.placement.replica_set(token);
+            self.config.quorums.are_reachable(set, acks_min, |node| readable.contains(&node))
+        };
+        let range = shards.token_bounds();
+        let runs = range.into_iter().flat_map(|(first, last)| state.placement.runs(first, last));
+        let unserved = runs.filter(|(token, _)| !is_served(*token)).map(|(_, count)| count).sum();
+        if unserved > 0 {
+            reasons.push(UnreadyReason::NoQuorum(unserved));
+        }
+        reasons
+    }
+
+    /// Returns true if other nodes may not know yet that this node has started. If another node
+    /// were stopped now, they might not find a quorum.
+    pub fn is_recently_started(&self, now: Now) -> bool {
+        self.announced_at.is_none_or(|at| now.at < at)
+            && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
+    }
+
+    /// Returns the reachable members whose replicas can be queried, including this node unless it
+    /// has lost its data.
+    pub fn readable_nodes(&self) -> BTreeSet<NodeId> {
+        let Some(state) = &self.state else { return BTreeSet::new() };
+        let is_connected =
+            |node: &&NodeId| Some(**node) != state.local && !self.unconnected.contains(node);
+        let others = state.alive.iter().filter(is_connected).copied();
+        let local = state.local.filter(|_| state.replica_state != ReplicaState::Empty);
+        others.chain(local).collect()
+    }
+
+    /// Returns true if another thread may serve a read at level `one` from the local replica.
+    pub fn serves_locally(&self, token: Token) -> bool {
+        self.allows_direct_reads
+            && self.coordinator.view().is_some_and(|view| view.local_replica(token).is_some())
+    }
+
+    /// Lets other threads read the local replicas while they are serving, and the clock is accurate
+    /// enough to evaluate expiries.
+    pub(super) fn update_direct_reads(&mut self, now: Now, shards: &Shards) {
+        let is_allowed = shards.iter().next().is_some_and(Shard::is_shared)
+            && self.replica_state() == ReplicaState::Serving
+            && self.coordinator.clock_error(now).is_none();
+        let Some(view) = self.coordinator.view().filter(|view| is_allowed && view.serves_reads)
+        else {
+            return self.stop_direct_reads(shards);
+        };
+        if std::mem::replace(&mut self.allows_direct_reads, true) {
+            return;
+        }
+        for shard in shards.iter() {
+            let runs = view.placement.runs(shard.range().first(), shard.range().last());
+            for (first, count) in runs.filter(|(first, _)| view.local_replica(*first).is_some()) {
+                shard.with_gate(|gate| gate.open_slots(first.slot(), count));
+            }
+        }
+    }
+
+    pub(super) fn stop_direct_reads(&mut self, shards: &Shards) {
+        if std::mem::take(&mut self.allows_direct_reads) {
+            shards.iter().for_each(|shard| shard.with_gate(ReadGate::close_slots));
+        }
+    }
+}

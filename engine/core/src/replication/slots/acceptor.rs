@@ -1,0 +1,416 @@
+//! The acceptor: answers the requests of leaders and candidates, and maintains the head.
+
+use std::time::Duration;
+
+use gridkv_cluster::anti_entropy::{Digest, TokenRange};
+use gridkv_cluster::leader::{
+    Ballot, Head, HeadState, LeaderBatch, Message, Receipt, Records, TENURE, Term, Witnesses,
+};
+use gridkv_cluster::quorum::{RecordError, ReplicaState};
+use gridkv_cluster::wire::codec::{List, Packed};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Mutation, Timestamp, Token, Version, WallTime, probe};
+use gridkv_storage::Reserve;
+use smallvec::SmallVec;
+
+use super::SlotDriver;
+use super::outbox::{Address, Sender};
+use super::propose::RECEIPT_MARGIN;
+use crate::KEY_BYTES_MAX;
+use crate::shard::{Key, Role};
+
+/// A slot with more entries gets no digest. Its new leader relies on anti-entropy instead.
+const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
+/// A response to `Fetch` ends once it has this many keys or bytes.
+const FETCH_COUNT_MAX: usize = 8_192;
+const FETCH_BYTES_MAX: usize = 1 << 20;
+/// A replica asks for a leader if the fate of its batch has been unknown for this long.
+const SETTLE_DELAY: Duration = Duration::from_millis(500);
+
+const MALFORMED: RecordError = RecordError::Refused(Reason::Failed);
+const DRIFT: RecordError = RecordError::Refused(Reason::Drift);
+
+type Result<T = ()> = std::result::Result<T, RecordError>;
+
+impl SlotDriver<'_> {
+    /// Handles a request. After [`RecordError::Busy`], it must be repeated.
+    pub(super) fn on_request(&mut self, sender: Sender, id: u64, request: &Message<'_>) -> Result {
+        let to = sender.reply_to;
+        let term = match *request {
+            Message::Commit(ballot) => return self.on_commit(ballot),
+            Message::Merge(head) if to == Address::AntiEntropy => {
+                return self.merge_head(head).map(|()| self.vote(to, id, &Message::Accepted));
+            }
+            Message::Prepare(term)
+            | Message::Confirm { term, .. }
+            | Message::Fetch { term, .. } => term,
+            Message::Accept { ballot, .. } => ballot.term,
+            _ => return Err(MALFORMED),
+        };
+        if term.leader != sender.node {
+            return Err(MALFORMED);
+        }
+        if term.epoch != self.replicas.epoch() {
+            return Err(RecordError::Refused(Reason::Epoch));
+        }
+        self.check_voter().map_err(RecordError::Refused)?;
+        let mut fetched = Vec::new();
+        let response = match *request {
+            _ if term < self.state.head.promised => Message::Preempted(self.state.head.promised),
+            Message::Confirm { witnesses, .. } if !self.store_witnesses(witnesses)? => {
+                Message::WitnessMissing
+            }
+            // Anti-entropy has delivered a later head.
+            Message::Accept { ballot, .. } if ballot < self.state.head.accepted() => {
+                return Err(MALFORMED);
+            }
+            Message::Accept { ballot, batch } => {
+                let records = self.index(batch.records)?;
+                self.accept(ballot, &batch, &records)?
+            }
+            Message::Confirm { wants_lease, absent, .. } => {
+                self.confirm(term, wants_lease, absent)?
+            }
+            Message::Fetch { history, keys, .. } => {
+                self.fetch(term, history, keys, &mut fetched)?
+            }
+            _ => return self.prepare(to, id, term),
+        };
+        self.vote(to, id, &response);
+        Ok(())
+    }
+
+    /// Sends a response once the state on which it depends is durable.
+    fn vote(&mut self, to: Address, id: u64, response: &Message<'_>) {
+        let hold = self.shard().take_hold();
+        self.node.slots.outbox.push_held(to, hold, self.slot, id, response);
+    }
+
+    /// Checks that this replica counts for the slot's quorums (M1).
+    pub(super) fn check_voter(&self) -> std::result::Result<(), Reason> {
+        match self.node.replica_state() {
+            ReplicaState::Frozen | ReplicaState::Verifying => Err(Reason::Frozen),
+            ReplicaState::Empty => Err(Reason::Empty),
+            ReplicaState::Recovering if !self.node.anti_entropy.is_complete(self.slot.first()) => {
+                Err(Reason::Recovering)
+            }
+            _ if !self.is_replica() => Err(Reason::NotReplica),
+            ReplicaState::Serving | ReplicaState::Recovering => Ok(()),
+        }
+    }
+
+    fn is_replica(&self) -> bool {
+        self.replicas.nodes().contains(&self.local)
+    }
+
+    /// Rejects terms below `term` from now on. The promise is not durable yet.
+    pub(super) fn raise_promise(&mut self, term: Term) {
+        if term > self.state.head.promised {
+            self.state.head.promised = term;
+            self.state.tenure_ends_at = self.now.at + TENURE;
+            self.mark_dirty();
+        }
+    }
+
+    fn mark_dirty(&mut self) {
+        self.state.is_dirty = self.shards.have_logs();
+    }
+
+    /// Writes the head if it has changed.
+    fn write_head(&mut self) -> Result {
+        if self.state.is_dirty {
+            self.shards
+                .by_token(self.slot.first())
+                .put_head(self.slot, Some(&self.state.head.state()))?;
+            self.state.is_dirty = false;
+        }
+        Ok(())
+    }
+
+    /// Makes the next vote wait until the head and all applied records are durable.
+    fn sync_head(&mut self) -> Result {
+        self.write_head().map(|()| self.shard().on_write())
+    }
+
+    fn prepare(&mut self, to: Address, id: u64, term: Term) -> Result {
+        if self.now.at < self.node.forgotten_leases_expire_at()
+            || !self.state.grant.admit(self.now.at, term.leader)
+        {
+            probe!(true, "an election waits for a lease");
+            return Err(RecordError::Refused(Reason::Frozen));
+        }
+        self.raise_promise(term);
+        self.sync_head()?;
+        let (hold, promise) =
+            (self.shard().take_hold(), Message::Promised(self.state.head.state()));
+        self.node.slots.outbox.push_held(to, hold, self.slot, id, &promise);
+        Ok(())
+    }
+
+    /// Makes `batch` the open batch, and returns the vote. On failure, it is not accepted.
+    pub(super) fn accept(
+        &mut self,
+        ballot: Ballot,
+        batch: &LeaderBatch<'_>,
+        records: &[(Token, Mutation<'_>)],
+    ) -> Result<Message<'static>> {
+        self.raise_promise(ballot.term);
+        if ballot != self.state.head.accepted() {
+            if let Some(sequence) = ballot.sequence.checked_sub(1) {
+                self.on_commit(Ballot { sequence, ..ballot })?;
+            }
+            let last = self.state.head.accepted();
+            if ballot.sequence > 0 && last != (Ballot { sequence: ballot.sequence - 1, ..ballot }) {
+                self.state.lagged_at = self.now.at;
+            }
+            self.observe(batch.time)?;
+            if records.iter().any(|(_, record)| record.version.timestamp > batch.time) {
+                return Err(MALFORMED);
+            }
+            // An adopted batch may already be committed, so there is no choice but to accept it.
+            if batch.id == ballot && !records.is_empty() {
+                let fence = self.view.topology.gc.fence();
+                if records.iter().any(|(_, it)| it.version <= fence && it.version.is_from_leader())
+                {
+                    return Err(DRIFT);
+                }
+                self.shard().admit_batch(records, role_of(batch))?;
+            }
+            let state =
+                HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
+            self.replace_head(&state, records)?;
+        }
+        self.sync_head()?;
+        let digest = if ballot.sequence == 0 { self.digest() } else { None };
+        Ok(digest.map_or(Message::Accepted, Message::Opened))
+    }
+
+    /// Installs a head with a higher ballot, after applying the open batch if it was committed (C4).
+    fn replace_head(&mut self, state: &HeadState<'_>, records: &[(Token, Mutation<'_>)]) -> Result {
+        if self.state.head.is_open() {
+            let is_committed = proves_commit(state, self.state.head.batch().id);
+            probe!(is_committed, "the history commits an open batch");
+            if is_committed {
+                self.apply_open_batch()?;
+            }
+        }
+        self.shards.by_token(self.slot.first()).put_head(self.slot, Some(state))?;
+        self.state.head.install(self.now.at, state, records);
+        self.state.accepted_at = self.now.at;
+        self.state.is_dirty = false;
+        Ok(())
+    }
+
+    /// Applies the open batch if the commit of `ballot` implies its own.
+    pub(super) fn on_commit(&mut self, ballot: Ballot) -> Result {
+        if self.state.head.is_open()
+            && ballot.covers(self.state.head.accepted())
+            && self.is_replica()
+        {
+            self.apply_open_batch()?;
+            self.close_batch();
+        }
+        Ok(())
+    }
+
+    /// Drops the records of the applied batch. If a crash undoes this, they are applied again.
+    pub(super) fn close_batch(&mut self) {
+        self.state.head.commit();
+        self.mark_dirty();
+    }
+
+    pub(super) fn apply_open_batch(&mut self) -> Result {
+        let horizon = self.view.topology.gc.horizon();
+        self.shards.by_token(self.slot.first()).merge_all(
+            self.state.head.records(),
+            horizon,
+            Reserve::Committed,
+        )
+    }
+
+    /// Merges records from another replica's store.
+    pub(super) fn merge_records(&mut self, records: Records<'_>) -> Result {
+        self.merge_indexed(&self.index(records)?)
+    }
+
+    fn merge_indexed(&mut self, records: &[(Token, Mutation<'_>)]) -> Result {
+        self.observe(records.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default())?;
+        let horizon = self.view.topology.gc.horizon();
+        self.shard().merge_all(records.iter().copied(), horizon, Reserve::Repair)
+    }
+
+    /// Returns true if this replica has the witnesses or newer records (R2).
+    fn store_witnesses(
+        &mut self,
+        Witnesses { has_values, records }: Witnesses<'_>,
+    ) -> Result<bool> {
+        if records.is_empty() {
+            return Ok(true);
+        }
+        let records = self.index(records)?;
+        if has_values {
+            self.merge_indexed(&records)?;
+        }
+        for (token, witness) in records {
+            let key = Key { bytes: witness.key, token };
+            if !has_values && self.shard().stored_version(key)? < witness.version {
+                return Ok(false);
+            }
+            self.shard().hold_for_key(key);
+        }
+        Ok(true)
+    }
+
+    fn confirm<'a>(
+        &mut self,
+        term: Term,
+        wants_lease: bool,
+        absent: List<'a, &'a [u8]>,
+    ) -> Result<Message<'static>> {
+        // Otherwise an earlier leader could take over the grant.
+        self.raise_promise(term);
+        let mut has_value = false;
+        for key in absent.iter() {
+            let key = self.checked_key(key)?;
+            has_value |= self.shard().contains(key).map_err(|_| RecordError::Busy)?;
+        }
+        let duration = self.node.config.drift_max;
+        // The leader needs no grant from itself: a higher promise ends its term at once.
+        let is_granted = wants_lease
+            && self.node.config.has_read_leases
+            && !self.view.placement.is_migrating()
+            && (term.leader == self.local
+                || self.state.grant.extend(self.now.at, term.leader, duration));
+        if is_granted {
+            self.node.slots.leases_expire_at = self.now.at + duration;
+        }
+        let lease_ms =
+            if is_granted { duration.as_millis().try_into().unwrap_or(u32::MAX) } else { 0 };
+        Ok(Message::Confirmed { lease_ms, has_value })
+    }
+
+    fn fetch<'a, 'out>(
+        &mut self,
+        term: Term,
+        history: List<'_, Ballot>,
+        keys: List<'a, &'a [u8]>,
+        out: &'out mut Vec<u8>,
+    ) -> Result<Message<'out>> {
+        self.raise_promise(term);
+        if history.iter().any(|last| last.covers(self.state.head.batch().id)) {
+            self.apply_open_batch()?;
+        }
+        let (mut count, mut is_busy) = (0, false);
+        for key in keys.iter().take(FETCH_COUNT_MAX) {
+            let key = self.checked_key(key)?;
+            match self.shard().stored_record(key) {
+                Ok(record) => record.iter().for_each(|record| record.pack(out)),
+                // Continue, so that the records are read concurrently.
+                Err(_) => is_busy = true,
+            }
+            count += 1;
+            if out.len() >= FETCH_BYTES_MAX || self.shard().is_read_batch_full() {
+                break;
+            }
+        }
+        if is_busy {
+            return Err(RecordError::Busy);
+        }
+        self.sync_head()?;
+        Ok(Message::Fetched { count, records: List::new(out) })
+    }
+
+    /// Combines this head with a peer's, as if this replica had cast the votes of both (M2).
+    fn merge_head(&mut self, remote: HeadState<'_>) -> Result {
+        probe!(remote.is_open, "an open batch is transferred");
+        if remote.promised.epoch > self.replicas.epoch() || remote.accepted.term > remote.promised {
+            return Err(MALFORMED);
+        }
+        self.raise_promise(remote.promised);
+        let local = self.state.head.state();
+        if (remote.accepted, !remote.is_open) > (local.accepted, !local.is_open) {
+            let state = HeadState { promised: local.promised, ..remote };
+            if remote.is_open {
+                self.observe(remote.batch.time)?;
+            }
+            self.replace_head(&state, &self.index(remote.batch.records)?)?;
+        } else if proves_commit(&local, remote.batch.id) {
+            self.merge_records(remote.batch.records)?;
+        }
+        self.sync_head()
+    }
+
+    /// Does the periodic work for a head that is unsettled, unwritten or large.
+    pub(super) fn maintain_head(&mut self) -> Result {
+        if self.view.local.is_some() && !self.is_replica() {
+            self.shards.by_token(self.slot.first()).put_head(self.slot, None)?;
+            (self.state.head, self.state.is_dirty) = (Head::default(), false);
+        }
+        if let Some(since) = self.state.head.unsettled_since()
+            && since + SETTLE_DELAY <= self.now.at
+            && self.check_voter().is_ok()
+        {
+            self.request_sync();
+        }
+        // Receipts must have expired by the monotonic clock as well, because the wall clock may jump.
+        let accepted_at = self.state.accepted_at.max(self.node.started_at.unwrap_or_default());
+        let is_old =
+            self.now.at > accepted_at + self.node.config.request_timeout + RECEIPT_MARGIN * 2;
+        if self.state.head.is_large()
+            && self.state.head.trim(if is_old { self.now.wall } else { WallTime::EPOCH })
+        {
+            let _ = self.observe(self.state.head.batch().time);
+            self.mark_dirty();
+        }
+        self.write_head()
+    }
+
+    /// Advances the clock past `timestamp`, unless it is too far ahead.
+    pub(super) fn observe(&mut self, timestamp: Timestamp) -> Result {
+        self.node.coordinator.clock_mut().observe(timestamp, self.now.wall).map_err(|_| DRIFT)
+    }
+
+    fn digest(&mut self) -> Option<Digest> {
+        let range = TokenRange { first: self.slot.first(), last: self.slot.last() };
+        let mut digest = Digest::default();
+        let next =
+            self.shard().scan_versions(range, DIGEST_ENTRY_COUNT_MAX, &mut |token, version| {
+                digest.add(token, version);
+            });
+        next.is_none_or(|next| !range.contains(next)).then_some(digest)
+    }
+
+    /// Computes the tokens of records from a peer, and checks that they are valid for the slot.
+    pub(super) fn index<'m>(
+        &self,
+        records: Records<'m>,
+    ) -> Result<SmallVec<[(Token, Mutation<'m>); 2]>> {
+        let mut indexed = SmallVec::new();
+        for record in records.iter() {
+            if record.version == Version::ZERO {
+                return Err(MALFORMED);
+            }
+            indexed.push((self.checked_key(record.key)?.token, record));
+        }
+        Ok(indexed)
+    }
+
+    fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>> {
+        let key = Key::new(self.shards.token_key(), bytes);
+        if key.token.slot() == self.slot && bytes.len() <= KEY_BYTES_MAX {
+            Ok(key)
+        } else {
+            Err(MALFORMED)
+        }
+    }
+}
+
+/// Returns true if `head` shows that the batch `id` was committed.
+fn proves_commit(head: &HeadState<'_>, id: Ballot) -> bool {
+    head.batch.follows(id) || (!head.is_open && head.batch.id == id)
+}
+
+fn role_of(batch: &LeaderBatch<'_>) -> Role {
+    let is_marked = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
+    if is_marked { Role::Consumer } else { Role::Producer }
+}

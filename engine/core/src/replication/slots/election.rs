@@ -1,0 +1,283 @@
+//! Starts and ends this node's term as the leader of a slot.
+
+use std::time::Duration;
+
+use gridkv_cluster::leader::{
+    Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
+};
+use gridkv_cluster::quorum::{Level, OpError, RecordError};
+use gridkv_cluster::wire::codec::{List, Packed, pack_all};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Instant, NodeId, probe};
+
+use super::SlotDriver;
+use super::outbox::{Address, Sender};
+use super::state::{InFlight, Leader, PendingGroup, Phase};
+use crate::shard::batch::Current;
+
+/// How long a candidate waits for a quorum that does not force it to adopt an outdated batch.
+const OUTDATED_BATCH_DELAY: Duration = Duration::from_millis(100);
+
+impl SlotDriver<'_> {
+    /// Queues a group from another node.
+    pub(super) fn on_forward(&mut self, sender: Sender, id: u64, group: &Group<'_>) {
+        // A clock that is too far ahead can be ignored: no replica has accepted its versions.
+        let _ = self.observe(group.clock);
+        self.queue_group(sender, id, group, group.commands.iter().count());
+    }
+
+    pub(super) fn queue_group(
+        &mut self,
+        sender: Sender,
+        id: u64,
+        group: &Group<'_>,
+        command_count: usize,
+    ) {
+        let Group { origin, deadline, needs_receipt, needs_space, excluded, commands, .. } = *group;
+        let groups = &mut self.work.groups;
+        // The origin no longer waits for its earlier group.
+        let mut waiting = self.work.executed_count..groups.len();
+        if let Some(index) = waiting.find(|index| groups[*index].origin == origin) {
+            groups.remove(index);
+        }
+        let mut buffer = || if commands.is_empty() { Vec::new() } else { self.node.pool.reply() };
+        let (results, mut packed) = (buffer(), buffer());
+        packed.extend_from_slice(commands.bytes());
+        groups.push_back(PendingGroup {
+            sender,
+            origin,
+            id,
+            deadline,
+            is_extended: false,
+            reported_at: self.now.at,
+            needs_receipt,
+            needs_space,
+            excluded: excluded.bytes().to_vec(),
+            commands: packed,
+            command_count,
+            attempt: Default::default(),
+            run_count: 0,
+            results,
+            has_receipt: false,
+        });
+    }
+
+    /// Sends the response to a group.
+    pub(super) fn respond(&mut self, group: &PendingGroup, response: &Message<'_>) {
+        match group.sender.reply_to {
+            Address::Local => self.receive(group.sender, group.id, response),
+            to => self.send(to, group.id, response),
+        }
+    }
+
+    /// Declines a group that is not part of a round.
+    pub(super) fn decline(&mut self, index: usize, reason: Decline) {
+        let group = self.work.groups.remove(index).expect("the group is queued");
+        self.respond(&group, &Message::Declined { reason, is_in_doubt: false });
+    }
+
+    /// Returns true if the origin of `group` could turn to the other node `node`.
+    fn is_alternative(&self, group: &PendingGroup, node: NodeId) -> bool {
+        let is_excluded = match group.sender.reply_to {
+            Address::Local => self.work.origin.route.excludes(self.view, node),
+            _ => List::<NodeId>::new(&group.excluded).iter().any(|it| it == node),
+        };
+        node != self.local && !is_excluded && self.view.is_responsive(node)
+    }
+
+    /// Returns true if this node can lead. Otherwise declines all groups.
+    pub(super) fn check_eligible(&mut self) -> bool {
+        let coordinator = &self.node.coordinator;
+        let clock = *self
+            .node
+            .slots
+            .clock_check
+            .get_or_insert_with(|| coordinator.clock_error(self.now).map_or(Ok(()), Err));
+        let current = self.replicas.current();
+        let has_successor =
+            || current.iter().any(|node| self.is_alternative(&self.work.groups[0], *node));
+        let error = match self.check_voter().map_err(OpError::Refused).and(clock) {
+            Err(error) => error,
+            Ok(()) if !current.contains(&self.local) => OpError::Refused(Reason::NotReplica),
+            Ok(()) if self.node.is_draining && has_successor() => OpError::NoLeader,
+            Ok(()) => return true,
+        };
+        self.resign(Decline::Failed(error));
+        false
+    }
+
+    /// Handles the first group at a node that does not lead. Always makes progress.
+    pub(super) fn redirect_or_campaign(&mut self) -> Result<bool, RecordError> {
+        let lack_of_space = self.shard().lack_of_space();
+        let (promised, epoch, group) =
+            (self.state.head.promised, self.replicas.epoch(), &self.work.groups[0]);
+        let rank = |node| self.replicas.current().iter().position(|it| *it == node);
+        let yields = self.now.at < self.state.tenure_ends_at
+            || rank(promised.leader) < rank(self.local)
+            || lack_of_space.is_some();
+        let (has_leader, needs_space) = (
+            promised.epoch == epoch && self.is_alternative(group, promised.leader),
+            group.needs_space,
+        );
+        if has_leader && (yields || !self.has_caught_up(promised.leader)) {
+            self.decline(0, Decline::Redirect(promised.leader));
+        } else if let Some(reason) = lack_of_space.filter(|_| needs_space) {
+            self.decline(0, Decline::Failed(OpError::Refused(reason)));
+        } else if let Err(error) =
+            self.node.coordinator.check_reachable(self.slot.first(), Level::Linearizable)
+        {
+            self.resign(Decline::Failed(error));
+        } else if promised.epoch > epoch
+            || (promised.epoch == epoch && promised.counter == u32::MAX)
+        {
+            return Err(RecordError::Refused(Reason::Epoch));
+        } else if self.check_eligible() {
+            let counter = if promised.epoch == epoch { promised.counter + 1 } else { 1 };
+            let term = Term { epoch, counter, leader: self.local };
+            self.raise_promise(term);
+            let first_round = self.new_round(Phase::Prepare(Vec::new()));
+            let current = Current::Fetched(Default::default());
+            self.state.leader =
+                Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
+            self.send_round(false);
+        }
+        Ok(true)
+    }
+
+    /// Returns true if this replica has the records that it missed while `leader` led without it.
+    /// Otherwise has them fetched.
+    fn has_caught_up(&mut self, leader: NodeId) -> bool {
+        let since = self
+            .state
+            .lagged_at
+            .max(self.node.resumed_at)
+            .max(self.node.started_at.unwrap_or_default());
+        self.node.anti_entropy.ensure_merged(self.now.at, self.slot.first(), leader, since)
+    }
+
+    /// Returns the head from which the candidate must continue, once enough replicas have promised.
+    ///
+    /// Any quorum will do. One is preferred whose open batches are from this epoch, because an older
+    /// one may have been computed by a leader that was cut off and has missed a flush.
+    pub(super) fn choose_head<'h>(
+        &self,
+        round: &InFlight,
+        heads: &'h [(NodeId, Vec<u8>)],
+    ) -> Option<&'h [u8]> {
+        // The candidate's own promise keeps it from using the term again after a restart.
+        if !round.votes.has_quorum() || !round.votes.has_voted(self.local) {
+            return None;
+        }
+        let unpack =
+            |bytes: &'h [u8]| HeadState::unpack(&mut &*bytes).expect("the head was validated");
+        let is_outdated = |bytes: &'h [u8]| {
+            let head = unpack(bytes);
+            !head.batch.records.is_empty() && head.batch.id.term.epoch < self.replicas.epoch()
+        };
+        let can_ignore = round
+            .votes
+            .is_quorum(|node| heads.iter().any(|(from, it)| *from == node && !is_outdated(it)));
+        if !can_ignore
+            && round.votes.expects_votes(self.view)
+            && self.now.at < round.started.at + OUTDATED_BATCH_DELAY
+        {
+            return None;
+        }
+        let counted =
+            heads.iter().map(|(_, it)| &it[..]).filter(|it| !can_ignore || !is_outdated(it));
+        counted.max_by_key(|it| (unpack(it).accepted, !unpack(it).is_open))
+    }
+
+    /// Proposes the opening batch (C2).
+    pub(super) fn open_term(&mut self, mut packed: &[u8]) -> Result<(), RecordError> {
+        let HeadState { accepted, is_open, mut batch, .. } =
+            HeadState::unpack(&mut packed).expect("the head was validated");
+        let ballot = Ballot { term: self.leader().term, sequence: 0 };
+        let is_abandoned = is_open && accepted == self.state.abandoned && batch.id == accepted;
+        let is_adopted = is_open && !is_abandoned;
+        probe!(is_abandoned, "a batch is abandoned");
+        probe!(is_adopted && !batch.records.is_empty(), "a batch is adopted");
+        let (mut history, mut receipts) = (Vec::new(), Vec::new());
+        if !is_adopted {
+            let sequence = batch.id.sequence.saturating_sub(is_abandoned.into());
+            // The batch with the sequence number 0 has no records.
+            let last = (sequence > 0).then_some(Ballot { sequence, ..batch.id });
+            pack_all(&mut history, batch.history.iter().chain(last));
+            pack_all(
+                &mut receipts,
+                batch.receipts.iter().map(|it| {
+                    let (count, results) = if is_abandoned && it.is_new {
+                        (0, List::EMPTY)
+                    } else {
+                        (it.count, it.results)
+                    };
+                    Receipt { is_new: false, count, results, ..it }
+                }),
+            );
+            // A time that is too far ahead is from a wrong clock, and must not block the slot.
+            let _ = self.observe(batch.time);
+            let time = self.next_version().timestamp;
+            batch = LeaderBatch {
+                id: ballot,
+                time,
+                history: List::new(&history),
+                receipts: List::new(&receipts),
+                records: List::EMPTY,
+            };
+        }
+        self.leader().has_adopted = is_adopted;
+        self.work.witnesses.clear();
+        self.propose(ballot, &batch, &self.index(batch.records)?)
+    }
+
+    pub(super) fn leader(&mut self) -> &mut Leader {
+        self.state.leader.as_mut().expect("this node has a term")
+    }
+
+    /// Ends the term if it has been superseded (C1).
+    #[inline]
+    pub(super) fn check_term(&mut self) {
+        let Some(&Leader { term, is_serving, .. }) = self.state.leader.as_deref() else { return };
+        let promised = self.state.head.promised;
+        if term.epoch != self.replicas.epoch() {
+            self.end_term(Decline::Failed(OpError::Refused(Reason::Epoch)));
+        } else if term != promised {
+            // A candidate may just have missed earlier terms, so it tries once more.
+            if !is_serving && !std::mem::replace(&mut self.work.has_lost_election, true) {
+                self.end_term(Decline::Redirect(promised.leader));
+            } else {
+                self.resign(Decline::Redirect(promised.leader));
+            }
+        }
+    }
+
+    /// Ends the term, and declines the groups of the round in flight.
+    pub(super) fn end_term(&mut self, reason: Decline) {
+        self.share_lease(None);
+        let term = self.state.leader.take().map(|leader| leader.term);
+        self.work.reservation = None;
+        let accepted = self.state.head.accepted();
+        if let Some(InFlight { phase: Phase::Accept(_), votes, .. }) = self.work.round.take()
+            && Some(accepted.term) == term
+            && !votes.has_quorum()
+        {
+            self.state.abandoned = accepted;
+        }
+        for _ in 0..std::mem::take(&mut self.work.executed_count) {
+            let group = self.work.groups.pop_front().expect("the group is queued");
+            self.respond(&group, &Message::Declined { reason, is_in_doubt: group.has_receipt });
+        }
+        while let Some(index) = self.work.groups.iter().position(|it| it.is_extended) {
+            self.decline(index, reason);
+        }
+        self.work.busy_until = Instant::ZERO;
+    }
+
+    /// Ends the term, and declines all groups.
+    pub(super) fn resign(&mut self, reason: Decline) {
+        self.end_term(reason);
+        while !self.work.groups.is_empty() {
+            self.decline(0, reason);
+        }
+    }
+}

@@ -1,0 +1,396 @@
+//! The origin: submits this core's requests to the leader, one group at a time, and follows
+//! failovers until it knows their outcome (F1, F3).
+
+use std::time::Duration;
+
+use gridkv_cluster::leader::{
+    CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route,
+};
+use gridkv_cluster::quorum::OpError;
+use gridkv_cluster::wire::codec::{List, pack_all};
+use gridkv_cluster::{Instant, NodeId, Version, WallTime, probe};
+
+use super::SlotDriver;
+use super::outbox::{Address, Sender};
+use super::state::{PendingGroup, SentGroup};
+use crate::error::Error;
+use crate::exec::job::Access;
+use crate::replication::traces::{SpanOutcome, SpanPart};
+
+/// Limits of a group. A larger command is sent alone.
+const GROUP_COUNT_MAX: usize = 1_024;
+const GROUP_BYTES: usize = 1 << 20;
+/// Forwarding, an election, a fetch and the batch take this many round trips.
+const ROUND_TRIP_COUNT: u32 = 5;
+/// The time allowed for replicating one byte, beyond the leader timeout.
+const NANOS_PER_BYTE: u64 = 30;
+const BACKOFF_MILLIS_MAX: u64 = 20;
+/// A larger receipt is replaced at once, so that later batches need not carry it.
+const RECEIPT_BYTES_MAX: usize = 4 << 10;
+
+impl SlotDriver<'_> {
+    /// Has a batch committed, even without commands. That elects a leader and settles all heads.
+    pub(super) fn request_sync(&mut self) {
+        self.work.origin.sync_requested_at.get_or_insert(self.now.at);
+    }
+
+    /// Returns true if this core still wants its own `group` to run here.
+    pub(super) fn awaits_local(&self, group: &PendingGroup) -> bool {
+        self.work.origin.group.is_some_and(|sent| {
+            sent.id == group.id
+                && sent.target == Some(self.local)
+                && (!sent.is_in_doubt || group.command_count == 0)
+        })
+    }
+
+    /// Returns the time at which the first request, or else the sync, times out.
+    fn deadline(&self) -> Option<Instant> {
+        let origin = &self.work.origin;
+        let since = origin.requests.front().map(|it| it.arrived_at).or(origin.sync_requested_at)?;
+        Some(since.max(origin.progress_at) + self.node.config.request_timeout)
+    }
+
+    /// Sends the next group, unless a response is awaited.
+    pub(super) fn advance_origin(&mut self) {
+        loop {
+            let origin = &mut self.work.origin;
+            if origin.is_idle()
+                || origin.group.is_some_and(|it| it.target.is_some())
+                || origin.retry_at > self.now.at
+            {
+                return;
+            }
+            let hint = self.state.hint.get(self.now.at);
+            match origin.route.next(self.view, self.replicas.current(), hint) {
+                _ if self.view.local.is_none() => self.fail_first(OpError::NoCluster),
+                Next::Ask(node) => self.send_group(node),
+                Next::Fail(error) if origin.group.is_none() => {
+                    // Unless the first command is at fault, the others would fail in the same way.
+                    let count =
+                        if error.is_lack_of_space() { 1 } else { origin.requests.len().max(1) };
+                    (0..count).for_each(|_| self.fail_first(error));
+                }
+                Next::Fail(_) | Next::BackOff => {
+                    origin.route.restart();
+                    origin.retry_at = self.now.at
+                        + Duration::from_millis(self.node.slots.rng.u64(1..BACKOFF_MILLIS_MAX));
+                }
+            }
+        }
+    }
+
+    fn send_group(&mut self, target: NodeId) {
+        let is_local = target == self.local;
+        let mut commands = if is_local { Vec::new() } else { self.node.slots.outbox.buffer() };
+        let mut sent =
+            self.work.origin.group.unwrap_or_else(|| self.new_group(target, &mut commands));
+        (sent.target, sent.was_responsive, sent.sent_at) =
+            (Some(target), self.view.is_responsive(target), self.now.at);
+        self.work.origin.group = Some(sent);
+        let (route, mut excluded) = (&self.work.origin.route, Vec::new());
+        if !is_local {
+            pack_all(
+                &mut excluded,
+                self.replicas.current().iter().copied().filter(|it| route.excludes(self.view, *it)),
+            );
+        }
+        let group = Group {
+            origin: self.node.slots.origin,
+            deadline: sent.deadline,
+            clock: self.node.coordinator.clock_mut().latest(),
+            needs_receipt: sent.is_sync || sent.is_in_doubt,
+            needs_space: route.needs_space() && !sent.is_in_doubt,
+            excluded: List::new(&excluded),
+            commands: List::new(&commands),
+        };
+        if is_local {
+            let count = if sent.is_in_doubt { 0 } else { sent.count };
+            self.queue_group(
+                Sender { node: target, reply_to: Address::Local },
+                sent.id,
+                &group,
+                count,
+            );
+        } else {
+            self.send(
+                Address::of_replica(self.view, target, self.slot),
+                sent.id,
+                &Message::Forward(group),
+            );
+            self.node.slots.outbox.recycle(commands);
+        }
+    }
+
+    /// Forms a group of the first requests, and packs them if `target` is another node.
+    fn new_group(&mut self, target: NodeId, commands: &mut Vec<u8>) -> SentGroup {
+        let remaining =
+            self.deadline().expect("a request is waiting").saturating_since(self.now.at);
+        let mut group = SentGroup {
+            id: self.node.coordinator.allocate_id().0,
+            count: 0,
+            bytes: 0,
+            deadline: self.now.wall + remaining,
+            may_write: false,
+            is_sync: self.work.origin.sync_requested_at.is_some(),
+            is_in_doubt: false,
+            target: None,
+            was_responsive: true,
+            sent_at: self.now.at,
+        };
+        let mut packer = CommandPacker::new(commands);
+        let count_max = if self.work.origin.route.needs_space() { 1 } else { GROUP_COUNT_MAX };
+        for request in self.work.origin.requests.iter_mut().take(count_max) {
+            let bytes = request.request.memory_bytes();
+            if group.count > 0 && group.bytes + bytes > GROUP_BYTES {
+                break;
+            }
+            group.count += 1;
+            group.bytes += bytes;
+            group.may_write |= request.request.access() != Access::Read;
+            if target != self.local {
+                self.node.slots.forwarded_count += 1;
+                let span = SpanPart::Forwarded(request.op.0, target);
+                self.node.traces.begin(
+                    self.now.at,
+                    span,
+                    request.request.name(),
+                    request.request.key(),
+                );
+                if !request.pack(self.shards, &mut packer) {
+                    break;
+                }
+            }
+        }
+        group
+    }
+
+    /// Completes the first `count` requests of the group. The others join the next one.
+    pub(super) fn on_done<'r>(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        count: usize,
+        results: List<'r, CommandResult<'r>>,
+    ) {
+        let Some(group) = self.work.origin.group.take_if(|it| it.id == id && count <= it.count)
+        else {
+            return;
+        };
+        if group.target == Some(from) {
+            self.remember_leader(from);
+        }
+        if group.is_sync {
+            self.finish_sync(Ok(()));
+        }
+        let queued_count = self.work.origin.requests.len();
+        let mut needs_release = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
+        let (mut results, mut repeated) = (results.iter(), Vec::new());
+        for _ in 0..count {
+            let mut request = self.work.origin.requests.pop_front().expect("the group is queued");
+            let result = if let Some(result) = results.next() {
+                self.node.traces.end(
+                    self.now.at,
+                    SpanPart::Forwarded(request.op.0, from),
+                    SpanOutcome::Answered,
+                );
+                // The client's next plain write must be newer.
+                let _ = self.observe(result.version.timestamp);
+                request.on_result(self.shards, result, &mut needs_release)
+            } else {
+                let lost = || Err(Error::Unknown { why: OpError::NoLeader });
+                Some(request.local_result.take().map_or_else(lost, |it| it.map_err(|error| *error)))
+            };
+            match result {
+                Some(result) => self.node.finish_slot_request(self.now, request, result),
+                None => repeated.push(request),
+            }
+        }
+        let origin = &mut self.work.origin;
+        repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
+        if origin.requests.len() < queued_count {
+            origin.progress_at = self.now.at;
+        }
+        match origin.error {
+            // The batch that a majority had no space for is now known not to have committed.
+            Some(error) if group.is_in_doubt && count == 0 && error.is_lack_of_space() => {
+                self.fail_first(error);
+            }
+            _ => self.reset_route(),
+        }
+        if needs_release && self.work.origin.requests.is_empty() {
+            self.request_sync();
+        }
+    }
+
+    /// Restarts the leader timeout. With an `extension`, which is the group's new deadline and the
+    /// time for which the leader may be silent, the request timeout restarts too (F4).
+    pub(super) fn on_working(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        extension: Option<(WallTime, Duration)>,
+    ) {
+        let origin = &mut self.work.origin;
+        let Some(group) = origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
+        else {
+            return;
+        };
+        group.sent_at = self.now.at;
+        if let Some((deadline, patience)) = extension {
+            group.sent_at = self.now.at + patience;
+            origin.progress_at = group.sent_at;
+            if !group.is_in_doubt {
+                group.deadline = group.deadline.max(deadline);
+            }
+        }
+    }
+
+    fn remember_leader(&mut self, node: NodeId) {
+        self.state.hint.confirm(self.now.at, node);
+        self.node.slots.has_avoided_changed |= self.node.slots.avoided.remove(&node).is_some();
+    }
+
+    pub(super) fn on_declined(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        reason: Decline,
+        is_in_doubt: bool,
+    ) {
+        let origin = &mut self.work.origin;
+        let Some(group) = origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
+        else {
+            return;
+        };
+        group.target = None;
+        let has_become_doubtful = is_in_doubt && group.may_write && !group.is_in_doubt;
+        group.is_in_doubt |= has_become_doubtful;
+        probe!(has_become_doubtful, "a group is in doubt");
+        let has_commands = !group.is_in_doubt && group.count > 0;
+        origin.group.take_if(|it| !it.is_in_doubt);
+        self.node.coordinator.stats_mut().retries += 1;
+        match reason {
+            Decline::TooLarge(bytes) if has_commands => {
+                self.finish_first(Err(Error::TransactionTooLarge {
+                    bytes: bytes.try_into().unwrap_or(usize::MAX),
+                }));
+                self.reset_route();
+            }
+            // Asking another node would only depose a leader that is not at fault.
+            Decline::Expired => {
+                let error = self.node.coordinator.clock_error(self.now).or(origin.error);
+                self.fail_first(error.unwrap_or(OpError::NoLeader));
+            }
+            Decline::Redirect(node) => {
+                self.state.hint = Hint::new(self.now.at, node);
+                if node != from {
+                    origin.route.on_declined(from, OpError::NoLeader);
+                }
+            }
+            // Only the leader itself can abandon a batch for which its replicas have no space.
+            Decline::Failed(error) if has_become_doubtful && error.is_lack_of_space() => {
+                (self.state.hint, origin.error) = (Hint::new(self.now.at, from), Some(error));
+            }
+            Decline::Failed(error) => {
+                origin.error = Some(error).filter(|it| !it.is_lack_of_space()).or(origin.error);
+                origin.route.on_declined(from, error);
+            }
+            Decline::TooLarge(_) => origin.route.on_declined(from, OpError::Overloaded),
+        }
+    }
+
+    /// Stops waiting for a response from `node`.
+    pub(super) fn give_up_on(&mut self, node: NodeId) {
+        let Some(SentGroup { id, .. }) = self.work.origin.group else { return };
+        let mut executed = self.work.groups.iter().take(self.work.executed_count);
+        let may_have_run = node != self.local || executed.any(|it| self.awaits_local(it));
+        self.on_declined(node, id, Decline::Failed(OpError::NoLeader), may_have_run);
+    }
+
+    /// Replaces an unresponsive leader, and fails the requests whose time is up.
+    pub(super) fn check_origin_timeouts(&mut self) {
+        if let Some(SentGroup { target: Some(node), was_responsive, sent_at, bytes, .. }) =
+            self.work.origin.group
+        {
+            let config = &self.node.config;
+            let lease = if config.has_read_leases { config.drift_max / 2 } else { Duration::ZERO };
+            let timeout = self.node.coordinator.leader_timeout(node, ROUND_TRIP_COUNT)
+                + lease
+                + Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
+            // After a pause of this process, the response may be waiting in a socket.
+            let since = sent_at.max(self.node.resumed_at);
+            if self.now.at >= since + timeout * (1 + self.work.origin.timeout_count) {
+                probe!(true, "a leader times out");
+                self.work.origin.timeout_count += 1;
+                self.node.avoid_leader(self.now, node);
+                self.give_up_on(node);
+            } else if !self.view.reachable.contains(&node)
+                || (was_responsive && !self.view.is_responsive(node))
+            {
+                self.give_up_on(node);
+            }
+        }
+        while self.deadline().is_some_and(|deadline| deadline <= self.now.at) {
+            if let Some(node) = self.work.origin.group.and_then(|it| it.target) {
+                self.give_up_on(node);
+            }
+            self.fail_first(self.work.origin.error.unwrap_or(OpError::NoLeader));
+        }
+    }
+
+    /// Fails the group that is in doubt, or else the first request, or else the sync.
+    fn fail_first(&mut self, mut why: OpError) {
+        // These errors speak of "this node", but may have come from another one.
+        if matches!(
+            why,
+            OpError::ClockAhead
+                | OpError::ClockBehind
+                | OpError::ClocksUnheard
+                | OpError::VersionsAhead
+        ) {
+            why = self.node.coordinator.clock_error(self.now).unwrap_or(OpError::NoLeader);
+        }
+
+        let doubtful_count = self.work.origin.group.take().map_or(0, |group| group.count);
+        if self.work.origin.requests.is_empty() {
+            self.finish_sync(Err(why));
+        }
+        for _ in 0..doubtful_count.max(1) {
+            let may_write = self
+                .work
+                .origin
+                .requests
+                .front()
+                .is_some_and(|it| it.request.access() != Access::Read);
+            self.finish_first(Err(if may_write && doubtful_count > 0 {
+                Error::Unknown { why }
+            } else {
+                Error::not_applied(why)
+            }));
+        }
+        if why.is_lack_of_space() {
+            self.work.origin.progress_at = self.now.at;
+        }
+        self.reset_route();
+    }
+
+    fn finish_first(&mut self, result: Result<Version, Error>) {
+        if let Some(request) = self.work.origin.requests.pop_front() {
+            self.node.finish_slot_request(self.now, request, result);
+        }
+    }
+
+    fn finish_sync(&mut self, result: Result<(), OpError>) {
+        self.work.origin.sync_requested_at = None;
+        self.node
+            .slots
+            .found_leaders
+            .extend(self.work.origin.plain_writes.drain(..).map(|op| (op, result)));
+    }
+
+    fn reset_route(&mut self) {
+        let origin = &mut self.work.origin;
+        (origin.route, origin.error, origin.retry_at, origin.timeout_count) =
+            (Route::default(), None, Instant::ZERO, 0);
+    }
+}

@@ -1,0 +1,257 @@
+//! Turns the groups that wait at a serving leader into a round.
+
+use std::time::Duration;
+
+use gridkv_cluster::leader::{Ballot, Decline, LeaderBatch, Message, Receipt, Records};
+use gridkv_cluster::quorum::{OpError, RecordError};
+use gridkv_cluster::wire::codec::{List, Packed, pack_all};
+use gridkv_cluster::wire::frame::BODY_BYTES_MAX;
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Mutation, Timestamp, Version, probe};
+
+use super::SlotDriver;
+use super::outbox::{Address, ENVELOPE_BYTES};
+use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
+use crate::account::WorkBudget;
+use crate::shard::attempt::batch_work;
+use crate::shard::batch::Current;
+use crate::shard::overlay::WriteSet;
+use crate::shard::{Key, Role};
+
+/// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
+/// All nodes must use the same value.
+pub(super) const RECEIPT_MARGIN: Duration = Duration::from_secs(2);
+/// A deadline that is further ahead than this, plus the request timeout, is from a wrong clock.
+const DEADLINE_LEAD_MAX: Duration = Duration::from_secs(600);
+/// A batch must fit into a frame together with the other messages of its envelope.
+const BATCH_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * ENVELOPE_BYTES;
+
+type Result<T = ()> = std::result::Result<T, RecordError>;
+
+impl SlotDriver<'_> {
+    /// Executes waiting groups and starts their round. Returns false if they have to wait.
+    pub(super) fn start_batch(&mut self) -> Result<bool> {
+        assert!(self.leader().is_serving, "commands run only after the opening batch (C2)");
+        assert_eq!(self.work.executed_count, 0, "a leader has one batch in flight (C3)");
+        if !self.check_eligible() {
+            return Ok(true);
+        }
+        self.on_progress(0);
+        if self.node.slots.spent >= WorkBudget::PER_ITERATION {
+            self.node.slots.deferred.push(self.slot);
+            return Ok(false);
+        }
+        let version = self.next_version();
+        if (0..self.work.groups.len()).any(|index| self.dismiss(index, version.timestamp)) {
+            return Ok(true);
+        }
+        if let Some((origin, _)) = self.work.reservation {
+            let Some(index) = self.work.groups.iter().position(|it| it.origin == origin) else {
+                return Ok(false);
+            };
+            self.work.groups.make_contiguous()[..=index].rotate_right(1);
+        }
+        let mut scratch = self.node.slots.scratch.take().unwrap_or_default();
+        let result = self.execute_batch(version, &mut scratch);
+        if scratch.records.capacity() + scratch.receipts.capacity() + scratch.reply.capacity()
+            <= SPARE_BYTES_MAX
+        {
+            scratch.writes.clear();
+            self.node.slots.scratch = Some(scratch);
+        }
+        if result.is_err() {
+            self.work.executed_count = 0;
+        }
+        result.map(|()| true)
+    }
+
+    /// Removes a group that must not run in a batch of `time` (F2). Returns true if it did.
+    fn dismiss(&mut self, index: usize, time: Timestamp) -> bool {
+        let group = &self.work.groups[index];
+        let receipts = self.state.head.batch().receipts;
+        let receipt = receipts.iter().find(|it| it.origin == group.origin && it.id >= group.id);
+        let is_withdrawn = group.sender.reply_to == Address::Local && !self.awaits_local(group);
+        if is_withdrawn || receipt.is_some_and(|it| it.id > group.id) {
+            self.work.groups.remove(index);
+        } else if let Some(Receipt { count, results, .. }) = receipt {
+            probe!(count > 0, "a receipt answers a group");
+            let (results, committed) = (results.bytes().to_vec(), self.state.head.accepted());
+            let group = self.work.groups.remove(index).expect("the group is queued");
+            self.respond(&group, &Message::Done { committed, count, results: List::new(&results) });
+        } else if self.is_expired(group, time) {
+            self.decline(index, Decline::Expired);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Returns true if a group must not run in a batch of `time` (F2).
+    pub(super) fn is_expired(&self, group: &PendingGroup, time: Timestamp) -> bool {
+        self.now.wall > group.deadline + self.node.config.drift_max
+            || time.wall() > group.deadline + RECEIPT_MARGIN
+            || group.deadline > self.now.wall + DEADLINE_LEAD_MAX + self.node.config.request_timeout
+    }
+
+    fn execute_batch(&mut self, version: Version, scratch: &mut Scratch) -> Result {
+        let (slot, mut current) = (self.slot, std::mem::take(&mut self.leader().current));
+        if matches!(current, Current::All) && self.shards.have_logs() && self.shard().is_corrupt() {
+            current = Current::Fetched(Default::default());
+            self.share_lease(None);
+        }
+        self.shard().begin_batch(slot, current, std::mem::take(&mut scratch.writes));
+        let execution = self.execute_groups(version, &mut scratch.reply);
+        (self.leader().current, scratch.writes) = self.shard().end_batch();
+
+        let shard = self.shards.by_token(slot.first());
+        if execution.is_blocked && shard.batch.missing.is_empty() {
+            return Err(RecordError::Busy);
+        }
+        shard.discard_waits();
+        if execution.is_blocked {
+            std::mem::swap(&mut self.work.keys, &mut shard.batch.missing);
+            self.new_round(Phase::Fetch { count: usize::MAX });
+            self.send_round(false);
+            return Ok(());
+        }
+        let (absent, writes) = (&shard.batch.absent, &mut scratch.writes);
+        let has_receipt =
+            self.work.groups.iter().take(self.work.executed_count).any(|it| it.has_receipt);
+        let needs_tombstones = !absent.is_empty()
+            && (self.work.needs_tombstones
+                || !self.replicas.nodes().iter().all(|it| self.view.is_responsive(*it)));
+        if writes.is_empty() && !has_receipt && !needs_tombstones {
+            pack_all(&mut self.work.keys, absent.iter().map(|(_, key)| &key[..]));
+            return self.collect_witnesses(writes).map(|()| self.confirm_reads());
+        }
+        for (token, key) in absent {
+            if !writes.contains(Key { bytes: key, token: *token }) {
+                writes.put(*token, &Mutation::new(key, None, execution.version));
+            }
+        }
+        self.collect_witnesses(writes)?;
+        // A later leader may adopt the batch and return its replies, so it needs the witnesses too.
+        for witness in Records::new(&self.work.witnesses).iter() {
+            writes.put(self.shards.token_key().token(witness.key), &witness);
+        }
+        self.work.witnesses.clear();
+        self.propose_writes(execution.version.timestamp, scratch)
+    }
+
+    /// Copies the plain writes that were read and not replaced, unless a quorum has them (R2).
+    fn collect_witnesses(&mut self, writes: &WriteSet) -> Result {
+        self.work.witnesses.clear();
+        let shard = self.shards.by_token(self.slot.first());
+        if shard.batch.witnesses.is_empty() {
+            return Ok(());
+        }
+        let mut keys = std::mem::take(&mut shard.batch.witnesses);
+        keys.sort_unstable();
+        keys.dedup();
+        for key in keys.iter().map(|(token, bytes)| Key { bytes, token: *token }) {
+            if !writes.contains(key)
+                && let Some(record) = shard.stored_record(key)?
+                && record.version > self.view.topology.gc.horizon()
+                && self.node.slots.witnessed.get(&key.token) != Some(&record.version)
+            {
+                record.pack(&mut self.work.witnesses);
+            }
+        }
+        shard.batch.witnesses = keys;
+        Ok(())
+    }
+
+    /// Completes commands that have not written, once the term is known to be current (R1).
+    fn confirm_reads(&mut self) {
+        let now = self.now;
+        if self.leader().lease.is_valid(now)
+            && self.work.witnesses.is_empty()
+            && self.work.keys.is_empty()
+        {
+            probe!(true, "read under a lease");
+            return self.complete_groups();
+        }
+        self.new_round(Phase::Confirm { lease_ms: u32::MAX, has_value: false });
+        self.send_round(false);
+    }
+
+    fn propose_writes(&mut self, time: Timestamp, scratch: &mut Scratch) -> Result {
+        let Scratch { writes, history, receipts, records, .. } = scratch;
+        let mutations = writes.mutations();
+        pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
+        self.on_progress(batch_work(mutations.len(), records.len()));
+        self.pack_history(history);
+        self.pack_receipts(time, receipts);
+        if writes.role() == Role::Consumer && mutations.iter().any(|(_, it)| it.value.is_some()) {
+            Receipt::CONSUMER_MARK.pack(receipts);
+        }
+        let previous = self.state.head.accepted();
+        let id = Ballot { sequence: previous.sequence + 1, ..previous };
+        let batch = LeaderBatch {
+            id,
+            time,
+            history: List::new(history),
+            receipts: List::new(receipts),
+            records: List::new(records),
+        };
+        let bytes = records.len() + receipts.len();
+        let result = if bytes > BATCH_BYTES_MAX {
+            Err(RecordError::Refused(Reason::TooLarge))
+        } else {
+            self.propose(id, &batch, &mutations)
+        };
+        self.work.needs_tombstones &= result.is_err();
+        let reason = match result {
+            Err(RecordError::Refused(Reason::TooLarge)) => Decline::TooLarge(bytes as u64),
+            Err(RecordError::Refused(reason @ (Reason::DiskFull | Reason::OutOfMemory))) => {
+                Decline::Failed(OpError::Refused(reason))
+            }
+            result => return result,
+        };
+        // Nothing was sent. The leader stays, because other commands may free space.
+        if self.run_count() <= 1 {
+            let mut executed = self.work.groups.iter().take(self.work.executed_count);
+            let index = executed.position(|it| it.run_count > 0).unwrap_or(0);
+            self.decline(index, reason);
+        }
+        (self.work.executed_count, self.state.is_short_of_space) = (0, true);
+        Ok(())
+    }
+
+    /// Packs the history of the next batch (C4, C5). An adopted batch is its last entry.
+    fn pack_history(&self, out: &mut Vec<u8>) {
+        let leader = self.state.leader.as_ref().expect("this node has a term");
+        let previous = self.state.head.batch();
+        let history =
+            previous.history.iter().chain((previous.id.term != leader.term).then_some(previous.id));
+        if leader.is_history_obsolete {
+            pack_all(out, history.last().filter(|_| leader.has_adopted));
+        } else {
+            pack_all(out, history);
+        }
+    }
+
+    /// Packs the receipts of the executed groups, and the earlier ones that are still needed (F2).
+    fn pack_receipts(&self, time: Timestamp, out: &mut Vec<u8>) {
+        let groups =
+            self.work.groups.iter().take(self.work.executed_count).filter(|it| it.has_receipt);
+        let is_needed = |it: &Receipt<'_>| {
+            it.expires_at >= time.wall() && groups.clone().all(|group| group.origin != it.origin)
+        };
+        let kept = self.state.head.batch().receipts.iter().filter(is_needed);
+        pack_all(out, kept.map(|it| Receipt { is_new: false, ..it }));
+        for group in groups {
+            let (expires_at, results) =
+                (group.deadline + RECEIPT_MARGIN, List::new(&group.results));
+            Receipt {
+                origin: group.origin,
+                id: group.id,
+                expires_at,
+                is_new: true,
+                count: group.run_count,
+                results,
+            }
+            .pack(out);
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! The root record of a collection, its owner record, and the keys of its pages.
+//!
+//! ```text
+//!  root    | kind, 1 | paging | length, 1 | metadata | parts present, 1 | parts | padding |
+//!  paging  | ID, 12 | creation, 8 | page count, 4 | bytes, 8 | trunk, 12 | length, 1 | free pages |
+//!  part    | entry count, 4 | length, 2 | top node |
+//!  owner   | page count, 4 | length, 4 | key of the root | padding |
+//! ```
+//!
+//! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`]. The hidden
+//! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
+
+use std::ops::Range;
+
+use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
+use gridkv_cluster::{Mutation, Slot, Timestamp, Token, ValueType, WallTime};
+use gridkv_storage::Record;
+
+/// The type of a collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the Redis types of the same name")]
+pub enum Kind {
+    List = 1,
+    Set,
+    SortedSet,
+    Stream,
+    Hash,
+}
+
+impl Kind {
+    /// All kinds, in the order of their numbers.
+    pub const ALL: [Self; 5] = [Self::List, Self::Set, Self::SortedSet, Self::Stream, Self::Hash];
+
+    /// Returns the kind of the collection that has this root record.
+    #[inline]
+    pub fn of(root: &[u8]) -> Option<Self> {
+        Self::ALL.get(usize::from(root.first()? & !PAGED).checked_sub(1)?).copied()
+    }
+
+    /// Returns the Redis name of the type.
+    pub const fn name(self) -> &'static str {
+        ["list", "set", "zset", "stream", "hash"][self as usize - 1]
+    }
+}
+
+/// Returns the Redis name of the type of any value.
+pub fn type_name(value_type: ValueType, value: &[u8]) -> &'static str {
+    let kind = Kind::of(value).filter(|_| value_type == ValueType::Collection);
+    kind.map_or_else(|| value_type.name(), Kind::name)
+}
+
+/// Identifies the pages of a collection. An ID is in use while its owner record exists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Id {
+    /// The token of the key under which the pages were created. It determines their slot.
+    pub(crate) token: u64,
+    pub(crate) serial: u32,
+}
+
+pub(crate) type PageKey = [u8; 28];
+
+impl Id {
+    fn take(bytes: &mut &[u8]) -> Option<Self> {
+        let token = u64::from_le_bytes(take(bytes)?);
+        Some(Self { token, serial: u32::from_le_bytes(take(bytes)?) })
+    }
+
+    /// Returns the ID in the hidden key of a page or an owner.
+    pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
+        let [b'p' | OWNER, name @ ..] = key.get(11..)? else { return None };
+        Self::take(&mut &*name)
+    }
+
+    pub(crate) fn is_page_key(key: &[u8]) -> bool {
+        hidden::is_hidden(key) && key.get(11) == Some(&b'p')
+    }
+
+    #[inline]
+    pub(crate) fn slot_of(key: &PageKey) -> Slot {
+        Token(Self::take(&mut &key[12..]).unwrap_or_default().token).slot()
+    }
+
+    pub(crate) fn page_key(self, number: u32) -> PageKey {
+        let mut key = [b'p'; _];
+        key[..11].copy_from_slice(&hidden::slot_prefix(Token(self.token).slot()));
+        key[12..20].copy_from_slice(&self.token.to_le_bytes());
+        key[20..24].copy_from_slice(&self.serial.to_le_bytes());
+        key[24..].copy_from_slice(&number.to_le_bytes());
+        key
+    }
+
+    pub(crate) fn owner_key(self) -> PageKey {
+        let mut key = self.page_key(0);
+        key[11] = OWNER;
+        key
+    }
+}
+
+/// The part of a root that describes its pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Paging {
+    pub(crate) id: Id,
+    /// A flush with a later cut has removed pages, and so counts as a deletion.
+    pub(crate) created_at: Timestamp,
+    /// All page numbers are below this one.
+    pub(crate) page_count: u32,
+    /// The total length of the nodes and overflow pages.
+    pub(crate) bytes: u64,
+    /// The first page of the free list, unless its size is 0.
+    pub(crate) trunk: Link,
+}
+
+impl Paging {
+    pub(crate) const BYTES: usize = 44;
+
+    /// Returns `None` unless the record is the root of a collection with pages.
+    #[inline]
+    pub(crate) fn of(record: Record<'_>) -> Option<Self> {
+        hidden::has_pages(record.value_type, record.value)
+            .then(|| Self::take(&mut &record.value[1..]))?
+    }
+
+    /// Returns true if the record is a root that has outlasted the flush of its first pages.
+    #[inline]
+    pub(crate) fn is_flushed(record: Record<'_>, cut: Timestamp) -> bool {
+        Self::of(record).is_some_and(|paging| paging.created_at <= cut)
+    }
+
+    /// If `write` is a root that was created after `time`, returns its value with that creation time.
+    pub(crate) fn backdate(write: &Mutation<'_>, time: Timestamp) -> Option<Vec<u8>> {
+        let record = Record::from_mutation(write).filter(|_| !hidden::is_hidden(write.key))?;
+        let paging = Self::of(record).filter(|it| it.created_at > time)?;
+        let mut value = record.value.to_vec();
+        value[1..=Self::BYTES].copy_from_slice(&Self { created_at: time, ..paging }.encode());
+        Some(value)
+    }
+
+    #[inline]
+    pub(crate) fn take(bytes: &mut &[u8]) -> Option<Self> {
+        let bytes = &mut bytes.split_off(..Self::BYTES)?;
+        Some(Self {
+            id: Id::take(bytes)?,
+            created_at: Timestamp(u64::from_le_bytes(take(bytes)?)),
+            page_count: u32::from_le_bytes(take(bytes)?),
+            bytes: u64::from_le_bytes(take(bytes)?),
+            trunk: Link::decode(bytes)?,
+        })
+    }
+
+    pub(crate) fn encode(&self) -> [u8; Self::BYTES] {
+        let mut out = [0; _];
+        out[..8].copy_from_slice(&self.id.token.to_le_bytes());
+        out[8..12].copy_from_slice(&self.id.serial.to_le_bytes());
+        out[12..20].copy_from_slice(&self.created_at.0.to_le_bytes());
+        out[20..24].copy_from_slice(&self.page_count.to_le_bytes());
+        out[24..32].copy_from_slice(&self.bytes.to_le_bytes());
+        out[32..].copy_from_slice(&self.trunk.encode());
+        out
+    }
+}
+
+/// Returns the location of the metadata in a root.
+pub(crate) fn meta_range(root: &[u8]) -> Option<Range<usize>> {
+    let counted = |at: usize| Some(at + 1..at + 1 + usize::from(*root.get(at)?));
+    let at = if root.first()? & PAGED == 0 { 1 } else { counted(1 + Paging::BYTES)?.end };
+    counted(at).filter(|meta| meta.end <= root.len())
+}
+
+/// The record through which pages are found after their root is gone.
+#[derive(Clone, Copy)]
+pub(crate) struct Owner<'a> {
+    pub(crate) root_key: &'a [u8],
+    pub(crate) page_count: u32,
+}
+
+impl<'a> Owner<'a> {
+    pub(crate) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
+        let page_count = u32::from_le_bytes(take(&mut bytes)?);
+        let len = u32::from_le_bytes(take(&mut bytes)?);
+        Some(Self { root_key: bytes.get(..len as usize)?, page_count })
+    }
+
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        out.clear();
+        out.extend_from_slice(&self.page_count.to_le_bytes());
+        out.extend_from_slice(&self.root_key.len().to_le_bytes()[..4]);
+        out.extend_from_slice(self.root_key);
+        let key_bytes = size_of::<PageKey>();
+        out.resize((key_bytes + out.len()).next_multiple_of(OWNER_BYTES_UNIT) - key_bytes, 0);
+    }
+}
+
+#[inline]
+pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+/// A reference to a page.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) number: u32,
+    /// Identifies the change that last wrote the page.
+    pub(crate) stamp: u32,
+    /// The number of entries below a node, or the length of an overflow page in bytes.
+    pub(crate) size: u32,
+}
+
+impl Link {
+    pub(crate) const BYTES: usize = 12;
+
+    /// Decodes the link at the end of `bytes`.
+    #[inline]
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let words = bytes.last_chunk::<{ Self::BYTES }>()?.as_chunks().0;
+        let word = |index: usize| u32::from_le_bytes(words[index]);
+        Some(Self { number: word(0), stamp: word(1), size: word(2) })
+    }
+
+    pub(crate) fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        let words = [self.number, self.stamp, self.size].map(u32::to_le_bytes);
+        bytes.copy_from_slice(words.as_flattened());
+        bytes
+    }
+}
+
+/// Returns the offset of the metadata if `root` is that of a hash whose fields all expire.
+#[inline]
+fn expiries_offset(root: &[u8]) -> Option<usize> {
+    let meta = (Kind::of(root)? == Kind::Hash).then(|| meta_range(root))??;
+    (meta.len() == 16).then_some(meta.start)
+}
+
+/// Returns the expiry of the key of any collection, given that of its root record.
+pub(crate) fn key_expiry(root: &[u8], record_expiry: Option<WallTime>) -> Option<WallTime> {
+    expiries_offset(root).map_or(record_expiry, |at| decode_time(&root[at + 8..]))
+}
+
+/// The inverse of [`key_expiry`]. Stores the key's expiry in the root if they can differ.
+#[inline]
+pub(crate) fn record_expiry(root: &mut [u8], key_expiry: Option<WallTime>) -> Option<WallTime> {
+    let Some(at) = expiries_offset(root) else { return key_expiry };
+    root[at + 8..][..8].copy_from_slice(&encode_time(key_expiry));
+    decode_time(&root[at..]).into_iter().chain(key_expiry).min()
+}
+
+pub(crate) fn encode_time(time: Option<WallTime>) -> [u8; 8] {
+    time.map_or(u64::MAX, WallTime::as_millis).to_be_bytes()
+}
+
+pub(crate) fn decode_time(bytes: &[u8]) -> Option<WallTime> {
+    let millis = u64::from_be_bytes(*bytes.first_chunk()?);
+    (millis <= WallTime::MAX.as_millis()).then(|| WallTime::from_millis(millis))
+}

@@ -1,0 +1,159 @@
+//! Tracks the owner records of a shard, and notices when a root stops referring to its pages.
+//!
+//! This state is only a hint. It is rebuilt from the store after a restart, and the sweep checks
+//! the records again before it deletes anything.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeBounds;
+
+use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
+use gridkv_cluster::{Token, ValueType};
+use gridkv_storage::{Record, StoreEvent};
+
+use crate::root::{Id, Owner, Paging};
+
+#[derive(Default)]
+struct Entry {
+    root_key: Vec<u8>,
+    /// True from the time the ID is queued until [`Owners::resolve`].
+    is_suspect: bool,
+    has_deleted_page: bool,
+}
+
+#[derive(Default)]
+struct State {
+    entries: BTreeMap<Id, Entry>,
+    /// The IDs that are known to be in use, by the token of their root, with the bytes of their pages.
+    live: BTreeMap<Token, (Id, u64)>,
+    /// The bytes of the collections that have lost their roots but not yet all pages, and their sum.
+    orphans: BTreeMap<Id, u64>,
+    orphan_bytes: u64,
+    suspects: VecDeque<Id>,
+}
+
+impl State {
+    fn suspect(&mut self, id: Id) {
+        if let Some(entry) = self.entries.get_mut(&id).filter(|it| !it.is_suspect) {
+            entry.is_suspect = true;
+            self.suspects.push_back(id);
+        }
+    }
+
+    fn on_root(&mut self, token: Token, root: Option<Record<'_>>) {
+        let Some(live) = self.live.get_mut(&token) else { return };
+        let (id, bytes) = *live;
+        if let Some(paging) = root.and_then(Paging::of).filter(|it| it.id == id) {
+            live.1 = paging.bytes;
+        } else {
+            self.live.remove(&token);
+            self.suspect(id);
+            self.forget_orphan(id);
+            if !self.entries.contains_key(&id) {
+                return;
+            }
+            self.orphans.insert(id, bytes);
+            // The size in a damaged root may be arbitrary.
+            self.orphan_bytes = self.orphan_bytes.wrapping_add(bytes);
+        }
+    }
+
+    fn forget_orphan(&mut self, id: Id) {
+        self.orphan_bytes = self.orphan_bytes.wrapping_sub(self.orphans.remove(&id).unwrap_or(0));
+    }
+
+    fn on_hidden(&mut self, key: &[u8], value: Option<&[u8]>) {
+        match (Id::of_key(key), value) {
+            (Some(id), Some(value)) if is_owner(key) && key == id.owner_key() => {
+                let Some(Owner { root_key, .. }) = Owner::decode(value) else { return };
+                if self.entries.get(&id).is_none_or(|it| it.root_key != root_key) {
+                    self.entries.entry(id).or_default().root_key = root_key.to_vec();
+                    self.suspect(id);
+                }
+            }
+            (Some(id), None) => {
+                self.entries.entry(id).and_modify(|it| it.has_deleted_page = true);
+                if is_owner(key) {
+                    self.forget_orphan(id);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The collections of one shard that have pages.
+#[derive(Default)]
+pub(crate) struct Owners {
+    has_entries: Cell<bool>,
+    state: RefCell<State>,
+}
+
+impl Owners {
+    #[inline]
+    pub(crate) fn on_event(&self, event: &StoreEvent<'_>) {
+        if self.has_entries.get()
+            || matches!(event, StoreEvent::Applied(_, it) if it.value_type == ValueType::Collection)
+        {
+            self.record_event(event);
+        }
+    }
+
+    #[inline(never)]
+    fn record_event(&self, event: &StoreEvent<'_>) {
+        let state = &mut *self.state.borrow_mut();
+        match *event {
+            StoreEvent::Applied(_, it) if is_hidden(it.key) => state.on_hidden(it.key, it.value),
+            StoreEvent::Applied(token, it) => state.on_root(token, Record::from_mutation(it)),
+            StoreEvent::Removed { token, .. } => state.on_root(token, None),
+            StoreEvent::Cleared => {}
+        }
+        self.has_entries.set(!state.entries.is_empty());
+    }
+
+    /// Handles the removal of unspecified records in a range.
+    pub(crate) fn on_cleared(&self, range: impl RangeBounds<Token>) {
+        let state = &mut *self.state.borrow_mut();
+        let cleared: Vec<_> = state.live.extract_if(range, |_, _| true).collect();
+        cleared.into_iter().for_each(|(_, (id, _))| state.suspect(id));
+    }
+
+    #[inline]
+    pub(crate) fn has_suspects(&self) -> bool {
+        self.has_entries.get() && !self.state.borrow().suspects.is_empty()
+    }
+
+    /// Returns about how many bytes the sweep is going to free.
+    pub(crate) fn orphan_bytes(&self) -> u64 {
+        self.state.borrow().orphan_bytes
+    }
+
+    /// Returns an ID that may have lost its root. The caller must eventually resolve it.
+    pub(crate) fn pop_suspect(&self) -> Option<Id> {
+        self.state.borrow_mut().suspects.pop_front()
+    }
+
+    /// Returns the last known key of a suspect's root.
+    pub(crate) fn root_key(&self, id: Id) -> Vec<u8> {
+        self.state.borrow().entries[&id].root_key.clone()
+    }
+
+    /// Returns true if a page has been deleted since the last call.
+    pub(crate) fn take_progress(&self, id: Id) -> bool {
+        let entries = &mut self.state.borrow_mut().entries;
+        entries.get_mut(&id).is_some_and(|it| std::mem::take(&mut it.has_deleted_page))
+    }
+
+    /// Records that a suspect is in use by the root with this token and size, or that it is gone.
+    pub(crate) fn resolve(&self, id: Id, root: Option<(Token, u64)>) {
+        let state = &mut *self.state.borrow_mut();
+        state.forget_orphan(id);
+        if let Some((token, bytes)) = root {
+            state.entries.entry(id).and_modify(|it| it.is_suspect = false);
+            state.live.insert(token, (id, bytes));
+        } else {
+            state.entries.remove(&id);
+            self.has_entries.set(!state.entries.is_empty());
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! The nodes of a tree, which are searched and edited in their stored form.
+//!
+//! ```text
+//!  node  | level, 1 | cell count, 2 | end offset of each cell, 2 | cells |
+//!  cell  | tag, 1 | key | value |
+//!  link  | page number, 4 | stamp, 4 | size, 4 |
+//! ```
+//!
+//! Integers are little-endian, and leaves have level 0. The low seven bits of a tag are the length
+//! of the key, or [`MEDIUM_KEY`] or [`LONG_KEY`]. With the high bit, the value is a link to an
+//! overflow page. In an inner node, the value is the link to a child, and the key is a lower bound
+//! of the child's keys. The key of the first child is ignored.
+//!
+//! Only the header is validated in advance. Every access checks its own offsets.
+
+use std::hint::select_unpredictable;
+use std::ops::Range;
+
+use crate::error::{Error, Result};
+use crate::root::Link;
+
+const HEADER_BYTES: usize = 3;
+/// Bounds the recursion over a damaged tree.
+const LEVEL_MAX: u8 = 40;
+/// The key follows its length of two bytes.
+const MEDIUM_KEY: u8 = 126;
+/// The cell has the first [`PREFIX_BYTES`] of the key, and a link to the whole key.
+const LONG_KEY: u8 = 127;
+const LONG_VALUE: u8 = 128;
+pub(super) const PREFIX_BYTES: usize = 48;
+
+/// Converts the result of a bounds check.
+#[inline(always)]
+pub(crate) fn intact<T>(checked: Option<T>) -> Result<T> {
+    let Some(value) = checked else { return Err(Error::Corrupt) };
+    Ok(value)
+}
+
+/// Returns the first eight bytes of a key, padded with zeros. Different prefixes order like their keys.
+#[inline]
+pub(super) fn key_prefix(key: &[u8]) -> u64 {
+    let pad = || std::array::from_fn(|index| key.get(index).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(pad))
+}
+
+/// A key or a value. With a link, a cell has only a prefix of a key, and nothing of a value.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Field<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) overflow: Option<Link>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Cell<'a> {
+    pub(super) key: Field<'a>,
+    pub(super) value: Field<'a>,
+}
+
+impl<'a> Cell<'a> {
+    #[inline(always)]
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let (tag, rest) = bytes.split_first()?;
+        let ((key, value), overflow) = match tag & !LONG_VALUE {
+            len @ ..MEDIUM_KEY => (rest.split_at_checked(len.into())?, None),
+            MEDIUM_KEY => {
+                let (len, rest) = rest.split_first_chunk()?;
+                (rest.split_at_checked(u16::from_le_bytes(*len).into())?, None)
+            }
+            _ => {
+                let (key, value) = rest.split_at_checked(PREFIX_BYTES + Link::BYTES)?;
+                ((&key[..PREFIX_BYTES], value), Link::decode(key))
+            }
+        };
+        let link = if tag & LONG_VALUE == 0 { None } else { Some(Link::decode(value)?) };
+        let value = Field { bytes: value, overflow: link };
+        Some(Self { key: Field { bytes: key, overflow }, value })
+    }
+
+    /// Makes `out` a node with only this cell.
+    #[inline]
+    pub(super) fn encode(self, Node(out): &mut Node) {
+        let Self { key, value } = self;
+        let short_len = u8::try_from(key.bytes.len()).unwrap_or(u8::MAX).min(MEDIUM_KEY);
+        let tag = if key.overflow.is_some() { LONG_KEY } else { short_len };
+        out.clear();
+        out.extend_from_slice(&[0, 1, 0, 0, 0, value.overflow.map_or(tag, |_| tag | LONG_VALUE)]);
+        if tag == MEDIUM_KEY {
+            out.extend_from_slice(&short(key.bytes.len()));
+        }
+        out.extend_from_slice(key.overflow.map_or(key.bytes, |_| &key.bytes[..PREFIX_BYTES]));
+        if let Some(link) = key.overflow {
+            out.extend_from_slice(&link.encode());
+        }
+        match value.overflow {
+            Some(link) => out.extend_from_slice(&link.encode()),
+            None => out.extend_from_slice(value.bytes),
+        }
+        let end = short(out.len() - HEADER_BYTES - 2);
+        out[HEADER_BYTES..][..2].copy_from_slice(&end);
+    }
+}
+
+/// Encodes the low 16 bits of a number.
+pub(super) const fn short(number: usize) -> [u8; 2] {
+    let [low, high, ..] = number.to_le_bytes();
+    [low, high]
+}
+
+/// Consecutive cells of a node.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Cells<'a> {
+    /// The offset of the first cell.
+    start: usize,
+    ends: &'a [[u8; 2]],
+    bytes: &'a [u8],
+}
+
+/// The contents of a page. No bytes are an empty leaf.
+#[derive(Default)]
+pub(crate) struct Node(pub(super) Vec<u8>);
+
+impl Node {
+    #[inline]
+    pub(super) fn level(&self) -> u8 {
+        self.0.first().map_or(0, |level| LEVEL_MAX.min(*level))
+    }
+
+    /// Returns the end offsets and the bytes of all cells.
+    #[inline(always)]
+    fn parts(&self) -> (&[[u8; 2]], &[u8]) {
+        let [_, low, high, rest @ ..] = &self.0[..] else { return (&[], &[]) };
+        let count = usize::from(u16::from_le_bytes([*low, *high]));
+        let (ends, cells) = rest.split_at_checked(2 * count).unwrap_or_default();
+        (ends.as_chunks().0, cells)
+    }
+
+    #[inline]
+    pub(super) fn count(&self) -> usize {
+        self.parts().0.len()
+    }
+
+    /// Checks the header of a node that should have `size` entries below it.
+    #[inline]
+    pub(super) fn is_valid(&self, size: u32) -> bool {
+        let (ends, cells) = self.parts();
+        ends.last().is_some_and(|end| offset(*end) == cells.len())
+            && (self.level() > 0 || ends.len() == size as usize)
+    }
+
+    pub(super) fn reset(&mut self, level: u8) {
+        self.0.clear();
+        self.0.extend_from_slice(&[level, 0, 0]);
+    }
+
+    #[inline(always)]
+    pub(super) fn cells(&self, range: Range<usize>) -> Result<Cells<'_>> {
+        let (all, cells) = self.parts();
+        let ends = intact(all.get(range.clone()))?;
+        let start = all[..range.start].last().map_or(0, |end| offset(*end));
+        let bytes = intact(cells.get(start..ends.last().map_or(start, |end| offset(*end))))?;
+        Ok(Cells { start, ends, bytes })
+    }
+
+    #[inline]
+    pub(super) fn all(&self) -> Cells<'_> {
+        let (ends, bytes) = self.parts();
+        Cells { start: 0, ends, bytes }
+    }
+
+    #[inline(always)]
+    pub(super) fn cell(&self, index: usize) -> Result<Cell<'_>> {
+        intact(Cell::decode(self.cells(index..index + 1)?.bytes))
+    }
+
+    #[inline]
+    pub(super) fn child(&self, index: usize) -> Result<Link> {
+        intact(Link::decode(self.cells(index..index + 1)?.bytes))
+    }
+
+    pub(super) fn set_child(&mut self, index: usize, link: Link) -> Result<()> {
+        let Cells { start, bytes, .. } = self.cells(index..index + 1)?;
+        let at = HEADER_BYTES + 2 * self.count() + start;
+        let cell = at..at + bytes.len();
+        *intact(self.0[cell].last_chunk_mut())? = link.encode();
+        Ok(())
+    }
+
+    /// Returns a range of the cells from `first` on. The keys before it have a lower [`key_prefix`]
+    /// than `prefix`, and those after it a higher one. The search has no unpredictable branches.
+    #[inline]
+    pub(super) fn narrow(&self, first: usize, prefix: u64) -> Range<usize> {
+        let (ends, cells) = self.parts();
+        let prefix_of = |index: usize| {
+            let start = ends.get(index.wrapping_sub(1)).map_or(0, |end| offset(*end));
+            match cells.get(start..).and_then(<[u8]>::first_chunk::<9>) {
+                Some([len @ ..MEDIUM_KEY, key @ ..]) => {
+                    u64::from_be_bytes(*key) & !u64::MAX.unbounded_shr(8 * u32::from(*len))
+                }
+                _ => self.decode_prefix(index),
+            }
+        };
+        let (mut low, mut len) = (first, ends.len().saturating_sub(first));
+        while len > 0 {
+            let half = len / 2;
+            low = select_unpredictable(prefix_of(low + half) < prefix, low + len - half, low);
+            len = half;
+        }
+        let mut next = low..ends.len().min(low + 2);
+        low..next.find(|index| prefix_of(*index) > prefix).unwrap_or(ends.len())
+    }
+
+    /// A damaged cell has the prefix 0.
+    #[inline(never)]
+    fn decode_prefix(&self, index: usize) -> u64 {
+        self.cell(index).map_or(0, |cell| key_prefix(cell.key.bytes))
+    }
+
+    /// Returns the number of entries below each child of an inner node.
+    #[inline]
+    pub(super) fn sizes(&self) -> impl Iterator<Item = u64> {
+        let (ends, cells) = self.parts();
+        let size = |end: &[u8; 2]| cells.get(..offset(*end))?.last_chunk().copied();
+        ends.iter().map(move |end| size(end).map_or(0, u32::from_le_bytes).into())
+    }
+
+    /// Returns the number of entries in or below the cells before `index`.
+    pub(super) fn size_before(&self, index: usize) -> u64 {
+        if self.level() == 0 { index as u64 } else { self.sizes().take(index).sum() }
+    }
+
+    /// Returns the number of leading cells that fit into `bytes`.
+    pub(super) fn count_within(&self, bytes: usize) -> usize {
+        let ends = self.parts().0.iter().zip(1..);
+        ends.take_while(|(end, count)| offset(**end) + 2 * count <= bytes).count()
+    }
+
+    /// Replaces the cells in `range`.
+    pub(super) fn splice(&mut self, range: Range<usize>, new: Cells<'_>) -> Result<()> {
+        if self.count() == 0 {
+            self.reset(self.level());
+        }
+        let Cells { start, bytes: old, .. } = self.cells(range.clone())?;
+        let (old_bytes, old_count, old_len) = (old.len(), self.count(), self.0.len());
+        let count = old_count - range.len() + new.ends.len();
+        let (old_at, at) = (HEADER_BYTES + 2 * old_count + start, HEADER_BYTES + 2 * count + start);
+        let (suffix, suffix_to) = (old_at + old_bytes..old_len, at + new.bytes.len());
+        let len = suffix_to + suffix.len();
+        intact(u16::try_from(len).ok())?;
+        // The later offsets and the earlier cells move together.
+        let middle = HEADER_BYTES + 2 * range.end..old_at;
+        let middle_to = at - middle.len();
+        let bytes = &mut self.0;
+        bytes.resize(len.max(old_len), 0);
+        if count < old_count {
+            bytes.copy_within(middle.clone(), middle_to);
+        }
+        bytes.copy_within(suffix, suffix_to);
+        if count > old_count {
+            bytes.copy_within(middle, middle_to);
+        }
+        bytes[at..suffix_to].copy_from_slice(new.bytes);
+        bytes.truncate(len);
+        bytes[1..HEADER_BYTES].copy_from_slice(&short(count));
+        let ends = &mut bytes[HEADER_BYTES..].as_chunks_mut().0[range.start..count];
+        let (added, later) = ends.split_at_mut(new.ends.len());
+        for (end, source) in added.iter_mut().zip(new.ends) {
+            *end = short((offset(*source) + start).wrapping_sub(new.start));
+        }
+        let growth = u16::from_le_bytes(short(new.bytes.len().wrapping_sub(old_bytes)));
+        for end in later {
+            *end = u16::from_le_bytes(*end).wrapping_add(growth).to_le_bytes();
+        }
+        Ok(())
+    }
+}
+
+#[inline(always)]
+fn offset(end: [u8; 2]) -> usize {
+    u16::from_le_bytes(end).into()
+}

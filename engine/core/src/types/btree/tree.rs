@@ -1,0 +1,308 @@
+//! Searches and changes one counted B+tree (Comer, "The ubiquitous B-tree", 1979).
+//!
+//! A search leaves its path in the pager. A change edits the leaf of that path, and then restores
+//! the invariants from the bottom up. Records have no fixed size, so a sparse node wastes little:
+//! nodes are merged if they fit into one, and cells are never redistributed.
+//!
+//! # Invariants
+//!
+//! - Only a top node can be empty.
+//! - A link has the stamp of its page and the number of entries below it.
+//! - Each page, including an overflow page, has exactly one link.
+//! - A removal does not increase the total size of the records.
+
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use super::Collection;
+use super::node::{Cell, Cells, Field, PREFIX_BYTES, intact, key_prefix};
+use super::pager::{HEAD, NEW};
+use crate::error::{Error, Result};
+use crate::root::Link;
+
+/// A larger node is split.
+const NODE_BYTES: usize = 2_048;
+/// A larger inner node does not stay in the root, which every change rewrites.
+const INNER_TOP_BYTES: usize = 512;
+/// Longer keys and values get overflow pages.
+pub(super) const INLINE_KEY_BYTES: usize = 512;
+pub(super) const INLINE_VALUE_BYTES: usize = 1_024;
+
+impl Collection<'_> {
+    pub(super) fn load_child(&mut self, parent: usize, index: usize) -> Result<usize> {
+        let link = self.pager[parent].child(index)?;
+        let frame = self.pager.load(self.source, link)?;
+        let node = &self.pager[frame];
+        let is_valid = node.level() + 1 == self.pager[parent].level() && node.is_valid(link.size);
+        intact(is_valid.then_some(frame))
+    }
+
+    pub(super) fn load_overflow(&mut self, link: Link) -> Result<usize> {
+        self.source.charge(link.size as usize / 4)?;
+        let frame = self.pager.load(self.source, link)?;
+        intact((self.pager[frame].0.len() == link.size as usize).then_some(frame))
+    }
+
+    /// Returns the key or the value of a cell.
+    #[inline]
+    pub(super) fn field(
+        &mut self,
+        (frame, index): (usize, usize),
+        select: impl Fn(Cell<'_>) -> Field<'_>,
+    ) -> Result<&[u8]> {
+        match select(self.pager[frame].cell(index)?).overflow {
+            None => Ok(select(self.pager[frame].cell(index)?).bytes),
+            Some(link) => self.load_overflow(link).map(|frame| &self.pager[frame].0[..]),
+        }
+    }
+
+    /// Returns the key and the value of a cell.
+    pub(super) fn entry(&mut self, (frame, index): (usize, usize)) -> Result<(&[u8], &[u8])> {
+        let Cell { key, value } = self.pager[frame].cell(index)?;
+        let links = [key.overflow, value.overflow];
+        let [key, value] = links.map(|link| link.map(|it| self.load_overflow(it)).transpose());
+        let cell = self.pager[frame].cell(index)?;
+        let bytes = |frame: usize| &self.pager[frame].0[..];
+        Ok((key?.map_or(cell.key.bytes, bytes), value?.map_or(cell.value.bytes, bytes)))
+    }
+
+    /// Compares the key of a cell with `key`.
+    #[inline(always)]
+    pub(super) fn compare(&mut self, frame: usize, index: usize, key: &[u8]) -> Result<Ordering> {
+        let Field { bytes, overflow } = self.pager[frame].cell(index)?.key;
+        match overflow {
+            Some(link) if key.get(..PREFIX_BYTES) == Some(bytes) => {
+                self.load_overflow(link).map(|frame| self.pager[frame].0[..].cmp(key))
+            }
+            _ => Ok(bytes.cmp(key)),
+        }
+    }
+
+    /// Finds the cell of `key`, or else the position for it. Returns true if it exists.
+    pub(super) fn descend_to_key(&mut self, part: usize, key: &[u8]) -> Result<bool> {
+        self.pager.start_search(self.source)?;
+        let (mut frame, prefix) = (part, key_prefix(key));
+        loop {
+            let is_inner = self.pager[frame].level() > 0;
+            let Range { start: mut low, end: mut high } =
+                self.pager[frame].narrow(usize::from(is_inner), prefix);
+            let mut is_found = false;
+            while low < high {
+                let middle = low.midpoint(high);
+                match self.compare(frame, middle, key)? {
+                    Ordering::Less => low = middle + 1,
+                    Ordering::Greater => high = middle,
+                    Ordering::Equal => (low, high, is_found) = (middle, middle, true),
+                }
+            }
+            let index = low - usize::from(is_inner && !is_found);
+            self.pager.path.push((frame, index));
+            if !is_inner {
+                return Ok(is_found);
+            }
+            frame = self.load_child(frame, index)?;
+        }
+    }
+
+    /// Finds the cell with this rank in a part, or the position after the last cell.
+    #[inline]
+    pub(super) fn descend_to_rank(&mut self, part: usize, mut rank: u64) -> Result<()> {
+        self.pager.start_search(self.source)?;
+        let mut frame = part;
+        while self.pager[frame].level() > 0 {
+            let node = &self.pager[frame];
+            let sizes = node.sizes().take(node.count().saturating_sub(1));
+            let index = sizes.map_while(|size| rank.checked_sub(size).map(|it| rank = it)).count();
+            self.pager.path.push((frame, index));
+            frame = self.load_child(frame, index)?;
+        }
+        self.pager.path.push((frame, intact(rank.try_into().ok())?));
+        Ok(())
+    }
+
+    /// Returns the frame and the cell index at which the last search ended.
+    #[inline]
+    pub(super) fn position(&self) -> (usize, usize) {
+        *self.pager.path.last().expect("a search precedes each access")
+    }
+
+    /// Moves a key or value to an overflow page if it is longer than `inline_bytes`.
+    #[inline]
+    pub(super) fn store<'b>(&mut self, bytes: &'b [u8], inline_bytes: usize) -> Result<Field<'b>> {
+        if bytes.len() <= inline_bytes {
+            return Ok(Field { bytes, overflow: None });
+        }
+        // Types add a score or a hash to the elements of clients.
+        if bytes.len() - PREFIX_BYTES > self.value_bytes_max {
+            let max_bytes = self.value_bytes_max;
+            return Err(Error::ValueTooLarge { bytes: bytes.len(), max_bytes });
+        }
+        crate::coroutine::checkpoint_for(bytes);
+        let frame = self.pager.allocate(self.source)?;
+        self.pager[frame].0.reserve(bytes.len() + size_of::<u32>());
+        self.pager[frame].0.extend_from_slice(bytes);
+        Ok(Field { bytes, overflow: Some(self.pager.relink(frame, bytes.len() as u64)?) })
+    }
+
+    /// Frees the overflow pages of cells.
+    #[inline]
+    pub(super) fn free_cells(&mut self, frame: usize, range: Range<usize>) -> Result<()> {
+        for index in range {
+            let Cell { key, value } = self.pager[frame].cell(index)?;
+            for link in [key.overflow, value.overflow] {
+                self.pager.free_overflow(link);
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves cells to the end of another node.
+    pub(super) fn move_cells(&mut self, from: usize, range: Range<usize>, to: usize) -> Result<()> {
+        let [from, to] = self.pager.pair([from, to])?;
+        to.splice(to.count()..to.count(), from.cells(range.clone())?)?;
+        from.splice(range, Cells::default())
+    }
+
+    /// Replaces cells with those of [`NEW`].
+    #[inline]
+    fn put_new(&mut self, frame: usize, range: Range<usize>) -> Result<()> {
+        let [node, new] = self.pager.pair([frame, NEW])?;
+        node.splice(range, new.all())
+    }
+
+    /// Replaces `count` cells at the position of the last search with those of [`NEW`].
+    pub(super) fn edit(&mut self, count: usize) -> Result<()> {
+        let (mut frame, index) = self.position();
+        let (part, added) = (self.pager.path[0].0, self.pager[NEW].count());
+        let resize = |size: u32| (u64::from(size) + added as u64).wrapping_sub(count as u64);
+        self.put_new(frame, index..index + count)?;
+        self.pager.sizes[part] = intact(resize(self.pager.sizes[part]).try_into().ok())?;
+        self.pager.is_changed = true;
+        for depth in (0..self.pager.path.len() - 1).rev() {
+            let (parent, index) = self.pager.path[depth];
+            let size = resize(self.pager[parent].child(index)?.size);
+            let link = self.pager.relink(frame, size)?;
+            self.pager[parent].set_child(index, link)?;
+            if added > 0 {
+                self.split(parent, index, frame)?;
+            } else if size == 0 {
+                self.remove_child(parent, index, frame)?;
+            } else if self.pager[frame].0.len() < NODE_BYTES / 4 && self.pager[parent].count() > 1 {
+                self.merge(parent, index.max(1))?;
+            }
+            frame = parent;
+        }
+        match part {
+            HEAD.. => Ok(()),
+            _ if added > 0 => self.grow(part),
+            _ => self.shrink(part),
+        }
+    }
+
+    /// Marks a node as changed, and returns its link with a recomputed size.
+    fn recount(&mut self, frame: usize) -> Result<Link> {
+        let size = self.pager[frame].size_before(self.pager[frame].count());
+        self.pager.relink(frame, size)
+    }
+
+    /// Sets [`NEW`] to a cell for a child, with the key of another cell or with an empty key.
+    fn new_child(&mut self, key_of: Option<(usize, usize)>, child: Link) -> Result<()> {
+        let value = Field { bytes: &child.encode(), overflow: None };
+        let [node, new] = self.pager.pair([key_of.unwrap_or_default().0, NEW])?;
+        let cell = key_of.map(|(_, index)| node.cell(index)).transpose()?;
+        Cell { key: cell.map(|it| it.key).unwrap_or_default(), value }.encode(new);
+        Ok(())
+    }
+
+    /// Splits the child `left` in half if it is too large.
+    fn split(&mut self, parent: usize, index: usize, left: usize) -> Result<()> {
+        let node = &self.pager[left];
+        let (count, level) = (node.count(), node.level());
+        if node.0.len() <= NODE_BYTES || count < 2 {
+            return Ok(());
+        }
+        let middle = node.count_within(node.0.len() / 2).clamp(1, count - 1);
+        let right = self.pager.allocate(self.source)?;
+        self.pager[right].reset(level);
+        self.move_cells(left, middle..count, right)?;
+        let (left_link, right_link) = (self.recount(left)?, self.recount(right)?);
+        self.pager[parent].set_child(index, left_link)?;
+        if level > 0 {
+            self.new_child(Some((right, 0)), right_link)?;
+            self.put_new(parent, index + 1..index + 1)?;
+            self.new_child(None, self.pager[right].child(0)?)?;
+            return self.put_new(right, 0..1);
+        }
+        // The shortest separator: Bayer and Unterauer, "Prefix B-trees", 1977.
+        let mut key = smallvec::SmallVec::<[u8; 128]>::from(self.field((right, 0), |it| it.key)?);
+        let last = self.field((left, middle - 1), |it| it.key)?;
+        key.truncate(last.iter().zip(&key).take_while(|(a, b)| a == b).count() + 1);
+        let value = Field { bytes: &right_link.encode(), overflow: None };
+        Cell { key: self.store(&key, INLINE_KEY_BYTES)?, value }.encode(&mut self.pager[NEW]);
+        self.put_new(parent, index + 1..index + 1)
+    }
+
+    fn remove_child(&mut self, parent: usize, index: usize, child: usize) -> Result<()> {
+        self.pager.free(child);
+        self.free_cells(parent, index..index + 1)?;
+        self.pager[parent].splice(index..index + 1, Cells::default())
+    }
+
+    /// Merges a child into its left sibling if there is enough space.
+    fn merge(&mut self, parent: usize, index: usize) -> Result<()> {
+        let (left, right) = (self.load_child(parent, index - 1)?, self.load_child(parent, index)?);
+        if self.pager[left].0.len() + self.pager[right].0.len() > NODE_BYTES / 4 * 3 {
+            return Ok(());
+        }
+        if self.pager[right].level() > 0 {
+            self.free_cells(right, 0..1)?;
+            self.new_child(Some((parent, index)), self.pager[right].child(0)?)?;
+            self.put_new(right, 0..1)?;
+        } else {
+            self.free_cells(parent, index..index + 1)?;
+        }
+        self.move_cells(right, 0..self.pager[right].count(), left)?;
+        self.pager.free(right);
+        let link = self.recount(left)?;
+        self.pager[parent].set_child(index - 1, link)?;
+        self.pager[parent].splice(index..index + 1, Cells::default())
+    }
+
+    fn top_bytes_max(&self, frame: usize) -> usize {
+        if self.pager[frame].level() > 0 { INNER_TOP_BYTES } else { NODE_BYTES }
+    }
+
+    /// Moves a top node that is too large into a page.
+    #[inline]
+    fn grow(&mut self, part: usize) -> Result<()> {
+        if self.pager[part].0.len() <= self.top_bytes_max(part) {
+            return Ok(());
+        }
+        let child = self.pager.allocate(self.source)?;
+        let [top, node] = self.pager.pair([part, child])?;
+        std::mem::swap(top, node);
+        top.reset(node.level() + 1);
+        let link = self.recount(child)?;
+        self.new_child(None, link)?;
+        self.put_new(part, 0..0)?;
+        self.split(part, 0, child)
+    }
+
+    /// Replaces a top node with its only child while that is small.
+    fn shrink(&mut self, part: usize) -> Result<()> {
+        if self.pager[part].count() == 0 {
+            self.pager[part].0.clear();
+        }
+        while self.pager[part].level() > 0 && self.pager[part].count() == 1 {
+            let child = self.load_child(part, 0)?;
+            if self.pager[child].0.len() > self.top_bytes_max(child) / 4 * 3 {
+                break;
+            }
+            self.free_cells(part, 0..1)?;
+            let [top, node] = self.pager.pair([part, child])?;
+            std::mem::swap(top, node);
+            self.pager.free(child);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! Visits a range of entries with one page per level in memory. A suspended command fetches the
+//! children of a node together.
+
+use std::ops::Range;
+
+use super::Collection;
+use super::node::{Cell, Node, intact};
+use crate::error::Result;
+use crate::root::Link;
+
+/// A task reads longer overflow pages one at a time.
+const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
+
+/// The order of a visit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From the lowest rank to the highest.
+    Forward,
+    /// From the highest rank to the lowest.
+    Backward,
+}
+
+impl Direction {
+    fn order(self, mut range: Range<usize>) -> impl Iterator<Item = usize> {
+        let next = move || if self == Self::Forward { range.next() } else { range.next_back() };
+        std::iter::from_fn(next)
+    }
+}
+
+type Visitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
+
+struct Visit<'v> {
+    direction: Direction,
+    /// `None` only loads the nodes.
+    visitor: Option<Visitor<'v>>,
+
+    is_done: bool,
+}
+
+/// Returns the part of `range` within the `size` entries from `start`, relative to `start`.
+pub(super) fn within(range: &Range<u64>, start: u64, size: u64) -> Range<u64> {
+    range.start.saturating_sub(start).min(size)..range.end.saturating_sub(start).min(size)
+}
+
+impl Collection<'_> {
+    pub(super) fn visit_parts(
+        &mut self,
+        tree: usize,
+        range: &Range<u64>,
+        direction: Direction,
+        visitor: Option<Visitor<'_>>,
+    ) -> Result<()> {
+        let mut visit = Visit { direction, visitor, is_done: false };
+        let parts = Self::parts(tree);
+        for part in direction.order(0..parts.len()).map(|index| parts[index]) {
+            let range = within(range, self.start_of(part), self.size(part));
+            if !range.is_empty() && !visit.is_done {
+                self.visit_node(part, self.size(part), &range, &mut visit)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_node(
+        &mut self,
+        frame: usize,
+        total: u64,
+        range: &Range<u64>,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        if self.pager[frame].level() == 0 {
+            let index = |rank: u64| intact(rank.try_into().ok());
+            return self.visit_leaf(frame, index(range.start)?..index(range.end)?, visit);
+        }
+        // The children that overlap the range, and the ranks of their entries.
+        let (mut children, mut ranks, mut sum) = (0..0, 0..0, 0);
+        for (size, count) in self.pager[frame].sizes().zip(1..) {
+            if sum < range.end {
+                (children.end, ranks.end) = (count, sum + size);
+            }
+            sum += size;
+            if sum <= range.start {
+                (children.start, ranks.start) = (count, sum);
+            }
+        }
+        intact((sum == total).then_some(()))?;
+        self.read_ahead(frame, children.clone(), |node, index| [node.child(index).ok(), None]);
+        let first_unused = self.pager.next_frame();
+        for index in visit.direction.order(children) {
+            let size = self.pager[frame].child(index)?.size.into();
+            let start = if visit.direction == Direction::Forward {
+                ranks.start += size;
+                ranks.start - size
+            } else {
+                ranks.end -= size;
+                ranks.end
+            };
+            let child = self.load_child(frame, index)?;
+            self.visit_node(child, size, &within(range, start, size), visit)?;
+            self.pager.release_from(first_unused);
+            if visit.is_done {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a task wait for the pages of several cells at once.
+    #[inline]
+    fn read_ahead(
+        &mut self,
+        frame: usize,
+        cells: Range<usize>,
+        links: impl Fn(&Node, usize) -> [Option<Link>; 2],
+    ) {
+        if cells.len() > 1 {
+            let links = cells.flat_map(|index| links(&self.pager[frame], index)).flatten();
+            let stored = links.filter(|link| link.number < self.pager.stored_page_count);
+            self.source
+                .read_ahead(&mut stored.map(|link| self.pager.paging.id.page_key(link.number)));
+        }
+    }
+
+    fn visit_leaf(
+        &mut self,
+        frame: usize,
+        range: Range<usize>,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        if visit.visitor.is_some() {
+            self.read_ahead(frame, range.clone(), |node, index| {
+                let links = node.cell(index).map(|it| [it.key.overflow, it.value.overflow]);
+                links
+                    .unwrap_or_default()
+                    .map(|link| link.filter(|it| it.size <= READ_AHEAD_PAGE_BYTES_MAX))
+            });
+        }
+        let first_unused = self.pager.next_frame();
+        for index in visit.direction.order(range) {
+            if visit.is_done || visit.visitor.is_none() {
+                break;
+            }
+            let Cell { key, value } = self.pager[frame].cell(index)?;
+            let has_overflow = key.overflow.is_some() || value.overflow.is_some();
+            let (key, value) =
+                if has_overflow { self.entry((frame, index))? } else { (key.bytes, value.bytes) };
+            visit.is_done = visit.visitor.as_mut().is_some_and(|visitor| !visitor(key, value));
+            if has_overflow {
+                self.pager.release_from(first_unused);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,3 @@
+//! Hashes.
+
+pub(crate) mod large;
