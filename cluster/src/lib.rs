@@ -5,7 +5,6 @@
 //! the types that would break this rule.
 //!
 //! - [`model`]: [`NodeId`], [`Version`], [`Token`], [`Mutation`], [`Instant`] and other shared types
-//! - [`hash`]: the encoding of hash values
 //! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
 //! - [`wire`]: the inter-node wire format and its version
 //! - [`quorum`]: coordinators and replicas for plain reads and writes
@@ -30,7 +29,6 @@ pub mod anti_entropy;
 pub mod catalog;
 #[cfg(test)]
 mod fuzz;
-pub mod hash;
 #[cfg(feature = "membership")]
 pub mod identity;
 pub mod leader;

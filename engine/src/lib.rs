@@ -154,11 +154,9 @@ pub use crate::config::{
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::runtime::tasks::Stopping;
 pub use gridkv_core::KEY_BYTES_MAX;
-pub use gridkv_core::commands::calls::{End, EntryId, Scored, StreamEntry};
+pub use gridkv_core::commands::embedded::collections::{End, EntryId, Scored, StreamEntry};
+pub use gridkv_core::commands::embedded::{Current, FieldMap, ShardHash, Update};
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::pubsub::events::EventFlags;
 pub use gridkv_core::scan::Cursor;
-pub use gridkv_core::shard::{
-    Condition, Current, Expiry, FieldMap, SetOptions, SetOutcome, Shard, ShardHash, Update,
-    Versioned,
-};
+pub use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View as Shard};

@@ -9,6 +9,7 @@
 
 pub mod digest;
 pub mod endpoint;
+pub mod field_expiries;
 pub mod hlc;
 pub mod mutation;
 pub mod time;

@@ -26,11 +26,10 @@ use std::cell::RefCell;
 use std::mem::offset_of;
 use std::rc::Rc;
 
-use rkyv::Portable;
 use rkyv::bytecheck::CheckBytes;
-use rkyv::rancor;
 use rkyv::rend::unaligned::{u32_ule, u64_ule};
 use rkyv::util::AlignedVec;
+use rkyv::{Portable, rancor};
 
 use crate::model::time::WallTime;
 use crate::model::{NodeId, Timestamp, Version};
@@ -43,7 +42,7 @@ pub enum ValueType {
     /// Arbitrary bytes. Also the type of a record without a value.
     #[default]
     String = 0,
-    /// A map of fields to values: see [`Fields`](crate::hash::Fields).
+    /// A map of fields to values. Stores read only its [expiries](super::field_expiries).
     Hash = 1,
     /// A value of another type with a trailer. Only release 0.2.0 wrote it, for `GRIDKV ONCE`.
     Legacy = 2,

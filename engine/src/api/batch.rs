@@ -12,9 +12,10 @@ use gridkv_core::exec::equivalent;
 use gridkv_core::exec::equivalent::OwnedArgs;
 use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::resp::Value;
-use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shard, Shards};
+use gridkv_core::shard::{Key, SetOptions, SetOutcome, Shards};
 use gridkv_core::wait::{Completed, DurablePoints};
 
+use crate::Shard;
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
 use crate::runtime::spin;

@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use gridkv_cluster::Version;
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Versioned};
 use gridkv_storage::{LogStats, Stats};
 
+use crate::Shard;
 use crate::api::changes::{BlockingChanges, ChangeCursor};
 use crate::api::handle::Handle;
 use crate::api::handle::enqueue::WriteTicket;

@@ -60,7 +60,8 @@ async fn totals(handle: &Handle) -> Result<Vec<ShardCounts>, Error> {
     let counts = handle.on_all_shards(Access::Local, |shard| {
         let mut databases = vec![Stats::default(); Database::COUNT];
         databases[0] = shard.stats();
-        let used = if databases[0].key_count > 0 { shard.databases() } else { Vec::new() };
+        let used =
+            if databases[0].key_count > 0 { shard.store().shard.databases() } else { Vec::new() };
         ShardCounts { range: shard.range(), databases, used }
     });
     counts.await
@@ -76,7 +77,7 @@ async fn scan(
     while let Some(from) = next.filter(|it| tokens.contains(it)) {
         let step = move |shards: &mut Shards| {
             let mut total = total;
-            let next = shards.by_token(from).scan(from, STEP_INDEX_SLOTS, &mut |entry| {
+            let next = shards.store(from).scan(from, STEP_INDEX_SLOTS, &mut |entry| {
                 if database.contains(entry.key) {
                     total.key_count += 1;
                     total.expiring_key_count += u64::from(entry.expires_at.is_some());
@@ -105,8 +106,8 @@ pub(crate) async fn current(handle: &Handle) -> Result<Vec<ShardCounts>, Error> 
             rest.expiry_sum_ms = rest.expiry_sum_ms.saturating_sub(found.expiry_sum_ms);
             if found.key_count == 0 {
                 let report = move |shards: &mut Shards| {
-                    shards.by_token(slot.first()).on_database_empty(database);
-                    shards.by_token(slot.first()).databases()
+                    shards.shard(slot.first()).on_database_empty(database);
+                    shards.shard(slot.first()).databases()
                 };
                 *used = handle
                     .caller()

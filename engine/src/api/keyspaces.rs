@@ -24,8 +24,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::Error;
-use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Update};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome};
 
 use crate::api::handle::Handle;
 use crate::api::plugin::ApiState;

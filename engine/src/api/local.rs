@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures_lite::FutureExt as _;
 use gridkv_cluster::{Token, Version};
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::exec::job::Access;
-use gridkv_core::shard::{
-    Current, Expiry, SetOptions, SetOutcome, Shard, Shards, Update, Versioned,
-};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shards, Store, Versioned};
 use gridkv_core::wait::{Completed, DurablePoint};
 
+use crate::Shard;
 use crate::api::handle::Handle;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::executor;
@@ -184,7 +184,7 @@ impl Local {
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     /// Enqueued writes are awaited and reported as by [`Handle::sync`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::sync_and_hold);
+        let hold_all = |shards: &mut Shards| shards.stores().for_each(Store::sync_and_hold);
         self.handle.await_enqueued().await?;
         self.handle.caller().on_shards(self.core(), hold_all).await?;
         self.handle.take_enqueued_error()
@@ -326,7 +326,7 @@ impl Local {
         self.shard_access.with_shard(token, |shard| {
             shard.refresh_time();
             let done = shard.try_run(work);
-            shard.discard_waits();
+            shard.store().discard_waits();
             done
         })
     }

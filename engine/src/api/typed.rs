@@ -2,8 +2,9 @@
 
 use std::marker::PhantomData;
 
+use gridkv_core::commands::embedded::Update;
 use gridkv_core::error::Error;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Update};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome};
 
 use crate::api::handle::Handle;
 use crate::api::scan::Entries;

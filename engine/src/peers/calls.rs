@@ -11,9 +11,8 @@ use futures_lite::{FutureExt, future};
 use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
-use gridkv_cluster::topology::Change;
-use gridkv_cluster::topology::Survey;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
+use gridkv_cluster::topology::{Change, Survey};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::frame::Kind;
@@ -23,7 +22,7 @@ use gridkv_core::error::Error;
 use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::scan::replicated::pending_keys;
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::Store;
 use gridkv_storage::KeyRange;
 
 use super::backup;
@@ -310,7 +309,7 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
         for core in 0..handle.node().layout.core_count {
             handle
                 .caller()
-                .on_shards(core, |shards| shards.iter_mut().for_each(Shard::sync_and_hold))
+                .on_shards(core, |shards| shards.stores().for_each(Store::sync_and_hold))
                 .await?;
         }
         return Ok(CallReply::Count(0));

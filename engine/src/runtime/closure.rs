@@ -1,13 +1,14 @@
 //! Runs application closures on a core, guarding against panics and against blocking calls that
 //! would deadlock the core.
 
+use crate::Shard;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use gridkv_core::IS_IN_CLOSURE;
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
-use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_storage::RemovalCause;
 
 /// The application's listener for expired and evicted keys.

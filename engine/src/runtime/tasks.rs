@@ -16,10 +16,10 @@ use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::machine::{Core, LentShards};
 use gridkv_core::reply_to::ReplyPosition;
-use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
 use super::executor::{self, Priority};
+use crate::Shard;
 use crate::telemetry::stalls::{Phase, Stalls};
 
 /// The reply of a task, as a sequence of buffers.
@@ -282,8 +282,8 @@ impl ShardAccess {
         let mut shards = tasks.shards.try_borrow_mut().expect("shard access is not reentrant");
         let shard = ShardGuard(shards.shard_of(token).ok_or(Error::Closed)?);
         let result = work(shard.0);
-        shard.0.reveal();
-        if shard.0.needs_ticks() {
+        shard.0.store().shard.reveal();
+        if shard.0.store().shard.needs_ticks() {
             // Wake the event loop to write the changes to disk and publish them.
             tasks.doorbell.ring();
         }

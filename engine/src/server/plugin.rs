@@ -12,7 +12,7 @@ use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::pubsub::events::EventFlags;
 use gridkv_core::pubsub::gaps::GapDetector;
-use gridkv_core::shard::{Layout, Shard, Shards};
+use gridkv_core::shard::{Layout, Shards, View};
 use gridkv_net::transport::Registry;
 use gridkv_storage::Durability;
 
@@ -143,12 +143,12 @@ impl Plugin for ServerPlugin {
 
 /// Selects the keyspace events of this node's subscribers, and waits until other nodes send them.
 async fn set_event_flags(handle: &Handle, flags: EventFlags) -> Result<(), Error> {
-    let start = move |shard: &mut Shard| {
-        (flags.has(b'x') && shard.keep_expiring_keys()).then(|| shard.range().first())
+    let start = move |view: &mut View| {
+        (flags.has(b'x') && view.store().shard.keep_expiring_keys()).then(|| view.range().first())
     };
     for mut next in handle.on_all_shards(Access::Local, start).await? {
         while let Some(from) = next {
-            let load = move |shards: &mut Shards| shards.by_token(from).load_some_keys(from);
+            let load = move |shards: &mut Shards| shards.store(from).load_some_keys(from);
             next = handle.caller().run_retryable(handle.node().layout.core_of(from), load).await?;
         }
     }

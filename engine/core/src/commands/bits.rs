@@ -37,7 +37,7 @@ fn write_bit(value: &mut [u8], offset: u64, is_set: bool) {
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
     let offset = parse_bit_offset(call.args[2])?;
-    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     call.reply.integer(i64::from(read_bit(value, offset)));
     Ok(())
 }
@@ -50,8 +50,8 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
         b"1" => true,
         _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
     };
-    let bytes_max = call.shard.value_bytes_max();
-    let previous = call.shard.rewrite(call.key, |value, _| {
+    let bytes_max = call.view.value_bytes_max();
+    let previous = call.view.rewrite(call.key, |value, _| {
         let previous = read_bit(value, offset);
         let len = byte_index(offset) + 1;
         let grows = value.len() < len;
@@ -92,7 +92,7 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
-    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     // Two negative indexes before the start of the value both clamp to its first byte. Only
     // BITCOUNT checks their order before clamping.
     let bound = |index: usize| integer(args.get(index)?).ok();
@@ -134,7 +134,7 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     }
     // Invalid arguments are an error even if the key is absent.
     parse_range(args, 0)?;
-    let Some(value) = call.shard.read(call.key)?.map(|record| record.value) else {
+    let Some(value) = call.view.read(call.key)?.map(|record| record.value) else {
         call.reply.integer(if target_bit { -1 } else { 0 });
         return Ok(());
     };
@@ -282,16 +282,16 @@ pub(crate) fn bitop(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
     let operation = BitOp::parse(args)?;
     let mut bits = BitAccumulator::default();
     for (index, source) in args[3..].iter().enumerate() {
-        scope.shard.run_paced(|shard| -> Result {
-            let record = shard.read(shard.key(source))?;
+        scope.view.run_paced(|view| -> Result {
+            let record = view.read(view.key(source))?;
             bits.add(operation, index, record.map_or(&[][..], |record| record.value));
             Ok(())
         })?;
     }
     let (combined, target) = (bits.finish(operation), scope.key(args[2]));
     match combined {
-        [] => scope.shard.remove(target),
-        combined => scope.shard.write(target, combined, None),
+        [] => scope.view.remove(target),
+        combined => scope.view.write(target, combined, None),
     }?;
     reply.integer(len_to_i64(combined.len()));
     Ok(())
@@ -447,8 +447,8 @@ pub(crate) fn bitfield_use(args: &[&[u8]]) -> KeyUses {
 /// SET type offset value | INCRBY type offset increment ...]`
 pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
     let ops = parse_field_ops(&call.args[2..])?;
-    let bytes_max = call.shard.value_bytes_max();
-    let replies = call.shard.rewrite(call.key, |value, _| {
+    let bytes_max = call.view.value_bytes_max();
+    let replies = call.view.rewrite(call.key, |value, _| {
         let mut replies: Vec<Option<i64>> = Vec::with_capacity(ops.len());
         let mut is_written = false;
         for op in &ops {
@@ -496,7 +496,7 @@ pub(crate) fn bitfield_read_only(call: &mut KeyCall<'_, '_>) -> Result {
         };
         fields.push(field);
     }
-    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     call.reply.array(fields.len());
     fields.iter().for_each(|field| call.reply.integer(field.get(value)));
     Ok(())

@@ -68,7 +68,7 @@ fn parse_digest(arg: &[u8]) -> Result<u64> {
 
 /// `DIGEST key`: XXH3-64 of the value.
 pub(super) fn digest(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.read(call.key)? {
+    match call.view.read(call.key)? {
         Some(record) => call.reply.bulk(format!("{:016x}", xxh3_64(record.value)).as_bytes()),
         None => call.reply.null(),
     }
@@ -84,7 +84,7 @@ pub(super) fn delete_if_equal(call: &mut KeyCall<'_, '_>) -> Result {
 pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
     let mut rest = call.args[2..].iter().copied();
     let Some(arg) = rest.next() else {
-        let is_deleted = call.shard.remove(call.key)?;
+        let is_deleted = call.view.remove(call.key)?;
         call.reply.integer(i64::from(is_deleted));
         return Ok(());
     };
@@ -96,10 +96,10 @@ pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn delete_matching(call: &mut KeyCall<'_, '_>, condition: Condition<'_>) -> Result {
-    let found = call.shard.read(call.key)?;
+    let found = call.view.read(call.key)?;
     let holds = found.is_some_and(|record| condition.holds(Some(record.value)));
     if holds {
-        call.shard.remove(call.key)?;
+        call.view.remove(call.key)?;
     }
     call.reply.integer(i64::from(holds));
     Ok(())
@@ -160,8 +160,8 @@ fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOpti
 /// Replies with the new value and the amount added. A sum outside the bounds is not written, unless
 /// `SATURATE` replaces it with the bound.
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
-    let options = parse_increment(&call.args[2..], call.shard.now())?;
-    let record = call.shard.read(call.key)?;
+    let options = parse_increment(&call.args[2..], call.view.now())?;
+    let record = call.view.read(call.key)?;
     let (value, previous_expiry) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
     let is_allowed = options.condition.is_none_or(|condition| condition.holds(value));
     let current = value.unwrap_or(b"0").to_vec();
@@ -170,8 +170,8 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
         Some(Increment { sum, added }) if is_allowed => {
             let may_set_expiry = !options.only_if_no_expiry || previous_expiry.is_none();
             let expiry = options.expiry.filter(|_| may_set_expiry).unwrap_or(Expiry::Keep);
-            let expires_at = expiry.resolve(call.shard.now(), previous_expiry);
-            call.shard.write_or_remove(call.key, sum.as_bytes(), expires_at)?;
+            let expires_at = expiry.resolve(call.view.now(), previous_expiry);
+            call.view.write_or_remove(call.key, sum.as_bytes(), expires_at)?;
             [sum, added]
         }
         _ => [text(&current), "0".to_owned()],
@@ -260,9 +260,9 @@ pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Repl
     }
     for pair in pairs.chunks(2) {
         let key = scope.key(pair[0]);
-        scope.shard.check_sizes(key, pair[1])?;
+        scope.view.check_sizes(key, pair[1])?;
         if let Some(must_exist) = condition
-            && scope.shard.run_paced(|shard| shard.contains(key))? != must_exist
+            && scope.view.run_paced(|view| view.contains(key))? != must_exist
         {
             reply.integer(0);
             return Ok(());
@@ -270,10 +270,10 @@ pub(super) fn set_all(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Repl
     }
     for pair in pairs.chunks(2) {
         let key = scope.key(pair[0]);
-        scope.shard.run_paced(|shard| {
+        scope.view.run_paced(|view| {
             let previous =
-                if keeps_ttl { shard.peek(key)?.and_then(|it| it.expires_at) } else { None };
-            shard.write_or_remove(key, pair[1], expires_at.or(previous))
+                if keeps_ttl { view.peek(key)?.and_then(|it| it.expires_at) } else { None };
+            view.write_or_remove(key, pair[1], expires_at.or(previous))
         })?;
     }
     reply.integer(1);

@@ -7,6 +7,7 @@ use super::rdb;
 use super::strings::TimeUnit;
 use crate::exec::{KeyCall, integer, is_keyword};
 use crate::resp::failure::{Failure, Result};
+use crate::types::btree::open::update_collection;
 use crate::types::btree::pager::PageSource;
 
 /// The approximate time in nanoseconds.
@@ -14,8 +15,8 @@ const DECODING_WORK_PER_BYTE: usize = 16;
 
 /// `DUMP key`
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
-    let now = call.shard.now();
-    match rdb::read_value(call.shard, call.key)? {
+    let now = call.view.now();
+    match rdb::read_value(call.view, call.key)? {
         Some((value, _)) => call.reply.bulk(&rdb::dump(&value, now)),
         None => call.reply.null(),
     }
@@ -43,18 +44,18 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
             return Err(Failure::Syntax);
         }
     }
-    if !replaces && call.shard.touch(call.key)? {
+    if !replaces && call.view.touch(call.key)? {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
-    let expires_at = parse_expiry(call.args[2], is_absolute, call.shard.now())?;
-    let bytes_max = call.shard.value_bytes_max();
-    let charge = |bytes| call.shard.charge(DECODING_WORK_PER_BYTE * bytes);
+    let expires_at = parse_expiry(call.args[2], is_absolute, call.view.now())?;
+    let bytes_max = call.view.value_bytes_max();
+    let charge = |bytes| call.view.charge(DECODING_WORK_PER_BYTE * bytes);
     let value = rdb::restore_metered(call.args[3], bytes_max, charge)?
         .map_err(|error| Failure::text(format!("ERR {error}")))?;
     match (offset, value) {
-        (None, value) => rdb::store_value(call.shard, call.key, &value, expires_at)?,
+        (None, value) => rdb::store_value(call.view, call.key, &value, expires_at)?,
         (Some(offset), rdb::Value::Collection(part)) => {
-            call.shard.update_collection(call.key, part.kind(), |collection| {
+            update_collection(call.view, call.key, part.kind(), |collection| {
                 match collection.len(0).cast_signed().checked_sub(offset) {
                     Some(0) => part.add_to(collection, expires_at),
                     Some(added) if added == part.count() as i64 => Ok(()),

@@ -1,6 +1,5 @@
 //! Single-key commands that apply to any value type: expiry, TYPE, OBJECT and MEMORY USAGE.
 
-use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::wire::codec::Packed as _;
 use gridkv_cluster::{ValueType, Version, WallTime};
 
@@ -9,6 +8,8 @@ use crate::exec::{KeyCall, integer, is_keyword, text};
 use crate::resp::failure::{Failure, Result};
 use crate::root::{Paging, type_name};
 use crate::shard::parse_integer;
+use crate::types::hash::{Field, Fields};
+use crate::types::set_expiry;
 
 /// The replies of `TTL` and related commands for an absent key or field, and for a persistent one.
 pub(super) const TTL_ABSENT: i64 = -2;
@@ -21,7 +22,7 @@ const EMBSTR_BYTES_MAX: usize = 44;
 
 /// `TYPE key`
 pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
-    let record = call.shard.peek(call.key)?;
+    let record = call.view.peek(call.key)?;
     call.reply.simple(record.map_or("none", |it| type_name(it.value_type, it.value)));
     Ok(())
 }
@@ -29,28 +30,28 @@ pub(super) fn value_type(call: &mut KeyCall<'_, '_>) -> Result {
 /// `GRIDKV EVICT key version`, which a replica sends to the leader of the slot.
 pub(super) fn evict(call: &mut KeyCall<'_, '_>) -> Result {
     let version = Version::unpack(&mut { call.args[3] }).ok_or(Failure::Syntax)?;
-    call.reply.integer(call.shard.evict(call.key, version)?.into());
+    call.reply.integer(call.view.evict(call.key, version)?.into());
     Ok(())
 }
 
 /// `EXPIRE key seconds [NX | XX | GT | LT]`
 pub(super) fn expire(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, TimeUnit::Seconds, "expire")
+    expire_in(call, TimeUnit::Seconds, "expire")
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`
 pub(super) fn expire_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, TimeUnit::Millis, "pexpire")
+    expire_in(call, TimeUnit::Millis, "pexpire")
 }
 
 /// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`
 pub(super) fn expire_at(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, TimeUnit::UnixSeconds, "expireat")
+    expire_in(call, TimeUnit::UnixSeconds, "expireat")
 }
 
 /// `PEXPIREAT key unix-time-milliseconds [NX | XX | GT | LT]`
 pub(super) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_expiry(call, TimeUnit::UnixMillis, "pexpireat")
+    expire_in(call, TimeUnit::UnixMillis, "pexpireat")
 }
 
 /// The conditions for a new expiry.
@@ -97,22 +98,22 @@ pub(super) fn parse_expiry_condition(args: &[&[u8]]) -> Result<ExpiryCondition> 
     Ok(condition)
 }
 
-fn set_expiry(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
+fn expire_in(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
     let amount = integer(call.args[2])?;
     let condition = parse_expiry_condition(&call.args[3..])?;
     let overflow = || Failure::InvalidExpire(name.to_owned());
-    let expires_at = unit.to_wall_time(amount, call.shard.now()).ok_or_else(overflow)?;
-    let Some(record) = call.shard.peek(call.key)? else {
+    let expires_at = unit.to_wall_time(amount, call.view.now()).ok_or_else(overflow)?;
+    let Some(record) = call.view.peek(call.key)? else {
         // An unconditional expiry in the past is a deletion.
-        if expires_at <= call.shard.now() && call.args.len() == 3 {
-            call.shard.remove(call.key)?;
+        if expires_at <= call.view.now() && call.args.len() == 3 {
+            call.view.remove(call.key)?;
         }
         call.reply.integer(0);
         return Ok(());
     };
     let holds = condition.holds(record.expires_at, expires_at);
     if holds {
-        call.shard.set_expiry(call.key, Some(expires_at))?;
+        set_expiry(call.view, call.key, Some(expires_at))?;
     }
     call.reply.integer(i64::from(holds));
     Ok(())
@@ -120,9 +121,9 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result 
 
 /// `PERSIST key`
 pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
-    let has_expiry = call.shard.peek(call.key)?.is_some_and(|record| record.expires_at.is_some());
+    let has_expiry = call.view.peek(call.key)?.is_some_and(|record| record.expires_at.is_some());
     if has_expiry {
-        call.shard.set_expiry(call.key, None)?;
+        set_expiry(call.view, call.key, None)?;
     }
     call.reply.integer(i64::from(has_expiry));
     Ok(())
@@ -130,10 +131,10 @@ pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// Replies with `convert(expires_at, now)`, whose arguments are Unix times in milliseconds.
 fn reply_expiry(call: &mut KeyCall<'_, '_>, convert: impl FnOnce(u64, u64) -> u64) -> Result {
-    let now = call.shard.now().as_millis();
+    let now = call.view.now().as_millis();
     // The key was live at the lookup, but time may have passed since.
     let convert = |at: WallTime| convert(at.as_millis().max(now), now).cast_signed();
-    let record = call.shard.peek(call.key)?;
+    let record = call.view.peek(call.key)?;
     let time = record.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert));
     call.reply.integer(time);
     Ok(())
@@ -166,7 +167,7 @@ pub(super) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
 pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.peek(call.key)? {
+    match call.view.peek(call.key)? {
         None => call.reply.null(),
         Some(record) if record.value_type == ValueType::Hash => {
             let fields = Fields::new(record.value);
@@ -200,25 +201,24 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT REFCOUNT key`
 pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
-    call.reply.integer_or_null(call.shard.contains(call.key)?.then_some(1));
+    call.reply.integer_or_null(call.view.contains(call.key)?.then_some(1));
     Ok(())
 }
 
 /// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
-    call.shard.contains(call.key)?;
-    call.reply
-        .integer_or_null(call.shard.idle_time(call.key)?.map(|it| it.as_secs().cast_signed()));
+    call.view.contains(call.key)?;
+    call.reply.integer_or_null(call.view.idle_time(call.key)?.map(|it| it.as_secs().cast_signed()));
     Ok(())
 }
 
 /// `OBJECT FREQ key`: the access frequency score, from 0 to 15.
 pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
-    if !call.shard.contains(call.key)? {
+    if !call.view.contains(call.key)? {
         call.reply.null();
         return Ok(());
     }
-    let Some(frequency) = call.shard.frequency(call.key)? else {
+    let Some(frequency) = call.view.frequency(call.key)? else {
         return Err(Failure::text(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \
@@ -237,8 +237,8 @@ pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
         [arg, count] if is_keyword(arg, "SAMPLES") && integer(count)? >= 0 => {}
         _ => return Err(Failure::Syntax),
     }
-    let paging = call.shard.peek(call.key)?.and_then(Paging::of).unwrap_or_default();
-    let bytes = call.shard.inspect(call.key, crate::shard::Shard::record_bytes)?;
+    let paging = call.view.peek(call.key)?.and_then(Paging::of).unwrap_or_default();
+    let bytes = call.view.inspect(call.key, crate::shard::Shard::record_bytes)?;
     let bytes = bytes.map(|it| it.saturating_add(paging.bytes));
     call.reply.integer_or_null(bytes.map(u64::cast_signed));
     Ok(())

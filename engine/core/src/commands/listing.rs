@@ -25,8 +25,8 @@ use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
 use crate::scan::command::{ScanCommand, StepRequest};
 use crate::scan::{STEP_INDEX_SLOTS, ScanStep};
-use crate::shard::Shard;
-use crate::shard::task_reads::Usage;
+use crate::shard::View;
+use crate::shard::view::task_reads::Usage;
 
 /// Adds a request with [`Flag::ListsKeys`] on `database` to a transaction.
 pub fn push(
@@ -56,7 +56,7 @@ pub(crate) fn run(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let slot = scope.shard.token_key().database_slot(database);
+    let slot = scope.view.token_key().database_slot(database);
     if !scope.may_list(slot) {
         return Err(Failure::limit(format!(
             "{} needs all keys of the database in one slot: use one of the databases 1 to 15, or a \
@@ -65,13 +65,13 @@ pub(crate) fn run(
         )));
     }
     let tokens = slot.map_or(Token::MIN..=Token::MAX, |it| it.first()..=it.last());
-    let mut listing = Listing { shard: scope.shard, database, tokens };
+    let mut listing = Listing { view: scope.view, database, tokens };
     if is_keyword(args[0], "DBSIZE") {
         reply.count(listing.count()?);
     } else if is_keyword(args[0], "RANDOMKEY") {
         reply.bulk_or_null(listing.choose()?.as_deref().map(name_of));
     } else {
-        let scan = ScanCommand::parse(args, listing.shard.request_bytes_max())?;
+        let scan = ScanCommand::parse(args, listing.view.request_bytes_max())?;
         listing.scan(scan)?.into_iter().for_each(|chunk| reply.buffer().extend(chunk));
     }
     Ok(())
@@ -79,7 +79,7 @@ pub(crate) fn run(
 
 /// The keys of one database, as a transaction sees them.
 struct Listing<'a> {
-    shard: &'a mut Shard,
+    view: &'a mut View,
     database: Database,
     tokens: RangeInclusive<Token>,
 }
@@ -88,15 +88,15 @@ impl Listing<'_> {
     /// Scans about `budget` index slots of one shard.
     fn step(&mut self, from: Token, budget: usize) -> Result<ScanStep<Token>> {
         let (database, last) = (self.database, *self.tokens.end());
-        let (mut keys, next) = self.shard.query(from, Some(last), move |shard| {
+        let (mut keys, next) = self.view.query(from, Some(last), move |view| {
             let mut keys = Vec::new();
-            let next = shard.scan(from, budget, &mut |entry| {
+            let next = view.scan(from, budget, &mut |entry| {
                 keys.extend(database.contains(entry.key).then(|| entry.key.to_vec()));
             })?;
-            Ok((keys, next.or_else(|| shard.range().last().next()).filter(|it| *it <= last)))
+            Ok((keys, next.or_else(|| view.shard.range().last().next()).filter(|it| *it <= last)))
         })?;
-        keys.retain(|key| !self.shard.has_written(self.shard.key(key)));
-        let written = self.shard.written_keys(from, next).into_iter();
+        keys.retain(|key| !self.view.has_written(self.view.key(key)));
+        let written = self.view.written_keys(from, next).into_iter();
         keys.extend(
             written.filter(|(key, exists)| *exists && database.contains(key)).map(|it| it.0),
         );
@@ -111,9 +111,9 @@ impl Listing<'_> {
             let (mut keys, next) = self.step(from, budget)?;
             keys.retain(|key| pattern.matches(key));
             if let Some(wanted) = scan.type_filter() {
-                self.shard.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Value)))?;
+                self.view.read_ahead_keys(keys.iter().map(|key| (&key[..], Usage::Value)))?;
                 for key in std::mem::take(&mut keys) {
-                    let record = self.shard.peek(self.shard.key(&key))?;
+                    let record = self.view.peek(self.view.key(&key))?;
                     let is_wanted =
                         record.is_some_and(|it| type_name(it.value_type, it.value) == wanted);
                     keys.extend(is_wanted.then_some(key));
@@ -131,9 +131,11 @@ impl Listing<'_> {
             let mut counted = None;
             if is_whole_node {
                 // A store that has only database 0 knows its number of keys.
-                counted = self.shard.query(from, Some(Token::MAX), move |shard| {
-                    let is_exact = shard.range().first() == from && shard.databases().is_empty();
-                    Ok(is_exact.then(|| (shard.stats().key_count, shard.range().last().next())))
+                counted = self.view.query(from, Some(Token::MAX), move |view| {
+                    let is_exact =
+                        view.shard.range().first() == from && view.shard.databases().is_empty();
+                    Ok(is_exact
+                        .then(|| (view.shard.stats().key_count, view.shard.range().last().next())))
                 })?;
             }
             if let Some((stored_count, end)) = counted {
@@ -150,17 +152,17 @@ impl Listing<'_> {
 
     /// Returns the number of keys that the transaction has added to a range, less those removed.
     fn added_count(&mut self, from: Token, end: Option<Token>) -> Result<i64> {
-        let mut written = self.shard.written_keys(from, end);
+        let mut written = self.view.written_keys(from, end);
         written.retain(|(key, _)| self.database.contains(key));
-        self.shard.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
+        self.view.read_ahead_keys(written.iter().map(|(key, _)| (&key[..], Usage::Version)))?;
         let change = |(key, exists): (Vec<u8>, bool)| {
-            i64::from(exists) - i64::from(self.shard.has_stored(&key))
+            i64::from(exists) - i64::from(self.view.has_stored(&key))
         };
         Ok(paced(written).map(change).sum())
     }
 
     fn choose(&mut self) -> Result<Option<Vec<u8>>> {
-        let mut rng = self.shard.fork_rng();
+        let mut rng = self.view.rng().fork();
         let start = Token(rng.u64(self.tokens.start().0..=self.tokens.end().0));
         for first in [start, *self.tokens.start()] {
             let mut next = Some(first);

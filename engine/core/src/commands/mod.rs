@@ -8,7 +8,6 @@ pub mod aof;
 pub mod bits;
 #[cfg(feature = "commands")]
 pub mod blocking;
-pub mod calls;
 #[cfg(feature = "commands")]
 pub(crate) mod collections;
 #[cfg(feature = "commands")]
@@ -17,6 +16,7 @@ pub(crate) mod conditional;
 pub mod databases;
 #[cfg(feature = "commands")]
 pub(crate) mod dumps;
+pub mod embedded;
 #[cfg(feature = "commands")]
 pub(crate) mod hashes;
 #[cfg(feature = "commands")]

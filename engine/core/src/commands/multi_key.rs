@@ -11,7 +11,9 @@ use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::{Owner, Paging};
 use crate::shard::{Key, Versioned};
+use crate::types::btree::open::assign_id;
 use crate::types::btree::pager::PageSource;
+use crate::types::write_as;
 
 /// The number of pages that a long copy requests together.
 const READ_AHEAD_COUNT: u32 = 128;
@@ -125,23 +127,23 @@ fn move_key(
     options: MoveOptions,
 ) -> Result<MoveOutcome> {
     let (from, to) = (scope.key(source), scope.key(target));
-    let Some(record) = scope.shard.read_any(from)? else {
+    let Some(record) = scope.view.read_any(from)? else {
         return Ok(MoveOutcome::NoSource);
     };
     let paging = Paging::of(record);
     let Versioned { mut value, value_type, expires_at, .. } = Versioned::from(record);
-    if !options.replaces_target && scope.shard.contains(to)? {
+    if !options.replaces_target && scope.view.contains(to)? {
         return Ok(MoveOutcome::TargetExists);
     }
     if source != target {
-        scope.shard.check_sizes(to, &[])?;
+        scope.view.check_sizes(to, &[])?;
         scope.atomically(|scope| {
             if let Some(mut paging) = paging {
                 move_pages(scope, [from, to], options, &mut paging)?;
                 value[1..=Paging::BYTES].copy_from_slice(&paging.encode());
             }
-            scope.shard.write_as(to, value_type, &value, expires_at)?;
-            Ok::<_, Error>(options.removes_source && scope.shard.remove(from)?)
+            write_as(scope.view, to, value_type, &value, expires_at)?;
+            Ok::<_, Error>(options.removes_source && scope.view.remove(from)?)
         })?;
     }
     Ok(MoveOutcome::Done)
@@ -162,19 +164,19 @@ fn move_pages(
     let mut copies = Vec::new();
     if !options.removes_source || from.token.slot() != to.token.slot() {
         let bytes = usize::try_from(bytes.max(u64::from(page_count) * 64)).unwrap_or(usize::MAX);
-        scope.shard.check_transaction_bytes(bytes)?;
-        scope.shard.assign_id(to, paging)?;
-        let shard = &mut *scope.shard;
+        scope.view.check_transaction_bytes(bytes)?;
+        assign_id(scope.view, to, paging)?;
+        let view = &mut *scope.view;
         let copy = |number: u32| {
             if number.is_multiple_of(READ_AHEAD_COUNT) {
-                shard.read_ahead(
+                view.read_ahead(
                     &mut (number..page_count)
                         .take(READ_AHEAD_COUNT as usize)
                         .map(|it| id.page_key(it)),
                 );
             }
-            let copy = shard.read_page(&id.page_key(number))?.map(<[u8]>::to_vec);
-            shard.charge(copy.as_ref().map_or(0, Vec::len)).map(|()| copy)
+            let copy = view.read_page(&id.page_key(number))?.map(<[u8]>::to_vec);
+            view.charge(copy.as_ref().map_or(0, Vec::len)).map(|()| copy)
         };
         copies = (0..page_count).map(copy).collect::<std::result::Result<_, _>>()?;
     }
@@ -183,7 +185,7 @@ fn move_pages(
     let used = copies.iter().zip(0..).filter(|(copy, _)| copy.is_some());
     let mut pages: Vec<_> = used.map(|(it, at)| (paging.id.page_key(at), it.as_deref())).collect();
     pages.push((paging.id.owner_key(), Some(&owner)));
-    scope.shard.write_pages(&pages, None)
+    scope.view.write_pages(&pages, None)
 }
 
 /// `MSETNX key value [key value ...]`
@@ -198,14 +200,14 @@ pub(super) fn set_all_if_absent(
     let (pairs, _) = args[1..].as_chunks::<2>();
     for [key, value] in pairs {
         let key = scope.key(key);
-        scope.shard.check_sizes(key, value)?;
-        if scope.shard.run_paced(|shard| shard.contains(key))? {
+        scope.view.check_sizes(key, value)?;
+        if scope.view.run_paced(|view| view.contains(key))? {
             reply.integer(0);
             return Ok(());
         }
     }
     for [key, value] in pairs {
-        scope.shard.run_paced(|shard| shard.write(shard.key(key), value, None))?;
+        scope.view.run_paced(|view| view.write(view.key(key), value, None))?;
     }
     reply.integer(1);
     Ok(())

@@ -24,8 +24,8 @@ use crate::exec::{Flag, KeyCall, Run, text};
 use crate::pubsub::published;
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
-use crate::shard::task_reads::Usage;
-use crate::shard::{RequestId, Shard};
+use crate::shard::view::task_reads::Usage;
+use crate::shard::{RequestId, View};
 
 /// Precedes a watched key and its state.
 const WATCH: &[u8] = b"watch";
@@ -125,7 +125,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         args => (None, args),
     };
-    if call.shard.leader_slot().is_none() && once.is_none() {
+    if call.view.leader_slot().is_none() && once.is_none() {
         return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
     }
     let mut watches = Vec::new();
@@ -135,21 +135,21 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let user = take_user(&mut args)?;
     let requests = parse_requests(args)?;
-    call.shard.read_ahead_keys(declared_keys(&watches, &requests))?;
-    if call.shard.batch.is_lookahead {
+    call.view.read_ahead_keys(declared_keys(&watches, &requests))?;
+    if call.view.batch.is_lookahead {
         return Err(Error::Busy.into());
     }
     let grouping = if *kind == b"multi" { Grouping::Multi(&watches) } else { Grouping::Merged };
     let (protocol, out) = (call.reply.protocol(), call.reply.buffer());
     let mut messages = Vec::new();
-    let mut run = |shard: &mut Shard, out: &mut Vec<u8>| {
-        let (start, reach) = (out.len(), shard.leader_slot().map_or(Reach::None, Reach::Slot));
+    let mut run = |view: &mut View, out: &mut Vec<u8>| {
+        let (start, reach) = (out.len(), view.leader_slot().map_or(Reach::None, Reach::Slot));
         let permissions = user.as_ref().map(|user| -> &dyn PermissionCheck { user });
-        let mut scope = TxnScope::new(shard, reach).with_permissions(permissions);
+        let mut scope = TxnScope::new(view, reach).with_permissions(permissions);
 
         let result = run_requests(&mut scope, requests.iter().copied(), grouping, protocol, out);
         messages = scope.published;
-        shard.suspend_if_waiting();
+        view.suspend_if_waiting();
         match (result, grouping, &out[start..]) {
             (Err(error), Grouping::Multi(_), _) if error != Error::Busy => {
                 Err(Failure::from(error).for_exec())
@@ -167,13 +167,13 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         // Include the protocol, because a client cannot parse a reply recorded in the other one.
         let version: &[u8] = if protocol == Protocol::Resp2 { b"2" } else { b"3" };
         let id = RequestId::new(id, sequence, &[&[version], args].concat());
-        let recorded = call.shard.once(call.key, id, |shard| {
+        let recorded = call.view.once(call.key, id, |view| {
             let mut recorded = Vec::new();
-            run(shard, &mut recorded).map(|()| recorded)
+            run(view, &mut recorded).map(|()| recorded)
         });
         recorded.map(|reply| out.extend(reply))
     } else {
-        run(call.shard, out)
+        run(call.view, out)
     };
     match result {
         // A failed script has undone its own writes, and its denials must reach the client's node.

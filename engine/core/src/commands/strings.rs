@@ -13,10 +13,11 @@ use crate::exec::{KeyCall, integer, is_keyword};
 use crate::resp::failure::{Failure, Result};
 use crate::resp::header::write_bulk;
 use crate::shard::Expiry;
+use crate::types::set_expiry;
 
 /// `GET key`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.read_inlined(call.key)? {
+    match call.view.read_inlined(call.key)? {
         Some(value) if value.len() >= SHARED_VALUE_BYTES_MIN && call.value.is_some() => {
             let addresses = value.as_ptr_range();
             return get_large(call, &addresses);
@@ -31,10 +32,10 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 #[cold]
 fn get_large(call: &mut KeyCall<'_, '_>, addresses: &Range<*const u8>) -> Result {
     // The stored bytes differ from the value in a legacy record.
-    let shared = call.shard.share(call.key).filter(|it| it.as_ptr_range() == *addresses);
+    let shared = call.view.share(call.key).filter(|it| it.as_ptr_range() == *addresses);
     match &mut call.value {
         Some(value) if shared.is_some() => **value = shared,
-        _ => call.reply.bulk_or_null(call.shard.peek(call.key)?.map(|record| record.value)),
+        _ => call.reply.bulk_or_null(call.view.peek(call.key)?.map(|record| record.value)),
     }
     Ok(())
 }
@@ -137,17 +138,17 @@ pub(super) fn set_use(args: &[&[u8]]) -> KeyUses {
 pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
     let value = call.args[2];
     if call.args.len() == 3 {
-        call.shard.write(call.key, value, None)?;
+        call.view.write(call.key, value, None)?;
         call.reply.ok();
         return Ok(());
     }
-    let now = call.shard.now();
+    let now = call.view.now();
     let SetOptions { condition, returns_old, expiry } = parse_set(&call.args[3..], now)?;
     let reads_value = returns_old || condition.is_some_and(|it| !it.checks_existence_only());
     let mut previous_expiry = None;
     let holds = if reads_value || expiry == Expiry::Keep {
         let current =
-            if reads_value { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
+            if reads_value { call.view.read(call.key)? } else { call.view.read_any(call.key)? };
         previous_expiry = current.and_then(|record| record.expires_at);
         let previous_value = current.map(|record| record.value);
         if returns_old {
@@ -155,12 +156,12 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         }
         condition.is_none_or(|condition| condition.holds(previous_value))
     } else if let Some(condition) = condition {
-        call.shard.touch(call.key)? == matches!(condition, Condition::Present)
+        call.view.touch(call.key)? == matches!(condition, Condition::Present)
     } else {
         true
     };
     if holds {
-        call.shard.write_or_remove(call.key, value, expiry.resolve(now, previous_expiry))?;
+        call.view.write_or_remove(call.key, value, expiry.resolve(now, previous_expiry))?;
     }
     match (returns_old, holds) {
         (true, _) => {}
@@ -172,9 +173,9 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SETNX key value`
 pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
-    let is_absent = !call.shard.touch(call.key)?;
+    let is_absent = !call.view.touch(call.key)?;
     if is_absent {
-        call.shard.write(call.key, call.args[2], None)?;
+        call.view.write(call.key, call.args[2], None)?;
     }
     call.reply.integer(i64::from(is_absent));
     Ok(())
@@ -191,8 +192,8 @@ pub(super) fn set_millis(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Result {
-    let expires_at = parse_expiry(unit, call.args[2], call.shard.now(), name)?;
-    call.shard.write(call.key, call.args[3], Some(expires_at))?;
+    let expires_at = parse_expiry(unit, call.args[2], call.view.now(), name)?;
+    call.view.write(call.key, call.args[3], Some(expires_at))?;
     call.reply.ok();
     Ok(())
 }
@@ -200,20 +201,20 @@ fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: TimeUnit, name: &str) -> Resul
 /// `GETSET key value`
 pub(super) fn get_set(call: &mut KeyCall<'_, '_>) -> Result {
     get(call)?;
-    call.shard.write(call.key, call.args[2], None)?;
+    call.view.write(call.key, call.args[2], None)?;
     Ok(())
 }
 
 /// `GETDEL key`
 pub(super) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
     get(call)?;
-    call.shard.remove(call.key)?;
+    call.view.remove(call.key)?;
     Ok(())
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
 pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
-    let now = call.shard.now();
+    let now = call.view.now();
     let expires_at = match call.args[2..] {
         [] => return get(call),
         [arg] if is_keyword(arg, "PERSIST") => None,
@@ -223,23 +224,22 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     get(call)?;
     // PERSIST on a key without an expiry must not write, which would abort transactions that watch
     // the key.
-    if expires_at.is_some() || call.shard.peek(call.key)?.is_some_and(|it| it.expires_at.is_some())
-    {
-        call.shard.set_expiry(call.key, expires_at)?;
+    if expires_at.is_some() || call.view.peek(call.key)?.is_some_and(|it| it.expires_at.is_some()) {
+        set_expiry(call.view, call.key, expires_at)?;
     }
     Ok(())
 }
 
 /// `APPEND key value`
 pub(super) fn append(call: &mut KeyCall<'_, '_>) -> Result {
-    let len = call.shard.append_value(call.key, call.args[2])?;
+    let len = call.view.append_value(call.key, call.args[2])?;
     call.reply.integer(len_to_i64(len));
     Ok(())
 }
 
 /// `STRLEN key`
 pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    let len = call.shard.read(call.key)?.map_or(0, |record| record.value.len());
+    let len = call.view.read(call.key)?.map_or(0, |record| record.value.len());
     call.reply.integer(len_to_i64(len));
     Ok(())
 }
@@ -247,7 +247,7 @@ pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
 /// `GETRANGE key start end`: both ends are inclusive; negative ones count from the end.
 pub(super) fn get_range(call: &mut KeyCall<'_, '_>) -> Result {
     let (start, end) = (integer(call.args[2])?, integer(call.args[3])?);
-    let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
+    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
     call.reply.bulk(slice(value, start, end));
     Ok(())
 }
@@ -275,8 +275,8 @@ pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
     let Ok(offset) = usize::try_from(offset) else {
         return Err(Failure::text("ERR offset is out of range"));
     };
-    let bytes_max = call.shard.value_bytes_max();
-    let len = call.shard.rewrite(call.key, |value, _| {
+    let bytes_max = call.view.value_bytes_max();
+    let len = call.view.rewrite(call.key, |value, _| {
         if patch.is_empty() {
             return Ok((false, value.len()));
         }
@@ -316,7 +316,7 @@ pub(super) fn decrement_by(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn add(call: &mut KeyCall<'_, '_>, delta: i64) -> Result {
-    let sum = call.shard.increment_value(call.key, delta)?;
+    let sum = call.view.increment_value(call.key, delta)?;
     call.reply.integer(sum);
     Ok(())
 }
@@ -331,7 +331,7 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
         let is_infinite = text.parse::<f64>().is_ok_and(f64::is_infinite);
         return Err(if is_infinite { Failure::text(NOT_FINITE) } else { Failure::NotAFloat });
     }
-    let sum = call.shard.rewrite(call.key, |value, exists| {
+    let sum = call.view.rewrite(call.key, |value, exists| {
         let current: &[u8] = if exists { value } else { b"0" };
         let sum = add_floats(current, delta)?;
         value.clear();

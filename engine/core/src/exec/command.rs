@@ -29,8 +29,8 @@ use crate::error::Error;
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
-use crate::shard::task_reads::Usage;
-use crate::shard::{Key, Role, Shard};
+use crate::shard::view::task_reads::Usage;
+use crate::shard::{Key, Role, View};
 
 /// The Redis version that the server reports to clients and scripts. redis-py disables its
 /// client-side cache for earlier versions.
@@ -105,7 +105,7 @@ pub enum Run {
 #[derive(Clone, Copy)]
 pub enum KeyOp {
     /// The reply is the number of keys for which this returns true.
-    Count(fn(&mut Shard, Key<'_>) -> Result<bool, Error>),
+    Count(fn(&mut View, Key<'_>) -> Result<bool, Error>),
     /// The reply is an array of the values.
     Get,
     /// Keys and values alternate; the reply is `OK`.
@@ -184,7 +184,7 @@ impl Flag {
 
 /// An invocation of a single-key command on the core that owns the key.
 pub struct KeyCall<'a, 'r> {
-    pub(crate) shard: &'a mut Shard,
+    pub(crate) view: &'a mut View,
     pub(crate) key: Key<'a>,
     /// All arguments, starting with the command's name.
     pub(crate) args: &'a [&'a [u8]],
@@ -371,18 +371,18 @@ impl Command {
     /// Runs the part of a request that concerns one key, on the core that owns the key. Appends the
     /// reply or the error text to `out`.
     ///
-    /// A command that has to wait is repeated, inline or as a [task](crate::shard::task). It must
+    /// A command that has to wait is repeated, inline or as a [task](super::task). It must
     /// therefore change nothing before the last step that can wait.
     #[inline]
     pub(crate) fn run_part(
         &self,
-        shard: &mut Shard,
+        view: &mut View,
         token: Token,
         args: &[&[u8]],
         out: &mut Vec<u8>,
         protocol: Protocol,
     ) -> PartOutcome {
-        self.run_part_into(shard, token, args, ReplySink { out, protocol, value: None })
+        self.run_part_into(view, token, args, ReplySink { out, protocol, value: None })
     }
 
     /// Like [`Command::run_part`], for a caller that may accept a value by reference. The value is
@@ -390,14 +390,14 @@ impl Command {
     #[inline(always)]
     pub(crate) fn run_part_into(
         &self,
-        shard: &mut Shard,
+        view: &mut View,
         token: Token,
         args: &[&[u8]],
         sink: ReplySink<'_>,
     ) -> PartOutcome {
         let ReplySink { out, protocol, value } = sink;
         let start_len = out.len();
-        self.try_part(shard, token, args, ReplySink { out, protocol, value })
+        self.try_part(view, token, args, ReplySink { out, protocol, value })
             .unwrap_or_else(|failure| fail_part(&failure, out, start_len))
     }
 
@@ -405,7 +405,7 @@ impl Command {
     #[inline(always)]
     pub(super) fn try_part(
         &self,
-        shard: &mut Shard,
+        view: &mut View,
         token: Token,
         args: &[&[u8]],
         ReplySink { out, protocol, value }: ReplySink<'_>,
@@ -414,10 +414,10 @@ impl Command {
             Run::Key(run) => {
                 let key = Key { bytes: args[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                let call = |shard: &mut Shard| run(&mut KeyCall { shard, key, args, reply, value });
-                shard.with_role(self.role(), call).map(|()| PartOutcome::Reply)
+                let call = |view: &mut View| run(&mut KeyCall { view, key, args, reply, value });
+                view.with_role(self.role(), call).map(|()| PartOutcome::Reply)
             }
-            Run::PerKey(op) => super::per_key::run(op, shard, token, args, out, protocol),
+            Run::PerKey(op) => super::per_key::run(op, view, token, args, out, protocol),
             _ => unreachable!("the command has no single-key parts"),
         }
     }

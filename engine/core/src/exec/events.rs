@@ -11,7 +11,7 @@ use crate::pubsub::changed::{ChangedKeys, Write};
 use crate::pubsub::events::Event;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
-use crate::shard::Shard;
+use crate::shard::View;
 
 /// The events that are not named after their commands. An empty name means no event.
 const NAMES: &[(&str, &[&str])] = &[
@@ -82,16 +82,16 @@ pub(crate) fn finish(
 /// Runs a single-key part of a request outside a transaction, and sends its events.
 #[inline(always)]
 pub(crate) fn with_part(
-    shard: &mut Shard,
+    view: &mut View,
     command: &Command,
     args: &[&[u8]],
     out: &mut Vec<u8>,
-    run: impl FnOnce(&mut Shard, &mut Vec<u8>) -> PartOutcome,
+    run: impl FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome,
 ) -> PartOutcome {
-    let (has_events, start) = (start(shard.changed_keys(), command), out.len());
-    let part = run(shard, out);
+    let (has_events, start) = (start(view.changed_keys(), command), out.len());
+    let part = run(view, out);
     if has_events {
-        finish_part(shard, command, args, part, (out, start));
+        finish_part(view, command, args, part, (out, start));
     }
     part
 }
@@ -99,17 +99,17 @@ pub(crate) fn with_part(
 /// Sends the events of a part whose reply starts at offset `start` of `out`.
 #[cold]
 pub(super) fn finish_part(
-    shard: &Shard,
+    view: &View,
     command: &Command,
     args: &[&[u8]],
     part: PartOutcome,
     (out, start): (&mut Vec<u8>, usize),
 ) {
-    let entries = finish(shard.changed_keys(), command, args, reply_of(part, &out[start..]));
-    if shard.is_in_batch() || shard.is_dry_run() {
+    let entries = finish(view.changed_keys(), command, args, reply_of(part, &out[start..]));
+    if view.is_in_batch() || view.is_dry_run() {
         published::attach(out, &entries);
     } else {
-        shard.changed_keys().events.borrow_mut().extend(entries);
+        view.changed_keys().events.borrow_mut().extend(entries);
     }
 }
 

@@ -8,12 +8,12 @@
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
 
+use super::attempt::{Detached, Work};
 use super::equivalent::{EquivalentCommand, OwnedArgs};
 use crate::error::Error;
 use crate::reply_to::PartOutcome;
 use crate::resp::Value;
-use crate::shard::Shards;
-use crate::shard::attempt::{Detached, Work};
+use crate::shard::{Shards, View};
 
 /// How a job accesses keys. This determines whether it goes through replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub trait Job: Send {
 }
 
 /// The work of a job, while a task runs it.
-pub type LentWork = Box<dyn FnOnce(&mut Shards)>;
+pub type LentWork = Box<dyn FnOnce(&mut View)>;
 
 impl Work for dyn Job {
     fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
@@ -112,8 +112,8 @@ impl Work for dyn Job {
 
     fn detach(&mut self) -> Option<Detached> {
         let work = self.lend()?;
-        Some(Box::new(|shards, _| {
-            work(shards);
+        Some(Box::new(|view, _| {
+            work(view);
             PartOutcome::Reply
         }))
     }
@@ -151,14 +151,6 @@ impl<T> Default for ReplicationHooks<T> {
 }
 
 impl JobHeader {
-    /// The header of a job without a key.
-    pub(crate) const KEYLESS: Self = Self {
-        access: Access::Local,
-        key: Vec::new(),
-        level: Level::Quorum,
-        payload_bytes: 0,
-        ordered_at: None,
-    };
     /// The header of a job that may access any key.
     pub const ANY_KEY: Self = Self {
         access: Access::Any,
@@ -181,21 +173,12 @@ enum JobKind {
 pub trait Completion<T>: Send {
     /// Takes the result, on the job's core.
     fn complete(self, result: Result<T, Error>);
-
-    /// Returns true if the result is known to be unwanted.
-    fn is_abandoned(&self) -> bool {
-        false
-    }
 }
 
 impl<T: Send> Completion<T> for oneshot::Sender<Result<T, Error>> {
     fn complete(self, result: Result<T, Error>) {
         // The receiver may have been dropped.
         let _ = self.send(result);
-    }
-
-    fn is_abandoned(&self) -> bool {
-        self.is_closed()
     }
 }
 
@@ -205,11 +188,10 @@ impl<T, F: FnOnce(Result<T, Error>) + Send> Completion<T> for F {
     }
 }
 
-/// A job made of a closure and the destination of its result.
-struct ClosureJob<T, F, C> {
-    token: Option<Token>,
+/// A job made of a closure on one view, and the destination of its result.
+struct KeyJob<T, F, C> {
+    token: Token,
     header: JobHeader,
-    kind: JobKind,
     /// `None` while it is lent.
     work: Option<F>,
     /// Returns the work and its result from a task.
@@ -222,7 +204,7 @@ struct ClosureJob<T, F, C> {
 /// Receives the result of a job. Fails if the job's core stops.
 pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
-impl<T, F, C> ClosureJob<T, F, C> {
+impl<T, F, C> KeyJob<T, F, C> {
     /// Takes back the work and the result from a task that has ended.
     #[inline]
     fn reclaim(&mut self) {
@@ -232,10 +214,10 @@ impl<T, F, C> ClosureJob<T, F, C> {
     }
 }
 
-impl<T, F, C> Job for ClosureJob<T, F, C>
+impl<T, F, C> Job for KeyJob<T, F, C>
 where
     T: Send + 'static,
-    F: FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    F: FnMut(&mut View) -> Result<T, Error> + Send + 'static,
     C: Completion<T>,
 {
     fn access(&self) -> Access {
@@ -252,14 +234,6 @@ where
         size_of::<Self>() + self.header.key.len() + self.header.payload_bytes + command_bytes
     }
 
-    fn name(&self) -> &'static str {
-        if self.kind == JobKind::ScanStep { "a key scan" } else { "a call" }
-    }
-
-    fn is_wanted(&self) -> bool {
-        self.kind != JobKind::ScanStep || !self.sender.is_abandoned()
-    }
-
     fn ordered_at(&self) -> Option<Level> {
         self.header.ordered_at
     }
@@ -269,16 +243,17 @@ where
     }
 
     fn token(&self) -> Option<Token> {
-        self.token
+        Some(self.token)
     }
 
     fn is_retryable(&self) -> bool {
-        self.kind != JobKind::Once
+        true
     }
 
     fn run(&mut self, shards: &mut Shards) {
         self.reclaim();
-        self.result = Some(self.work.as_mut().expect("the work is not lent")(shards));
+        self.result =
+            Some(self.work.as_mut().expect("the work is not lent")(shards.by_token(self.token)));
     }
 
     fn lend(&mut self) -> Option<LentWork> {
@@ -286,8 +261,8 @@ where
         let (mut work, (sender, receiver)) =
             (self.work.take().expect("the work is not lent"), oneshot::channel());
         self.lent = Some(receiver);
-        Some(Box::new(move |shards| {
-            let result = work(shards);
+        Some(Box::new(move |view| {
+            let result = work(view);
             // The job may have been dropped.
             let _ = sender.send((work, result));
         }))
@@ -330,8 +305,8 @@ pub fn retryable<T: Send + 'static>(
 /// Like [`retryable`], for a job with a key. If the key is replicated, the job runs as a dry run.
 pub fn retryable_with_key<T: Send + 'static>(
     header: JobHeader,
-    token: Option<Token>,
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    token: Token,
+    work: impl FnMut(&mut View) -> Result<T, Error> + Send + 'static,
     hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
@@ -341,22 +316,12 @@ pub fn retryable_with_key<T: Send + 'static>(
 /// Like [`retryable_with_key`], but passes the result to `sender`.
 pub fn with_completion<T: Send + 'static>(
     header: JobHeader,
-    token: Option<Token>,
-    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+    token: Token,
+    work: impl FnMut(&mut View) -> Result<T, Error> + Send + 'static,
     hooks: ReplicationHooks<T>,
     sender: impl Completion<T> + 'static,
 ) -> Box<dyn Job> {
-    let kind = JobKind::Retryable;
-    Box::new(ClosureJob {
-        token,
-        header,
-        kind,
-        work: Some(work),
-        lent: None,
-        hooks,
-        result: None,
-        sender,
-    })
+    Box::new(KeyJob { token, header, work: Some(work), lent: None, hooks, result: None, sender })
 }
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
@@ -383,17 +348,50 @@ fn keyless<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
-    let header = JobHeader { access, ..JobHeader::KEYLESS };
-    let hooks = ReplicationHooks::default();
-    let job = ClosureJob {
-        token: None,
-        header,
-        kind,
-        work: Some(work),
-        lent: None,
-        hooks,
-        result: None,
-        sender,
-    };
-    (Box::new(job), receiver)
+    (Box::new(CoreJob { kind, access, work, result: None, sender }), receiver)
+}
+
+/// A job made of a closure on all shards of a core.
+struct CoreJob<T, F> {
+    kind: JobKind,
+    access: Access,
+    work: F,
+    result: Option<Result<T, Error>>,
+    sender: oneshot::Sender<Result<T, Error>>,
+}
+
+impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for CoreJob<T, F> {
+    fn access(&self) -> Access {
+        self.access
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+
+    fn name(&self) -> &'static str {
+        if self.kind == JobKind::ScanStep { "a key scan" } else { "a call" }
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.kind != JobKind::ScanStep || !self.sender.is_closed()
+    }
+
+    fn token(&self) -> Option<Token> {
+        None
+    }
+
+    fn is_retryable(&self) -> bool {
+        self.kind != JobKind::Once
+    }
+
+    fn run(&mut self, shards: &mut Shards) {
+        self.result = Some((self.work)(shards));
+    }
+
+    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
+        let Self { work, result, sender, .. } = *self;
+        drop(work);
+        sender.complete(outcome.and_then(|()| result.expect("the job has run")));
+    }
 }

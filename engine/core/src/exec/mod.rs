@@ -5,6 +5,7 @@
 //! - `task` suspends a request that cannot complete inline, and `attempt` drives a task on one shard.
 //! - [`request`], [`transaction`] and [`job`] own the arguments of work that has to wait.
 
+pub(crate) mod attempt;
 mod command;
 pub mod effects;
 pub mod equivalent;
@@ -15,6 +16,7 @@ mod per_key;
 pub mod request;
 pub(crate) mod requests;
 pub mod scope;
+pub(crate) mod task;
 pub mod transaction;
 
 pub use self::command::{

@@ -7,13 +7,13 @@ use super::KeyOp;
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, View};
 
 /// Runs the command for one key, which is the first argument. For [`KeyOp::Set`], the second
 /// argument is the value.
 pub(super) fn run(
     op: KeyOp,
-    shard: &mut Shard,
+    view: &mut View,
     token: Token,
     args: &[&[u8]],
     out: &mut Vec<u8>,
@@ -21,14 +21,14 @@ pub(super) fn run(
 ) -> Result<PartOutcome, Failure> {
     let key = Key { bytes: args[0], token };
     Ok(match op {
-        KeyOp::Count(predicate) => PartOutcome::Count(predicate(shard, key)?),
+        KeyOp::Count(predicate) => PartOutcome::Count(predicate(view, key)?),
         KeyOp::Get => {
-            let value = shard.read_if_string(key)?.map(|record| record.value);
+            let value = view.read_if_string(key)?.map(|record| record.value);
             Reply::new(out, protocol).bulk_or_null(value);
             PartOutcome::Reply
         }
         KeyOp::Set => {
-            shard.write(key, args[1], None)?;
+            view.write(key, args[1], None)?;
             PartOutcome::Reply
         }
     })

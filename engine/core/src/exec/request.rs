@@ -4,6 +4,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 use smallvec::SmallVec;
 
+use super::attempt::Attempt;
 use super::effects::Effects;
 use super::job::Access;
 use super::requests::KeyRequest;
@@ -11,8 +12,7 @@ use super::{Command, events};
 use crate::account::{Account, ChargeGuard};
 use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::Protocol;
-use crate::shard::attempt::Attempt;
-use crate::shard::{Shard, Shards};
+use crate::shard::{Shards, View};
 
 /// The metadata of a single-key request, without its arguments.
 #[derive(Clone, Copy, Debug)]
@@ -112,10 +112,10 @@ impl Request {
     }
 
     /// Runs the command in one step, and appends the reply to `out`.
-    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> PartOutcome {
+    pub(crate) fn run(&self, view: &mut View, out: &mut Vec<u8>) -> PartOutcome {
         self.with_args(|args| {
-            events::with_part(shard, self.command, args, out, |shard, out| {
-                self.command.run_part(shard, self.token, args, out, self.protocol)
+            events::with_part(view, self.command, args, out, |view, out| {
+                self.command.run_part(view, self.token, args, out, self.protocol)
             })
         })
     }

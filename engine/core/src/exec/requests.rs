@@ -1,10 +1,11 @@
 //! The request loop. It runs the requests of a `MULTI`, a script or merged requests on one write set,
-//! on a standalone node and at a slot leader, inline and as a [task](crate::shard::task).
+//! on a standalone node and at a slot leader, inline and as a [task](super::task).
 
 use std::time::Duration;
 
 use gridkv_cluster::Token;
 
+use super::attempt::{Attempt, Detached, Work};
 use super::command::fail_part;
 use super::scope::{TxnScope, run_request};
 use super::transaction::Watch;
@@ -12,8 +13,7 @@ use super::{Command, Flag};
 use crate::error::Result;
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
-use crate::shard::attempt::{Attempt, Detached, Work};
-use crate::shard::{Shard, Shards};
+use crate::shard::{Shards, View};
 
 /// Merged requests share their locks and the time for expiry. Those that have not run after this
 /// long are left to another transaction.
@@ -51,7 +51,7 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
     let (count, mut boundaries, mut has_scripts) = (requests.len(), Vec::new(), false);
     if let Grouping::Multi(watches) = grouping {
         for watch in watches {
-            if !scope.shard.run_paced(|shard| watch.is_unchanged(shard, shard.key(&watch.key)))? {
+            if !scope.view.run_paced(|view| watch.is_unchanged(view, view.key(&watch.key)))? {
                 Reply::new(out, protocol).null_array();
                 return Ok(boundaries);
             }
@@ -72,21 +72,21 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
                 started_at.into_iter().for_each(|at| scope.budget().add_since(at));
             }
         }
-        scope.shard.check_write_set()?;
+        scope.view.check_write_set()?;
         match (grouping, scope.abort_reason.take()) {
             (Grouping::Multi(_), Some(reason)) => return Err(reason),
             _ if number == count => break,
-            (Grouping::Merged, _) if has_scripts && is_late(scope.shard) => break,
+            (Grouping::Merged, _) if has_scripts && is_late(scope.view) => break,
             (Grouping::Merged, _) => boundaries.push(out.len()),
             (Grouping::Multi(_), None) => {}
         }
-        scope.shard.charge_since(spent)?;
+        scope.view.charge_since(spent)?;
     }
     Ok(boundaries)
 }
 
-pub(crate) fn is_late(shard: &Shard) -> bool {
-    shard.budget().clock().wall().saturating_since(shard.now()) > MERGED_TIME_MAX
+pub(crate) fn is_late(view: &View) -> bool {
+    view.budget().clock().wall().saturating_since(view.now()) > MERGED_TIME_MAX
 }
 
 /// A single-key request, or the part of a request that concerns one key.
@@ -128,20 +128,20 @@ impl KeyRequest<'_> {
 impl Work for KeyRequest<'_> {
     #[inline]
     fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
-        let (Self { command, token, args, protocol }, shard) = (*self, shards.by_token(self.token));
-        let started_at = (!command.has(Flag::Fast)).then(|| shard.budget().clock().monotonic());
-        let part = command.run_part(shard, token, args, out, protocol);
-        started_at.into_iter().for_each(|at| shard.budget().add_since(at));
+        let (Self { command, token, args, protocol }, view) = (*self, shards.by_token(self.token));
+        let started_at = (!command.has(Flag::Fast)).then(|| view.budget().clock().monotonic());
+        let part = command.run_part(view, token, args, out, protocol);
+        started_at.into_iter().for_each(|at| view.budget().add_since(at));
         part
     }
 
     fn detach(&mut self) -> Option<Detached> {
         let Self { command, token, args, protocol } = *self;
         let (bytes, lens) = (args.concat(), args.iter().map(|it| it.len()).collect::<Vec<_>>());
-        Some(Box::new(move |shards, out| {
+        Some(Box::new(move |view, out| {
             let mut rest = &bytes[..];
             let args: Vec<_> = lens.iter().filter_map(|len| rest.split_off(..*len)).collect();
-            command.run_part(shards.by_token(token), token, &args, out, protocol)
+            command.run_part(view, token, &args, out, protocol)
         }))
     }
 }

@@ -14,7 +14,7 @@ use crate::pubsub::{Entry, TopicKind};
 use crate::reply_to::PartOutcome;
 use crate::resp::failure::{Failure, Result as CommandResult};
 use crate::resp::{Protocol, Reply};
-use crate::shard::{Key, Role, Shard};
+use crate::shard::{Key, Role, View};
 
 /// Size of the logged denials of one script, beyond which further ones are not logged.
 const DENIAL_BYTES_MAX: usize = 8 << 10;
@@ -45,7 +45,7 @@ pub(crate) enum Reach<'s> {
 
 /// The shard on which a transaction runs, and the state that its requests share.
 pub struct TxnScope<'s> {
-    pub(crate) shard: &'s mut Shard,
+    pub(crate) view: &'s mut View,
     reach: Reach<'s>,
     /// The permissions of scripts. `None` grants all.
     permissions: Option<&'s dyn PermissionCheck>,
@@ -63,9 +63,9 @@ pub struct TxnScope<'s> {
 }
 
 impl<'s> TxnScope<'s> {
-    pub(crate) fn new(shard: &'s mut Shard, reach: Reach<'s>) -> Self {
+    pub(crate) fn new(view: &'s mut View, reach: Reach<'s>) -> Self {
         Self {
-            shard,
+            view,
             reach,
             permissions: None,
             script: None,
@@ -105,7 +105,7 @@ impl<'s> TxnScope<'s> {
             Reach::Node => return Ok(()),
             Reach::Slot(slot) if slot == key.token.slot() => return Ok(()),
             Reach::Unlocked(is_available) if is_available(key.token) => return Ok(()),
-            Reach::Unlocked(_) => return Err(self.shard.suspend().into()),
+            Reach::Unlocked(_) => return Err(self.view.suspend().into()),
             Reach::Slot(_) => {
                 " and does not hash to their slot: use a hash tag, a numbered database or \
                  --database-0 single"
@@ -130,7 +130,7 @@ impl<'s> TxnScope<'s> {
     /// Returns an error if this many bytes of replies or messages exceed the memory budget. A short
     /// request can name a large value many times.
     pub(super) fn size_error(&self, bytes: usize) -> Option<Failure> {
-        let max_bytes = self.shard.request_bytes_max();
+        let max_bytes = self.view.request_bytes_max();
         (bytes > max_bytes).then(|| Error::RequestMemory { max_bytes }.into())
     }
 
@@ -139,7 +139,7 @@ impl<'s> TxnScope<'s> {
     }
 
     pub(crate) fn now(&self) -> gridkv_cluster::WallTime {
-        self.shard.now()
+        self.view.now()
     }
 
     /// Returns true if the user may send this request.
@@ -166,22 +166,22 @@ impl<'s> TxnScope<'s> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let savepoint = self.shard.savepoint();
+        let savepoint = self.view.savepoint();
         let published_len = self.published.len();
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
         }
-        self.shard.end_savepoint(savepoint, result.is_ok());
+        self.view.end_savepoint(savepoint, result.is_ok());
         result
     }
 
-    /// Like [`Shard::with_role`].
+    /// Like [`View::with_role`].
     pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = self.shard.role;
-        self.shard.role = outer.max(role);
+        let outer = self.view.role;
+        self.view.role = outer.max(role);
         let result = work(self);
-        self.shard.role = outer;
+        self.view.role = outer;
         result
     }
 
@@ -198,18 +198,18 @@ impl<'s> TxnScope<'s> {
     }
 
     fn changed_keys(&self) -> &ChangedKeys {
-        self.shard.changed_keys()
+        self.view.changed_keys()
     }
 
     pub(crate) fn budget(&self) -> &WorkBudget {
-        self.shard.budget()
+        self.view.budget()
     }
 
     pub(crate) fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
         if let Some(known) = self.known_key.filter(|known| known.bytes == bytes) {
             return Key { bytes, token: known.token };
         }
-        self.shard.key(bytes)
+        self.view.key(bytes)
     }
 }
 
@@ -276,7 +276,7 @@ fn run_part(
     let start_len = out.len();
     let has_events = events::start(scope.changed_keys(), command);
     let sink = ReplySink { out, protocol, value: None };
-    let result = command.try_part(scope.shard, token, args, sink);
+    let result = command.try_part(scope.view, token, args, sink);
     if has_events {
         let reply = result.is_ok().then(|| &out[start_len..]);
         scope.published.extend(events::finish(scope.changed_keys(), command, args, reply));
@@ -302,10 +302,10 @@ fn run_per_key(
     let (parts, start_len, mut match_count) = (args[1..].chunks(command.keys.step), out.len(), 0);
     if scope.script.is_some() && parts.len() > 1 && !matches!(op, KeyOp::Set) {
         let usage = command.usage(args.len());
-        scope.shard.read_ahead_keys(parts.clone().map(|part| (part[0], usage)))?;
+        scope.view.read_ahead_keys(parts.clone().map(|part| (part[0], usage)))?;
     }
     // An invalid key or value must fail the command before its first write.
-    let check = |it: &[&[u8]]| scope.shard.check_sizes(scope.key(it[0]), it[1]);
+    let check = |it: &[&[u8]]| scope.view.check_sizes(scope.key(it[0]), it[1]);
     if matches!(op, KeyOp::Set)
         && let Err(error) = coroutine::paced(parts.clone()).try_for_each(check)
     {
@@ -326,7 +326,7 @@ fn run_per_key(
             PartOutcome::Failed if !matches!(op, KeyOp::Get) => return Ok(()),
             _ => {}
         }
-        scope.shard.charge_since(spent)?;
+        scope.view.charge_since(spent)?;
     }
     match op {
         KeyOp::Count(_) => Reply::new(out, protocol).integer(match_count),

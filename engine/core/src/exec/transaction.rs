@@ -16,8 +16,9 @@ use crate::error::Result;
 use crate::pubsub::published;
 use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, encode_command};
-use crate::shard::task_reads::Usage;
-use crate::shard::{Key, Shard};
+use crate::shard::view::task_reads::Usage;
+use crate::shard::{Key, View};
+use crate::types::hash::next_field_expiry;
 
 /// The arguments of a request, starting with the command name.
 pub type Args<'w> = SmallVec<[&'w [u8]; 8]>;
@@ -76,21 +77,21 @@ impl Watch {
     ///
     /// # Errors
     ///
-    /// As [`Shard::peek`].
-    pub fn capture(shard: &mut Shard, key: Key<'_>) -> Result<Self> {
-        let version = shard.peek(key)?.map(|record| record.version);
+    /// As [`View::peek`].
+    pub fn capture(view: &mut View, key: Key<'_>) -> Result<Self> {
+        let version = view.peek(key)?.map(|record| record.version);
         Ok(Self {
             key: key.bytes.to_vec(),
             version,
-            field_expires_at: shard.next_field_expiry(key)?,
+            field_expires_at: next_field_expiry(view, key)?,
         })
     }
 
     /// Returns true if the key is unmodified. Does not load its value.
-    pub(crate) fn is_unchanged(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool> {
-        let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
+    pub(crate) fn is_unchanged(&self, view: &mut View, key: Key<'_>) -> Result<bool> {
+        let has_expired = self.field_expires_at.is_some_and(|at| at <= view.now());
         // The version of an earlier write in the same write set is provisional.
-        Ok(!shard.has_written(key) && shard.version_of(key)? == self.version && !has_expired)
+        Ok(!view.has_written(key) && view.version_of(key)? == self.version && !has_expired)
     }
 }
 
@@ -267,8 +268,8 @@ impl Transaction {
     }
 
     /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].
-    pub(crate) fn run(&self, shard: &mut Shard, reach: Reach<'_>) -> Result<Replies> {
-        let scope = &mut TxnScope::new(shard, reach).with_permissions(self.permissions.as_deref());
+    pub(crate) fn run(&self, view: &mut View, reach: Reach<'_>) -> Result<Replies> {
+        let scope = &mut TxnScope::new(view, reach).with_permissions(self.permissions.as_deref());
         let requests = (0..self.request_count()).map(|index| match self.reply(index) {
             Some(reply) => Request::Replied(reply),
             None => Request::Run(self.command(index), self.args(index)),

@@ -24,8 +24,8 @@ use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::exec::job::Access;
 use crate::resp::failure::Failure;
-use crate::shard::task_reads::Query;
-use crate::shard::{Shard, Shards};
+use crate::shard::view::task_reads::Query;
+use crate::shard::{Shard, Shards, Store};
 use crate::transaction::commit::Commit;
 use crate::transaction::execution::{
     BranchAddress, CoreIds, Execution, Next, Report, TransactionId, TransactionTask, TxnMessage,
@@ -216,7 +216,7 @@ fn add_hold(holds: &mut DurablePoints, hold: DurablePoint) {
 pub(super) fn lock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
     locks.lock(token, access);
     if access != Access::Read {
-        shards.by_token(token).with_gate(|gate| gate.lock(token));
+        shards.shard(token).with_gate(|gate| gate.lock(token));
     }
 }
 
@@ -228,7 +228,7 @@ fn lock_late_keys(locks: &mut Locks, shards: &mut Shards, branch: &mut Branch) {
 fn unlock_key(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
     locks.unlock(token);
     if access != Access::Read {
-        shards.by_token(token).with_gate(|gate| gate.unlock(token));
+        shards.shard(token).with_gate(|gate| gate.unlock(token));
     }
 }
 
@@ -486,8 +486,8 @@ impl Core {
     pub(super) fn advance_markers(&mut self, now: Instant) {
         if self.shards.iter().any(Shard::has_markers) {
             let mut woken = BTreeSet::new();
-            self.shards.iter_mut().for_each(|shard| shard.report_markers(now, &mut woken));
-            self.shards.iter_mut().for_each(Shard::release_markers);
+            self.shards.stores().for_each(|store| store.report_markers(now, &mut woken));
+            self.shards.stores().for_each(Store::release_markers);
             self.wake_shards(&woken);
         }
     }
@@ -558,7 +558,7 @@ impl Core {
             Some(_) if branch.execution.is_some() => self.abandon_markers(),
             Some(unapplied) => {
                 let mut woken = BTreeSet::new();
-                self.shards.as_slice()[0].sequencer().condemn(unapplied.serial, &mut woken);
+                self.shards.sequencer().condemn(unapplied.serial, &mut woken);
                 self.wake_shards(&woken);
             }
             None => {}

@@ -23,9 +23,9 @@ use gridkv_cluster::{Instant, Token};
 
 use crate::account::Account;
 use crate::error::Error;
+use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, Job};
 use crate::exec::request::Request;
-use crate::shard::attempt::Attempt;
 use crate::transaction::locks::BranchId;
 use crate::wait::{Wait, Waits};
 

@@ -6,14 +6,14 @@ use super::Core;
 use super::disk_queue::DiskQueue;
 use super::requests::must_wait;
 use crate::exec::job::Access;
-use crate::shard::Shard;
+use crate::shard::View;
 use crate::transaction::locks::Locks;
 
 /// The shards of a core, with the state that determines whether work on a key must wait. Empty
 /// while nothing is lent.
 #[derive(Default)]
 pub struct LentShards {
-    shards: Vec<Shard>,
+    shards: Vec<View>,
     disk_queue: DiskQueue,
     locks: Locks,
     is_replicated: bool,
@@ -22,7 +22,7 @@ pub struct LentShards {
 impl LentShards {
     /// Returns the shard that owns `token`, if it is one of these shards.
     #[inline]
-    pub fn shard_of(&mut self, token: Token) -> Option<&mut Shard> {
+    pub fn shard_of(&mut self, token: Token) -> Option<&mut View> {
         self.shards.iter_mut().find(|shard| shard.range().contains(token))
     }
 

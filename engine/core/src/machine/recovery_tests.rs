@@ -9,7 +9,7 @@ use gridkv_storage::disk::{Faults, SimulatedDisk};
 use super::core_forwarding::Mail;
 use super::tests::{NOW, Pair, core_with, parse, token_key};
 use crate::exec::transaction::Transaction;
-use crate::shard::{Shard, ShardOptions};
+use crate::shard::{ShardOptions, Store};
 
 pub(super) fn disks() -> [SimulatedDisk; 2] {
     [1, 2].map(|seed| SimulatedDisk::new(seed, Faults::NONE))
@@ -25,29 +25,29 @@ fn pair_with(disks: &[SimulatedDisk; 2], durability: Durability) -> Pair {
     Pair { cores, replies: Vec::new() }
 }
 
-fn shard(pair: &mut Pair, id: usize) -> &mut Shard {
-    pair.cores[id].shards.by_index(id as u16)
+fn store(pair: &mut Pair, id: usize) -> &mut Store {
+    pair.cores[id].shards.by_index(id as u16).store()
 }
 
 /// Crashes, and recovers with at most `tick_count` ticks of the stores.
 fn try_recover(disks: &[SimulatedDisk; 2], mut tick_count: usize) -> io::Result<Pair> {
     disks.iter().for_each(SimulatedDisk::crash);
     let mut pair = pair_on(disks);
-    let all = [0, 1].map(|id| shard(&mut pair, id).read_markers());
+    let all = [0, 1].map(|id| store(&mut pair, id).read_markers());
     let point = RecoveryPoint::of(&all);
     let run_disk = &mut || {
         tick_count = tick_count.checked_sub(1).ok_or(io::ErrorKind::Interrupted)?;
         Ok(NOW.at)
     };
     for (id, own) in all.iter().enumerate() {
-        shard(&mut pair, id).roll_back(point, own, run_disk)?;
+        store(&mut pair, id).roll_back(point, own, run_disk)?;
     }
     for (id, own) in all.iter().enumerate() {
-        if !shard(&mut pair, id).retire_recovered(point, own, run_disk) {
+        if !store(&mut pair, id).retire_recovered(point, own, run_disk) {
             return Err(io::ErrorKind::Interrupted.into());
         }
     }
-    (0..2).for_each(|id| shard(&mut pair, id).delete_lanes(&all[id]));
+    (0..2).for_each(|id| store(&mut pair, id).delete_lanes(&all[id]));
     Ok(pair)
 }
 
@@ -56,7 +56,7 @@ fn after_crash(disks: &[SimulatedDisk; 2], lines: &[&str]) -> Vec<String> {
     let mut pair = (0..).find_map(|tick_count| try_recover(disks, tick_count).ok()).unwrap();
     pair.send_all(lines);
     pair.run_until_idle();
-    assert!([0, 1].iter().all(|id| shard(&mut pair, *id).stats().hidden_count == 0));
+    assert!([0, 1].iter().all(|id| store(&mut pair, *id).shard.stats().hidden_count == 0));
     pair.replies
 }
 
@@ -72,8 +72,8 @@ fn exchange(pair: &mut Pair) {
 
 /// Makes the log of one core durable.
 fn sync(pair: &mut Pair, id: usize) {
-    shard(pair, id).sync_and_hold();
-    shard(pair, id).take_hold();
+    store(pair, id).sync_and_hold();
+    store(pair, id).take_hold();
     (0..100).for_each(|_| _ = pair.cores[id].run_iteration(NOW));
 }
 
@@ -148,7 +148,7 @@ fn transactions_on_two_logs_share_their_syncs() {
     (0..50).for_each(|_| pair.exec(&["INCR a", "INCR b"]));
     pair.run_until_idle();
     assert_eq!(pair.replies[49], "*2 :50 :50");
-    let syncs = [0, 1].map(|id| shard(&mut pair, id).log_stats().unwrap().sync_count);
+    let syncs = [0, 1].map(|id| store(&mut pair, id).shard.log_stats().unwrap().sync_count);
     // The first runs alone, and the others follow it.
     assert_eq!(syncs, [2, 2]);
 }
@@ -164,7 +164,7 @@ fn interrupted_flush_rolls_nothing_back() {
         pair.cores[0].flush_all(Box::new(drop));
         (0..count).for_each(|it| _ = pair.run_iteration(it % 2));
         sync(&mut pair, 1);
-        let is_flushed = shard(&mut pair, 0).stats().key_count == 0;
+        let is_flushed = store(&mut pair, 0).shard.stats().key_count == 0;
         assert!(is_flushed || after_crash(&disks, &["GET b"]) == ["$1 1"], "{count}");
     }
 }
@@ -235,9 +235,9 @@ fn logs_have_transactions_in_the_same_order() {
     }
     exchange(&mut pair);
     let [one, other] = [(0, "{b}"), (1, "{a}")].map(|(id, tag)| {
-        let shard = shard(&mut pair, id);
+        let store = store(&mut pair, id);
         let [first, second] = [1, 2].map(|it| {
-            shard.version_of(shard.key(format!("{tag}{it}").as_bytes())).unwrap().unwrap()
+            store.version_of(store.shard.key(format!("{tag}{it}").as_bytes())).unwrap().unwrap()
         });
         first < second
     });

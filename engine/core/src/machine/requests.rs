@@ -14,6 +14,7 @@ use super::slot_order::delayed_by;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
 use crate::error::Error;
+use crate::exec::attempt::{Attempt, Work};
 use crate::exec::job::{Access, Job};
 use crate::exec::request::{Request, RequestHeader};
 use crate::exec::{Command, Flag, ReplySink, events};
@@ -21,8 +22,7 @@ use crate::replication::QueuedRequest;
 use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
 use crate::resp::Reply;
 use crate::resp::failure::Failure;
-use crate::shard::attempt::{Attempt, Work};
-use crate::shard::{Key, Shard, Shards};
+use crate::shard::{Key, Shard, Shards, View};
 use crate::transaction::locks::{Locks, Waiter};
 use crate::wait::{Completed, DurablePoint, DurablePoints, HoldState};
 
@@ -107,7 +107,7 @@ impl Core {
             && self.shards.changed_keys().directory().wants_events()
             && self.shards.owns(token)
         {
-            let run = |shard: &mut Shard| {
+            let run = |shard: &mut View| {
                 events::with_part(shard, command, args, sink.out, |shard, out| {
                     command.run_part(shard, token, args, out, sink.protocol)
                 })
@@ -132,7 +132,7 @@ impl Core {
         &mut self,
         token: Token,
         access: Access,
-        work: impl FnOnce(&mut Shard) -> T,
+        work: impl FnOnce(&mut View) -> T,
     ) -> Option<Completed<T>> {
         if self.replication.is_some() || self.is_blocked(token, access) {
             return None;
@@ -277,7 +277,7 @@ impl Core {
         let written = job.token().filter(|_| job.access() == Access::Write);
         let set_single_write = |shards: &mut Shards, is_single| {
             written.inspect(|it| {
-                shards.by_token(*it).with_gate(|gate| gate.set_single_write(is_single));
+                shards.shard(*it).with_gate(|gate| gate.set_single_write(is_single));
             });
         };
         set_single_write(&mut self.shards, true);
@@ -290,7 +290,7 @@ impl Core {
             self.shards.discard_waits();
         }
         let holds = self.shards.take_holds();
-        (!self.shards.iter().any(Shard::must_retry)).then(|| result.map(|_| holds))
+        (!self.shards.stores().any(|it| it.must_retry())).then(|| result.map(|_| holds))
     }
 
     /// Serves a batch from another core until it is done or the work budget is exhausted. The
@@ -393,7 +393,7 @@ impl Core {
                 && self.budget().is_spent()
             {
                 // The rest of a long queue continues in the next iteration.
-                self.shards.by_token(token).pause();
+                self.shards.store(token).pause();
                 return self.disk_queue.requeue(queue, entry, self.shards.take_waits());
             } else if let Some(work) = self.retry_queued(entry.work, entry.error.take()) {
                 entry.work = work;
@@ -417,8 +417,8 @@ impl Core {
                 let mut out = Vec::new();
                 let result = request.run_queued(&mut self.shards, &mut attempt, &mut out);
                 let shard = self.shards.by_token(request.token);
-                let done = Completed { result, hold: shard.take_hold() };
-                if shard.must_retry() {
+                let done = Completed { result, hold: shard.store().take_hold() };
+                if shard.store().must_retry() {
                     return Some(QueuedWork::Request(request, attempt));
                 }
                 match request.reply_to {
@@ -506,11 +506,11 @@ impl Core {
     /// Lets other threads read a key whose command has ended, ahead of the next iteration.
     pub fn publish(&mut self, key: Key<'_>, access: Access) {
         let shard = self.shards.by_token(key.token);
-        shard.reveal();
+        shard.store().shard.reveal();
         if access == Access::Read
             && self.replication.as_ref().is_none_or(|it| it.serves_locally(key.token))
         {
-            shard.cache_absence(key);
+            shard.store().shard.cache_absence(key);
         }
     }
 

@@ -20,7 +20,9 @@ use crate::error::{Error, Result};
 use crate::exec::job::{Access, Job};
 use crate::root::Id;
 use crate::shard::Shards;
-use crate::shard::orphans::{Cursor, Deletion};
+use crate::types::btree::orphans::{
+    Cursor, Deletion, delete_orphans, discover_owners, try_resolve,
+};
 
 /// Maximum number of steps in flight on one core, and per event loop iteration.
 const STEP_COUNT_MAX: usize = 32;
@@ -111,7 +113,7 @@ impl Core {
                 self.sweep.ready.pop_front().or_else(|| suspect(&self.shards).map(Step::Check))
         {
             let root = if let Step::Delete(id, _) = step {
-                let key = self.shards.by_token(Token(id.token)).owners.root_key(id);
+                let key = self.shards.shard(Token(id.token)).owners.root_key(id);
                 Some((self.shards.token_key().token(&key), key))
             } else {
                 None
@@ -136,14 +138,17 @@ impl SweepJob {
         Ok(match self.step {
             Step::Discover(from) => {
                 let shard = shards.by_token(from);
-                let next = shard.discover_owners(from)?.filter(|it| shard.range().contains(*it));
+                let next =
+                    discover_owners(shard.store(), from)?.filter(|it| shard.range().contains(*it));
                 next.map_or(Next::Nothing, |next| Next::Now(Step::Discover(next)))
             }
             Step::Check(id) | Step::Recheck(id) => {
                 let shard = shards.by_token(Token(id.token));
-                if shard.try_resolve(id)? {
+                if try_resolve(shard.store(), id)? {
                     Next::Nothing
-                } else if shard.owners.take_progress(id) || matches!(self.step, Step::Check(_)) {
+                } else if shard.store().shard.owners.take_progress(id)
+                    || matches!(self.step, Step::Check(_))
+                {
                     Next::DeleteIfLeader(id)
                 } else {
                     Next::Now(Step::Delete(id, Cursor::default()))
@@ -151,7 +156,7 @@ impl SweepJob {
             }
             Step::Delete(id, cursor) => {
                 let shard = shards.by_token(Token(id.token));
-                match shard.delete_orphans(shard.key(self.key()), id, cursor)? {
+                match delete_orphans(shard, shard.key(self.key()), id, cursor)? {
                     Deletion::Partial(cursor) => Next::Now(Step::Delete(id, cursor)),
                     Deletion::Complete => Next::Now(Step::Check(id)),
                     Deletion::Unnecessary => Next::Later(Step::Check(id)),

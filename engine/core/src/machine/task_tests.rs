@@ -20,8 +20,9 @@ fn one_shard_holds_no_lock_across_a_sync() {
             disks.iter().for_each(SimulatedDisk::crash);
             pair = pair_on(&disks);
         }
-        let sync_count =
-            |pair: &Pair| pair.cores[1].shards.as_slice()[0].log_stats().unwrap().sync_count;
+        let sync_count = |pair: &Pair| {
+            pair.cores[1].shards.iter().next().unwrap().log_stats().unwrap().sync_count
+        };
         let before = sync_count(&pair);
         (0..50).for_each(|_| pair.exec(&["INCR a", "EXPIRE a 100"]));
         pair.run_until_idle();

@@ -16,7 +16,7 @@ use crate::commands::table;
 use crate::exec::Command;
 use crate::exec::request::RequestHeader;
 use crate::resp::Protocol;
-use crate::shard::dry_run::{DryRun, Effect};
+use crate::shard::view::dry_run::{DryRun, Effect};
 
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 pub(super) const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
@@ -395,7 +395,7 @@ fn large_value_crosses_cores_without_a_copy() {
 /// A socket that has space for this many bytes.
 struct Socket(usize);
 
-impl super::core_forwarding::ReturnPath for Socket {
+impl core_forwarding::ReturnPath for Socket {
     fn send(&self, reply: &[u8]) -> bool {
         assert_eq!(reply, b"$1\r\nx\r\n");
         reply.len() <= self.0
@@ -455,7 +455,7 @@ fn busy_queue_rarely_allocates() {
 fn with_collections(disk: Option<&SimulatedDisk>, step_work: usize) -> Pair {
     let mut pair = Pair::new(disk);
     for core in &mut pair.cores {
-        core.shards.iter_mut().for_each(|shard| shard.set_step_work(step_work));
+        core.shards.views().for_each(|view| view.set_step_work(step_work));
     }
     let words = |range: std::ops::Range<u32>| {
         range.map(|it| format!("{it} {it:040}")).collect::<Vec<_>>().join(" ")
@@ -538,7 +538,7 @@ fn long_command_starts_over_after_a_flush() {
         if !pair.replies[0].is_empty() {
             return assert!(count > 3);
         }
-        pair.cores[0].shards.iter_mut().for_each(|shard| shard.clear().unwrap());
+        pair.cores[0].shards.stores().for_each(|store| store.clear().unwrap());
         pair.run_until_replied();
         assert_eq!(pair.replies, ["+OK", ":0"]);
     }

@@ -27,7 +27,7 @@ use crate::reply_to::ReplyPosition;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, View};
 use crate::transaction::execution::{CoreIds, Execution, Report, TransactionId, TxnMessage};
 use crate::wait::Completed;
 
@@ -139,7 +139,7 @@ impl Core {
         let AtomicRequest { command, args, protocol, permissions } = request;
         let start_len = out.len();
         let keys = command.key_args(args);
-        let run = |shard: &mut Shard, token: Option<Token>, reach: Reach<'_>| {
+        let run = |shard: &mut View, token: Option<Token>, reach: Reach<'_>| {
             let scope = &mut TxnScope::new(shard, reach).with_permissions(permissions);
             scope.known_key = keys.first().zip(token).map(|(bytes, token)| Key { bytes, token });
             run_request(command, args, scope, protocol, out)?;
@@ -163,7 +163,7 @@ impl Core {
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
         access: Access,
-        work: impl FnOnce(&mut Shard, Option<Token>, Reach<'_>) -> Result<T, Error>,
+        work: impl FnOnce(&mut View, Option<Token>, Reach<'_>) -> Result<T, Error>,
     ) -> Option<Completed<Result<T, Error>>> {
         let mut tokens = keys.map(|key| self.shards.token_key().token(key)).peekable();
         let first = tokens.peek().copied();
@@ -194,16 +194,16 @@ impl Core {
         if access != Access::Read {
             shard.open_write_set();
         }
-        shard.steps.start_slice();
+        shard.slice.start();
         let mut result = work(shard, first, reach);
-        shard.steps.end_slice();
+        shard.slice.end();
         match result {
             _ if access == Access::Read => {}
             Ok(_) => result = shard.commit_write_set().and(result),
             Err(_) => shard.discard_write_set(),
         }
-        shard.discard_waits();
-        let hold = shard.take_hold();
+        shard.store().discard_waits();
+        let hold = shard.store().take_hold();
         (!matches!(result, Err(Error::Busy))).then_some(Completed { result, hold })
     }
 

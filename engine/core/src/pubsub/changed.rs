@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gridkv_cluster::hash::Fields;
+use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::wire::pubsub::Entry;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
@@ -180,7 +180,7 @@ impl ChangedKeys {
         expires_at: Option<WallTime>,
         now: WallTime,
     ) {
-        let field_expiry = hash.and_then(|hash| Fields::new(hash).next_expiry(now));
+        let field_expiry = hash.and_then(|hash| FieldExpiries::of(hash).next(now));
         if let Some(at) = expires_at.into_iter().chain(field_expiry).min() {
             self.set_timer(key, at);
         }

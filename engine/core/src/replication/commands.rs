@@ -25,7 +25,7 @@ use crate::exec::request::RequestHeader;
 use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::failure::Failure;
 use crate::shard::Shards;
-use crate::shard::dry_run::{DryRun, Effect};
+use crate::shard::view::dry_run::{DryRun, Effect};
 
 /// Hits and misses of the reads that this core has coordinated or led since the last reset. The
 /// stores cannot count them, because they see only replica reads.

@@ -87,9 +87,10 @@ impl Evictor {
                 self.window.saturating_sub(1)
             };
             if has_removed {
-                shard.on_evicted(&victim.key);
+                shard.store().shard.on_evicted(&victim.key);
             }
-            if shard.store_mut().accepted(victim.token, &victim.key).version() == Ok(victim.version)
+            if shard.store().shard.store_mut().accepted(victim.token, &victim.key).version()
+                == Ok(victim.version)
             {
                 self.delayed.push_back((now + RETRY_DELAY, victim));
             } else {
@@ -98,7 +99,7 @@ impl Evictor {
         }
         for (_, victim) in self.delayed.drain(..self.delayed.partition_point(|it| it.0 <= now)) {
             self.tokens.remove(&victim.token);
-            *self.bytes.entry(shards.by_token(victim.token).index()).or_default() -= victim.bytes;
+            *self.bytes.entry(shards.shard(victim.token).index()).or_default() -= victim.bytes;
         }
     }
 }

@@ -68,7 +68,7 @@ impl Replication {
     fn flush_shards(&mut self, now: Now, shards: &mut Shards) {
         self.flush.retry_at = None;
         let target = self.flush.target;
-        let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(target));
+        let cleared = shards.stores().try_for_each(|store| store.clear_through(target));
         match cleared {
             Ok(()) => {
                 // There is no need to wait for durability. After a crash, the flush is either

@@ -513,10 +513,11 @@ impl Replication {
         let status = |token| self.slots.status(&view, token);
         let context = self.replica_context(now, &view, &is_recovered, &status);
         let shard = shards.by_index(wait.shard);
-        let previous_bytes = shard.waiting_bytes();
-        let is_handled = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
-        self.account.replace(previous_bytes, shard.waiting_bytes());
-        while let Some(response) = shard.poll_reply() {
+        let previous_bytes = shard.store().shard.waiting_bytes();
+        let is_handled =
+            shard.store().shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
+        self.account.replace(previous_bytes, shard.store().shard.waiting_bytes());
+        while let Some(response) = shard.store().shard.poll_reply() {
             self.deliver_replica_reply(now, response);
         }
         self.drain(now, shards);

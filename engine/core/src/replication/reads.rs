@@ -11,7 +11,7 @@ use super::client_order::Path;
 use super::commands::CoordinatedRequest;
 use super::request::ReplicatedRequest;
 use crate::shard::Shards;
-use crate::shard::dry_run::DryRun;
+use crate::shard::view::dry_run::DryRun;
 
 /// A read of a larger record is not speculative, so that the coordinator accounts for its memory.
 const RECORD_BYTES_MAX: usize = 1 << 10;
@@ -34,7 +34,7 @@ impl Replication {
         level: Level,
     ) {
         let token = request.token();
-        shards.by_token(token).evictions.on_read(token);
+        shards.shard(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
         if let OpKind::Verify { pending, record: archive, .. } = &mut kind
             && let record =

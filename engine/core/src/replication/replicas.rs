@@ -50,12 +50,13 @@ impl Replication {
         let status = |token| self.slots.status(&view, token);
         let context = self.replica_context(now, &view, &is_recovered, &status);
         let shard = shards.by_token(token);
-        let previous_bytes = shard.waiting_bytes();
+        let previous_bytes = shard.store().shard.waiting_bytes();
         let clock = self.coordinator.clock_mut();
-        let response = shard.on_peer_request(clock, &context, source, token, request, mutation);
+        let response =
+            shard.store().shard.on_peer_request(clock, &context, source, token, request, mutation);
         match response {
             Some(response) => self.deliver_replica_reply(now, response),
-            None => self.account.replace(previous_bytes, shard.waiting_bytes()),
+            None => self.account.replace(previous_bytes, shard.store().shard.waiting_bytes()),
         }
     }
 
@@ -76,7 +77,7 @@ impl Replication {
         let is_recovered = |token| self.anti_entropy.is_complete(token);
         let status = |token| self.slots.status(&view, token);
         let context = self.replica_context(now, &view, &is_recovered, &status);
-        let reply = shards.by_token(token).try_replica_read(
+        let reply = shards.shard(token).try_replica_read(
             self.coordinator.clock_mut(),
             &context,
             token,

@@ -5,12 +5,12 @@ use gridkv_cluster::quorum::{ClientId, Level};
 use gridkv_storage::prefetch;
 
 use super::client_order::OrderingKey;
+use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, Job};
 use crate::exec::request::Request;
 use crate::reply_to::PartOutcome;
 use crate::shard::Shards;
-use crate::shard::attempt::Attempt;
-use crate::shard::dry_run::{DryRun, Effect};
+use crate::shard::view::dry_run::{DryRun, Effect};
 
 /// A request with the result of its last run, which is held until the replicas have confirmed it.
 pub(super) enum ReplicatedRequest {

@@ -70,10 +70,10 @@ impl Replication {
             let shard = shards.by_token(token);
             let mut stored = Vec::new();
             let range = TokenRange { first: token, last: token };
-            shard.scan_versions(range, 1, &mut |_, version| stored.push(version));
+            shard.store().shard.scan_versions(range, 1, &mut |_, version| stored.push(version));
             // Keep a write that arrived in the meantime. There is one record, so a budget of one is
             // enough.
-            if stored == [version] && shard.purge_range(token, token, 1).is_some() {
+            if stored == [version] && shard.store().shard.purge_range(token, token, 1).is_some() {
                 cleanup.deleted.push_back((token, version));
                 cleanup.retry_at = now + RETRY_DELAY;
             }
@@ -106,7 +106,9 @@ impl Replication {
             let shard = shards.by_token(first);
             // A range also ends at a shard boundary.
             let last = run_end.min(shard.range().last());
-            if let Some(resume_at) = shard.purge_range(first, last, ENTRIES_PER_ITERATION) {
+            if let Some(resume_at) =
+                shard.store().shard.purge_range(first, last, ENTRIES_PER_ITERATION)
+            {
                 if resume_at == first {
                     self.slot_cleanup.retry_at = now + RETRY_DELAY;
                 }

@@ -207,7 +207,7 @@ impl Trio {
         let record = (token, Mutation::new(b"k", value, version));
         self.cores[node - 1]
             .shards
-            .by_token(token)
+            .store(token)
             .merge_all([record].into_iter(), Version::ZERO, gridkv_storage::Reserve::Repair)
             .unwrap();
     }
@@ -295,7 +295,7 @@ fn leader_fetches_lost_pages_from_replicas() {
     let page = token_key().token(&id.page_key(0));
     for core in &mut trio.cores {
         if core.replication.as_ref().unwrap().leads(token) {
-            core.shards.by_token(token).purge_range(page, page, 100);
+            core.shards.shard(token).purge_range(page, page, 100);
         }
     }
     let hidden_count = |trio: &Trio| -> u64 {
@@ -376,7 +376,7 @@ fn sweep_replicates_the_write_that_replaced_a_root() {
     trio.advance(5);
     trio.store(leader.unwrap() + 1, Some(b"v"));
     (0..20).for_each(|_| trio.advance(1));
-    for shard in trio.cores.iter_mut().flat_map(|it| it.shards.iter_mut()) {
+    for shard in trio.cores.iter_mut().flat_map(|it| it.shards.views()) {
         assert_eq!((shard.stats().hidden_count, shard.get(b"k")), (0, Ok(Some(&b"v"[..]))));
     }
 }
@@ -386,10 +386,7 @@ fn leader_that_makes_progress_is_not_timed_out() {
     for order in [[1, 2, 3], [2, 1, 3]] {
         let mut trio = Trio::new();
         let tag = trio.tag(order);
-        trio.cores
-            .iter_mut()
-            .flat_map(|it| it.shards.iter_mut())
-            .for_each(|it| it.set_step_work(1));
+        trio.cores.iter_mut().flat_map(|it| it.shards.views()).for_each(|it| it.set_step_work(1));
         // This takes a step for each request, and so twice the request timeout.
         let started_at = trio.now.at;
         let reply = trio

@@ -49,7 +49,8 @@ impl Replication {
         let gc = &mut self.tombstone_gc;
         if let Some(cursor) = gc.cursor {
             let shard = shards.by_token(cursor);
-            let next = shard.purge_tombstones(cursor, gc.horizon, ENTRIES_PER_ITERATION);
+            let next =
+                shard.store().shard.purge_tombstones(cursor, gc.horizon, ENTRIES_PER_ITERATION);
             assert!(next.is_none_or(|next| next > cursor), "the tombstone scan advances");
             let next_shard = shard.range().last().next();
             let end = shards.token_bounds().map(|(_, end)| end);

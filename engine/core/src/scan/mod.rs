@@ -75,13 +75,13 @@ pub fn by_token(
     budget: usize,
     is_selected: impl Fn(&[u8]) -> bool,
 ) -> Result<ScanStep<Token>, Error> {
-    let (shard, mut keys) = (shards.by_token(from), Vec::new());
-    let next = shard.scan(from, budget, &mut |entry| {
+    let (store, mut keys) = (shards.store(from), Vec::new());
+    let next = store.scan(from, budget, &mut |entry| {
         if is_selected(entry.key) {
             keys.push(entry.key.to_vec());
         }
     })?;
-    Ok((keys, next.or_else(|| shard.range().last().next())))
+    Ok((keys, next.or_else(|| store.shard.range().last().next())))
 }
 
 /// Scans about `budget` keys of a range in byte order, in the shard that owns `token`. Returns
@@ -93,8 +93,7 @@ pub fn by_key(
     budget: usize,
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let mut keys = Vec::new();
-    let next =
-        shards.by_token(token).scan_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
+    let next = shards.store(token).scan_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
     Ok(next.map(|next| (keys, next)))
 }
 

@@ -7,7 +7,7 @@
 use gridkv_cluster::{Mutation, Token};
 use gridkv_storage::Error as StoreError;
 
-use super::Shard;
+use super::Store;
 use crate::error::{Error, Result};
 
 /// Determines whether a write may use the store's reserve.
@@ -25,15 +25,18 @@ impl Role {
     }
 }
 
-impl Shard {
-    /// Gives the writes of `work` this role, unless they are already part of a consumer's work.
-    #[inline(always)]
-    pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = self.role;
-        self.role = outer.max(role);
-        let result = work(self);
-        self.role = outer;
-        result
+impl Store {
+    /// Applies admitted mutations atomically: after a crash, either all or none are present.
+    pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
+        if !mutations.is_empty() {
+            self.shard.replica.apply_all(mutations, self.shard.now);
+            self.on_write();
+        }
+    }
+
+    /// Admits and applies mutations.
+    pub(crate) fn commit(&mut self, mutations: &[(Token, Mutation<'_>)], role: Role) -> Result<()> {
+        self.admit(mutations, role).map(|()| self.apply_all(mutations))
     }
 
     pub(super) fn admit_to_store(
@@ -41,23 +44,23 @@ impl Shard {
         mutations: &[(Token, Mutation<'_>)],
         role: Role,
     ) -> Result<(), StoreError> {
-        let store = self.replica.store_mut();
-        match store.admit(mutations, self.now) {
+        let store = self.shard.replica.store_mut();
+        match store.admit(mutations, self.shard.now) {
             Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
                 if role == Role::Consumer =>
             {
-                store.admit_consumer(mutations, self.now)
+                store.admit_consumer(mutations, self.shard.now)
             }
             admitted => admitted,
         }
     }
 
-    /// Checks that mutations can be applied now. Fails like [`Shard::write`].
+    /// Checks that mutations can be applied now. Fails like [`Self::apply`].
     pub(crate) fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], role: Role) -> Result<()> {
         if mutations.is_empty() {
             return Ok(());
         }
-        self.check_condemned()?;
+        self.shard.check_condemned()?;
         let admitted = self.admit_to_store(mutations, role);
         self.on_admission(admitted, mutations.len())
     }
@@ -72,23 +75,23 @@ impl Shard {
         })
     }
 
-    /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
+    /// Like [`Self::admit`], for mutations that were already admitted once. If other writes have
     /// used their space since, the store exceeds its memory limit or uses reserved disk space.
     pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<()> {
         if mutations.is_empty() {
             return Ok(());
         }
-        self.check_condemned()?;
-        let readmit = |shard: &mut Self| {
-            let admitted = shard.replica.store_mut().readmit(mutations, shard.now);
-            shard.on_admission(admitted, mutations.len())
+        self.shard.check_condemned()?;
+        let readmit = |store: &mut Self| {
+            let admitted = store.shard.replica.store_mut().readmit(mutations, store.shard.now);
+            store.on_admission(admitted, mutations.len())
         };
         let admitted = readmit(self);
         let Err(Error::OutOfMemory { .. }) = admitted else { return admitted };
-        let Some((bytes, eviction)) = self.memory_limit else { return admitted };
-        self.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
+        let Some((bytes, eviction)) = self.shard.memory_limit else { return admitted };
+        self.shard.replica.store_mut().set_memory_limit(Some(bytes.saturating_mul(2)), eviction);
         let admitted = readmit(self);
-        self.replica.store_mut().set_memory_limit(Some(bytes), eviction);
+        self.shard.replica.store_mut().set_memory_limit(Some(bytes), eviction);
         admitted
     }
 }

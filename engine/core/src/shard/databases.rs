@@ -41,7 +41,6 @@ impl DatabaseUse {
     }
 }
 
-#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Returns the databases other than 0 that may have keys here.
     pub fn databases(&self) -> Vec<Database> {

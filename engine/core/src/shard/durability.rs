@@ -1,179 +1,27 @@
-//! The waits and holds of a shard's calls, and the state of its write-ahead log.
+//! The state of a shard's write-ahead log.
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 
-use gridkv_cluster::{Instant, Token};
+use gridkv_cluster::{Instant, Timestamp};
 use gridkv_storage::changes::ChangeLog;
-use gridkv_storage::{Durability, LogPosition, Lookup, ReadError, Ticket};
+use gridkv_storage::{Durability, LogPosition, ReadError, Ticket};
 
-use super::dependencies::Dependencies;
-use super::{Key, Role, Shard};
-use crate::error::{Error, Result};
-use crate::wait::{Completed, DurablePoint, HoldState, Wait, Waits};
+use super::{Shard, Store};
+use crate::wait::{FIRST_PAUSE_TICKET, HoldState};
 
-#[doc(hidden)] // For drivers only; not part of the embedded API.
+use crate::error::Result;
+
 impl Shard {
-    /// Prepares to read a record: holds the reply until the record is durable and, for a call that
-    /// cannot be retried, loads the value synchronously.
-    pub(super) fn prepare_read(&mut self, key: Key<'_>) -> Result<()> {
-        self.hold_for_key(key);
-        if self.is_blocking && self.is_on_disk(key) {
-            self.load_blocking(key)?;
-        }
-        Ok(())
-    }
-
-    /// For a call that cannot be retried, loads the key synchronously if its existence is unknown.
-    pub(super) fn load_if_unknown(&mut self, key: Key<'_>) -> Result<()> {
-        if self.is_blocking
-            && self.replica.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
-        {
-            self.load_blocking(key)?;
-        }
-        Ok(())
-    }
-
-    fn load_blocking(&mut self, key: Key<'_>) -> Result<()> {
-        let pinned = self.replica.store_mut().load_blocking(key.token, key.bytes);
-        self.pinned.push(pinned.map_err(Error::from)?);
-        Ok(())
-    }
-
-    /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
-    pub(crate) fn hold_for_key(&mut self, key: Key<'_>) {
-        if self.durability == Durability::Commit
-            && self.durable < self.appended
-            && let Some(position) = self.replica.store().pending_position(key.token, key.bytes)
-        {
-            self.hold_until(position);
-        }
-    }
-
-    /// Like [`Shard::hold_for_key`], for all keys.
-    pub(super) fn hold_for_scan(&mut self) {
-        if self.durability == Durability::Commit {
-            self.hold_until(self.appended);
-        }
-    }
-
-    /// Holds this call's reply until its writes have the requested durability.
-    #[inline]
-    pub(crate) fn on_write(&mut self) {
-        if !self.has_log {
-            return;
-        }
-        self.appended = self.replica.store().appended();
-        if self.write_durability == Durability::Commit || self.markers.is_overdue {
-            if self.store_durability != Durability::Commit {
-                self.replica.store_mut().request_commit();
-            }
-            self.hold_until(self.appended);
-        }
-    }
-
-    /// Runs a call. Returns `None` if it must wait for a record or for space, or has used its time
-    /// slice. It has then changed nothing and must be retried.
-    #[inline(always)]
-    pub fn try_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Completed<T>> {
-        self.steps.start_slice();
-        let result = work(self);
-        self.steps.end_slice();
-        let hold = self.take_hold();
-        self.missing.is_empty().then_some(Completed { result, hold })
-    }
-
     /// Has all writes so far synced at once, whatever the durability.
     pub(crate) fn request_sync(&mut self) {
         self.replica.store_mut().request_commit();
-    }
-
-    /// Holds this call's reply until all earlier writes are durable.
-    pub fn sync_and_hold(&mut self) {
-        self.replica.store_mut().request_commit();
-        self.appended = self.replica.store().appended();
-        self.hold_until(self.appended);
-    }
-
-    pub(crate) fn hold_until(&mut self, position: LogPosition) {
-        if position > self.durable {
-            self.hold = self.hold.max(Some(position));
-            self.markers.is_awaited = self.store_durability != Durability::Commit;
-        }
-    }
-
-    /// Takes the position that must be durable before the last call's reply may be sent.
-    #[inline]
-    pub(crate) fn take_hold(&mut self) -> Option<DurablePoint> {
-        self.hold.take().map(|position| DurablePoint { shard: self.index, position })
-    }
-
-    /// Takes the waits of the last call. Unless they are empty, the call has changed nothing and
-    /// must be retried.
-    pub(crate) fn take_waits(&mut self) -> Waits {
-        if self.missing.is_empty() {
-            return Waits::new();
-        }
-        // The call has not returned any data either.
-        self.hold = None;
-        let Dependencies { records, mut tickets, is_paused, .. } =
-            std::mem::take(&mut self.missing);
-        tickets.extend(is_paused.then(|| self.steps.issue_ticket()));
-        let mut seen = BTreeSet::new();
-        let mut keys: Vec<(Token, &[u8])> =
-            records.iter().map(|(token, key)| (*token, &key[..])).collect();
-        keys.retain(|key| seen.insert(*key));
-        if !keys.is_empty() {
-            tickets.push(self.replica.store_mut().load_all(&keys));
-        }
-        tickets.into_iter().map(|ticket| Wait { shard: self.index, ticket }).collect()
-    }
-
-    /// Returns true if the current call must be retried.
-    pub(crate) const fn must_retry(&self) -> bool {
-        !self.missing.is_empty()
-    }
-
-    /// Cleans up after a call has panicked: drops its buffered writes and its waits.
-    pub fn reset_after_panic(&mut self) {
-        self.overlay = None;
-        self.steps.end_slice();
-        self.hash_tag = None;
-        self.role = Role::Producer;
-        self.write_durability = self.durability;
-        self.hold = None;
-        self.end_blocking_reads();
-    }
-
-    /// Discards the waits of a call that will not be retried.
-    pub fn discard_waits(&mut self) {
-        if !self.missing.is_empty() {
-            self.missing = Dependencies::default();
-        }
-    }
-
-    /// Runs `work` that cannot be retried. Values on disk are read synchronously, blocking the
-    /// core.
-    pub fn with_blocking_reads<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        assert!(!self.is_blocking && self.pinned.is_empty(), "one call at a time");
-        self.is_blocking = true;
-        let result = work(self);
-        self.end_blocking_reads();
-        result
-    }
-
-    fn end_blocking_reads(&mut self) {
-        self.is_blocking = false;
-        self.discard_waits();
-        for ticket in self.pinned.drain(..) {
-            self.replica.store_mut().release(ticket);
-        }
     }
 
     /// Lets the store handle completed disk operations and start new ones.
     #[inline]
     pub(crate) fn tick(&mut self, now: Instant) {
         self.replica.store_mut().tick(now);
-        self.steps.tick();
+        self.pauses.tick();
         if self.has_log {
             self.markers.needs_tick = false;
             self.watch_disk(now);
@@ -192,13 +40,13 @@ impl Shard {
             .store()
             .next_tick_at()
             .into_iter()
-            .chain(self.steps.next_tick_at())
+            .chain(self.pauses.next_tick_at())
             .chain(self.markers.next_tick_at())
             .min()
     }
 
     pub(crate) fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
-        self.replica.store_mut().poll_ready().or_else(|| Some((self.steps.poll_ready()?, Ok(()))))
+        self.replica.store_mut().poll_ready().or_else(|| Some((self.pauses.poll_ready()?, Ok(()))))
     }
 
     pub(crate) fn release(&mut self, ticket: Ticket) {
@@ -229,6 +77,7 @@ impl Shard {
         self.replica.store().log_stats().is_some_and(|log| log.full_count > 0)
     }
 
+    /// Returns the index of the shard in its node.
     pub fn index(&self) -> u16 {
         self.index
     }
@@ -253,7 +102,7 @@ impl Shard {
     pub fn set_durability(&mut self, durability: Durability) {
         self.with_gate(|gate| gate.set_durability(durability, self.replica.store().appended()));
         self.durability = durability;
-        self.write_durability = durability;
+
         self.replica.set_durability(durability);
     }
 
@@ -281,5 +130,70 @@ impl Shard {
         self.replica.store_mut().close();
         self.durable = self.markers.limit(self.replica.store().durable());
         self.is_failed = self.replica.store().has_failed() || self.markers.is_condemned;
+    }
+}
+
+/// The steps of a snapshot.
+impl Shard {
+    /// Retains all write-ahead log files until [`Shard::unpin_files`]. Returns the highest
+    /// timestamp that this shard has issued or that any coordinator has written to it.
+    pub fn pin_files(&mut self) -> Timestamp {
+        self.replica.store_mut().pin();
+        self.clock.latest().max(self.replica.store().version_max().timestamp)
+    }
+
+    /// Lets the store delete obsolete files again.
+    pub fn unpin_files(&mut self) {
+        self.replica.store_mut().unpin();
+    }
+
+    /// Ensures that all later writes are newer than `cut`.
+    pub fn advance_clock(&mut self, cut: Timestamp) {
+        self.clock.advance_past(cut);
+    }
+}
+
+impl Store {
+    /// Rolls the write-ahead log, so that all writes so far are in immutable files.
+    pub fn roll_log(&mut self) -> Result<()> {
+        self.shard.replica.store_mut().roll().map_err(|error| self.on_store_error(error))
+    }
+
+    /// Returns the names of the immutable files, or `None` if the store has no files. The reply is
+    /// held until all writes so far are durable.
+    pub fn sealed_files(&mut self) -> Option<Vec<String>> {
+        self.sync_and_hold();
+        self.shard.replica.store().closed_segments()
+    }
+}
+
+/// The tickets of calls that continue in the next event loop iteration.
+#[derive(Default)]
+pub(super) struct Pauses {
+    issued_count: u64,
+    /// Those before `ready_count` are from an earlier iteration.
+    tickets: VecDeque<Ticket>,
+    ready_count: usize,
+}
+
+impl Pauses {
+    pub(super) fn issue_ticket(&mut self) -> Ticket {
+        self.issued_count += 1;
+        self.tickets.push_back(Ticket(FIRST_PAUSE_TICKET + self.issued_count));
+        Ticket(FIRST_PAUSE_TICKET + self.issued_count)
+    }
+
+    #[inline]
+    fn tick(&mut self) {
+        self.ready_count = self.tickets.len();
+    }
+
+    fn poll_ready(&mut self) -> Option<Ticket> {
+        self.ready_count = self.ready_count.checked_sub(1)?;
+        self.tickets.pop_front()
+    }
+
+    fn next_tick_at(&self) -> Option<Instant> {
+        (!self.tickets.is_empty()).then_some(Instant::ZERO)
     }
 }

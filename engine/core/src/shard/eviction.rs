@@ -1,10 +1,9 @@
-//! A shard's part in eviction from a cluster. See `dispatch/eviction.rs`.
+//! A shard's part in eviction from a cluster. See `replication/eviction.rs`.
 
 use gridkv_cluster::{Mutation, Token, Version};
 use gridkv_storage::{Eviction, Record, RemovalCause};
 
-use super::{Key, Shard};
-use crate::error::Result;
+use super::Shard;
 use crate::pubsub::events::Event;
 use crate::root::Paging;
 
@@ -76,19 +75,6 @@ impl Shard {
         })
     }
 
-    /// Deletes a key as the leader, unless it was written after `version` and may thus no longer be
-    /// eligible. Returns true if that removed a value.
-    pub(crate) fn evict(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
-        key.check_writable()?;
-        let current = self.version_of(key)?;
-        if current > Some(version) {
-            return Ok(false);
-        }
-        // Even if the leader has no value, the replica that chose the key has one.
-        self.apply(key.token, Mutation::new(key.bytes, None, Version::ZERO))?;
-        Ok(current.is_some())
-    }
-
     /// Counts and reports an eviction that this shard has requested.
     pub(crate) fn on_evicted(&mut self, key: &[u8]) {
         self.evictions.count += 1;
@@ -97,8 +83,8 @@ impl Shard {
             Event { class: b'e', name: b"evicted", key }
                 .encode(&mut self.changed_keys.cluster_events.borrow_mut());
         }
-        if let Some(views) = &self.views {
-            views
+        if let Some(indexes) = &self.indexes {
+            indexes
                 .borrow()
                 .listener
                 .iter()

@@ -1,7 +1,7 @@
 //! State that a shard derives from its records: the sorted set of keys, and notifications for the
 //! removal listener and for client-side caches.
 //!
-//! Every change of a record passes through `Views::on_event` before its effect is visible.
+//! Every change of a record passes through `Indexes::on_event` before its effect is visible.
 //!
 //! # Invariants
 //!
@@ -9,14 +9,18 @@
 //!   a flush reports no keys. Their users check with the store, and an incremental sweep removes
 //!   the stale keys.
 
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Token, WallTime};
-use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
+use gridkv_cluster::{Instant, Token, WallTime};
+use gridkv_storage::{
+    KeyRange, Lookup, ReadError, RemovalCause, Reporting, Stats, Step, StoreEvent,
+};
 
+use super::{Shard, Store};
 use crate::pubsub::changed::ChangedKeys;
 
 /// The number of keys per set that one step of the sweep checks.
@@ -25,9 +29,9 @@ const SWEEP_BATCH: usize = 128;
 /// Receives the keys that have expired or were evicted.
 pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
 
-/// Selects the views that a shard maintains.
+/// Selects the indexes that a shard maintains.
 #[derive(Default)]
-pub struct ViewOptions {
+pub struct IndexOptions {
     /// True to keep the keys sorted, for a store that does not.
     pub is_ordered: bool,
     /// Called from within the store, so it must not panic.
@@ -35,7 +39,7 @@ pub struct ViewOptions {
 }
 
 #[derive(Default)]
-pub(crate) struct Views {
+pub(crate) struct Indexes {
     pub(crate) sorted_keys: Option<BTreeSet<Box<[u8]>>>,
     /// The keys with an expiry, to name the removals of a store that reports only tokens.
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
@@ -46,7 +50,7 @@ pub(crate) struct Views {
     sweep_token: Option<Token>,
 }
 
-impl Views {
+impl Indexes {
     pub(crate) fn on_event(&mut self, event: StoreEvent<'_>) {
         self.changed_keys.iter().for_each(|changed| changed.on_event(&event));
         match event {
@@ -132,21 +136,163 @@ impl Views {
     }
 }
 
+/// The number of index slots whose keys are loaded per step.
+const LOAD_STEP_SLOTS: usize = 4_096;
+
+impl Shard {
+    /// Passes the events of the store to the shard's own indexes, and then to `observer`.
+    pub(super) fn observe(&mut self, observer: impl Fn(StoreEvent<'_>) + 'static) -> Reporting {
+        let (owners, database_use) = (Rc::clone(&self.owners), Rc::clone(&self.database_use));
+        self.replica.set_observer(Rc::new(move |event| {
+            owners.on_event(&event);
+            database_use.on_event(&event);
+            observer(event);
+        }))
+    }
+
+    /// Starts maintaining indexes. [`Shard::load_keys`] must be called next. If the store reports no
+    /// events, the listener is never called.
+    pub fn open_indexes(&mut self, options: IndexOptions) -> Reporting {
+        if !options.is_ordered && options.listener.is_none() {
+            // Only client-side caches need the events, so reads can skip the indexes.
+            let changed = Rc::clone(&self.changed_keys);
+            return self.observe(move |event| changed.on_event(&event));
+        }
+        self.attach_indexes(options)
+    }
+
+    /// Makes sure that changes wake those who wait for keys, even if no indexes were opened.
+    pub fn report_changes(&mut self) {
+        if self.indexes.is_none() {
+            self.open_indexes(IndexOptions::default());
+        }
+    }
+
+    fn attach_indexes(&mut self, options: IndexOptions) -> Reporting {
+        let shared = Rc::new(RefCell::new(Indexes::default()));
+        let observed = Rc::clone(&shared);
+        let reporting = self.observe(move |event| observed.borrow_mut().on_event(event));
+        let mut indexes = self.indexes.insert(shared).borrow_mut();
+        indexes.sorted_keys = options.is_ordered.then(Default::default);
+        indexes.expiring =
+            (options.listener.is_some() && reporting == Reporting::Tokens).then(Default::default);
+        indexes.listener = options.listener;
+        indexes.changed_keys = Some(Rc::clone(&self.changed_keys));
+        reporting
+    }
+
+    /// Starts keeping the names of expiring keys in memory, if the store cannot report them. Returns
+    /// true if existing keys must be added, by [`Shard::load_keys`] or [`Store::load_some_keys`].
+    pub fn keep_expiring_keys(&mut self) -> bool {
+        if self.reporting != Reporting::Tokens {
+            return false;
+        }
+        if self.indexes.is_none() {
+            self.attach_indexes(IndexOptions::default());
+        }
+        let count = self.replica.store().stats().expiring_key_count;
+        self.indexes()
+            .is_some_and(|mut it| (it.expiring.get_or_insert_default().len() as u64) < count)
+    }
+
+    /// Loads the keys of a freshly opened store into the indexes. `run_disk` executes the store's
+    /// disk operations.
+    pub fn load_keys<E: From<ReadError>>(
+        &mut self,
+        mut run_disk: impl FnMut() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some(indexes) = self.indexes.as_ref().filter(|it| it.borrow().tracks_keys()) else {
+            return Ok(());
+        };
+        let store = self.replica.store_mut();
+        let mut next = Some(Token::MIN);
+        let mut tickets = Vec::new();
+        while let Some(from) = next {
+            // Include expired keys, because the listener must be notified of them.
+            let step = store.scan(from, LOAD_STEP_SLOTS, WallTime::EPOCH, &mut |entry| {
+                indexes.borrow_mut().insert(entry.token, entry.key, entry.expires_at);
+            });
+            match step {
+                Step::Done(resume_at) => {
+                    tickets.drain(..).for_each(|ticket| store.release(ticket));
+                    next = resume_at;
+                }
+                Step::Loading(ticket) => loop {
+                    store.tick(Instant::ZERO);
+                    if let Some((_, result)) = store.poll_ready() {
+                        tickets.push(ticket);
+                        break result?;
+                    }
+                    run_disk()?;
+                },
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn indexes(&self) -> Option<RefMut<'_, Indexes>> {
+        self.indexes.as_ref().map(|indexes| indexes.borrow_mut())
+    }
+
+    /// Runs a step of [`Store::scan_range`] on the ordered index. Returns `None` if there is no such
+    /// index.
+    pub(super) fn scan_index(
+        &self,
+        range: &KeyRange,
+        budget: usize,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Option<Option<Vec<u8>>> {
+        let mut indexes = self.indexes().filter(|indexes| indexes.sorted_keys.is_some())?;
+        Some(indexes.scan(range, budget, |key| {
+            let is_live = self.is_live_at(key, self.now);
+            if is_live {
+                visit(key);
+            }
+            is_live || self.is_stored(key)
+        }))
+    }
+
+    pub(super) fn sweep_indexes(&self) {
+        if let Some(mut indexes) = self.indexes().filter(|indexes| indexes.tracks_keys()) {
+            indexes.sweep(&self.replica.store().stats(), |key| self.is_stored(key));
+        }
+    }
+
+    /// Returns true if the store has a value for `key`, even an expired one.
+    fn is_stored(&self, key: &[u8]) -> bool {
+        self.is_live_at(key, WallTime::EPOCH)
+    }
+
+    fn is_live_at(&self, key: &[u8], time: WallTime) -> bool {
+        self.replica.store().peek(self.token_key.token(key), key, time) != Lookup::Absent
+    }
+}
+
+impl Store {
+    /// Adds the keys of one [scan](Self::scan) step to the indexes.
+    pub fn load_some_keys(&mut self, from: Token) -> crate::error::Result<Option<Token>> {
+        let Some(indexes) = self.shard.indexes.clone() else { return Ok(None) };
+        self.scan(from, LOAD_STEP_SLOTS, &mut |it| {
+            indexes.borrow_mut().insert(it.token, it.key, it.expires_at);
+        })
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn sweep_frees_flushed_keys_in_steps() {
-        let mut views = Views {
+        let mut indexes = Indexes {
             sorted_keys: Some(BTreeSet::new()),
             expiring: Some(BTreeMap::new()),
-            ..Views::default()
+            ..Indexes::default()
         };
-        (0..1_000).for_each(|it| views.insert(Token(it), &it.to_be_bytes(), Some(WallTime::MAX)));
+        (0..1_000).for_each(|it| indexes.insert(Token(it), &it.to_be_bytes(), Some(WallTime::MAX)));
         let mut sweep = || {
-            views.sweep(&Stats::default(), |key| key[6] == 1);
-            [views.sorted_keys.as_ref().unwrap().len(), views.expiring.as_ref().unwrap().len()]
+            indexes.sweep(&Stats::default(), |key| key[6] == 1);
+            [indexes.sorted_keys.as_ref().unwrap().len(), indexes.expiring.as_ref().unwrap().len()]
         };
         assert_eq!(sweep(), [872, 871]);
         assert_eq!((0..8).map(|_| sweep()).min(), Some([256; 2]));

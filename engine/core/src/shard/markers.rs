@@ -24,9 +24,9 @@ use gridkv_cluster::{Instant, Mutation, Timestamp, Token, ValueType, WallTime};
 use gridkv_storage::backend::{Marker, RecoveryPoint, Revocable, ShardMarkers};
 use gridkv_storage::{Durability, LogPosition};
 
-use super::overlay::KeyWrite;
 use super::sequencer::{Decision, Sequencer};
-use super::{Role, Shard};
+use super::view::write_set::KeyWrite;
+use super::{Role, Shard, Store};
 use crate::error::{Error, Result};
 use crate::wait::HoldState;
 
@@ -133,32 +133,6 @@ impl Shard {
         }
     }
 
-    /// Applies the admitted mutations of a transaction, the first of which is its marker.
-    pub(crate) fn apply_marked(&mut self, serial: u64, mutations: &[(Token, Mutation<'_>)]) {
-        let timestamp = mutations[0].1.version.timestamp;
-        let is_first = self.markers.revocable.is_empty();
-        if is_first {
-            self.replica
-                .store_mut()
-                .set_revocable(Some(Revocable { since: timestamp, after: self.durable }));
-        }
-        self.apply_all(mutations);
-        let (lane, markers) = (self.markers.next_lane(), &mut self.markers);
-        markers.free_lanes.remove(&lane);
-        markers.last_serial = markers.last_serial.max(serial);
-        markers.revocable.push_back(Applied {
-            serial,
-            lane,
-            timestamp,
-            position: self.appended,
-            applied_at: self.now,
-        });
-        markers.is_awaited |= markers.revocable.len().is_multiple_of(SYNC_COUNT);
-        if is_first {
-            self.update_revocable();
-        }
-    }
-
     fn update_revocable(&mut self) {
         let first = self.markers.revocable.front();
         let revocable = first
@@ -166,68 +140,98 @@ impl Shard {
         self.replica.store_mut().set_revocable(revocable);
     }
 
-    /// Writes lane 0, using reserved space if necessary. Fails like [`Shard::set`].
+    /// Returns true if [`Store::report_markers`] and [`Store::release_markers`] have work.
+    #[inline]
+    pub(crate) fn has_markers(&self) -> bool {
+        self.markers.logged.0 < self.markers.last_serial || !self.markers.revocable.is_empty()
+    }
+}
+
+impl Store {
+    /// Applies the admitted mutations of a transaction, the first of which is its marker.
+    pub(crate) fn apply_marked(&mut self, serial: u64, mutations: &[(Token, Mutation<'_>)]) {
+        let timestamp = mutations[0].1.version.timestamp;
+        let is_first = self.shard.markers.revocable.is_empty();
+        if is_first {
+            self.shard
+                .replica
+                .store_mut()
+                .set_revocable(Some(Revocable { since: timestamp, after: self.shard.durable }));
+        }
+        self.apply_all(mutations);
+        let (lane, markers) = (self.shard.markers.next_lane(), &mut self.shard.markers);
+        markers.free_lanes.remove(&lane);
+        markers.last_serial = markers.last_serial.max(serial);
+        markers.revocable.push_back(Applied {
+            serial,
+            lane,
+            timestamp,
+            position: self.shard.appended,
+            applied_at: self.shard.now,
+        });
+        markers.is_awaited |= markers.revocable.len().is_multiple_of(SYNC_COUNT);
+        if is_first {
+            self.shard.update_revocable();
+        }
+    }
+
+    /// Writes lane 0, using reserved space if necessary. Fails like [`Self::apply`].
     fn log_horizon(
         &mut self,
         horizon: u64,
         undone: Option<RangeInclusive<Timestamp>>,
     ) -> Result<()> {
         self.apply_reserved(
-            self.lane_write(0, Some(&Marker { horizon, undone, ..Marker::default() })),
+            self.shard.lane_write(0, Some(&Marker { horizon, undone, ..Marker::default() })),
         )?;
-        self.markers.logged = (horizon, self.appended);
-        self.replica.store_mut().request_commit();
+        self.shard.markers.logged = (horizon, self.shard.appended);
+        self.shard.replica.store_mut().request_commit();
         Ok(())
     }
 
     fn apply_reserved(&mut self, write: KeyWrite) -> Result<()> {
         // Some stores must read from disk to know whether a key exists.
-        self.contains(self.key(&write.key))?;
+        self.contains(self.shard.key(&write.key))?;
         let writes = [write];
-        let mutations = self.assign_versions(&writes);
+        let mutations = self.shard.assign_versions(&writes);
         self.readmit(&mutations).map(|()| self.apply_all(&mutations))
     }
 
     /// Makes this shard's markers irrelevant, before shards are cleared. The call is held until that
     /// is durable. Returns false if it must then be repeated. No transaction may be in progress.
     pub(crate) fn retire_markers(&mut self) -> Result<bool> {
-        if !self.markers.revocable.is_empty() {
+        if !self.shard.markers.revocable.is_empty() {
             self.await_markers();
             return Ok(false);
         }
-        if self.markers.logged.0 < self.markers.last_serial {
-            match self.log_horizon(self.markers.last_serial, None) {
+        if self.shard.markers.logged.0 < self.shard.markers.last_serial {
+            match self.log_horizon(self.shard.markers.last_serial, None) {
                 // A flush must be able to free the disk. The shards that it clears log a horizon instead.
-                Err(Error::DiskFull) => self.sequencer().on_horizon_missing(),
+                Err(Error::DiskFull) => self.shard.sequencer().on_horizon_missing(),
                 result => result?,
             }
         }
-        self.hold_until(self.markers.logged.1);
+        self.hold_until(self.shard.markers.logged.1);
         Ok(true)
     }
 
     /// Replaces the markers that a clear has removed, if another shard still depends on them.
     pub(super) fn on_markers_cleared(&mut self) {
-        if self.sequencer().marks().is_horizon_missing {
+        if self.shard.sequencer().marks().is_horizon_missing {
             self.try_log_horizon();
         }
     }
 
     /// Holds the current call until the transactions that this shard has applied are irrevocable.
-    #[doc(hidden)]
     pub fn await_markers(&mut self) {
-        self.hold_until(self.markers.revocable.back().map_or(self.durable, |it| it.position));
-    }
-
-    /// Returns true if [`Shard::report_markers`] and [`Shard::release_markers`] have work.
-    #[inline]
-    pub(crate) fn has_markers(&self) -> bool {
-        self.markers.logged.0 < self.markers.last_serial || !self.markers.revocable.is_empty()
+        self.hold_until(
+            self.shard.markers.revocable.back().map_or(self.shard.durable, |it| it.position),
+        );
     }
 
     /// Tells the sequencer what the store has done in its last tick.
     pub(crate) fn report_markers(&mut self, now: Instant, woken: &mut BTreeSet<u16>) {
-        let (markers, durable) = (&mut self.markers, self.replica.store().durable());
+        let (markers, durable) = (&mut self.shard.markers, self.shard.replica.store().durable());
         let synced =
             markers.revocable.range(markers.synced_count..).take_while(|it| it.position <= durable);
         if let count @ 1.. = synced.clone().count() {
@@ -235,11 +239,11 @@ impl Shard {
             markers.synced_count += count;
         }
         match markers.revocable.get(markers.synced_count) {
-            Some(lost) if self.replica.store().has_failed() => {
+            Some(lost) if self.shard.replica.store().has_failed() => {
                 markers.sequencer.condemn(lost.serial, woken);
             }
             Some(_)
-                if self.is_log_full
+                if self.shard.is_log_full
                     && markers.sequencer.marks().abandoned < markers.last_serial =>
             {
                 markers.sequencer.abandon(woken);
@@ -250,57 +254,60 @@ impl Shard {
         let is_awaited = std::mem::take(&mut markers.is_awaited) || is_due;
         if is_awaited
             && !markers.revocable.is_empty()
-            && self.store_durability != Durability::Commit
+            && self.shard.store_durability != Durability::Commit
         {
             markers.sequencer.await_through(markers.last_serial, woken);
-        } else if is_due && markers.revocable.is_empty() && self.has_markers() {
+        } else if is_due && markers.revocable.is_empty() && self.shard.has_markers() {
             self.try_log_horizon();
         }
-        if self.has_markers() && !self.is_failed {
-            self.markers.due_at.get_or_insert(now + SYNC_DELAY);
+        if self.shard.has_markers() && !self.shard.is_failed {
+            self.shard.markers.due_at.get_or_insert(now + SYNC_DELAY);
         }
     }
 
     /// Logs the current horizon, outside any call. A failure is retried in a later iteration.
     fn try_log_horizon(&mut self) {
-        let _ = self.with_blocking_reads(|it| it.log_horizon(it.sequencer().marks().horizon, None));
+        let _ = self
+            .with_blocking_reads(|it| it.log_horizon(it.shard.sequencer().marks().horizon, None));
         self.hold = None;
     }
 
     /// Follows the sequencer: syncs what others wait for, and makes writes irrevocable.
     pub(crate) fn release_markers(&mut self) {
-        if self.markers.revocable.is_empty() {
+        if self.shard.markers.revocable.is_empty() {
             return;
         }
-        let (marks, durable) = (self.sequencer().marks(), self.replica.store().durable());
-        self.markers.is_condemned |= marks.is_condemned(self.markers.last_serial);
-        self.is_failed |= self.markers.is_condemned;
-        let unsynced = self.markers.revocable.get(self.markers.synced_count);
+        let (marks, durable) =
+            (self.shard.sequencer().marks(), self.shard.replica.store().durable());
+        self.shard.markers.is_condemned |= marks.is_condemned(self.shard.markers.last_serial);
+        self.shard.is_failed |= self.shard.markers.is_condemned;
+        let unsynced = self.shard.markers.revocable.get(self.shard.markers.synced_count);
         if unsynced.is_some_and(|it| it.serial <= marks.awaited) {
-            self.replica.store_mut().request_commit();
+            self.shard.replica.store_mut().request_commit();
         }
-        let count = self.markers.revocable.len();
-        while let Some(&Applied { serial, lane, .. }) = self.markers.revocable.front() {
-            if serial <= marks.abandoned && self.markers.logged.0 < serial {
+        let count = self.shard.markers.revocable.len();
+        while let Some(&Applied { serial, lane, .. }) = self.shard.markers.revocable.front() {
+            if serial <= marks.abandoned && self.shard.markers.logged.0 < serial {
                 self.try_log_horizon();
             }
-            let (horizon, position) = self.markers.logged;
+            let (horizon, position) = self.shard.markers.logged;
             let is_complete = serial > marks.abandoned && serial <= marks.horizon;
             if !is_complete && (horizon < serial || position > durable) {
                 break;
             }
-            self.markers.revocable.pop_front();
-            self.markers.free_lanes.insert(lane);
-            self.markers.synced_count = self.markers.synced_count.saturating_sub(1);
+            self.shard.markers.revocable.pop_front();
+            self.shard.markers.free_lanes.insert(lane);
+            self.shard.markers.synced_count = self.shard.markers.synced_count.saturating_sub(1);
         }
-        if self.markers.revocable.len() < count {
-            self.update_revocable();
-            (self.durable, self.markers.needs_tick) = (self.markers.limit(durable), true);
-            self.reveal();
+        if self.shard.markers.revocable.len() < count {
+            self.shard.update_revocable();
+            (self.shard.durable, self.shard.markers.needs_tick) =
+                (self.shard.markers.limit(durable), true);
+            self.shard.reveal();
         }
-        let oldest = self.markers.revocable.front().map(|it| it.applied_at);
-        self.markers.is_overdue = matches!((self.durability, oldest),
-            (Durability::Interval(interval), Some(at)) if at + interval <= self.now);
+        let oldest = self.shard.markers.revocable.front().map(|it| it.applied_at);
+        self.shard.markers.is_overdue = matches!((self.shard.durability, oldest),
+            (Durability::Interval(interval), Some(at)) if at + interval <= self.shard.now);
     }
 }
 
@@ -309,19 +316,18 @@ type RunDisk<'a> = &'a mut dyn FnMut() -> io::Result<Instant>;
 
 /// The steps of recovery. All shards of a node must complete each before any starts the next. They
 /// block, and precede all requests.
-#[doc(hidden)] // For drivers only; not part of the embedded API.
-impl Shard {
+impl Store {
     /// Reads the markers of a freshly opened store.
     pub fn read_markers(&mut self) -> ShardMarkers {
-        let has_lanes = self.has_log && self.stats().hidden_count > 0;
-        let mut markers = ShardMarkers::read((self.index, self.range), |key| {
+        let has_lanes = self.shard.has_log && self.shard.stats().hidden_count > 0;
+        let mut markers = ShardMarkers::read((self.shard.index, self.shard.range), |key| {
             let read = |it: &mut Self| {
-                let record = if has_lanes { it.peek(it.key(key))? } else { None };
+                let record = if has_lanes { it.lookup::<false>(it.shard.key(key))? } else { None };
                 Ok::<_, Error>(record.map(|it| (it.version.timestamp, it.value.to_vec())))
             };
             self.with_blocking_reads(read)
         });
-        markers.is_damaged |= self.has_lost_records();
+        markers.is_damaged |= self.shard.has_lost_records();
         markers
     }
 
@@ -332,13 +338,13 @@ impl Shard {
         own: &ShardMarkers,
         run_disk: RunDisk<'_>,
     ) -> io::Result<bool> {
-        self.sequencer().resume_after(point.last_serial);
-        self.replica.store_mut().set_revocable(Some(Revocable::ALL));
+        self.shard.sequencer().resume_after(point.last_serial);
+        self.shard.replica.store_mut().set_revocable(Some(Revocable::ALL));
         let Some(cut) = point.cut(own) else { return Ok(false) };
-        let (undone, horizon) = (cut..=self.clock.latest(), own.lanes[0].1.horizon);
+        let (undone, horizon) = (cut..=self.shard.clock.latest(), own.lanes[0].1.horizon);
 
         self.write_durably(|it| it.log_horizon(horizon, Some(undone.clone())), run_disk)?;
-        match self.replica.store_mut().roll_back(undone) {
+        match self.shard.replica.store_mut().roll_back(undone) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 tracing::warn!(
                     "the backend cannot roll back, so a transaction is partially applied"
@@ -346,7 +352,7 @@ impl Shard {
             }
             result => result?,
         }
-        self.advance_clock(self.replica.store().version_max().timestamp);
+        self.shard.advance_clock(self.shard.replica.store().version_max().timestamp);
         self.write_durably(|it| it.log_horizon(horizon, None), run_disk)?;
 
         Ok(true)
@@ -361,7 +367,7 @@ impl Shard {
     ) -> bool {
         let is_retired = own.lanes.len() == 1
             || self.write_durably(|it| it.log_horizon(point.last_serial, None), run_disk).is_ok();
-        self.replica.store_mut().set_revocable(None);
+        self.shard.replica.store_mut().set_revocable(None);
         is_retired
     }
 
@@ -371,7 +377,7 @@ impl Shard {
         let count = if own.lanes == [Default::default()] { 0 } else { own.lanes.len() as u32 };
         // After an error or a crash, the remaining lanes must be the lowest.
         let _ = self.with_blocking_reads(|it| {
-            (0..count).rev().try_for_each(|lane| it.apply_reserved(it.lane_write(lane, None)))
+            (0..count).rev().try_for_each(|lane| it.apply_reserved(it.shard.lane_write(lane, None)))
         });
         self.hold = None;
     }
@@ -383,15 +389,15 @@ impl Shard {
     ) -> io::Result<()> {
         while let Err(error) = self.with_blocking_reads(&write) {
             match error {
-                Error::Busy => self.tick(run_disk()?),
+                Error::Busy => self.shard.tick(run_disk()?),
                 Error::DiskFull => return Err(io::ErrorKind::StorageFull.into()),
                 error => return Err(io::Error::other(error)),
             }
         }
         self.hold = None;
         loop {
-            self.tick(run_disk()?);
-            match self.hold_state(self.markers.logged.1) {
+            self.shard.tick(run_disk()?);
+            match self.shard.hold_state(self.shard.markers.logged.1) {
                 HoldState::Waiting => {}
                 HoldState::Durable => return Ok(()),
                 HoldState::Lost => return Err(io::Error::other(Error::NotDurable)),

@@ -1,21 +1,215 @@
-//! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
+//! The reads and writes of stored records.
 
-use bytes::Bytes;
-use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{TokenKey, ValueType, WallTime};
-use gridkv_storage::{Lookup, Record};
+use std::sync::atomic::Ordering;
 
-use super::task_reads::Usage;
-use super::{Key, Shard};
+use gridkv_cluster::model::field_expiries::FieldExpiries;
+use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
+use gridkv_storage::{
+    Accepted, Applied, Entry, Error as StoreError, KeyRange, Lookup, OnDisk, Record, Step,
+};
+
+use super::{Key, Role, SMALL_VALUE_BYTES, Shard, Store};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 
-/// Returns the record, or `WrongType` if it is not a string.
-#[inline]
-pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>> {
-    let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
-    if is_string { Ok(record) } else { Err(Error::WrongType) }
+/// Maximum total size of the values that a transaction requests from disk at once.
+const READ_BATCH_BYTES_MAX: usize = 256 << 20;
+
+impl Store {
+    /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
+    #[inline(always)]
+    pub(super) fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        if self.shard.has_log {
+            self.prepare_read(key)?;
+        }
+        let Shard { replica, budget, changed_keys, now, .. } = &mut self.shard;
+        let lookup = if TOUCH {
+            replica.store_mut().get(key.token, key.bytes, *now)
+        } else {
+            replica.store().peek(key.token, key.bytes, *now)
+        };
+        match lookup {
+            Lookup::Found(record) => Ok(Some(
+                RecordDecoder { budget, changed_keys, now: *now }.decode(key.bytes, record),
+            )),
+            Lookup::Absent => Ok(None),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
+        }
+    }
+
+    /// Writes a tombstone for an absent key, without reporting a change.
+    pub(crate) fn erase(&mut self, key: Key<'_>) -> Result<()> {
+        let Shard { replica, clock, now, .. } = &mut self.shard;
+        let tombstone = Mutation::new(key.bytes, None, clock.tick(*now));
+        let applied = replica.store_mut().apply(key.token, &tombstone, *now);
+        applied.map(|_| self.on_write()).map_err(|error| self.on_store_error(error))
+    }
+
+    /// Returns true if the key has a value, without loading it. Counts as an access to the key.
+    pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool> {
+        if self.shard.has_log {
+            self.hold_for_key(key);
+            self.load_if_unknown(key)?;
+        }
+        if self.shard.changed_keys.directory().is_tracked() {
+            return self.touch_tracked(key);
+        }
+        let lookup = self.shard.replica.store_mut().get(key.token, key.bytes, self.shard.now);
+        is_present(lookup).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
+    }
+
+    /// [`Shard::touch`] for when a client may cache the result, which must then be invalidated when
+    /// the record expires.
+    #[cold]
+    fn touch_tracked(&mut self, key: Key<'_>) -> Result<bool> {
+        let store = self.shard.replica.store_mut();
+        let expiry = match store.get(key.token, key.bytes, self.shard.now) {
+            Lookup::Absent => return Ok(false),
+            Lookup::Found(record) => Some(record.expires_at),
+            Lookup::OnDisk => store.expiry_on_disk(key.token, key.bytes),
+            Lookup::Unknown => None,
+        };
+        let Some(expires_at) = expiry else {
+            return self.lookup::<false>(key).map(|record| record.is_some());
+        };
+        self.shard.changed_keys.on_cached(key.bytes, None, expires_at, self.shard.now);
+        Ok(true)
+    }
+
+    /// Returns true if the key has a value, without loading it. Does not count as an access.
+    #[inline]
+    pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
+        if self.shard.has_log {
+            self.hold_for_key(key);
+            self.load_if_unknown(key)?;
+        }
+        let lookup = self.shard.replica.store().peek(key.token, key.bytes, self.shard.now);
+        is_present(lookup).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
+    }
+
+    /// Returns the version of the key's value, without loading it. Does not count as an access.
+    pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
+        if !self.contains(key)? {
+            return Ok(None);
+        }
+        match self.shard.replica.store_mut().accepted(key.token, key.bytes) {
+            Accepted::Value(record) => Ok(Some(record.version)),
+            Accepted::OnDisk(version) => Ok(Some(version)),
+            Accepted::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
+            Accepted::Nothing | Accepted::Deleted(_) | Accepted::Expired(..) => Ok(None),
+        }
+    }
+
+    /// Assigns a version to a mutation and applies it.
+    pub(super) fn apply(
+        &mut self,
+        token: Token,
+        mut mutation: Mutation<'_>,
+        role: Role,
+    ) -> Result<bool> {
+        let key = Key { bytes: mutation.key, token };
+        if self.shard.has_log {
+            self.shard.check_condemned()?;
+            self.load_if_unknown(key)?;
+        }
+        mutation.version = self.shard.clock.tick(self.shard.now);
+        match self.shard.replica.apply(key.token, &mutation, self.shard.now) {
+            Ok(Applied::Won { replaced }) => {
+                self.on_write();
+                Ok(replaced)
+            }
+            Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
+            Err(StoreError::OutOfMemory { .. } | StoreError::DiskFull)
+                if role == Role::Consumer =>
+            {
+                let (replaced, batch) = (self.contains(key)?, [(token, mutation)]);
+                self.commit(&batch, role).map(|()| replaced)
+            }
+            Err(error) => Err(self.on_store_error(error)),
+        }
+    }
+
+    /// Converts the store's rejection of a write into the caller's error.
+    pub(crate) fn on_store_error(&mut self, error: StoreError) -> Error {
+        match error {
+            StoreError::Busy(ticket) => self.missing.need_ticket(ticket),
+            StoreError::DiskFull => Error::DiskFull,
+            StoreError::LogFailed => Error::LogFailed,
+            StoreError::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
+                self.shard.replica.set_rejected_bytes(needed_bytes);
+                Error::OutOfMemory { used_bytes, max_bytes }
+            }
+            StoreError::TooLarge { value_bytes, .. } => {
+                Error::ValueTooLarge { bytes: value_bytes, max_bytes: self.shard.value_bytes_max }
+            }
+        }
+    }
+
+    /// Returns true if the current call has requested as many records as may be read at once.
+    pub(crate) fn is_read_batch_full(&self) -> bool {
+        let value_bytes = self.shard.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
+        self.missing.records.len() * value_bytes >= READ_BATCH_BYTES_MAX
+    }
+
+    /// Visits about `budget` index slots in token order. Returns the token at which to resume.
+    pub fn scan(
+        &mut self,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(Entry<'_>),
+    ) -> Result<Option<Token>> {
+        self.hold_for_scan();
+        match self.shard.replica.store_mut().scan(from, budget, self.shard.now, visit) {
+            Step::Done(next) => Ok(next),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+        }
+    }
+
+    /// Visits keys in byte order: see [`gridkv_storage::Keyspace::scan_range`]. Returns `None` if
+    /// the shard does not keep that order.
+    pub fn scan_range(
+        &mut self,
+        range: &KeyRange,
+        budget: usize,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<Option<Vec<u8>>>> {
+        self.hold_for_scan();
+        match self.shard.replica.store_mut().scan_range(range, budget, self.shard.now, visit) {
+            None => Ok(self.shard.scan_index(range, budget, visit)),
+            Some(Step::Done(next)) => Ok(Some(next)),
+            Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket)),
+        }
+    }
+
+    /// Returns a random key, or `None` if the shard has none.
+    pub fn random_key(&mut self) -> Result<Option<Vec<u8>>> {
+        self.hold_for_scan();
+        match self.shard.replica.store_mut().random(self.shard.now) {
+            Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+        }
+    }
+
+    pub(crate) fn clear(&mut self) -> Result<()> {
+        self.shard.check_condemned()?;
+        let version = self.shard.clock.tick(self.shard.now);
+        self.shard.replica.clear(version).map_err(|error| self.on_store_error(error))?;
+        self.shard.owners.on_cleared(..);
+        self.shard.database_use.clear();
+        self.on_markers_cleared();
+        self.on_write();
+        Ok(())
+    }
+}
+
+/// Returns whether a lookup found a value, in memory or on disk.
+fn is_present(lookup: Lookup<'_>) -> Result<bool, OnDisk> {
+    match lookup {
+        Lookup::Found(_) | Lookup::OnDisk => Ok(true),
+        Lookup::Absent => Ok(false),
+        Lookup::Unknown => Err(OnDisk),
+    }
 }
 
 /// Converts a stored record into the form that commands see.
@@ -56,121 +250,6 @@ impl RecordDecoder<'_> {
         if record.value_type == ValueType::Collection {
             return crate::root::key_expiry(record.value, expires_at);
         }
-        hash.map_or(expires_at, |hash| Fields::new(hash).key_expiry(expires_at))
-    }
-}
-
-#[doc(hidden)] // For drivers only; not part of the embedded API.
-impl Shard {
-    /// Returns the string under `key`, or [`Error::WrongType`] for another type. Counts as an
-    /// access to the key.
-    #[inline]
-    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        require_string(self.lookup::<true>(key)?)
-    }
-
-    /// Like `read`, for the hottest caller. Returns only the value.
-    #[inline(always)]
-    pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
-        match self.lookup::<true>(key)? {
-            Some(Record { value, value_type: ValueType::String, .. }) => Ok(Some(value)),
-            Some(_) => Err(Error::WrongType),
-            None => Ok(None),
-        }
-    }
-
-    /// See [`gridkv_storage::Records::share`].
-    pub(crate) fn share(&mut self, key: Key<'_>) -> Option<Bytes> {
-        self.replica.store_mut().share(key.token, key.bytes)
-    }
-
-    /// See [`gridkv_storage::Records::offer`].
-    pub(crate) fn offer(&mut self, buffer: Option<Bytes>) {
-        self.replica.store_mut().offer(buffer);
-    }
-
-    /// Like `read`, but treats other types as absent, as multi-key reads do.
-    #[inline]
-    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
-    }
-
-    /// Returns the record of `key`, of any type. Counts as an access to the key.
-    #[inline]
-    pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        self.lookup::<true>(key)
-    }
-
-    /// Returns the record of `key`, of any type. Does not count as an access.
-    #[inline]
-    pub fn peek(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        self.lookup::<false>(key)
-    }
-
-    /// Returns true if [`Shard::peek`] would have to wait for the disk.
-    pub fn is_on_disk(&self, key: Key<'_>) -> bool {
-        let found = self.replica.store().peek(key.token, key.bytes, self.now);
-        matches!(found, Lookup::OnDisk | Lookup::Unknown)
-    }
-
-    /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
-    #[inline(always)]
-    fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
-        if self.is_in_overlay(key) {
-            return self.read_overlay(key, if TOUCH { Usage::Access } else { Usage::Value });
-        }
-        if self.has_log {
-            self.prepare_read(key)?;
-        }
-        let (store, now) = (self.replica.store_mut(), self.now);
-        let lookup = if TOUCH {
-            store.get(key.token, key.bytes, now)
-        } else {
-            store.peek(key.token, key.bytes, now)
-        };
-        match lookup {
-            Lookup::Found(record) => {
-                let decoder =
-                    RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now };
-                Ok(Some(decoder.decode(key.bytes, record)))
-            }
-            Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.need_record(key.token, key.bytes)),
-        }
-    }
-
-    /// Writes a value of any type with the expiry of its key. Returns true if it replaced a value.
-    /// The root of a collection with pages may be written only to the key that its owner names.
-    pub fn write_as(
-        &mut self,
-        key: Key<'_>,
-        value_type: ValueType,
-        value: &[u8],
-        expires_at: Option<WallTime>,
-    ) -> Result<bool> {
-        match value_type {
-            ValueType::Hash => self.write_hash(key, value, expires_at),
-            ValueType::Collection => {
-                self.check_sizes(key, &[])?;
-                let mut value = value.to_vec();
-                let expires_at = crate::root::record_expiry(&mut value, expires_at);
-                let root = super::collections::mutation(key.bytes, Some(&value));
-                self.apply(key.token, root.with_expiry(expires_at))
-            }
-            _ => self.write(key, value, expires_at),
-        }
-    }
-
-    /// Returns a random number generator for one command.
-    pub(crate) fn fork_rng(&mut self) -> fastrand::Rng {
-        self.rng.fork()
-    }
-
-    pub(crate) const fn token_key(&self) -> &TokenKey {
-        &self.token_key
-    }
-
-    pub(crate) fn changed_keys(&self) -> &ChangedKeys {
-        &self.changed_keys
+        hash.map_or(expires_at, |hash| FieldExpiries::of(hash).key_expiry(expires_at))
     }
 }

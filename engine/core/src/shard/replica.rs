@@ -2,23 +2,23 @@
 
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::HeadState;
-use gridkv_cluster::quorum::Archive;
-use gridkv_cluster::quorum::{Context, RecordError};
+use gridkv_cluster::quorum::{Archive, Context, RecordError};
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
 use gridkv_cluster::{HybridClock, Mutation, Slot, Token, Version};
 use gridkv_storage::replica::Response;
 use gridkv_storage::{Accepted, LogPosition, ReadError, Reserve};
 
-use super::{Key, Role, Shard};
+use super::{Key, Role, Shard, Store};
 use crate::error::{Error, Result};
 use crate::reply_to::ReplicaReplyTo;
 use crate::wait::Wait;
 
 /// Maximum number of records that one merge waits for concurrently.
 const MERGE_WAIT_COUNT_MAX: usize = 256;
+/// A larger buffer for heads is not reused.
+const HEAD_BYTES_KEPT: usize = 4 << 20;
 
-#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Handles a coordinator's request. Returns the reply unless it has to wait, in which case
     /// [`Shard::poll_reply`] returns it later.
@@ -152,16 +152,37 @@ impl Shard {
         }
     }
 
-    /// Permanently removes all records up to `version`. Fails like [`Shard::set`].
-    pub(crate) fn clear_through(&mut self, version: Version) -> Result<()> {
-        if version.timestamp > self.flushed_at {
-            self.flushed_at = version.timestamp;
-            self.owners.on_cleared(..);
+    /// Returns the reason why the store rejects new values, if it does.
+    pub(crate) fn lack_of_space(&self) -> Option<Reason> {
+        if self.is_disk_full() {
+            Some(Reason::DiskFull)
+        } else {
+            self.is_out_of_memory().then_some(Reason::OutOfMemory)
         }
-        if self.replica.store().cleared() >= version {
+    }
+
+    /// Returns true if the shard holds neither values nor tombstones.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.replica.is_empty()
+    }
+
+    /// Returns the highest version that the store  has ever used.
+    pub fn highest_version(&self) -> Version {
+        self.replica.version_watermark()
+    }
+}
+
+impl Store {
+    /// Permanently removes all records up to `version`. Fails like [`Self::apply`].
+    pub(crate) fn clear_through(&mut self, version: Version) -> Result<()> {
+        if version.timestamp > self.shard.flushed_at {
+            self.shard.flushed_at = version.timestamp;
+            self.shard.owners.on_cleared(..);
+        }
+        if self.shard.replica.store().cleared() >= version {
             return Ok(());
         }
-        self.replica.clear_through(version).map_err(|error| self.on_store_error(error))?;
+        self.shard.replica.clear_through(version).map_err(|error| self.on_store_error(error))?;
         self.on_write();
         Ok(())
     }
@@ -171,22 +192,23 @@ impl Shard {
         &'a mut self,
         key: Key<'a>,
     ) -> Result<Option<Mutation<'a>>, RecordError> {
-        let (version, expires_at) = match self.replica.store_mut().accepted(key.token, key.bytes) {
-            Accepted::Nothing => return Ok(None),
-            Accepted::Value(record) => return Ok(Some(record.mutation(key.bytes))),
-            Accepted::Deleted(version) => (version, None),
-            Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
-            Accepted::OnDisk(_) | Accepted::Unknown => {
-                self.missing.need_record(key.token, key.bytes);
-                return Err(RecordError::Busy);
-            }
-        };
+        let (version, expires_at) =
+            match self.shard.replica.store_mut().accepted(key.token, key.bytes) {
+                Accepted::Nothing => return Ok(None),
+                Accepted::Value(record) => return Ok(Some(record.mutation(key.bytes))),
+                Accepted::Deleted(version) => (version, None),
+                Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
+                Accepted::OnDisk(_) | Accepted::Unknown => {
+                    self.missing.need_record(key.token, key.bytes);
+                    return Err(RecordError::Busy);
+                }
+            };
         Ok(Some(Mutation::new(key.bytes, None, version).with_expiry(expires_at)))
     }
 
     /// Returns the version of that record without loading its value, or [`Version::ZERO`].
     pub(crate) fn stored_version(&mut self, key: Key<'_>) -> Result<Version, RecordError> {
-        self.replica.store_mut().accepted(key.token, key.bytes).version().map_err(|_| {
+        self.shard.replica.store_mut().accepted(key.token, key.bytes).version().map_err(|_| {
             self.missing.need_record(key.token, key.bytes);
             RecordError::Busy
         })
@@ -211,7 +233,7 @@ impl Shard {
     ) -> Result<(), RecordError> {
         let mut result = Ok(());
         for (token, record) in records.filter(|(_, record)| record.version > horizon) {
-            if let Err(error) = self.replica.merge(token, &record, self.now, reserve) {
+            if let Err(error) = self.shard.replica.merge(token, &record, self.shard.now, reserve) {
                 result = Err(self.on_replica_error(error));
                 if result != Err(RecordError::Busy)
                     || self.missing.tickets.len() >= MERGE_WAIT_COUNT_MAX
@@ -220,7 +242,7 @@ impl Shard {
                 }
             }
         }
-        self.refresh_appended();
+        self.shard.refresh_appended();
         result
     }
 
@@ -231,24 +253,18 @@ impl Shard {
         slot: Slot,
         head: Option<&HeadState<'_>>,
     ) -> Result<(), RecordError> {
-        if !self.has_log {
+        if !self.shard.has_log {
             return Ok(());
         }
-        let result = self.with_scratch(|shard, bytes| {
-            head.iter().for_each(|head| head.pack(bytes));
-            shard.replica.store_mut().put_head(slot, head.map(|_| &bytes[..]))
-        });
-        self.refresh_appended();
-        result.map_err(|error| self.on_replica_error(error))
-    }
-
-    /// Returns the reason why the store rejects new values, if it does.
-    pub(crate) fn lack_of_space(&self) -> Option<Reason> {
-        if self.is_disk_full() {
-            Some(Reason::DiskFull)
-        } else {
-            self.is_out_of_memory().then_some(Reason::OutOfMemory)
+        let Shard { replica, head_bytes, .. } = &mut self.shard;
+        head_bytes.clear();
+        head.iter().for_each(|head| head.pack(head_bytes));
+        let result = replica.store_mut().put_head(slot, head.map(|_| &head_bytes[..]));
+        if head_bytes.capacity() > HEAD_BYTES_KEPT {
+            *head_bytes = Vec::new();
         }
+        self.shard.refresh_appended();
+        result.map_err(|error| self.on_replica_error(error))
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {
@@ -259,15 +275,5 @@ impl Shard {
             Error::ValueTooLarge { .. } => Reason::TooLarge,
             _ => Reason::Failed,
         })
-    }
-
-    /// Returns true if the shard holds neither values nor tombstones.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.replica.is_empty()
-    }
-
-    /// Returns the highest version that the store  has ever used.
-    pub fn highest_version(&self) -> Version {
-        self.replica.version_watermark()
     }
 }

@@ -6,10 +6,10 @@ use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
 use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
 
+use super::{Shard, ShardOptions, Store, View};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
-use crate::shard::{Shard, ShardOptions};
 use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
 
 /// The number of records that are prefetched together.
@@ -67,7 +67,7 @@ pub struct Shards {
     first_index: u16,
     /// The number of shards, even while they are lent.
     owned_count: u16,
-    shards: Vec<Shard>,
+    shards: Vec<View>,
     /// True if the token key has been replaced.
     was_rekeyed: bool,
     next_to_expire: usize,
@@ -91,7 +91,7 @@ impl Shards {
         assert_eq!(stores.len(), layout.shards_of(local_core).count());
         let owned_count = u16::try_from(stores.len()).expect("at most the shard count");
         let open = |(index, store)| {
-            Shard::new(index, layout.shard_count, store, options.clone(), budget.clone())
+            View::new(index, layout.shard_count, store, options.clone(), budget.clone())
         };
         let shards = layout.shards_of(local_core).zip(stores).map(open).collect();
         let ShardOptions { token_key, changed_keys, .. } = options;
@@ -147,22 +147,15 @@ impl Shards {
         if self.layout.core_count == 1 { self.local_core } else { self.layout.core_of(token) }
     }
 
-    /// Returns the shards on which a [task](crate::shard::task) of `shard` runs: one for all tokens.
-    pub(crate) fn private(shard: &Shard) -> Self {
-        let (store, options) = shard.private_setup();
-        let layout = Layout { shard_count: 1, core_count: 1 };
-        Self::new(layout, 0, vec![store], options, shard.budget().separate())
-    }
-
     /// Returns the work budget of the current event loop iteration.
     #[inline]
     pub const fn budget(&self) -> &WorkBudget {
         &self.budget
     }
 
-    /// Returns the shard that owns `token`. Panics if it belongs to another core.
+    /// Returns the view of the shard that owns `token`. Panics if it belongs to another core.
     #[inline]
-    pub fn by_token(&mut self, token: Token) -> &mut Shard {
+    pub fn by_token(&mut self, token: Token) -> &mut View {
         self.by_index(self.layout.shard_of(token))
     }
 
@@ -178,7 +171,7 @@ impl Shards {
 
     /// Returns a shard by its index in the node. Panics if it belongs to another core.
     #[inline]
-    pub(crate) fn by_index(&mut self, index: u16) -> &mut Shard {
+    pub(crate) fn by_index(&mut self, index: u16) -> &mut View {
         &mut self.shards[usize::from(index - self.first_index)]
     }
 
@@ -205,7 +198,7 @@ impl Shards {
     /// Sets the time used for expiry and for new versions. The driver calls this at the start of
     /// each event loop iteration.
     pub fn set_now(&mut self, now: WallTime) {
-        for shard in &mut self.shards {
+        for shard in self.iter_mut() {
             shard.set_now(now);
             shard.with_gate(|gate| gate.set_now(now));
         }
@@ -249,19 +242,19 @@ impl Shards {
             return 0;
         }
         self.next_to_expire = (self.next_to_expire + 1) % self.shards.len();
-        self.shards[self.next_to_expire].collect_expired(budget, cutoff)
+        self.shards[self.next_to_expire].store().shard.collect_expired(budget, cutoff)
     }
 
     /// Lets each store do its pending work.
     pub(crate) fn tick(&mut self, now: Instant) {
-        for shard in &mut self.shards {
+        for shard in self.iter_mut() {
             shard.tick(now);
         }
     }
 
     /// Returns the next ticket that is ready.
     pub(crate) fn poll_ready(&mut self) -> Option<(Wait, Result<(), ReadError>)> {
-        self.shards.iter_mut().find_map(|shard| {
+        self.iter_mut().find_map(|shard| {
             let (ticket, result) = shard.poll_ready()?;
             Some((Wait { shard: shard.index(), ticket }, result))
         })
@@ -270,7 +263,7 @@ impl Shards {
     /// Releases the values that were read for a ticket.
     pub(crate) fn release(&mut self, wait: Wait) {
         if !wait.is_pause() {
-            self.by_index(wait.shard).release(wait.ticket);
+            self.by_index(wait.shard).store().shard.release(wait.ticket);
         }
     }
 
@@ -287,7 +280,7 @@ impl Shards {
     /// Takes the tickets that the last job must wait for before it is retried. They are empty if it
     /// has completed.
     pub(crate) fn take_waits(&mut self) -> Waits {
-        let waits: Waits = self.shards.iter_mut().flat_map(Shard::take_waits).collect();
+        let waits: Waits = self.stores().flat_map(Store::take_waits).collect();
         if !waits.is_empty() {
             // The job has not returned data from the other shards either.
             self.take_holds();
@@ -297,52 +290,76 @@ impl Shards {
 
     /// Discards the waits of a job that will not be retried.
     pub(crate) fn discard_waits(&mut self) {
-        self.shards.iter_mut().for_each(Shard::discard_waits);
+        self.stores().for_each(Store::discard_waits);
     }
 
     /// Takes the positions that must be durable before the last job's result may be sent.
     pub(crate) fn take_holds(&mut self) -> DurablePoints {
-        self.shards.iter_mut().filter_map(Shard::take_hold).collect()
+        self.stores().filter_map(Store::take_hold).collect()
     }
 
     /// Returns the state of a hold as of the last event loop iteration.
     pub fn hold_state(&self, hold: DurablePoint) -> HoldState {
-        self.shards[usize::from(hold.shard - self.first_index)].hold_state(hold.position)
+        let shard = self.shards[usize::from(hold.shard - self.first_index)].shard();
+        shard.expect("a core has no task among its views").hold_state(hold.position)
     }
 
     /// Returns, for each shard, the position up to which holds are either durable or lost.
     pub(crate) fn resolved_positions(&self) -> SmallVec<[(u16, LogPosition); 8]> {
-        self.shards.iter().map(|shard| (shard.index(), shard.resolved_position())).collect()
+        self.iter().map(|shard| (shard.index(), shard.resolved_position())).collect()
     }
 
     /// Returns true if the stores have write-ahead logs, and therefore work in every iteration.
     #[inline]
     pub fn have_logs(&self) -> bool {
-        self.shards.first().is_some_and(Shard::has_log)
-    }
-
-    pub(crate) fn as_slice(&self) -> &[Shard] {
-        &self.shards
+        self.iter().next().is_some_and(Shard::has_log)
     }
 
     /// Returns the vector of shards, so that the core can lend it.
-    pub(crate) const fn as_vec_mut(&mut self) -> &mut Vec<Shard> {
+    pub(crate) const fn as_vec_mut(&mut self) -> &mut Vec<View> {
         &mut self.shards
     }
 
     /// Holds the result of the current job until `hold` is durable.
     pub fn hold(&mut self, hold: DurablePoint) {
-        self.by_index(hold.shard).hold_until(hold.position);
+        self.by_index(hold.shard).store().hold_until(hold.position);
     }
 
     /// Returns the shards in order.
     pub fn iter(&self) -> impl Iterator<Item = &Shard> {
-        self.shards.iter()
+        self.shards.iter().filter_map(View::shard)
     }
 
     /// Returns the shards in order.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
+        self.stores().map(|it| &mut it.shard)
+    }
+
+    /// Returns the stores in order.
+    pub fn stores(&mut self) -> impl Iterator<Item = &mut Store> {
+        self.shards.iter_mut().map(View::store)
+    }
+
+    /// Returns the views in order.
+    pub fn views(&mut self) -> impl Iterator<Item = &mut View> {
         self.shards.iter_mut()
+    }
+
+    /// Returns the store of the shard that owns `token`. Panics if it belongs to another core.
+    #[inline]
+    pub fn store(&mut self, token: Token) -> &mut Store {
+        self.by_token(token).store()
+    }
+
+    /// Returns the shard that owns `token`. Panics if it belongs to another core.
+    #[inline]
+    pub fn shard(&mut self, token: Token) -> &mut Shard {
+        &mut self.store(token).shard
+    }
+
+    /// Returns the order of the node's transactions. Panics if the core has no shard.
+    pub(crate) fn sequencer(&self) -> &super::sequencer::Sequencer {
+        self.iter().next().expect("the core has a shard").sequencer()
     }
 }
 
@@ -361,13 +378,13 @@ pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<RolledLogs, Error> + Sen
     let mut rolled_count = 0;
     // The job is retried if a log has no space to roll. Logs that were already rolled are skipped.
     move |shards: &mut Shards| {
-        for shard in shards.iter_mut().skip(rolled_count) {
+        for shard in shards.stores().skip(rolled_count) {
             shard.roll_log()?;
             rolled_count += 1;
         }
         let logs = shards.iter().filter_map(Shard::log_stats);
         let record_count = logs.map(|log| log.record_count).sum();
-        let files = shards.iter_mut().map(Shard::sealed_files).collect();
+        let files = shards.stores().map(Store::sealed_files).collect();
         Ok(RolledLogs { files, record_count })
     }
 }

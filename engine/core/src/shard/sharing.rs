@@ -34,7 +34,6 @@ impl Sharing {
     }
 }
 
-#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
     /// Returns `None` if the store cannot be read by other threads.
     pub(crate) fn share_reads(&mut self) -> Option<SharedReader> {

@@ -10,9 +10,9 @@ use smallvec::SmallVec;
 use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
 use crate::root::Id;
-use crate::shard::overlay::KeyWrite;
 use crate::shard::sequencer::{Decision, ShardIds};
-use crate::shard::{Key, Role, Shard, Shards};
+use crate::shard::view::write_set::KeyWrite;
+use crate::shard::{Key, Role, Shard, Shards, Store};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;
@@ -68,11 +68,11 @@ impl Commit {
     /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
-            for shard in shards.iter_mut().skip(self.done_count) {
-                if !self.spares_databases || shard.databases().is_empty() {
-                    shard.clear()?;
+            for store in shards.stores().skip(self.done_count) {
+                if !self.spares_databases || store.shard.databases().is_empty() {
+                    store.clear()?;
                     // A crash between the syncs of two shards keeps half of the flush.
-                    shard.request_sync();
+                    store.shard.request_sync();
                 }
                 self.done_count += 1;
             }
@@ -88,9 +88,9 @@ impl Commit {
         if self.done_count < self.writes.len() {
             let rest = &self.writes[self.done_count..];
             let part = &rest[..writes_per_iteration(rest)];
-            for shard in shards.iter_mut() {
-                let mutations = shard.assign_versions(part);
-                shard.apply_all(&mutations);
+            for store in shards.stores() {
+                let mutations = store.shard.assign_versions(part);
+                store.apply_all(&mutations);
             }
             self.done_count += part.len();
             shards.budget().add(WorkBudget::PER_ITERATION);
@@ -105,7 +105,7 @@ impl Commit {
     /// it must be repeated after its holds.
     pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<bool> {
         if self.is_flush {
-            return Ok(!try_map_all(shards.iter_mut(), Shard::retire_markers)?.contains(&false));
+            return Ok(!try_map_all(shards.stores(), Store::retire_markers)?.contains(&false));
         }
         self.write_new_pages(shards)?;
         if !self.is_prepared {
@@ -114,7 +114,7 @@ impl Commit {
         }
         let markers = self.markers(shards);
         if !markers.is_empty() {
-            shards.as_slice()[0].check_sequencer()?;
+            shards.iter().take(1).try_for_each(Shard::check_sequencer)?;
             self.admit(shards, &markers)?;
         }
         Ok(true)
@@ -132,7 +132,7 @@ impl Commit {
         if self.new_pages.is_none()
             && shards.have_logs()
             && self.writes.iter().map(cost).sum::<usize>()
-                > shards.as_slice()[0].steps.step_work() / 4
+                > shards.views().next().map_or(0, |it| it.slice.step_work / 4)
         {
             let owners = self.writes.iter().filter(|it| is_owner(&it.key) && it.value.is_some());
             let ids = try_map_all(owners, |it| {
@@ -153,16 +153,16 @@ impl Commit {
             if exists(shards, page) == Err(Error::Busy) {
                 try_map_all(pages.iter().rev().take(LOOKAHEAD_COUNT), |it| exists(shards, it))?;
             }
-            let shard = shards.by_token(page.token);
-            let mutations = shard.assign_versions(std::slice::from_ref(page));
-            shard.admit(&mutations, page.role).map(|()| shard.apply_all(&mutations))?;
+            let (token, store) = (page.token, shards.store(page.token));
+            let mutations = store.shard.assign_versions(std::slice::from_ref(page));
+            store.admit(&mutations, page.role).map(|()| store.apply_all(&mutations))?;
             // The record that follows the pages has a later hold.
-            shard.take_hold();
-            shard.budget().add(cost(page));
+            store.take_hold();
+            shards.budget().add(cost(page));
             gridkv_cluster::probe!(true, "a page is written before its commit");
             pages.pop();
-            if shard.budget().is_spent() {
-                return Err(shard.pause());
+            if shards.budget().is_spent() {
+                return Err(shards.store(token).pause());
             }
         }
         Ok(())
@@ -181,8 +181,8 @@ impl Commit {
         };
         let by_shard: ShardMutations<'_> = shards.iter_mut().map(assign).collect();
         let role = Role::of_all(self.writes.iter().map(|it| it.role));
-        for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
-            if self.is_prepared { shard.readmit(mutations) } else { shard.admit(mutations, role) }?;
+        for (store, mutations) in shards.stores().zip(&by_shard) {
+            if self.is_prepared { store.readmit(mutations) } else { store.admit(mutations, role) }?;
         }
         Ok(by_shard)
     }
@@ -195,10 +195,10 @@ impl Commit {
         if !shards.have_logs() && writes_per_iteration(&self.writes) < self.writes.len() {
             return Ok(0);
         }
-        for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
-            match self.decision.as_ref().filter(|_| self.marked.contains(&shard.index())) {
-                Some(decision) => shard.apply_marked(decision.serial, mutations),
-                None => shard.apply_all(mutations),
+        for (store, mutations) in shards.stores().zip(&by_shard) {
+            match self.decision.as_ref().filter(|_| self.marked.contains(&store.shard.index())) {
+                Some(decision) => store.apply_marked(decision.serial, mutations),
+                None => store.apply_all(mutations),
             }
         }
         shards.budget().add(self.writes.iter().map(cost).sum());
@@ -208,7 +208,7 @@ impl Commit {
 
 /// Some stores must read from disk to know whether a key exists, before they can write it.
 fn exists(shards: &mut Shards, write: &KeyWrite) -> Result<bool> {
-    shards.by_token(write.token).contains(Key { bytes: &write.key, token: write.token })
+    shards.store(write.token).contains(Key { bytes: &write.key, token: write.token })
 }
 
 fn cost(write: &KeyWrite) -> usize {

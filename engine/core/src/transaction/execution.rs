@@ -26,17 +26,18 @@ use smallvec::SmallVec;
 use super::commit::Commit;
 use super::locks::BranchId;
 use crate::error::Error;
+use crate::exec::attempt::Work;
 use crate::exec::job::{Access, Job};
 use crate::exec::requests::is_late;
 use crate::exec::scope::Reach;
+use crate::exec::task::{Step, Task};
 use crate::exec::transaction::{Replies, Transaction};
 use crate::resp::failure::Failure;
-use crate::shard::attempt::Work;
-use crate::shard::overlay::SMALL_TRANSACTION_BYTES;
 use crate::shard::sequencer::ShardIds;
-use crate::shard::task::{Isolation, Output, PART_WORK, Step, Task};
-use crate::shard::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
-use crate::shard::{Shard, Shards};
+use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
+use crate::shard::view::task_reads::{Found, Query, Read, Usage, copy_bytes, sort_reads};
+use crate::shard::view::write_set::SMALL_TRANSACTION_BYTES;
+use crate::shard::{Shard, Shards, View};
 
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
@@ -330,7 +331,7 @@ impl Execution {
         self.participant(core).wanted = wanted;
         copied?;
         if let Some(query) = self.query.as_mut().filter(|it| shards.owns(it.token)) {
-            (query.work)(shards.by_token(query.token))?;
+            (query.work)(shards.store(query.token))?;
             self.query = None;
         }
         self.participant(core).is_served = true;
@@ -374,7 +375,7 @@ impl Execution {
             shard.budget().add(PART_WORK);
             // Requesting a record is cheap, whereas each further step waits for the disk again.
             let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
-            if (may_pause && shard.budget().is_spent()) || shard.is_read_batch_full() {
+            if (may_pause && shard.budget().is_spent()) || shard.store().is_read_batch_full() {
                 break;
             }
         }
@@ -413,35 +414,35 @@ impl Execution {
             return Ok(Next::Restart);
         }
         match task.step(shards.by_token(token)) {
-            Step::Paused => Err(shards.by_token(token).pause().into()),
+            Step::Paused => Err(shards.store(token).pause().into()),
             Step::Waiting => self.request(task, shards),
             Step::Done(output) => self.finish(output?, shards).map(|()| Next::Commit),
         }
     }
 
-    fn start_task(&mut self, core: usize, shard: &mut Shard) -> Result<TransactionTask, Error> {
+    fn start_task(&mut self, core: usize, shard: &mut View) -> Result<TransactionTask, Error> {
         if !TransactionTask::can_start(shard) {
-            return Err(shard.pause());
+            return Err(shard.store().pause());
         }
         self.now = self.copied_at.max(shard.now());
         let (transactions, is_large) =
             (self.transactions.clone(), std::mem::take(&mut self.is_large));
         let reach = if self.reachable.is_empty() { Reach::None } else { Reach::Node };
         let closure = self.job.as_mut().and_then(|job| job.detach());
-        let run = move |shards: &mut Shards| {
+        let run = move |view: &mut View| {
             if is_large {
-                shards.by_index(0).read_ahead_keys(reads(&transactions))?;
+                view.read_ahead_keys(reads(&transactions))?;
             }
             let Some(closure) = closure else {
-                return run_all(&transactions, shards.by_index(0), reach);
+                return run_all(&transactions, view, reach);
             };
-            closure(shards, &mut Vec::new());
+            closure(view, &mut Vec::new());
             Ok(Vec::new())
         };
         let saved_now = shard.now();
-        shard.set_now(self.now);
+        shard.store().shard.set_now(self.now);
         let task = Task::new(shard, Isolation::Locks, run);
-        shard.set_now(saved_now);
+        shard.store().shard.set_now(saved_now);
         let mut task = task?;
         if is_large {
             task.expect_long();
@@ -524,7 +525,7 @@ impl Execution {
         let commits = self.participants.iter_mut().map(|it| &mut it.commit).chain([own]);
         let mut decision = None;
         for commit in commits.filter(|it| !it.marked.is_empty()) {
-            let decide = || shards.as_slice()[0].sequencer().decide(&commit.marked);
+            let decide = || shards.sequencer().decide(&commit.marked);
             commit.decision = Some(Arc::clone(decision.get_or_insert_with(decide)));
         }
     }
@@ -543,7 +544,7 @@ fn reads(transactions: &Group) -> impl Iterator<Item = (&[u8], Usage)> {
 /// Runs transactions on one write set, as long as they may share their time for expiry.
 fn run_all(
     transactions: &Group,
-    shard: &mut Shard,
+    shard: &mut View,
     reach: Reach<'_>,
 ) -> Result<Vec<Replies>, Error> {
     let mut replies = Vec::with_capacity(transactions.len());

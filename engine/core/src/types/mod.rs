@@ -16,6 +16,7 @@ mod stream;
 
 use std::ops::Range;
 
+use gridkv_cluster::{ValueType, WallTime};
 use smallvec::SmallVec;
 
 use self::btree::{Collection, Direction};
@@ -27,21 +28,23 @@ pub(crate) use self::sorted_set::{Cut, SortedSet};
 pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
 use crate::error::Error;
 use crate::root::Kind;
-use crate::shard::{Key, Shard};
+use crate::shard::view::pages::mutation;
+use crate::shard::{Key, View};
+use crate::types::hash::write_hash;
 
 /// Defines the functions that open a key as a view. They fail with [`Error::WrongType`] for another
 /// type, and show an absent key as empty.
 macro_rules! open_as {
     ($view:ident: $($name:ident = $open:ident),*) => {
         impl $view<'_, '_> {$(
-            #[doc = concat!("See [`Shard::", stringify!($open), "`].")]
+            #[doc = concat!("See [`btree::open::", stringify!($open), "`].")]
             #[inline]
             pub(crate) fn $name<T, E: From<Error>>(
-                shard: &mut Shard,
+                view: &mut View,
                 key: Key<'_>,
                 work: impl FnOnce(&mut $view<'_, '_>) -> Result<T, E>,
             ) -> Result<T, E> {
-                shard.$open(key, Kind::$view, |collection| work(&mut $view(collection)))
+                btree::open::$open(view, key, Kind::$view, |collection| work(&mut $view(collection)))
             }
         )*}
     };
@@ -105,4 +108,44 @@ pub(crate) fn window(
 /// Returns the number of ranks in a range.
 pub(crate) const fn span(ranks: &Range<u64>) -> u64 {
     ranks.end.saturating_sub(ranks.start)
+}
+
+/// Writes a value of any type with the expiry of its key. Returns true if it replaced a value.
+/// The root of a collection with pages may be written only to the key that its owner names.
+pub fn write_as(
+    view: &mut View,
+    key: Key<'_>,
+    value_type: ValueType,
+    value: &[u8],
+    expires_at: Option<WallTime>,
+) -> Result<bool, Error> {
+    match value_type {
+        ValueType::Hash => write_hash(view, key, value, expires_at),
+        ValueType::Collection => {
+            view.check_sizes(key, &[])?;
+            let mut value = value.to_vec();
+            let expires_at = crate::root::record_expiry(&mut value, expires_at);
+            let root = mutation(key.bytes, Some(&value));
+            view.apply(key.token, root.with_expiry(expires_at))
+        }
+        _ => view.write(key, value, expires_at),
+    }
+}
+
+/// Sets or removes the expiry by rewriting the value. Returns true if the key had a value. A
+/// time in the past deletes the key.
+pub(crate) fn set_expiry(
+    view: &mut View,
+    key: Key<'_>,
+    expires_at: Option<WallTime>,
+) -> Result<bool, Error> {
+    if expires_at.is_some_and(|time| time <= view.now()) {
+        return view.remove(key);
+    }
+    view.with_scratch(|view, scratch| {
+        let Some(record) = view.peek(key)? else { return Ok(false) };
+        let value_type = record.value_type;
+        scratch.extend_from_slice(record.value);
+        write_as(view, key, value_type, scratch, expires_at)
+    })
 }

@@ -19,7 +19,8 @@ use super::{Buffer, take, try_visit};
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::root::Kind;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, View};
+use crate::types::btree::open::read_collection;
 
 pub(super) const MEMBERS: usize = 0;
 /// The approximate time of a visit without its pages, in nanoseconds.
@@ -75,12 +76,12 @@ pub(crate) struct Members<'c, 's>(pub(crate) &'c mut Collection<'s>, pub(super) 
 impl Members<'_, '_> {
     /// Opens a key of `kind`, which is a set or a sorted set.
     pub(crate) fn read<T, E: From<Error>>(
-        shard: &mut Shard,
+        view: &mut View,
         key: Key<'_>,
         kind: Kind,
         work: impl FnOnce(&mut Members<'_, '_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        shard.read_collection(key, kind, |collection| work(&mut Members(collection, kind)))
+        read_collection(view, key, kind, |collection| work(&mut Members(collection, kind)))
     }
 
     pub(crate) fn len(&self) -> u64 {

@@ -5,8 +5,8 @@ use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 
 use gridkv_cluster::Token;
-use gridkv_core::commands::calls;
-use gridkv_core::commands::calls::{Call, End, EntryId, Scored, StreamEntry};
+use gridkv_core::commands::embedded::collections;
+use gridkv_core::commands::embedded::collections::{Call, End, EntryId, Scored, StreamEntry};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Access, Completion, Job, ReplicationHooks};
 use gridkv_core::pubsub::{Topic, TopicKind};
@@ -33,11 +33,15 @@ struct Pop<T> {
 }
 
 fn list_pop(end: End) -> Pop<Vec<u8>> {
-    Pop { end, remove: calls::list_pop, restore: calls::list_restore }
+    Pop { end, remove: collections::list_pop, restore: collections::list_restore }
 }
 
 fn sorted_pop(end: End) -> Pop<Scored> {
-    Pop { end, remove: calls::sorted_pop, restore: |_, member| calls::sorted_restore(member) }
+    Pop {
+        end,
+        remove: collections::sorted_pop,
+        restore: |_, member| collections::sorted_restore(member),
+    }
 }
 
 impl Target {
@@ -102,7 +106,7 @@ impl Target {
         let core = self.handle.node().layout.core_of(token);
         self.handle
             .caller()
-            .on_shards(core, move |shards| shards.by_token(token).report_changes())
+            .on_shards(core, move |shards| shards.shard(token).report_changes())
             .await?;
         self.handle.subscribe_to(Topic { kind: TopicKind::Key, name: self.key.clone() }).await
     }
@@ -165,12 +169,12 @@ handle!(StreamHandle, stream, "stream");
 impl ListHandle {
     /// Returns the number of elements.
     pub async fn count(&self) -> Result<u64, Error> {
-        self.0.run(calls::list_len()).await
+        self.0.run(collections::list_len()).await
     }
 
     /// Adds an element. Returns the new length.
     pub async fn push(&self, end: End, element: impl Into<Vec<u8>>) -> Result<u64, Error> {
-        self.0.run(calls::list_push(end, element.into())).await
+        self.0.run(collections::list_push(end, element.into())).await
     }
 
     /// Removes an element without waiting for one. Dropping the future returns the element, like
@@ -181,7 +185,7 @@ impl ListHandle {
 
     /// Returns the elements at those of `indexes` that exist.
     pub async fn range(&self, indexes: Range<u64>) -> Result<Vec<Vec<u8>>, Error> {
-        self.0.run(calls::list_range(indexes)).await
+        self.0.run(collections::list_range(indexes)).await
     }
 
     /// Returns a receiver that waits for elements and pops them.
@@ -194,50 +198,50 @@ impl ListHandle {
 impl SetHandle {
     /// Returns the number of members.
     pub async fn count(&self) -> Result<u64, Error> {
-        self.0.run(calls::set_len()).await
+        self.0.run(collections::set_len()).await
     }
 
     /// Adds a member. Returns true if it is new.
     pub async fn insert(&self, member: impl Into<Vec<u8>>) -> Result<bool, Error> {
-        self.0.run(calls::set_insert(member.into())).await
+        self.0.run(collections::set_insert(member.into())).await
     }
 
     /// Removes a member. Returns true if it existed.
     pub async fn remove(&self, member: impl Into<Vec<u8>>) -> Result<bool, Error> {
-        self.0.run(calls::set_remove(member.into())).await
+        self.0.run(collections::set_remove(member.into())).await
     }
 
     /// Returns true if the set has this member.
     pub async fn contains(&self, member: impl Into<Vec<u8>>) -> Result<bool, Error> {
-        self.0.run(calls::set_contains(member.into())).await
+        self.0.run(collections::set_contains(member.into())).await
     }
 
     /// Returns about `count` members and the next cursor. A scan starts and ends with cursor 0, and
     /// returns each member that exists throughout it exactly once.
     pub async fn scan(&self, cursor: u64, count: u64) -> Result<(Vec<Vec<u8>>, u64), Error> {
-        self.0.run(calls::set_scan(cursor, count)).await
+        self.0.run(collections::set_scan(cursor, count)).await
     }
 }
 
 impl SortedSetHandle {
     /// Returns the number of members.
     pub async fn count(&self) -> Result<u64, Error> {
-        self.0.run(calls::sorted_len()).await
+        self.0.run(collections::sorted_len()).await
     }
 
     /// Sets the score of a member, which must not be NaN. Returns true if the member is new.
     pub async fn insert(&self, member: impl Into<Vec<u8>>, score: f64) -> Result<bool, Error> {
-        self.0.run(calls::sorted_insert(member.into(), score)).await
+        self.0.run(collections::sorted_insert(member.into(), score)).await
     }
 
     /// Adds `delta` to the score of a member, or to 0 for a new one. Returns the new score.
     pub async fn increment(&self, member: impl Into<Vec<u8>>, delta: f64) -> Result<f64, Error> {
-        self.0.run(calls::sorted_increment(member.into(), delta)).await
+        self.0.run(collections::sorted_increment(member.into(), delta)).await
     }
 
     /// Removes a member. Returns true if it existed.
     pub async fn remove(&self, member: impl Into<Vec<u8>>) -> Result<bool, Error> {
-        self.0.run(calls::sorted_remove(member.into())).await
+        self.0.run(collections::sorted_remove(member.into())).await
     }
 
     /// Returns the number of members that precede `member`, and its score.
@@ -245,12 +249,12 @@ impl SortedSetHandle {
         &self,
         member: impl Into<Vec<u8>>,
     ) -> Result<Option<(u64, f64)>, Error> {
-        self.0.run(calls::sorted_rank(member.into())).await
+        self.0.run(collections::sorted_rank(member.into())).await
     }
 
     /// Returns the members at those of `ranks` that exist, in ascending order.
     pub async fn range(&self, ranks: Range<u64>) -> Result<Vec<Scored>, Error> {
-        self.0.run(calls::sorted_range(ranks)).await
+        self.0.run(collections::sorted_range(ranks)).await
     }
 
     /// Returns the first `count` members with these scores.
@@ -259,7 +263,7 @@ impl SortedSetHandle {
         scores: RangeInclusive<f64>,
         count: u64,
     ) -> Result<Vec<Scored>, Error> {
-        self.0.run(calls::sorted_by_score(scores, count)).await
+        self.0.run(collections::sorted_by_score(scores, count)).await
     }
 
     /// Removes a member without waiting for one. Dropping the future returns the member, like
@@ -278,7 +282,7 @@ impl SortedSetHandle {
 impl StreamHandle {
     /// Returns the number of entries.
     pub async fn count(&self) -> Result<u64, Error> {
-        self.0.run(calls::stream_len()).await
+        self.0.run(collections::stream_len()).await
     }
 
     /// Appends an entry of at least one name and value. Returns its ID.
@@ -286,18 +290,19 @@ impl StreamHandle {
         &self,
         fields: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
     ) -> Result<EntryId, Error> {
-        let call = calls::stream_add(fields.into_iter().flat_map(|it| [it.0.into(), it.1.into()]));
+        let call =
+            collections::stream_add(fields.into_iter().flat_map(|it| [it.0.into(), it.1.into()]));
         self.0.run(call).await
     }
 
     /// Keeps the newest `len` entries. Returns the number removed, and takes time linear in it.
     pub async fn trim(&self, len: u64) -> Result<u64, Error> {
-        self.0.run(calls::stream_trim(len)).await
+        self.0.run(collections::stream_trim(len)).await
     }
 
     /// Returns up to `count` entries that follow `after`.
     pub async fn read(&self, after: EntryId, count: u64) -> Result<Vec<StreamEntry>, Error> {
-        Ok(self.0.run(calls::stream_read(after, count)).await?.unwrap_or_default())
+        Ok(self.0.run(collections::stream_read(after, count)).await?.unwrap_or_default())
     }
 
     /// Like [`StreamHandle::read`], but waits for at least one entry. It changes nothing, so the
@@ -305,7 +310,8 @@ impl StreamHandle {
     pub async fn wait(&self, after: EntryId, count: u64) -> Result<Vec<StreamEntry>, Error> {
         let mut changes = None;
         loop {
-            if let Some(entries) = self.0.run(calls::stream_read(after, count.max(1))).await? {
+            if let Some(entries) = self.0.run(collections::stream_read(after, count.max(1))).await?
+            {
                 return Ok(entries);
             }
             self.0.changed(&mut changes).await?;

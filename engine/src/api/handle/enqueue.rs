@@ -19,11 +19,12 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Error;
 use gridkv_core::exec::equivalent;
 use gridkv_core::exec::job::ReplicationHooks;
-use gridkv_core::shard::{SetOptions, SetOutcome, Shard};
+use gridkv_core::shard::{SetOptions, SetOutcome};
 use gridkv_net::ring::Doorbell;
 
 use super::barrier::Barrier;
 use super::{Handle, KeyRequest};
+use crate::Shard;
 use crate::runtime::mailbox::Message;
 use crate::runtime::tasks::check_yielding;
 

@@ -1,11 +1,12 @@
 //! Hashes: maps of fields to values, stored under one key.
 
+use gridkv_core::commands::embedded::FieldMap;
 use gridkv_core::error::Error;
 use gridkv_core::exec::equivalent;
 use gridkv_core::exec::job::Access;
-use gridkv_core::shard::{FieldMap, Shard};
 
 use super::{Handle, KeyRequest};
+use crate::Shard;
 use crate::api::keyspaces::Keyspace;
 
 /// The hash stored at one key. See [`Handle::hash`].

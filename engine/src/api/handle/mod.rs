@@ -25,9 +25,10 @@ use gridkv_core::exec::job::{
 use gridkv_core::machine::{Core, ReplyCallback};
 use gridkv_core::resp::Value;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Shards};
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shards};
 use gridkv_storage::{LogStats, Stats};
 
+use crate::Shard;
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::runtime::caller::Caller;
 use crate::runtime::mailbox::Message;
@@ -238,7 +239,7 @@ impl Handle {
         for core in 0..core_count {
             let work = work.clone();
             let run_on_each = move |shards: &mut Shards| {
-                shards.iter_mut().map(|shard| shard.with_blocking_reads(&work)).collect::<Vec<_>>()
+                shards.views().map(|shard| shard.with_blocking_reads(&work)).collect::<Vec<_>>()
             };
             receivers.push(self.caller.post_to_shards(core, access, run_on_each).await?);
         }
@@ -260,7 +261,7 @@ impl Handle {
     /// previous call. The other writes are on disk in that case.
     pub async fn sync(&self) -> Result<(), Error> {
         self.await_enqueued().await?;
-        self.on_all_shards(Access::Local, Shard::sync_and_hold).await?;
+        self.on_all_shards(Access::Local, |shard| shard.store().sync_and_hold()).await?;
         self.take_enqueued_error()
     }
 
@@ -277,7 +278,8 @@ impl Handle {
     /// has no log.
     pub async fn log_stats(&self) -> Result<Option<LogStats>, Error> {
         let mut total = None;
-        let all = self.on_all_shards(Access::Local, |shard| shard.log_stats()).await?;
+        let all =
+            self.on_all_shards(Access::Local, |shard| shard.store().shard.log_stats()).await?;
         for stats in all.into_iter().flatten() {
             total.get_or_insert_with(LogStats::default).add(&stats);
         }
@@ -413,8 +415,8 @@ impl Handle {
         let (level, ordered_at) =
             (self.level, self.pending.get().filter(|_| self.is_pending(token)).map(|it| it.level));
         let header = JobHeader { access, key: key.clone(), level, payload_bytes, ordered_at };
-        let work = move |shards: &mut Shards| work(shards.by_token(token), &key);
-        with_completion(header, Some(token), work, hooks, completion)
+        let work = move |shard: &mut Shard| work(shard, &key);
+        with_completion(header, token, work, hooks, completion)
     }
 
     /// Like [`Handle::on_owner`], with a payload size and replication hooks.

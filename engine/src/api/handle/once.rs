@@ -1,10 +1,12 @@
 //! Idempotent calls, which take effect once however often they are retried.
 
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, OnceRefusal};
 use gridkv_core::exec::job::ReplicationHooks;
-use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
+use gridkv_core::shard::{RequestId, SetOptions, SetOutcome};
 
 use super::{Handle, KeyRequest};
+use crate::Shard;
 use crate::runtime::closure::{self, Guarded};
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].

@@ -8,12 +8,11 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, Now, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
-use gridkv_core::shard::{
-    Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Shard, Versioned,
-};
+use gridkv_core::shard::{Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Versioned};
 use gridkv_storage::Record;
 
 use super::Handle;
+use crate::Shard;
 use crate::api::plugin::ApiState;
 use crate::api::value::ValueGuard;
 use crate::clock::wall_time;

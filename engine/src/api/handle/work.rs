@@ -1,11 +1,13 @@
 //! Application closures and tasks that run on the core that owns the data.
 
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
-use gridkv_core::shard::{Current, Shard, Shards, Update};
+use gridkv_core::shard::Shards;
 
 use super::Handle;
+use crate::Shard;
 use crate::api::local::{JoinHandle, Local, run_and_report};
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::mailbox::Message;
@@ -148,11 +150,9 @@ impl Handle {
         let core = self.node().layout.core_of(token);
         let key = key.as_ref().to_vec();
         let header = JobHeader { key: key.clone(), ..JobHeader::ANY_KEY };
-        let work = move |shards: &mut Shards| {
-            Ok(closure::transaction(shards.by_token(token), &key, &mut work))
-        };
+        let work = move |shard: &mut Shard| Ok(closure::transaction(shard, &key, &mut work));
         let hooks = ReplicationHooks::default();
-        let (job, receiver) = retryable_with_key(header, Some(token), work, hooks);
+        let (job, receiver) = retryable_with_key(header, token, work, hooks);
         self.caller.post(core, Message::Job(job)).await?;
         closure::release(self.caller.wait_for(receiver).await??)
     }

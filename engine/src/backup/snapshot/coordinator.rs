@@ -10,7 +10,7 @@ use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::UnreadyReason;
-use gridkv_core::shard::{Shard, Shards, roll_logs};
+use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
 use gridkv_storage::directory::{ClusterPart, SnapshotName, SnapshotSpec};
 
 use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
@@ -196,7 +196,7 @@ impl Coordinator {
         // The snapshot excludes what follows an incomplete transaction, so none may precede it.
         for core in 0..self.caller.node().layout.core_count {
             block_on(self.caller.run_retryable(core, |it| {
-                it.iter_mut().for_each(Shard::await_markers);
+                it.stores().for_each(Store::await_markers);
                 Ok(())
             }))?;
         }

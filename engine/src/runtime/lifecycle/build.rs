@@ -10,7 +10,7 @@ use gridkv_cluster::ShardRange;
 use gridkv_core::error::{Outcome, error_chain};
 use gridkv_core::machine::{Core, CoreSetup};
 use gridkv_core::pubsub::changed::ChangedKeys;
-use gridkv_core::shard::indexes::{RemovalListener, ViewOptions};
+use gridkv_core::shard::indexes::{IndexOptions, RemovalListener};
 use gridkv_core::shard::{Shard, ShardOptions};
 use gridkv_net::ring::DataRing;
 use gridkv_storage::disk::IoPort;
@@ -52,7 +52,7 @@ pub(super) fn build_core<D: Driver>(
             .run(&mut core, &io, node.started_at)
             .map_err(|error| OpenError::Storage(format!("{problem}: {error}")))?;
     }
-    core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
+    core.shards.iter_mut().try_for_each(|shard| open_indexes(shard, node, &io))?;
     if node.config.has_shared_reads {
         for (shard, reader) in core.share_reads() {
             node.shared_readers[usize::from(shard)].get_or_init(|| reader);
@@ -137,7 +137,7 @@ fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
 }
 
 /// Attaches the ordered index and removal listener to a shard, as configured.
-fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
+fn open_indexes(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
     // `lsm` keeps its keys in order already.
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
@@ -152,7 +152,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
             }
         })
     });
-    let reporting = shard.open_views(ViewOptions { is_ordered, listener });
+    let reporting = shard.open_indexes(IndexOptions { is_ordered, listener });
     if reporting == Reporting::Nothing && node.removal_listener.is_some() {
         let problem = "`on_removal` needs a backend with `Records::observe`";
         return Err(invalid_option("storage", problem));

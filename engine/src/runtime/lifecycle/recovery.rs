@@ -6,7 +6,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use gridkv_cluster::Instant;
 use gridkv_core::machine::Core;
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::{Shard, Store};
 use gridkv_storage::backend::{RecoveryPoint, ShardMarkers};
 use gridkv_storage::disk::IoPort;
 
@@ -57,14 +57,14 @@ impl Recovery {
         io: &IoPort,
         started_at: std::time::Instant,
     ) -> Result<(), Box<dyn Error>> {
-        let own: Vec<_> = core.shards.iter_mut().map(Shard::read_markers).collect();
+        let own: Vec<_> = core.shards.stores().map(Store::read_markers).collect();
         let point = RecoveryPoint::of(&self.markers.exchange(&own)?.concat());
         let run_disk = &mut || {
             // A store may wait for a timer or for one of its threads instead of the disk.
             std::thread::sleep(Duration::from_millis(1));
             io.drive(false).map(|_| Instant::ZERO + started_at.elapsed())
         };
-        for (shard, own) in core.shards.iter_mut().zip(&own) {
+        for (shard, own) in core.shards.stores().zip(&own) {
             if shard.roll_back(point, own, run_disk)? {
                 tracing::info!(
                     shard = own.shard,
@@ -75,12 +75,12 @@ impl Recovery {
         self.rolled_back.exchange(&())?;
         let is_retired = core
             .shards
-            .iter_mut()
+            .stores()
             .zip(&own)
             .all(|(it, own)| it.retire_recovered(point, own, run_disk));
         io.close_private_ring();
         if !self.retired.exchange(&is_retired)?.contains(&false) {
-            core.shards.iter_mut().zip(&own).for_each(|(shard, own)| shard.delete_lanes(own));
+            core.shards.stores().zip(&own).for_each(|(shard, own)| shard.delete_lanes(own));
         }
         if point.last_serial > 0 {
             // A standalone node may have been restarted as the first member of a cluster.

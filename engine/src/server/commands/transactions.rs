@@ -135,7 +135,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
             for bytes in &keys {
                 let key = Key::new(shards.token_key(), bytes);
                 let shard = shards.by_token(key.token);
-                if shard.is_on_disk(key) {
+                if shard.store().shard.is_on_disk(key) {
                     on_disk.push(bytes.clone());
                 } else {
                     captured.push(Watch::capture(shard, key)?);

@@ -15,7 +15,7 @@ use gridkv_core::exec::job::Job;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_core::machine::{Core, CoreOutput, CoreSetup};
 use gridkv_core::replies::ReplyQueue;
-use gridkv_core::shard::{Layout, Shard, ShardOptions};
+use gridkv_core::shard::{Layout, ShardOptions};
 use gridkv_storage::backend::RecoveryPoint;
 use gridkv_storage::disk::{Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
@@ -175,8 +175,8 @@ impl Node {
             .iter_mut()
             .flatten()
             .for_each(|core| store::shorten_steps(core, self.rng.u64(..)));
-        let open_views = |core| SharedReads::open(core, self.options.is_ordered);
-        self.shared_reads = self.cores.iter_mut().flatten().map(open_views).collect();
+        let open_indexes = |core| SharedReads::open(core, self.options.is_ordered);
+        self.shared_reads = self.cores.iter_mut().flatten().map(open_indexes).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
         self.mailboxes = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;
@@ -185,8 +185,8 @@ impl Node {
     /// Rolls the shards back to their recovery point. Returns false if the machine crashes meanwhile.
     fn recover(&mut self) -> bool {
         self.cores.iter_mut().flatten().for_each(|core| core.shards.set_now(self.now.wall));
-        let mut shards: Vec<&mut Shard> =
-            self.cores.iter_mut().flatten().flat_map(|it| it.shards.iter_mut()).collect();
+        let mut shards: Vec<_> =
+            self.cores.iter_mut().flatten().flat_map(|it| it.shards.stores()).collect();
         let all: Vec<_> = shards.iter_mut().map(|it| it.read_markers()).collect();
         let (point, has_crashed) = (RecoveryPoint::of(&all), Cell::new(false));
         let run_disk = &mut || {

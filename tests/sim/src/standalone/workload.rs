@@ -10,7 +10,7 @@ use gridkv_core::exec::transaction::Watch;
 use gridkv_core::resp::Value;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan;
-use gridkv_core::shard::{Key, Shard, Shards, roll_logs};
+use gridkv_core::shard::{Key, Shard, View, roll_logs};
 use gridkv_storage::KeyRange;
 use gridkv_storage::file::{RestoreWindow, cuts_of_copies, read_copies};
 
@@ -250,11 +250,11 @@ impl Connection {
         let number = self.begin(std::slice::from_ref(&key), Action::Append);
         let token = token_of(key.as_bytes());
         let append =
-            move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
-        let work = move |shards: &mut Shards| shards.by_token(token).transaction(&append);
+            move |view: &mut View| view.append(key.as_bytes(), format!("{number},").as_bytes());
+        let work = move |view: &mut View| view.transaction(&append);
         let (job, job_result) = job::retryable_with_key(
             JobHeader::ANY_KEY,
-            Some(token.slot().first()),
+            token.slot().first(),
             work,
             ReplicationHooks::default(),
         );

@@ -10,7 +10,10 @@ use fastrand::Rng;
 use gridkv_cluster::Slot;
 use gridkv_core::error::Error;
 use gridkv_core::root::Kind;
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::View;
+use gridkv_core::types::btree::open::{
+    collection_kind, read_collection, replace_collection, update_collection,
+};
 use gridkv_core::types::btree::{Collection, Direction};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -23,16 +26,16 @@ pub(crate) static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Runs the operation that `seed` selects.
-pub(crate) fn run(shard: &mut Shard, seed: u64) -> Result<(), Error> {
-    let (key, rng) = (shard.key(&KEY), &mut Rng::with_seed(seed));
+pub(crate) fn run(view: &mut View, seed: u64) -> Result<(), Error> {
+    let (key, rng) = (view.key(&KEY), &mut Rng::with_seed(seed));
     match rng.u8(..20) {
-        0 => shard.delete(&KEY).map(drop),
-        1..3 => shard.set(&KEY, b"plain"),
-        _ if shard.collection_kind(key)?.is_none() => {
-            shard.replace_collection(key, Kind::List, |list| change(list, rng))
+        0 => view.delete(&KEY).map(drop),
+        1..3 => view.set(&KEY, b"plain"),
+        _ if collection_kind(view, key)?.is_none() => {
+            replace_collection(view, key, Kind::List, |list| change(list, rng))
         }
-        3..10 => shard.read_collection(key, Kind::List, audit),
-        _ => shard.update_collection(key, Kind::List, |list| change(list, rng)),
+        3..10 => read_collection(view, key, Kind::List, audit),
+        _ => update_collection(view, key, Kind::List, |list| change(list, rng)),
     }
 }
 

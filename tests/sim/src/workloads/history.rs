@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use gridkv_cluster::hash::Fields;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, ValueType, Version, WallTime};
 use gridkv_core::error::Outcome;
+use gridkv_core::types::hash::Fields;
 
 use crate::world::WALL_START;
 use crate::world::driver::CallResult;

@@ -6,7 +6,7 @@ use gridkv_cluster::{Now, ShardRange, Token, Version, WallTime};
 use gridkv_core::exec::job::Access;
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;
-use gridkv_core::shard::indexes::ViewOptions;
+use gridkv_core::shard::indexes::IndexOptions;
 use gridkv_storage::shared::SharedReader;
 use gridkv_storage::{ReadError, Record};
 
@@ -32,7 +32,7 @@ impl SharedReads {
         let readers = core.share_reads().into_iter().zip(core.shards.iter());
         let readers = readers.map(|((_, reader), shard)| (shard.range(), reader)).collect();
         for shard in core.shards.iter_mut() {
-            shard.open_views(ViewOptions { is_ordered, listener: None });
+            shard.open_indexes(IndexOptions { is_ordered, listener: None });
             // A simulated disk makes progress whenever its store polls it, so there is no need to
             // wait.
             shard.load_keys(|| Ok::<_, ReadError>(())).expect("a store that opens can be read");
@@ -79,7 +79,7 @@ impl SharedReads {
             assert!(is_replica && is_serving, "shared read from a non-serving replica");
             assert!(replication.serves_locally(token), "shared read that the core would not serve");
         }
-        let store = core.shards.by_token(token).store_mut();
+        let store = core.shards.shard(token).store_mut();
         // A clock that is set back can revive a value whose absence is cached.
         let stored = store.peek(token, key, if found.is_some() { now } else { WallTime::MAX });
         let is_same = stored.record().is_ok_and(|record| copy(record.as_ref()) == found);

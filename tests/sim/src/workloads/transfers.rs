@@ -10,7 +10,7 @@ use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::{Error, Outcome};
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::View;
 
 use crate::workloads::collections;
 use crate::world::World;
@@ -35,11 +35,11 @@ pub(crate) fn parse_balance(value: Option<&[u8]>) -> i64 {
 }
 
 /// Moves one unit between two accounts.
-pub(crate) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Error> {
-    shard.transaction(|shard| {
+pub(crate) fn transfer(view: &mut View, accounts: [usize; 2]) -> Result<(), Error> {
+    view.transaction(|view| {
         for (key, amount) in accounts.map(account).iter().zip([-1, 1]) {
-            if shard.increment(key, amount)? == 0 {
-                shard.delete(key)?;
+            if view.increment(key, amount)? == 0 {
+                view.delete(key)?;
             }
         }
         Ok(())
@@ -47,8 +47,8 @@ pub(crate) fn transfer(shard: &mut Shard, accounts: [usize; 2]) -> Result<(), Er
 }
 
 /// Returns all balances, separated by spaces.
-pub(crate) fn audit(shard: &mut Shard) -> Result<Vec<u8>, Error> {
-    let balance = |number| shard.get(&account(number)).map(|it| parse_balance(it).to_string());
+pub(crate) fn audit(view: &mut View) -> Result<Vec<u8>, Error> {
+    let balance = |number| view.get(&account(number)).map(|it| parse_balance(it).to_string());
     gridkv_core::error::try_map_all(0..ACCOUNT_COUNT, balance).map(|all| all.join(" ").into_bytes())
 }
 

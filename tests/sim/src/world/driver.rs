@@ -175,7 +175,7 @@ impl Core {
 
     /// Returns the store for a token that this core owns.
     pub(crate) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
-        self.machine.shards.by_token(token).store_mut()
+        self.machine.shards.shard(token).store_mut()
     }
 
     /// Returns each shard's index and store.
@@ -231,8 +231,7 @@ impl Core {
         let token = self.machine.shards.token_key().token(key);
         let Some(found) = self.shared_reads.read_leased(token, key, now) else { return false };
         gridkv_cluster::probe!(true, "shared read under a lease");
-        let version =
-            self.machine.shards.by_token(token).store_mut().accepted(token, key).version();
+        let version = self.machine.shards.shard(token).store_mut().accepted(token, key).version();
         let found =
             CallResult::Found(version.expect("the record is in memory"), found.map(|it| it.0));
         self.effects.push_back(Effect::CallCompleted { tag, result: Ok(found) });

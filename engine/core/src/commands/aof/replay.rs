@@ -22,7 +22,7 @@ use crate::exec::scope::{Reach, TxnScope, run_request};
 use crate::exec::{Command, Run, is_keyword, parse_number, text};
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
-use crate::shard::{Shard, ShardOptions};
+use crate::shard::{ShardOptions, View};
 
 /// The keys that the log refers to do not fit into the store of the [`Replay`]. The replay cannot
 /// continue.
@@ -105,7 +105,7 @@ struct Database {
 /// [`Replay::finish`].
 #[derive(Debug)]
 pub struct Replay {
-    shard: Shard,
+    view: View,
     now: WallTime,
     databases: BTreeMap<u64, Database>,
     selected: u64,
@@ -132,7 +132,7 @@ impl Replay {
         // The clock stays at the epoch, so nothing expires.
         let budget = WorkBudget::new(Rc::new(ManualClock::default()));
         Self {
-            shard: Shard::new(0, 1, store, options, budget),
+            view: View::new(0, 1, store, options, budget),
             now,
             databases: BTreeMap::new(),
             selected: 0,
@@ -246,7 +246,7 @@ impl Replay {
 
     fn release(&mut self, state: &KeyState) {
         if let KeyState::Exact(id) = state {
-            self.shard.remove(self.shard.key(id)).expect("a store in memory can always delete");
+            self.view.remove(self.view.key(id)).expect("a store in memory can always delete");
         }
     }
 
@@ -273,14 +273,14 @@ impl Replay {
 
     /// Returns the expiry in milliseconds of the value under `id`, or `None` if there is no value.
     fn expiry(&mut self, id: &ValueId) -> Option<Option<u64>> {
-        let record = self.shard.peek(self.shard.key(id)).expect("the store is in memory")?;
+        let record = self.view.peek(self.view.key(id)).expect("the store is in memory")?;
         Some(record.expires_at.map(WallTime::as_millis))
     }
 
     /// Returns the value under `id`, or the reason why it cannot be copied.
     fn value(&mut self, id: &ValueId) -> std::result::Result<Value, String> {
-        let key = self.shard.key(id);
-        let found = read_value(&mut self.shard, key).map_err(|failure| failure.to_string())?;
+        let key = self.view.key(id);
+        let found = read_value(&mut self.view, key).map_err(|failure| failure.to_string())?;
         let (mut value, _) = found.ok_or("expired")?;
         if let Value::Collection(contents) = &mut value {
             contents.touch_consumers(self.now);
@@ -290,8 +290,8 @@ impl Replay {
 
     fn store(&mut self, value: &Value, expires_at: Option<u64>) -> Result<KeyState> {
         let id = self.new_id();
-        let key = self.shard.key(&id);
-        match store_value(&mut self.shard, key, value, expires_at.map(WallTime::from_millis)) {
+        let key = self.view.key(&id);
+        match store_value(&mut self.view, key, value, expires_at.map(WallTime::from_millis)) {
             Ok(()) => Ok(KeyState::Exact(id)),
             Err(Failure::Store(Error::OutOfMemory { .. })) => Err(OutOfMemory),
             Err(failure) => {
@@ -374,7 +374,7 @@ impl Replay {
         }
         let mut request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
-        let mut scope = TxnScope::new(&mut self.shard, Reach::None);
+        let mut scope = TxnScope::new(&mut self.view, Reach::None);
         let mut reply = Vec::new();
         run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
             .expect("a store in memory never waits");
@@ -435,7 +435,7 @@ impl Replay {
     }
 
     fn skip_failed(&mut self, command: &Command, args: &Args, error: &str) {
-        if let Some(kind) = restored_type(args, self.shard.value_bytes_max()) {
+        if let Some(kind) = restored_type(args, self.view.value_bytes_max()) {
             let state = KeyState::Skipped(SkipReason::from_dump(kind), expiry_set_by(args));
             return self.put(self.selected, &args[1], state);
         }

@@ -1,4 +1,3 @@
-use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ShardRange, Slot, WallTime};
 use gridkv_storage::{MemoryStorage, Options};
 use proptest::prelude::*;
@@ -9,6 +8,7 @@ use crate::commands::rdb::{Entry, Value, dump};
 use crate::commands::table;
 use crate::exec::{Flag, text};
 use crate::machine::tests::{store_options, token_key};
+use crate::types::hash::Fields;
 
 const NOW: WallTime = WallTime::from_millis(1_000_000);
 const VALUE_BYTES_MAX: usize = 100;

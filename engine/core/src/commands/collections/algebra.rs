@@ -7,6 +7,7 @@ use super::sets::Scores;
 use super::*;
 use crate::root::Kind;
 use crate::types::btree::PRELOAD_KEY_COUNT;
+use crate::types::btree::open::collection_kind;
 use crate::types::{Members, Set, SortedSet};
 
 /// The operation, as a parameter of a handler.
@@ -51,13 +52,11 @@ struct Operation<'a> {
 impl<'a> Operation<'a> {
     /// Checks that each key is absent, a set, or of `kind`.
     fn new(scope: &mut TxnScope<'_>, operator: u8, keys: &[&'a [u8]], kind: Kind) -> Result<Self> {
-        let quota = scope.shard.quota();
+        let quota = scope.view.quota();
         let inputs = keys.iter().map(|key| {
-            let (shard, key) = locate(scope, key);
-            let kind = shard.collection_kind(key)?.filter(|it| *it == Kind::Set).unwrap_or(kind);
-            Members::read(shard, key, kind, |it| {
-                Ok(Input { key, kind, len: it.len(), weight: 1.0 })
-            })
+            let (view, key) = locate(scope, key);
+            let kind = collection_kind(view, key)?.filter(|it| *it == Kind::Set).unwrap_or(kind);
+            Members::read(view, key, kind, |it| Ok(Input { key, kind, len: it.len(), weight: 1.0 }))
         });
         let inputs = inputs.collect::<Result<_>>()?;
         Ok(Self { operator, inputs, aggregate: |a, b| or_zero(a + b), quota })
@@ -107,7 +106,7 @@ impl<'a> Operation<'a> {
     ) -> Result {
         let Input { key, kind, weight, .. } = self.inputs[index];
         let mut collect = collector(out, &mut self.quota);
-        Members::read(&mut *scope.shard, key, kind, |members| {
+        Members::read(&mut *scope.view, key, kind, |members| {
             members.for_each(positions, |member, score| collect(member, or_zero(score * weight)))
         })
     }
@@ -117,7 +116,7 @@ impl<'a> Operation<'a> {
         let mut result = Vec::new();
         self.load(scope, 0, positions, &mut result)?;
         for &Input { key, kind, weight, .. } in &self.inputs[1..] {
-            Members::read(&mut *scope.shard, key, kind, |members| -> Result {
+            Members::read(&mut *scope.view, key, kind, |members| -> Result {
                 let mut rest = std::mem::take(&mut result).into_iter();
                 for index in 0.. {
                     if index % PRELOAD_KEY_COUNT == 0 {
@@ -143,7 +142,7 @@ impl<'a> Operation<'a> {
 
     /// Returns the result, ordered by score and name.
     fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
-        let mut quota = scope.shard.quota();
+        let mut quota = scope.view.quota();
         if self.operator != DIFFERENCE {
             self.inputs.sort_by_key(|input| input.len);
         }
@@ -204,9 +203,9 @@ pub(crate) fn store_sets<const OPERATOR: u8>(
     reply: &mut Reply<'_>,
 ) -> Result {
     let result = Operation::new(scope, OPERATOR, &args[2..], Kind::Set)?.run(scope)?;
-    let (shard, key) = locate(scope, args[1]);
+    let (view, key) = locate(scope, args[1]);
     reply.count(result.len() as u64);
-    Set::replace(shard, key, |set| {
+    Set::replace(view, key, |set| {
         result.into_iter().try_for_each(|it| set.insert(&it.0).map(drop))
     })?;
     Ok(())
@@ -228,7 +227,7 @@ pub(crate) fn sorted_sets<const OPERATOR: u8>(
     }
     let result = operation.run(scope)?;
     scores.write_header(reply, result.len() as u64);
-    let mut write = scores.writer(scope.shard.quota(), reply);
+    let mut write = scores.writer(scope.view.quota(), reply);
     paced(result).try_for_each(|(member, score)| write(&member, score))
 }
 
@@ -254,9 +253,9 @@ pub(super) fn store_scored(
     members: Vec<Scored>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let (shard, key) = locate(scope, key);
+    let (view, key) = locate(scope, key);
     reply.count(members.len() as u64);
-    SortedSet::replace(shard, key, |set| {
+    SortedSet::replace(view, key, |set| {
         members.into_iter().try_for_each(|it| set.insert(&it.0, it.1).map(drop))
     })?;
     Ok(())

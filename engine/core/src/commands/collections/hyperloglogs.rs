@@ -8,8 +8,8 @@ use crate::types::{HyperLogLog, InvalidSketch};
 const SKETCH_WORK: usize = 32 << 10;
 
 /// Returns the sketch under a key, with the key's expiry.
-fn load(shard: &mut Shard, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<WallTime>)>> {
-    let Some(record) = shard.read(key)? else { return Ok(None) };
+fn load(view: &mut View, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<WallTime>)>> {
+    let Some(record) = view.read(key)? else { return Ok(None) };
     let sketch = HyperLogLog::decode(record.value).map_err(|invalid| match invalid {
         InvalidSketch::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
         InvalidSketch::Registers => "INVALIDOBJ Corrupted HLL object detected",
@@ -19,12 +19,12 @@ fn load(shard: &mut Shard, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<W
 
 /// Returns the union of the sketches under `keys`, with the expiry of the first key.
 fn union(scope: &mut TxnScope<'_>, keys: &[&[u8]]) -> Result<(HyperLogLog, Option<WallTime>)> {
-    let (shard, first) = locate(scope, keys[0]);
-    let (mut union, expires_at) = load(shard, first)?.unwrap_or((HyperLogLog::EMPTY, None));
+    let (view, first) = locate(scope, keys[0]);
+    let (mut union, expires_at) = load(view, first)?.unwrap_or((HyperLogLog::EMPTY, None));
     for key in &keys[1..] {
-        let (shard, key) = locate(scope, key);
-        shard.charge_work(SKETCH_WORK)?;
-        if let Some((sketch, _)) = load(shard, key)? {
+        let (view, key) = locate(scope, key);
+        view.charge_work(SKETCH_WORK)?;
+        if let Some((sketch, _)) = load(view, key)? {
             union.merge(&sketch);
         }
     }
@@ -33,15 +33,15 @@ fn union(scope: &mut TxnScope<'_>, keys: &[&[u8]]) -> Result<(HyperLogLog, Optio
 
 /// `PFADD key [element ...]`
 pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
-    let existing = load(call.shard, call.key)?;
+    let existing = load(call.view, call.key)?;
     let mut has_changed = existing.is_none();
     let (mut sketch, expires_at) = existing.unwrap_or((HyperLogLog::EMPTY, None));
     for elements in call.args[2..].chunks(1_024) {
-        call.shard.charge_work(elements.len() * 32)?;
+        call.view.charge_work(elements.len() * 32)?;
         elements.iter().for_each(|element| has_changed |= sketch.insert(element));
     }
     if has_changed {
-        call.shard.write(call.key, &sketch.encode(), expires_at)?;
+        call.view.write(call.key, &sketch.encode(), expires_at)?;
     }
     call.reply.integer(has_changed.into());
     Ok(())
@@ -55,8 +55,8 @@ pub(crate) fn count(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
 /// `PFMERGE destination [source ...]`
 pub(crate) fn merge(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let (sketch, expires_at) = union(scope, &args[1..])?;
-    let (shard, key) = locate(scope, args[1]);
-    shard.write(key, &sketch.encode(), expires_at)?;
+    let (view, key) = locate(scope, args[1]);
+    view.write(key, &sketch.encode(), expires_at)?;
     reply.ok();
     Ok(())
 }

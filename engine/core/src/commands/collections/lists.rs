@@ -8,7 +8,7 @@ pub(super) const ENDS: [&str; 2] = ["LEFT", "RIGHT"];
 
 /// `LPUSH | RPUSH key element [element ...]`
 pub(crate) fn push<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
-    List::update(call.shard, call.key, |list| {
+    List::update(call.view, call.key, |list| {
         call.args[2..].iter().try_for_each(|element| list.push(direction(END), element))?;
         call.reply.count(list.len());
         Ok(())
@@ -17,7 +17,7 @@ pub(crate) fn push<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `LPUSHX | RPUSHX key element [element ...]`
 pub(crate) fn push_if_present<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
-    if call.shard.contains(call.key)? { push::<END>(call) } else { len(call) }
+    if call.view.contains(call.key)? { push::<END>(call) } else { len(call) }
 }
 
 /// `LPOP | RPOP key [count]`
@@ -26,7 +26,7 @@ pub(crate) fn pop<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
         return Err(Failure::Arity(command_name(call.args)));
     }
     let count = pop_count(&call.args[2..])?;
-    List::update(call.shard, call.key, |list| {
+    List::update(call.view, call.key, |list| {
         match (list.len(), count) {
             (0, None) => call.reply.null(),
             (0, Some(_)) => call.reply.null_array(),
@@ -57,8 +57,8 @@ fn pop_any(
     count: Option<u64>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    pop_first(scope, keys, reply, |shard, key, reply| {
-        List::update(shard, key, |list| {
+    pop_first(scope, keys, reply, |view, key, reply| {
+        List::update(view, key, |list| {
             if list.len() == 0 {
                 return Ok(());
             }
@@ -105,17 +105,17 @@ pub(crate) fn move_element(
     let (from, to) = (parse_end(args[3], ENDS)?, parse_end(args[4], ENDS)?);
     args.get(5).map(|timeout| parse_timeout(timeout, scope.now())).transpose()?;
     scope.atomically(|scope| {
-        let (shard, source) = locate(scope, args[1]);
-        let element = List::read(shard, source, |list| {
+        let (view, source) = locate(scope, args[1]);
+        let element = List::read(view, source, |list| {
             let index = if from == Direction::Forward { 0 } else { list.len().saturating_sub(1) };
             list.get(index).map(|element| element.map(<[u8]>::to_vec))
         })?;
         reply.bulk_or_null(element.as_deref());
         let Some(element) = element else { return Ok(()) };
         // Push first, so that a list that is rotated never becomes empty and keeps its expiry.
-        let (shard, target) = locate(scope, args[2]);
-        List::update(shard, target, |list| list.push(to, &element))?;
-        List::update(&mut *scope.shard, source, |list| list.pop(from, 1, |_| Ok(())))
+        let (view, target) = locate(scope, args[2]);
+        List::update(view, target, |list| list.push(to, &element))?;
+        List::update(&mut *scope.view, source, |list| list.pop(from, 1, |_| Ok(())))
     })
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn rotate(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply
 
 /// `LLEN key`
 pub(crate) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    List::read(call.shard, call.key, |list| Ok(list.len())).map(|len| call.reply.count(len))
+    List::read(call.view, call.key, |list| Ok(list.len())).map(|len| call.reply.count(len))
 }
 
 /// Parses an index. Returns `None` if it is outside a list of `len` elements.
@@ -137,7 +137,7 @@ fn parse_index(arg: &[u8], len: u64) -> Result<Option<u64>> {
 
 /// `LINDEX key index`
 pub(crate) fn get(call: &mut KeyCall<'_, '_>) -> Result {
-    List::read(call.shard, call.key, |list| {
+    List::read(call.view, call.key, |list| {
         let index = if list.len() == 0 { None } else { parse_index(call.args[2], list.len())? };
         call.reply.bulk_or_null(index.map_or(Ok(None), |index| list.get(index))?);
         Ok(())
@@ -146,7 +146,7 @@ pub(crate) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `LSET key index element`
 pub(crate) fn set(call: &mut KeyCall<'_, '_>) -> Result {
-    List::update(call.shard, call.key, |list| {
+    List::update(call.view, call.key, |list| {
         ensure(list.len() > 0, "no such key")?;
         let index = parse_index(call.args[2], list.len())?;
         list.set(index.ok_or_else(|| error("index out of range"))?, call.args[3])?;
@@ -158,7 +158,7 @@ pub(crate) fn set(call: &mut KeyCall<'_, '_>) -> Result {
 /// `LINSERT key BEFORE | AFTER pivot element`
 pub(crate) fn insert(call: &mut KeyCall<'_, '_>) -> Result {
     let offset = u64::from(parse_end(call.args[2], ["BEFORE", "AFTER"])? == Direction::Backward);
-    List::update(call.shard, call.key, |list| {
+    List::update(call.view, call.key, |list| {
         if let [pivot] = list.find(call.args[3], Direction::Forward, u64::MAX, 1)?[..] {
             list.insert(pivot + offset, call.args[4])?;
             call.reply.count(list.len());
@@ -171,9 +171,9 @@ pub(crate) fn insert(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `LRANGE key start stop`
 pub(crate) fn range(call: &mut KeyCall<'_, '_>) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     let (first, last) = (integer(call.args[2])?, integer(call.args[3])?);
-    List::read(call.shard, call.key, |list| {
+    List::read(call.view, call.key, |list| {
         let (indexes, mut quota) = (index_range(first, last, list.len()), empty_quota.clone());
         call.reply.array(span(&indexes) as usize);
         list.for_each(indexes, Direction::Forward, |element| quota.write(&mut call.reply, element))
@@ -183,7 +183,7 @@ pub(crate) fn range(call: &mut KeyCall<'_, '_>) -> Result {
 /// `LTRIM key start stop`
 pub(crate) fn trim(call: &mut KeyCall<'_, '_>) -> Result {
     let (first, last) = (integer(call.args[2])?, integer(call.args[3])?);
-    List::update(call.shard, call.key, |list| {
+    List::update(call.view, call.key, |list| {
         let kept = index_range(first, last, list.len());
         list.remove(kept.end..list.len())?;
         list.remove(0..kept.start)?;
@@ -197,7 +197,7 @@ pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
     let count = symmetric_integer(call.args[2])?;
     let (end, count) = (direction(count >= 0), or_unlimited(count.unsigned_abs()));
     let removed =
-        List::update(call.shard, call.key, |it| it.remove_equal(call.args[3], end, count))?;
+        List::update(call.view, call.key, |it| it.remove_equal(call.args[3], end, count))?;
     call.reply.count(removed);
     Ok(())
 }
@@ -221,7 +221,7 @@ pub(crate) fn positions(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let skipped = rank.unsigned_abs() - 1;
     let wanted = count.map_or(1, or_unlimited).saturating_add(skipped);
-    let found = List::read(call.shard, call.key, |list| {
+    let found = List::read(call.view, call.key, |list| {
         list.find(call.args[2], direction(rank > 0), or_unlimited(depth), wanted)
     })?;
     let found = found.get(skipped as usize..).unwrap_or_default();

@@ -28,7 +28,7 @@ use crate::exec::scope::TxnScope;
 use crate::exec::{Command, integer, is_keyword, parse_number, text};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, View};
 use crate::types::btree::Direction;
 
 /// The end at which a command starts, as a parameter of its handler.
@@ -205,9 +205,9 @@ fn count_changes<T: Copy>(
 }
 
 /// Returns a key of a transaction with its shard.
-fn locate<'s, 'k>(scope: &'s mut TxnScope<'_>, key: &'k [u8]) -> (&'s mut Shard, Key<'k>) {
+fn locate<'s, 'k>(scope: &'s mut TxnScope<'_>, key: &'k [u8]) -> (&'s mut View, Key<'k>) {
     let key = scope.key(key);
-    (&mut *scope.shard, key)
+    (&mut *scope.view, key)
 }
 
 /// Calls `pop` for each key until it writes a reply. Replies with null if it never does.
@@ -215,12 +215,12 @@ fn pop_first(
     scope: &mut TxnScope<'_>,
     keys: &[&[u8]],
     reply: &mut Reply<'_>,
-    mut pop: impl FnMut(&mut Shard, Key<'_>, &mut Reply<'_>) -> Result,
+    mut pop: impl FnMut(&mut View, Key<'_>, &mut Reply<'_>) -> Result,
 ) -> Result {
     let start = reply.buffer().len();
     for key in keys {
-        let (shard, key) = locate(scope, key);
-        pop(shard, key, reply)?;
+        let (view, key) = locate(scope, key);
+        pop(view, key, reply)?;
         if reply.buffer().len() > start {
             return Ok(());
         }

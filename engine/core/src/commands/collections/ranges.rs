@@ -112,7 +112,7 @@ impl<'a> Query<'a> {
 
     fn reply(&self, call: &mut KeyCall<'_, '_>) -> Result {
         let scores = if self.has_scores { Scores::included(&call.reply) } else { Scores::Omitted };
-        SortedSet::read(call.shard, call.key, |set| {
+        SortedSet::read(call.view, call.key, |set| {
             let ranks = self.ranks(set)?;
             scores.write_header(&mut call.reply, span(&ranks));
             set.for_each(ranks, self.direction, scores.writer(set.0.quota(), &mut call.reply))
@@ -132,11 +132,11 @@ pub(crate) fn range_by<const BY: u8, const END: bool>(call: &mut KeyCall<'_, '_>
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`
 pub(crate) fn store(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let empty_quota = scope.shard.quota();
+    let empty_quota = scope.view.quota();
     ensure(!args[5..].iter().any(|arg| is_keyword(arg, "WITHSCORES")), "syntax error")?;
     let (query, mut members) = (Query::parse(&args[3..], None, None)?, Vec::new());
-    let (shard, source) = locate(scope, args[2]);
-    SortedSet::read(shard, source, |set| {
+    let (view, source) = locate(scope, args[2]);
+    SortedSet::read(view, source, |set| {
         let ranks = query.ranks(set)?;
         set.for_each(ranks, Direction::Forward, collector(&mut members, &mut empty_quota.clone()))
     })?;
@@ -146,16 +146,16 @@ pub(crate) fn store(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<
 /// `ZCOUNT | ZLEXCOUNT key min max`
 pub(crate) fn count<const BY: u8>(call: &mut KeyCall<'_, '_>) -> Result {
     let bounds = Bounds::parse(BY, call.args[2], call.args[3])?;
-    let ranks = SortedSet::read(call.shard, call.key, |set| bounds.ranks(set, Direction::Forward))?;
+    let ranks = SortedSet::read(call.view, call.key, |set| bounds.ranks(set, Direction::Forward))?;
     call.reply.count(span(&ranks));
     Ok(())
 }
 
 /// `ZREMRANGEBYRANK | ZREMRANGEBYSCORE | ZREMRANGEBYLEX key min max`
 pub(crate) fn remove<const BY: u8>(call: &mut KeyCall<'_, '_>) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     let bounds = Bounds::parse(BY, call.args[2], call.args[3])?;
-    SortedSet::update(call.shard, call.key, |set| {
+    SortedSet::update(call.view, call.key, |set| {
         let (ranks, mut quota) = (bounds.ranks(set, Direction::Forward)?, empty_quota.clone());
         if span(&ranks) < set.len() {
             // The members are copied in order to remove them from the member index.

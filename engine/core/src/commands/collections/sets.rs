@@ -56,7 +56,7 @@ impl Scores {
 
 /// `SADD key member [member ...]`
 pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
-    Set::update(call.shard, call.key, |set| {
+    Set::update(call.view, call.key, |set| {
         set.members().preload(&call.args[2..])?;
         count_changes(&call.args[2..], |it| set.insert(it)).map(|count| call.reply.count(count))
     })
@@ -64,7 +64,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SREM key member [member ...]`
 pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
-    Set::update(call.shard, call.key, |set| {
+    Set::update(call.view, call.key, |set| {
         set.members().preload(&call.args[2..])?;
         count_changes(&call.args[2..], |it| set.remove(it)).map(|count| call.reply.count(count))
     })
@@ -72,7 +72,7 @@ pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SCARD key`
 pub(crate) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    Set::read(call.shard, call.key, |set| Ok(set.members().len())).map(|len| call.reply.count(len))
+    Set::read(call.view, call.key, |set| Ok(set.members().len())).map(|len| call.reply.count(len))
 }
 
 /// `SISMEMBER key member`
@@ -92,7 +92,7 @@ pub(super) fn look_up(
     kind: Kind,
     write: impl Fn(&mut Reply<'_>, Option<f64>),
 ) -> Result {
-    Members::read(call.shard, call.key, kind, |members| {
+    Members::read(call.view, call.key, kind, |members| {
         members.preload(&call.args[2..])?;
         for member in &call.args[2..] {
             write(&mut call.reply, members.score(member)?);
@@ -103,7 +103,7 @@ pub(super) fn look_up(
 
 /// `SMEMBERS key`
 pub(crate) fn members(call: &mut KeyCall<'_, '_>) -> Result {
-    Members::read(call.shard, call.key, Kind::Set, |members| {
+    Members::read(call.view, call.key, Kind::Set, |members| {
         call.reply.set(members.len() as usize);
         let quota = members.0.quota();
         members.for_each(0..members.len(), Scores::Omitted.writer(quota, &mut call.reply))
@@ -117,16 +117,16 @@ pub(crate) fn move_member(
     reply: &mut Reply<'_>,
 ) -> Result {
     scope.atomically(|scope| {
-        let (shard, source) = locate(scope, args[1]);
-        let exists = shard.contains(source)?;
-        let is_member = Set::update(shard, source, |set| match args[1] == args[2] {
+        let (view, source) = locate(scope, args[1]);
+        let exists = view.contains(source)?;
+        let is_member = Set::update(view, source, |set| match args[1] == args[2] {
             true => set.members().score(args[3]).map(|score| score.is_some()),
             false => set.remove(args[3]),
         })?;
         if exists {
-            let (shard, target) = locate(scope, args[2]);
+            let (view, target) = locate(scope, args[2]);
             Set::update(
-                shard,
+                view,
                 target,
                 |set| if is_member { set.insert(args[3]) } else { Ok(false) },
             )?;
@@ -138,10 +138,10 @@ pub(crate) fn move_member(
 
 /// `SPOP key [count]`
 pub(crate) fn pop(call: &mut KeyCall<'_, '_>) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     let count = pop_count(&call.args[2..])?;
-    let rng = &mut call.shard.fork_rng();
-    Set::update(call.shard, call.key, |set| {
+    let rng = &mut call.view.rng().fork();
+    Set::update(call.view, call.key, |set| {
         empty_quota.clone().charge_count(count.unwrap_or(1).min(set.members().len()))?;
         let positions = set.members().sample(rng, count.unwrap_or(1))?;
         match count {
@@ -171,12 +171,12 @@ pub(super) fn write_sample(
     count: Option<i64>,
     scores: Scores,
 ) -> Result {
-    let empty_quota = call.shard.quota();
-    let (rng, size) = (&mut call.shard.fork_rng(), count.map_or(1, i64::unsigned_abs));
+    let empty_quota = call.view.quota();
+    let (rng, size) = (&mut call.view.rng().fork(), count.map_or(1, i64::unsigned_abs));
     if count < Some(0) {
-        call.shard.charge_work(usize::try_from(size.min(1 << 20)).unwrap_or(0) * 16)?;
+        call.view.charge_work(usize::try_from(size.min(1 << 20)).unwrap_or(0) * 16)?;
     }
-    Members::read(call.shard, call.key, kind, |members| {
+    Members::read(call.view, call.key, kind, |members| {
         let len = members.len();
         let positions = if len > 0 && count.is_none_or(i64::is_negative) {
             empty_quota.clone().charge_count(size)?;
@@ -202,10 +202,10 @@ pub(crate) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// Runs one call of a scan. A member that exists throughout the scan is returned exactly once.
 pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     let cursor: u64 = text(call.args[2]).parse().map_err(|_| error("invalid cursor"))?;
     let reply = &mut call.reply;
-    Members::read(call.shard, call.key, kind, |members| {
+    Members::read(call.view, call.key, kind, |members| {
         let (mut pattern, mut count, mut has_scores) = (None, 10, kind == Kind::SortedSet);
         let mut options = Options(if members.len() == 0 { &[] } else { &call.args[3..] });
         while let Some(option) = options.keyword() {

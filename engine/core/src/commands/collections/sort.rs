@@ -6,7 +6,9 @@ use super::algebra::collector;
 use super::*;
 use crate::error::Error;
 use crate::root::Kind;
-use crate::shard::task_reads::Usage;
+use crate::shard::view::task_reads::Usage;
+use crate::types::btree::open::collection_kind;
+use crate::types::hash::read_field;
 use crate::types::{List, Members, SortedSet, window};
 
 /// The number of elements whose patterns are fetched together.
@@ -63,8 +65,8 @@ impl<'a> Sort<'a> {
     }
 
     /// Returns the elements to sort, or the final selection if there is nothing to sort.
-    fn load(&mut self, shard: &mut Shard, key: Key<'_>, quota: &mut Quota) -> Result<Vec<Vec<u8>>> {
-        let (kind, mut elements) = (shard.collection_kind(key)?, Vec::new());
+    fn load(&mut self, view: &mut View, key: Key<'_>, quota: &mut Quota) -> Result<Vec<Vec<u8>>> {
+        let (kind, mut elements) = (collection_kind(view, key)?, Vec::new());
         if kind == Some(Kind::Set) && !self.is_sorted {
             // A set has no order to keep.
             (self.is_sorted, self.is_alphabetic, self.by) = (true, true, None);
@@ -73,12 +75,12 @@ impl<'a> Sort<'a> {
         let mut collect = collector(&mut elements, quota);
         match kind {
             Some(Kind::Set) => {
-                Members::read(shard, key, Kind::Set, |set| set.for_each(ranks(set.len()), collect))
+                Members::read(view, key, Kind::Set, |set| set.for_each(ranks(set.len()), collect))
             }
-            Some(Kind::SortedSet) => SortedSet::read(shard, key, |set| {
+            Some(Kind::SortedSet) => SortedSet::read(view, key, |set| {
                 set.for_each(ranks(set.len()), self.direction, collect)
             }),
-            _ => List::read(shard, key, |list| {
+            _ => List::read(view, key, |list| {
                 list.for_each(ranks(list.len()), self.direction, move |it| collect(it, 0.0))
             }),
         }?;
@@ -129,9 +131,9 @@ fn look_up(
         let keys = sources
             .iter()
             .filter_map(|it| if let Source::Key(key, _) = it { Some(key) } else { None });
-        scope.shard.read_ahead_keys(keys.map(|key| (&key[..], Usage::Access)))?;
+        scope.view.read_ahead_keys(keys.map(|key| (&key[..], Usage::Access)))?;
         for source in sources {
-            let value = match scope.shard.run_paced(|shard| source.read(shard)) {
+            let value = match scope.view.run_paced(|view| source.read(view)) {
                 Err(Error::WrongType) => None,
                 value => value?,
             };
@@ -150,12 +152,12 @@ enum Source<'a> {
 }
 
 impl Source<'_> {
-    fn read(&self, shard: &mut Shard) -> crate::error::Result<Option<Vec<u8>>> {
+    fn read(&self, view: &mut View) -> crate::error::Result<Option<Vec<u8>>> {
         match self {
             Self::Constant(value) => Ok(value.map(<[u8]>::to_vec)),
-            Self::Key(key, None) => Ok(shard.read(shard.key(key))?.map(|it| it.value.to_vec())),
+            Self::Key(key, None) => Ok(view.read(view.key(key))?.map(|it| it.value.to_vec())),
             Self::Key(key, Some(field)) => {
-                shard.read_field(shard.key(key), field, |it| Some(it?.value.to_vec()))
+                read_field(view, view.key(key), field, |it| Some(it?.value.to_vec()))
             }
         }
     }
@@ -188,9 +190,9 @@ fn substitute<'a>(
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE key]`,
 /// and `SORT_RO`, which has no `STORE`.
 pub(crate) fn sort(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let (mut sort, quota) = (Sort::parse(scope, args)?, &mut scope.shard.quota());
-    let (shard, key) = locate(scope, args[1]);
-    let mut elements = sort.load(shard, key, quota)?;
+    let (mut sort, quota) = (Sort::parse(scope, args)?, &mut scope.view.quota());
+    let (view, key) = locate(scope, args[1]);
+    let mut elements = sort.load(view, key, quota)?;
     if sort.is_sorted {
         elements = sort.order(scope, elements, quota)?;
     }
@@ -205,8 +207,8 @@ pub(crate) fn sort(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'
         return Ok(());
     };
     reply.count(values.len() as u64);
-    let (shard, key) = locate(scope, target);
-    List::replace(shard, key, |list| {
+    let (view, key) = locate(scope, target);
+    List::replace(view, key, |list| {
         values
             .into_iter()
             .try_for_each(|it| Ok(list.push(Direction::Backward, &it.unwrap_or_default())?))

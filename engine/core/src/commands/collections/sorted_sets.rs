@@ -77,7 +77,7 @@ fn add_with(call: &mut KeyCall<'_, '_>, mut options: AddOptions) -> Result {
     for [score, member] in options.parse(&call.args[2..])? {
         pairs.push((*member, parse_score(score).ok_or(Failure::NotAFloat)?));
     }
-    SortedSet::update(call.shard, call.key, |set| {
+    SortedSet::update(call.view, call.key, |set| {
         let (mut count, mut new) = (0, None);
         for pairs in pairs.chunks(PRELOAD_KEY_COUNT) {
             set.preload(pairs.iter().map(|(member, score)| (*member, Some(*score))))?;
@@ -106,7 +106,7 @@ fn write_score(reply: &mut Reply<'_>, score: Option<f64>) {
 
 /// `ZREM key member [member ...]`
 pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
-    SortedSet::update(call.shard, call.key, |set| {
+    SortedSet::update(call.view, call.key, |set| {
         set.preload(call.args[2..].iter().map(|member| (*member, None)))?;
         count_changes(&call.args[2..], |it| set.remove(it)).map(|count| call.reply.count(count))
     })
@@ -114,7 +114,7 @@ pub(crate) fn remove(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `ZCARD key`
 pub(crate) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    SortedSet::read(call.shard, call.key, |set| Ok(set.len())).map(|len| call.reply.count(len))
+    SortedSet::read(call.view, call.key, |set| Ok(set.len())).map(|len| call.reply.count(len))
 }
 
 /// `ZSCORE key member`
@@ -136,7 +136,7 @@ pub(crate) fn rank<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
         [_] => return Err(Failure::Syntax),
         _ => return Err(Failure::Arity(command_name(call.args))),
     };
-    SortedSet::read(call.shard, call.key, |set| {
+    SortedSet::read(call.view, call.key, |set| {
         let len = set.len();
         let from_end = |rank| if END == FRONT { rank } else { len - 1 - rank };
         match set.rank(call.args[2])? {
@@ -171,7 +171,7 @@ pub(crate) fn pop<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
         Some(count) => (count, Scores::included(&call.reply)),
         None => (1, Scores::Flat),
     };
-    SortedSet::update(call.shard, call.key, |set| {
+    SortedSet::update(call.view, call.key, |set| {
         scores.write_header(&mut call.reply, count.min(set.len()));
         write_popped(set, direction(END), count, scores, &mut call.reply)
     })
@@ -184,8 +184,8 @@ fn pop_any(
     count: Option<u64>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    pop_first(scope, keys, reply, |shard, key, reply| {
-        SortedSet::update(shard, key, |set| {
+    pop_first(scope, keys, reply, |view, key, reply| {
+        SortedSet::update(view, key, |set| {
             if set.len() == 0 {
                 return Ok(());
             }

@@ -19,7 +19,7 @@ fn inspect(
     call: &mut KeyCall<'_, '_>,
     write: impl FnOnce(&mut Stream<'_, '_>, &[&[u8]], &mut Reply<'_>) -> Result,
 ) -> Result {
-    Stream::read(call.shard, call.key, |stream| {
+    Stream::read(call.view, call.key, |stream| {
         ensure(stream.exists(), "no such key")?;
         write(stream, call.args, &mut call.reply)
     })
@@ -67,7 +67,7 @@ fn write_position(stream: &mut Stream<'_, '_>, group: Group, reply: &mut Reply<'
 
 /// `XINFO STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(call: &mut KeyCall<'_, '_>) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     inspect(call, |stream, args, reply| {
         let full_count = match args[3..] {
             [] => None,
@@ -147,10 +147,10 @@ fn write_group(
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`
 pub(crate) fn pending(call: &mut KeyCall<'_, '_>) -> Result {
-    let empty_quota = call.shard.quota();
+    let empty_quota = call.view.quota();
     let (args, reply) = (call.args, &mut call.reply);
     let (idle_min, rest) = match &args[3..] {
-        [] => return Stream::read(call.shard, call.key, |it| summarize_pending(it, args, reply)),
+        [] => return Stream::read(call.view, call.key, |it| summarize_pending(it, args, reply)),
         rest if !(3..=6).contains(&rest.len()) => return Err(Failure::Syntax),
         [option, idle, rest @ ..] if is_keyword(option, "IDLE") => (clamped(idle)?, rest),
         rest => (0, rest),
@@ -158,7 +158,7 @@ pub(crate) fn pending(call: &mut KeyCall<'_, '_>) -> Result {
     let [first, last, count, consumer @ ..] = rest else { return Err(Failure::Syntax) };
     let count = clamped(count)? as usize;
     let (mut next, last) = (Some(parse_bound(first, FRONT)?), parse_bound(last, BACK)?);
-    Stream::read(call.shard, call.key, |stream| {
+    Stream::read(call.view, call.key, |stream| {
         let (group, now) = (command_group(stream, args)?, stream.now());
         let owner = match consumer.first() {
             Some(name) => stream.consumer(group, name)?.map(|it| it.serial),

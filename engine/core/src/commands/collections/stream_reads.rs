@@ -172,16 +172,16 @@ pub(crate) fn write_header(reply: &mut Reply<'_>, count: usize) {
 pub(crate) fn read(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
     let read = StreamRead::parse(args, scope.now())?;
     let mut read_all = |scope: &mut TxnScope<'_>| {
-        let (start, mut count, mut quota) = (reply.buffer().len(), 0, scope.shard.quota());
+        let (start, mut count, mut quota) = (reply.buffer().len(), 0, scope.view.quota());
         for (name, id) in read.keys.iter().zip(read.ids) {
             let stream_start = reply.buffer().len();
             if reply.protocol() == Protocol::Resp2 {
                 reply.array(2);
             }
             reply.bulk(name_of(name));
-            let (shard, key) = locate(scope, name);
+            let (view, key) = locate(scope, name);
             let open = if read.group.is_some() { Stream::update } else { Stream::read };
-            match open(shard, key, |it: &mut Stream<'_, '_>| {
+            match open(view, key, |it: &mut Stream<'_, '_>| {
                 read.read_one(it, (name, id), &mut quota, reply)
             })? {
                 true => count += 1,

@@ -170,7 +170,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, rest) = TrimOptions::parse(&call.args[2..])?;
     // The entry gets the lowest unused ID between these two.
     let (lowest, highest) = match rest.first().copied() {
-        None | Some(b"*") => (StreamId::new(call.shard.now().as_millis(), 0), StreamId::MAX),
+        None | Some(b"*") => (StreamId::new(call.view.now().as_millis(), 0), StreamId::MAX),
         Some([millis @ .., b'-', b'*']) if !millis.contains(&b'-') => {
             (parse_id(millis)?, parse_id_or(millis, u64::MAX)?)
         }
@@ -182,7 +182,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
         .filter(|it| !it.is_empty() && it.len().is_multiple_of(2))
         .ok_or_else(arity)?;
     ensure(highest > StreamId::MIN, "The ID specified in XADD must be greater than 0-0")?;
-    Stream::update(call.shard, call.key, |stream| {
+    Stream::update(call.view, call.key, |stream| {
         if options.requires_stream && !stream.exists() {
             call.reply.null();
             return Ok(());
@@ -204,17 +204,17 @@ pub(crate) fn trim(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, rest) = TrimOptions::parse(&call.args[2..])?;
     ensure(rest.is_empty() && !options.requires_stream, "syntax error")?;
     options.check_limit()?;
-    Stream::update(call.shard, call.key, |it| options.apply(it)).map(|it| call.reply.count(it))
+    Stream::update(call.view, call.key, |it| options.apply(it)).map(|it| call.reply.count(it))
 }
 
 /// `XLEN key`
 pub(crate) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    Stream::read(call.shard, call.key, |stream| Ok(stream.len())).map(|len| call.reply.count(len))
+    Stream::read(call.view, call.key, |stream| Ok(stream.len())).map(|len| call.reply.count(len))
 }
 
 /// `XDEL key id [id ...]`
 pub(crate) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
-    Stream::update(call.shard, call.key, |stream| {
+    Stream::update(call.view, call.key, |stream| {
         let ids = parse_ids(if stream.exists() { &call.args[2..] } else { &[] })?;
         stream.preload(ids.iter().copied())?;
         count_changes(&ids, |id| stream.delete(id)).map(|count| call.reply.count(count))
@@ -230,7 +230,7 @@ pub(crate) fn range<const END: bool>(call: &mut KeyCall<'_, '_>) -> Result {
         ensure(&option == "COUNT", "syntax error")?;
         count = clamped(options.value()?)?;
     }
-    Stream::read(call.shard, call.key, |stream| {
+    Stream::read(call.view, call.key, |stream| {
         if count == 0 && stream.exists() {
             call.reply.null_array();
             return Ok(());
@@ -259,7 +259,7 @@ pub(crate) fn set_id(call: &mut KeyCall<'_, '_>) -> Result {
         }
         check_above(deleted_id, "the provided max_deleted_entry_id")?;
     }
-    Stream::update(call.shard, call.key, |stream| {
+    Stream::update(call.view, call.key, |stream| {
         ensure(stream.exists(), "no such key")?;
         let mut state = stream.state()?;
         check_above(state.deleted_id_max, "current max_deleted_entry_id")?;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::{Edit, Field};
 use smallvec::SmallVec;
 
 use super::{ReplyBudget, Result, live_count, reply_with_fields};
@@ -15,6 +14,7 @@ use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::Expiry;
 use crate::types::hash::large::Selection;
+use crate::types::hash::{Edit, Field, edit_hash, read_hash};
 
 type Args<'w> = &'w [&'w [u8]];
 
@@ -70,13 +70,13 @@ fn update_each_field(
         }
         Ok(())
     })?;
-    let now = call.shard.now();
+    let now = call.view.now();
     let edit = |(name, at): (_, Option<WallTime>)| match at {
         Some(at) if at <= now => Edit::Remove(name),
         at => Edit::Expire(name, at),
     };
     if !changed.is_empty() {
-        call.shard.edit_hash(call.key, &mut changed.into_iter().map(edit).collect())?;
+        edit_hash(call.view, call.key, &mut changed.into_iter().map(edit).collect())?;
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn update_each_field(
 /// units. Replies for each field with -2 if it is absent, 0 if the condition fails, 1 if the expiry
 /// was set, or 2 if the time has passed.
 fn set_expiries(call: &mut KeyCall<'_, '_>, unit: TimeUnit) -> Result {
-    let (args, now) = (call.args, call.shard.now());
+    let (args, now) = (call.args, call.view.now());
     let (options, names) = split_fields(&args[3..], 1)?;
     let condition = parse_expiry_condition(options)?;
     let at = parse_time(unit, args[2], now, args[0])?;
@@ -127,7 +127,7 @@ pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HTTL key FIELDS count field ...` and its variants. Replies for each field with
 /// `convert(expires_at, now)`, whose arguments are Unix times in milliseconds.
 fn reply_expiries(call: &mut KeyCall<'_, '_>, convert: fn(u64, u64) -> u64) -> Result {
-    let now = call.shard.now().as_millis();
+    let now = call.view.now().as_millis();
     update_each_field(call, only_fields(&call.args[2..])?, |reply, field| {
         let convert = |at: WallTime| convert(at.as_millis(), now).cast_signed();
         reply.integer(field.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
@@ -160,7 +160,7 @@ fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -
         is_late = written == Err(Error::Busy.into());
         written.map(|()| expiry)
     });
-    if is_late { Err(call.shard.suspend().into()) } else { result }
+    if is_late { Err(call.view.suspend().into()) } else { result }
 }
 
 /// `HGETDEL key FIELDS count field ...`
@@ -176,7 +176,7 @@ pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
         [arg] if is_keyword(arg, "PERSIST") => Expiry::Never,
         [arg, amount] => {
             let unit = TimeUnit::from_option(arg).ok_or(Failure::Syntax)?;
-            Expiry::At(parse_time(unit, amount, call.shard.now(), b"hgetex")?)
+            Expiry::At(parse_time(unit, amount, call.view.now(), b"hgetex")?)
         }
         _ => return Err(Failure::Syntax),
     };
@@ -219,31 +219,30 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
 ///
 /// Replies with 1 if all fields were set, or 0 if none was.
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
-    let now = call.shard.now();
+    let now = call.view.now();
     let (options, pairs) = split_fields(&call.args[2..], 2)?;
     let SetOptions { key_must_exist, fields_must_exist, expiry } = parse_set_options(options, now)?;
     let (pairs, _) = pairs.as_chunks::<2>();
     let names: SmallVec<[_; 4]> = pairs.iter().map(|[name, _]| *name).collect();
-    let mut edits =
-        call.shard.read_hash(call.key, Selection::Names(&names), |fields, summary| {
-            let has_field = |name: &[u8]| fields.get(name, now).is_some();
-            let all_fields_are =
-                |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
-            let holds = key_must_exist
-                .is_none_or(|must_exist| must_exist == (live_count(fields, now, summary) > 0))
-                && fields_must_exist.is_none_or(all_fields_are);
-            let edit = |&[name, value]: &[_; 2]| {
-                let expires_at = match expiry.unwrap_or(Expiry::Never) {
-                    Expiry::Keep => fields.get(name, now).and_then(|field| field.expires_at),
-                    expiry => expiry.resolve(now, None),
-                };
-                let field = Field { name, value, expires_at };
-                if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
+    let mut edits = read_hash(call.view, call.key, Selection::Names(&names), |fields, summary| {
+        let has_field = |name: &[u8]| fields.get(name, now).is_some();
+        let all_fields_are =
+            |present: bool| pairs.iter().all(|[name, _]| has_field(name) == present);
+        let holds = key_must_exist
+            .is_none_or(|must_exist| must_exist == (live_count(fields, now, summary) > 0))
+            && fields_must_exist.is_none_or(all_fields_are);
+        let edit = |&[name, value]: &[_; 2]| {
+            let expires_at = match expiry.unwrap_or(Expiry::Never) {
+                Expiry::Keep => fields.get(name, now).and_then(|field| field.expires_at),
+                expiry => expiry.resolve(now, None),
             };
-            holds.then(|| pairs.iter().map(edit).collect())
-        })?;
+            let field = Field { name, value, expires_at };
+            if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
+        };
+        holds.then(|| pairs.iter().map(edit).collect())
+    })?;
     if let Some(edits) = &mut edits {
-        call.shard.edit_hash(call.key, edits)?;
+        edit_hash(call.view, call.key, edits)?;
     }
     call.reply.integer(edits.is_some().into());
     Ok(())

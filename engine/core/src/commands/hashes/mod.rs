@@ -5,7 +5,6 @@ pub(super) mod expiry;
 use std::collections::BTreeSet;
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::smallvec;
 
 use super::collections::Quota;
@@ -17,6 +16,9 @@ use crate::glob;
 use crate::resp::failure::{Failure, Result};
 use crate::resp::{Protocol, Reply};
 use crate::types::hash::large::{POSITION_END, Selection, Summary, position};
+use crate::types::hash::{
+    Edit, Field, Fields, edit_hash, increment_field, read_field, read_hash, visit_hash,
+};
 
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;
@@ -39,14 +41,14 @@ fn reply_with_fields(
     selection: Selection<'_>,
     reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime, Option<Summary>) -> Result,
 ) -> Result {
-    let (now, start_len) = (call.shard.now(), call.reply.buffer().len());
-    let result = call.shard.read_hash(call.key, selection, |fields, summary| {
+    let (now, start_len) = (call.view.now(), call.reply.buffer().len());
+    let result = read_hash(call.view, call.key, selection, |fields, summary| {
         reply(&mut call.reply, fields, now, summary)
     })?;
     if result == Err(Error::Busy.into()) {
-        call.shard.suspend();
+        call.view.suspend();
     }
-    call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
+    call.view.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     result
 }
 
@@ -60,7 +62,7 @@ struct ReplyBudget {
 
 impl ReplyBudget {
     fn new(call: &KeyCall<'_, '_>) -> Self {
-        Self { quota: call.shard.quota(), work_left: call.shard.steps.work_left() }
+        Self { quota: call.view.quota(), work_left: call.view.slice.work_left }
     }
 
     fn charge(&mut self, bytes: usize) -> Result {
@@ -89,7 +91,7 @@ fn set_pairs(call: &mut KeyCall<'_, '_>, name: &str) -> Result<usize> {
         return Err(Failure::Arity(name.to_owned()));
     };
     let set = |&[name, value]: &[_; 2]| Edit::Set(Field { name, value, expires_at: None });
-    Ok(call.shard.edit_hash(call.key, &mut pairs.iter().map(set).collect())?)
+    Ok(edit_hash(call.view, call.key, &mut pairs.iter().map(set).collect())?)
 }
 
 /// `HSET key field value [field value ...]`
@@ -104,7 +106,7 @@ pub(super) fn set_many(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HSETNX key field value`
 pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
-    if call.shard.read_field(call.key, call.args[2], |field| field.is_some())? {
+    if read_field(call.view, call.key, call.args[2], |field| field.is_some())? {
         call.reply.integer(0);
         return Ok(());
     }
@@ -114,7 +116,7 @@ pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HDEL key field [field ...]`
 pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
     let mut edits = call.args[2..].iter().map(|name| Edit::Remove(name)).collect();
-    let count = call.shard.edit_hash(call.key, &mut edits)?;
+    let count = edit_hash(call.view, call.key, &mut edits)?;
     call.reply.integer(len_to_i64(count));
     Ok(())
 }
@@ -122,7 +124,7 @@ pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HGET key field`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
     let reply = |field: Option<Field<'_>>| call.reply.bulk_or_null(field.map(|it| it.value));
-    Ok(call.shard.read_field(call.key, call.args[2], reply)?)
+    Ok(read_field(call.view, call.key, call.args[2], reply)?)
 }
 
 /// `HMGET key field [field ...]`
@@ -135,7 +137,7 @@ pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn reply_number(call: &mut KeyCall<'_, '_>, number: impl FnOnce(Field<'_>) -> usize) -> Result {
-    let number = call.shard.read_field(call.key, call.args[2], |field| field.map_or(0, number))?;
+    let number = read_field(call.view, call.key, call.args[2], |field| field.map_or(0, number))?;
     call.reply.integer(len_to_i64(number));
     Ok(())
 }
@@ -172,12 +174,12 @@ fn reply_all<const N: usize>(
     call: &mut KeyCall<'_, '_>,
     parts: impl Fn(Field<'_>) -> [&[u8]; N],
 ) -> Result {
-    let (start_len, mut quota) = (call.reply.buffer().len(), call.shard.quota());
+    let (start_len, mut quota) = (call.reply.buffer().len(), call.view.quota());
     let start = if N == 1 { Reply::array } else { Reply::map };
-    call.shard.visit_hash(call.key, &mut call.reply, start, |reply, field| {
+    visit_hash(call.view, call.key, &mut call.reply, start, |reply, field| {
         parts(field).iter().try_for_each(|part| quota.write(reply, part))
     })?;
-    call.shard.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
+    call.view.budget().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     Ok(())
 }
 
@@ -193,7 +195,7 @@ pub(super) fn values(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HINCRBY key field increment`
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.increment_field(call.key, call.args[2], integer(call.args[3])?) {
+    match increment_field(call.view, call.key, call.args[2], integer(call.args[3])?) {
         Err(Error::NotAnInteger) => return Err(Failure::text("ERR hash value is not an integer")),
         sum => call.reply.integer(sum?),
     }
@@ -207,13 +209,13 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
         Ok(true) => Failure::text("ERR value is NaN or Infinity"),
         _ => Failure::NotAFloat,
     })?;
-    let (sum, expires_at) = call.shard.read_field(call.key, name, |field| {
+    let (sum, expires_at) = read_field(call.view, call.key, name, |field| {
         let current = field.map_or(&b"0"[..], |field| field.value);
         parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
         add_floats(current, delta).map(|sum| (sum, field.and_then(|it| it.expires_at)))
     })??;
     let edit = Edit::Set(Field { name, value: sum.as_bytes(), expires_at });
-    call.shard.edit_hash(call.key, &mut smallvec![edit])?;
+    edit_hash(call.view, call.key, &mut smallvec![edit])?;
     call.reply.bulk(sum.as_bytes());
     Ok(())
 }
@@ -255,7 +257,7 @@ fn sample_distinct(rng: &mut fastrand::Rng, len: usize, count: usize) -> Vec<usi
 pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
     let options = parse_random(&call.args[2..])?;
     let mut budget = ReplyBudget::new(call);
-    let mut rng = call.shard.fork_rng();
+    let mut rng = call.view.rng().fork();
     let count = options.as_ref().map_or(1, |it| it.count.unsigned_abs());
     reply_with_fields(
         call,
@@ -337,7 +339,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
     let cursor = text(call.args[2]).parse::<u64>();
     let cursor = cursor.map_err(|_| Failure::text("ERR invalid cursor"))?;
     let options = &call.args[3..];
-    let budget = call.shard.budget().clone();
+    let budget = call.view.budget().clone();
     let count = parse_scan(options).map_or(0, |scan| scan.count).clamp(10, 100_000);
     reply_with_fields(
         call,

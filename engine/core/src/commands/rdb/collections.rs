@@ -23,9 +23,11 @@ use super::{Decoder, Value, invalid};
 use crate::coroutine::{checkpoint, paced};
 use crate::resp::failure::{Failure, Result};
 use crate::root::Kind;
-use crate::shard::{Key, Shard};
+use crate::shard::{Key, View};
+use crate::types::btree::open::{read_collection, replace_collection};
 use crate::types::btree::{Collection, Direction};
-use crate::types::{List, Set, SortedSet, Stream};
+use crate::types::hash::copy_fields;
+use crate::types::{List, Set, SortedSet, Stream, write_as};
 
 /// The memory charged for an element in addition to its length. It also bounds its encoded overhead.
 pub(super) const ELEMENT_BYTES: usize = 32;
@@ -43,20 +45,20 @@ pub struct Contents {
 ///
 /// # Errors
 ///
-/// Those of [`Shard::get`]; also fails for a collection of more than 256 MiB.
-pub fn read_value(shard: &mut Shard, key: Key<'_>) -> Result<Option<(Value, Option<WallTime>)>> {
-    let Some(record) = shard.peek(key)? else { return Ok(None) };
+/// Those of [`View::get`]; also fails for a collection of more than 256 MiB.
+pub fn read_value(view: &mut View, key: Key<'_>) -> Result<Option<(Value, Option<WallTime>)>> {
+    let Some(record) = view.peek(key)? else { return Ok(None) };
     let expires_at = record.expires_at;
     let value = match record.value_type {
         ValueType::Hash => Value::Hash(record.value.to_vec()),
         ValueType::Collection if Kind::of(record.value) == Some(Kind::Hash) => {
             let mut hash = Vec::new();
-            shard.copy_fields(key, crate::types::hash::large::Selection::All, &mut hash)?;
+            copy_fields(view, key, crate::types::hash::large::Selection::All, &mut hash)?;
             Value::Hash(hash)
         }
         ValueType::Collection => {
             let kind = Kind::of(record.value).ok_or(crate::error::Error::Corrupt)?;
-            Value::Collection(shard.read_collection(key, kind, |it| Contents::read(it, kind))?)
+            Value::Collection(read_collection(view, key, kind, |it| Contents::read(it, kind))?)
         }
         _ => Value::String(record.value.to_vec()),
     };
@@ -65,16 +67,16 @@ pub fn read_value(shard: &mut Shard, key: Key<'_>) -> Result<Option<(Value, Opti
 
 /// Replaces a key by `value`.
 pub(crate) fn store_value(
-    shard: &mut Shard,
+    view: &mut View,
     key: Key<'_>,
     value: &Value,
     expires_at: Option<WallTime>,
 ) -> Result {
     match value {
-        Value::String(value) => _ = shard.write_or_remove(key, value, expires_at)?,
-        Value::Hash(value) => _ = shard.write_as(key, ValueType::Hash, value, expires_at)?,
+        Value::String(value) => _ = view.write_or_remove(key, value, expires_at)?,
+        Value::Hash(value) => _ = write_as(view, key, ValueType::Hash, value, expires_at)?,
         Value::Collection(it) => {
-            shard.replace_collection(key, it.kind, |to| it.add_to(to, expires_at))?;
+            replace_collection(view, key, it.kind, |to| it.add_to(to, expires_at))?;
         }
         Value::Other(name) => return Err(Failure::Text(format!("ERR unsupported type {name}"))),
     }

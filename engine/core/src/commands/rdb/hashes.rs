@@ -12,12 +12,12 @@
 use std::io::{self, BufRead};
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::SmallVec;
 
 use super::packed::PackedFormat;
 use super::{Decoder, Dialect, TYPE_HASH, Value, invalid};
 use crate::exec::parse_number;
+use crate::types::hash::{Edit, Field, Fields};
 
 const TYPE_ZIPLIST: u8 = 13;
 const TYPE_LISTPACK: u8 = 16;

@@ -30,11 +30,11 @@ use std::io::{self, BufRead, ErrorKind, Read};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::Fields;
 
 use self::writer::{type_byte, write_value};
 use crate::coroutine::{checkpoint, paced};
 use crate::root::Kind;
+use crate::types::hash::Fields;
 
 pub(crate) use self::collections::store_value;
 pub use self::collections::{Contents, read_value};
@@ -126,7 +126,7 @@ pub struct Entry {
 pub enum Value {
     /// A string.
     String(Vec<u8>),
-    /// A hash, in the encoding of [`gridkv_cluster::hash`].
+    /// A hash, in the encoding of [`crate::types::hash`].
     Hash(Vec<u8>),
     /// A list, set, sorted set or stream.
     Collection(Contents),

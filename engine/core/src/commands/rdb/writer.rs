@@ -4,12 +4,12 @@ use crc::{Digest, Table};
 use gridkv_cluster::model::token::database::{Database, name_of};
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::{Field, Fields};
 
 use super::{
     CHECKSUM, FIELD_EXPIRIES, OPCODE_AUX, OPCODE_EOF, OPCODE_EXPIRY_MS, OPCODE_SELECT_DB,
     TYPE_HASH, TYPE_STRING, Value,
 };
+use crate::types::hash::{Field, Fields};
 
 /// The file signature, with the version that all supported servers can load.
 const MAGIC: &[u8] = b"REDIS0009";

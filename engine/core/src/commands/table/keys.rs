@@ -4,7 +4,7 @@ use super::row::*;
 use crate::commands::hashes::{self, expiry as fields};
 use crate::commands::{bits, conditional, dumps, keys, multi_key, strings};
 use crate::exec::{Command, Flag, KeyOp, Run};
-use crate::shard::Shard;
+use crate::shard::View;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Command] = &[
@@ -28,7 +28,7 @@ pub(super) const ROWS: &[Command] = &[
         "Decrements an integer by one.").with_keys(ONE_KEY, UPDATES),
     command("decrby", 3, WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement_by),
         "Decrements an integer.").with_keys(ONE_KEY, UPDATES),
-    command("del", -2, WRITE, "generic", "1.0.0", Run::PerKey(KeyOp::Count(Shard::remove)),
+    command("del", -2, WRITE, "generic", "1.0.0", Run::PerKey(KeyOp::Count(View::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
     command("delex", -2, WRITE_FAST, "string", "8.4.0", Run::Key(conditional::delete_if),
         "Deletes a key if its value meets a condition.").with_keys(ONE_KEY, TAKES),
@@ -38,7 +38,7 @@ pub(super) const ROWS: &[Command] = &[
         "Returns the XXH3 hash of a value.").with_keys(ONE_KEY, READS),
     command("dump", 2, READ, "generic", "2.6.0", Run::Key(dumps::dump),
         "Returns a value in the Redis serialization format.").with_keys(ONE_KEY, READS),
-    command("exists", -2, READ_FAST, "generic", "1.0.0", Run::PerKey(KeyOp::Count(Shard::touch)),
+    command("exists", -2, READ_FAST, "generic", "1.0.0", Run::PerKey(KeyOp::Count(View::touch)),
         "Returns how many of the keys exist.").with_keys(KEY_LIST, READS_METADATA),
     command("expire", -3, WRITE_FAST, "generic", "1.0.0", Run::Key(keys::expire),
         "Sets the expiry of a key in seconds.").with_keys(ONE_KEY, CHANGES),
@@ -182,13 +182,13 @@ pub(super) const ROWS: &[Command] = &[
         "Returns the length of a value.").with_keys(ONE_KEY, READS_METADATA),
     command("substr", 4, READ, "string", "1.0.0", Run::Key(strings::get_range),
         "Returns a substring of a value.").with_keys(ONE_KEY, READS),
-    command("touch", -2, READ_FAST, "generic", "3.2.1", Run::PerKey(KeyOp::Count(Shard::touch)),
+    command("touch", -2, READ_FAST, "generic", "3.2.1", Run::PerKey(KeyOp::Count(View::touch)),
         "Updates the access statistics of keys and returns how many exist.").with_keys(KEY_LIST, READS_METADATA),
     command("ttl", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::ttl),
         "Returns the time to live of a key in seconds.").with_keys(ONE_KEY, READS),
     command("type", 2, READ_FAST, "generic", "1.0.0", Run::Key(keys::value_type),
         "Returns the type of a value.").with_keys(ONE_KEY, READS_METADATA),
-    command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::PerKey(KeyOp::Count(Shard::remove)),
+    command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::PerKey(KeyOp::Count(View::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
     command("wait", 3, CONNECTION, "generic", "3.0.0", Run::Session,
         "Returns how many replicas have this connection's writes."),

@@ -82,7 +82,7 @@ impl SlotDriver<'_> {
 
     /// Sends a response once the state on which it depends is durable.
     fn vote(&mut self, to: Address, id: u64, response: &Message<'_>) {
-        let hold = self.shard().take_hold();
+        let hold = self.shard().store().take_hold();
         self.node.slots.outbox.push_held(to, hold, self.slot, id, response);
     }
 
@@ -120,7 +120,7 @@ impl SlotDriver<'_> {
     fn write_head(&mut self) -> Result {
         if self.state.is_dirty {
             self.shards
-                .by_token(self.slot.first())
+                .store(self.slot.first())
                 .put_head(self.slot, Some(&self.state.head.state()))?;
             self.state.is_dirty = false;
         }
@@ -129,7 +129,7 @@ impl SlotDriver<'_> {
 
     /// Makes the next vote wait until the head and all applied records are durable.
     fn sync_head(&mut self) -> Result {
-        self.write_head().map(|()| self.shard().on_write())
+        self.write_head().map(|()| self.shard().store().on_write())
     }
 
     fn prepare(&mut self, to: Address, id: u64, term: Term) -> Result {
@@ -142,7 +142,7 @@ impl SlotDriver<'_> {
         self.raise_promise(term);
         self.sync_head()?;
         let (hold, promise) =
-            (self.shard().take_hold(), Message::Promised(self.state.head.state()));
+            (self.shard().store().take_hold(), Message::Promised(self.state.head.state()));
         self.node.slots.outbox.push_held(to, hold, self.slot, id, &promise);
         Ok(())
     }
@@ -174,7 +174,7 @@ impl SlotDriver<'_> {
                 {
                     return Err(DRIFT);
                 }
-                self.shard().admit_batch(records, role_of(batch))?;
+                self.shard().store().admit_batch(records, role_of(batch))?;
             }
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
@@ -194,7 +194,7 @@ impl SlotDriver<'_> {
                 self.apply_open_batch()?;
             }
         }
-        self.shards.by_token(self.slot.first()).put_head(self.slot, Some(state))?;
+        self.shards.store(self.slot.first()).put_head(self.slot, Some(state))?;
         self.state.head.install(self.now.at, state, records);
         self.state.accepted_at = self.now.at;
         self.state.is_dirty = false;
@@ -221,7 +221,7 @@ impl SlotDriver<'_> {
 
     pub(super) fn apply_open_batch(&mut self) -> Result {
         let horizon = self.view.topology.gc.horizon();
-        self.shards.by_token(self.slot.first()).merge_all(
+        self.shards.store(self.slot.first()).merge_all(
             self.state.head.records(),
             horizon,
             Reserve::Committed,
@@ -236,7 +236,7 @@ impl SlotDriver<'_> {
     fn merge_indexed(&mut self, records: &[(Token, Mutation<'_>)]) -> Result {
         self.observe(records.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default())?;
         let horizon = self.view.topology.gc.horizon();
-        self.shard().merge_all(records.iter().copied(), horizon, Reserve::Repair)
+        self.shard().store().merge_all(records.iter().copied(), horizon, Reserve::Repair)
     }
 
     /// Returns true if this replica has the witnesses or newer records (R2).
@@ -253,10 +253,10 @@ impl SlotDriver<'_> {
         }
         for (token, witness) in records {
             let key = Key { bytes: witness.key, token };
-            if !has_values && self.shard().stored_version(key)? < witness.version {
+            if !has_values && self.shard().store().stored_version(key)? < witness.version {
                 return Ok(false);
             }
-            self.shard().hold_for_key(key);
+            self.shard().store().hold_for_key(key);
         }
         Ok(true)
     }
@@ -272,7 +272,7 @@ impl SlotDriver<'_> {
         let mut has_value = false;
         for key in absent.iter() {
             let key = self.checked_key(key)?;
-            has_value |= self.shard().contains(key).map_err(|_| RecordError::Busy)?;
+            has_value |= self.shard().store().contains(key).map_err(|_| RecordError::Busy)?;
         }
         let duration = self.node.config.drift_max;
         // The leader needs no grant from itself: a higher promise ends its term at once.
@@ -303,13 +303,13 @@ impl SlotDriver<'_> {
         let (mut count, mut is_busy) = (0, false);
         for key in keys.iter().take(FETCH_COUNT_MAX) {
             let key = self.checked_key(key)?;
-            match self.shard().stored_record(key) {
+            match self.shard().store().stored_record(key) {
                 Ok(record) => record.iter().for_each(|record| record.pack(out)),
                 // Continue, so that the records are read concurrently.
                 Err(_) => is_busy = true,
             }
             count += 1;
-            if out.len() >= FETCH_BYTES_MAX || self.shard().is_read_batch_full() {
+            if out.len() >= FETCH_BYTES_MAX || self.shard().store().is_read_batch_full() {
                 break;
             }
         }
@@ -343,7 +343,7 @@ impl SlotDriver<'_> {
     /// Does the periodic work for a head that is unsettled, unwritten or large.
     pub(super) fn maintain_head(&mut self) -> Result {
         if self.view.local.is_some() && !self.is_replica() {
-            self.shards.by_token(self.slot.first()).put_head(self.slot, None)?;
+            self.shards.store(self.slot.first()).put_head(self.slot, None)?;
             (self.state.head, self.state.is_dirty) = (Head::default(), false);
         }
         if let Some(since) = self.state.head.unsettled_since()
@@ -373,10 +373,13 @@ impl SlotDriver<'_> {
     fn digest(&mut self) -> Option<Digest> {
         let range = TokenRange { first: self.slot.first(), last: self.slot.last() };
         let mut digest = Digest::default();
-        let next =
-            self.shard().scan_versions(range, DIGEST_ENTRY_COUNT_MAX, &mut |token, version| {
+        let next = self.shard().store().shard.scan_versions(
+            range,
+            DIGEST_ENTRY_COUNT_MAX,
+            &mut |token, version| {
                 digest.add(token, version);
-            });
+            },
+        );
         next.is_none_or(|next| !range.contains(next)).then_some(digest)
     }
 

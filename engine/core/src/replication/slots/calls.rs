@@ -21,8 +21,8 @@ use crate::replication::request::ReplicatedRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::shard::Shards;
-use crate::shard::batch::Current;
-use crate::shard::overlay::WriteSet;
+use crate::shard::view::batch::Current;
+use crate::shard::view::write_set::WriteSet;
 
 /// The error for a result that does not fit its command.
 const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };

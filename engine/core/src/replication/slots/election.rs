@@ -13,7 +13,7 @@ use gridkv_cluster::{Instant, NodeId, probe};
 use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::state::{InFlight, Leader, PendingGroup, Phase};
-use crate::shard::batch::Current;
+use crate::shard::view::batch::Current;
 
 /// How long a candidate waits for a quorum that does not force it to adopt an outdated batch.
 const OUTDATED_BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -108,7 +108,7 @@ impl SlotDriver<'_> {
 
     /// Handles the first group at a node that does not lead. Always makes progress.
     pub(super) fn redirect_or_campaign(&mut self) -> Result<bool, RecordError> {
-        let lack_of_space = self.shard().lack_of_space();
+        let lack_of_space = self.shard().store().shard.lack_of_space();
         let (promised, epoch, group) =
             (self.state.head.promised, self.replicas.epoch(), &self.work.groups[0]);
         let rank = |node| self.replicas.current().iter().position(|it| *it == node);

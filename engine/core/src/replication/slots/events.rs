@@ -152,7 +152,7 @@ impl Replication {
         mut work: Box<SlotRequests>,
     ) {
         // A step that has failed may have left a hold behind.
-        shards.by_token(slot.first()).take_hold();
+        shards.store(slot.first()).take_hold();
         if !work.disk.tickets.is_empty() && !work.disk.is_waiting() {
             work.disk.has_failed = false;
             work.disk.tickets.drain(..).for_each(|ticket| shards.release(ticket));
@@ -318,7 +318,7 @@ impl Replication {
             match driver.maintain_head() {
                 Ok(()) => {}
                 // The next visit tries again.
-                Err(_) => driver.shard().discard_waits(),
+                Err(_) => driver.shard().store().discard_waits(),
             }
         });
     }
@@ -421,7 +421,7 @@ impl Replication {
         if let Message::Accessed(tokens) = message {
             for token in tokens.iter().map(Token) {
                 if shards.owns(token) {
-                    shards.by_token(token).store_mut().record_access(token, now.wall);
+                    shards.shard(token).store_mut().record_access(token, now.wall);
                 }
             }
             return;

@@ -12,15 +12,15 @@ use super::{SlotDriver, SlotRequest};
 use crate::account::WorkBudget;
 use crate::commands::table::resolve;
 use crate::error::{Error, Result};
+use crate::exec::attempt::Attempt;
 use crate::exec::requests::KeyRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::root::Paging;
-use crate::shard::attempt::Attempt;
-use crate::shard::dry_run::Savepoint;
-use crate::shard::task_reads::Usage;
-use crate::shard::{Shard, Shards};
+use crate::shard::view::dry_run::Savepoint;
+use crate::shard::view::task_reads::Usage;
+use crate::shard::{Shards, View};
 
 /// No command is added to a batch whose values or replies have reached this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -97,7 +97,7 @@ impl SlotDriver<'_> {
             execution.is_closed |= is_suspended || spent >= WorkBudget::PER_ITERATION
                 || self.state.is_short_of_space
                 || self.shard().write_set_bytes() + execution.reply_bytes >= BATCH_BYTES
-                || (execution.is_blocked && (execution.count > LOOKAHEAD_COUNT || self.shard().is_read_batch_full()))
+                || (execution.is_blocked && (execution.count > LOOKAHEAD_COUNT || self.shard().store().is_read_batch_full()))
                 // Snapshots are cut at the end of a millisecond, and must not split the batch.
                 || version.timestamp.wall() != execution.version.timestamp.wall();
             if execution.is_closed {
@@ -123,7 +123,8 @@ impl SlotDriver<'_> {
         has_failed: bool,
     ) -> Option<Result<Version>> {
         let shard = self.shards.by_token(self.slot.first());
-        let must_wait = execution.is_blocked || shard.batch.has_missed || shard.must_retry();
+        let must_wait =
+            execution.is_blocked || shard.batch.has_missed || shard.store().must_retry();
         let checked = shard.take_write_set_error();
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         shard.end_savepoint(savepoint, keeps_writes);
@@ -254,7 +255,7 @@ fn run_client<'a, 'r>(
 
 /// Runs a [`Command::Conditional`]. A conflict is reported as a reservation.
 fn run_conditional<'r>(
-    shard: &mut Shard,
+    shard: &mut View,
     reads: Records<'_>,
     writes: Records<'_>,
     reply: &'r mut Vec<u8>,

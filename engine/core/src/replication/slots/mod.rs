@@ -45,7 +45,7 @@ use gridkv_cluster::{NodeId, Now, Slot};
 
 use self::state::{SlotRequests, SlotState};
 use super::Replication;
-use crate::shard::{Shard, Shards};
+use crate::shard::Shards;
 
 /// One slot and its surroundings, for the duration of one event.
 struct SlotDriver<'a> {
@@ -63,7 +63,7 @@ struct SlotDriver<'a> {
 
 impl SlotDriver<'_> {
     #[inline]
-    fn shard(&mut self) -> &mut Shard {
+    fn shard(&mut self) -> &mut crate::shard::View {
         self.shards.by_token(self.slot.first())
     }
 
@@ -71,7 +71,7 @@ impl SlotDriver<'_> {
     fn share_lease(&mut self, lease: Option<Lease>) {
         let (slot, lease) =
             (self.slot, lease.filter(|it| self.node.allows_direct_reads && it.is_valid(self.now)));
-        self.shard().with_gate(|gate| gate.set_lease(slot, lease));
+        self.shard().store().shard.with_gate(|gate| gate.set_lease(slot, lease));
     }
 
     /// Handles a message, or queues it while the slot waits for the disk.
@@ -130,7 +130,7 @@ impl SlotDriver<'_> {
                 return None;
             }
         };
-        self.shard().discard_waits();
+        self.shard().store().discard_waits();
         Some(reason)
     }
 

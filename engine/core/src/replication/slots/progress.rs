@@ -9,11 +9,11 @@ use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 
 use super::SlotDriver;
 use super::outbox::Address;
-use crate::shard::attempt::Attempt;
+use crate::exec::attempt::Attempt;
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// The time allowed for each unit of [`batch_work`](crate::shard::attempt::batch_work), which is
+/// The time allowed for each unit of [`batch_work`](crate::exec::attempt::batch_work), which is
 /// written twice on each replica.
 const NANOS_PER_UNIT: u64 = 100;
 /// Bounds the pause if a leader fails with a very large batch.

@@ -13,9 +13,9 @@ use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
 use crate::account::WorkBudget;
-use crate::shard::attempt::batch_work;
-use crate::shard::batch::Current;
-use crate::shard::overlay::WriteSet;
+use crate::exec::attempt::batch_work;
+use crate::shard::view::batch::Current;
+use crate::shard::view::write_set::WriteSet;
 use crate::shard::{Key, Role};
 
 /// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
@@ -95,7 +95,10 @@ impl SlotDriver<'_> {
 
     fn execute_batch(&mut self, version: Version, scratch: &mut Scratch) -> Result {
         let (slot, mut current) = (self.slot, std::mem::take(&mut self.leader().current));
-        if matches!(current, Current::All) && self.shards.have_logs() && self.shard().is_corrupt() {
+        if matches!(current, Current::All)
+            && self.shards.have_logs()
+            && self.shard().store().shard.is_corrupt()
+        {
             current = Current::Fetched(Default::default());
             self.share_lease(None);
         }
@@ -107,7 +110,7 @@ impl SlotDriver<'_> {
         if execution.is_blocked && shard.batch.missing.is_empty() {
             return Err(RecordError::Busy);
         }
-        shard.discard_waits();
+        shard.store().discard_waits();
         if execution.is_blocked {
             std::mem::swap(&mut self.work.keys, &mut shard.batch.missing);
             self.new_round(Phase::Fetch { count: usize::MAX });
@@ -150,7 +153,7 @@ impl SlotDriver<'_> {
         keys.dedup();
         for key in keys.iter().map(|(token, bytes)| Key { bytes, token: *token }) {
             if !writes.contains(key)
-                && let Some(record) = shard.stored_record(key)?
+                && let Some(record) = shard.store().stored_record(key)?
                 && record.version > self.view.topology.gc.horizon()
                 && self.node.slots.witnessed.get(&key.token) != Some(&record.version)
             {

@@ -20,7 +20,7 @@ impl SlotDriver<'_> {
     pub(super) fn on_lease(&mut self, sent: Now, duration: Duration) {
         let lease = Lease::new(sent, duration);
         self.leader().lease = lease;
-        if !duration.is_zero() && self.shard().is_shared() {
+        if !duration.is_zero() && self.shard().store().shard.is_shared() {
             // A quarter of the usable time is then left.
             let nanos = (sent.at + duration * 3 / 5).as_nanos();
             let due_at = Instant::from_nanos(nanos.next_multiple_of(GRID_NANOS));
@@ -34,7 +34,7 @@ impl SlotDriver<'_> {
         self.node.slots.spent += 8 * WorkBudget::REQUEST;
         let (slot, mut is_used) = (self.slot, false);
         if self.state.leader.as_ref().is_some_and(|it| it.is_serving && it.lease == lease) {
-            self.shard().with_gate(|gate| is_used = gate.take_lease_use(slot));
+            self.shard().store().shard.with_gate(|gate| is_used = gate.take_lease_use(slot));
         }
         if is_used && self.work.is_idle() && !self.node.is_draining && self.check_voter().is_ok() {
             probe!(true, "a lease is renewed");

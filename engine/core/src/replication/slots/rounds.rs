@@ -11,7 +11,7 @@ use gridkv_cluster::{Mutation, NodeId, Token, probe};
 use super::SlotDriver;
 use super::outbox::Address;
 use super::state::{InFlight, Phase};
-use crate::shard::batch::Current;
+use crate::shard::view::batch::Current;
 
 /// Larger witnesses are first sent without their values, which most replicas already have.
 const INLINE_WITNESS_BYTES_MAX: usize = 256;
@@ -52,7 +52,7 @@ impl SlotDriver<'_> {
         self.work.committed = None;
         let id = self.new_round(Phase::Accept(Vec::new()));
         self.send_round(false);
-        match self.shard().take_hold() {
+        match self.shard().store().take_hold() {
             None => return self.on_response(self.local, id, &vote),
             hold => self.node.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
         }
@@ -307,8 +307,8 @@ impl SlotDriver<'_> {
                 matches!(self.leader().current, Current::All).then_some(self.leader().lease);
             self.share_lease(lease);
         }
-        let is_corrupt =
-            !matches!(self.leader().current, Current::All) && self.shard().is_corrupt();
+        let is_corrupt = !matches!(self.leader().current, Current::All)
+            && self.shard().store().shard.is_corrupt();
         if let Current::Fetched(tokens) = &mut self.leader().current
             && (is_corrupt || tokens.len() > FETCHED_COUNT_MAX)
         {
@@ -332,7 +332,7 @@ impl SlotDriver<'_> {
 
     /// Marks the fetched keys as current, or all keys if anti-entropy has made them so (C6).
     fn complete_fetch(&mut self, count: usize) {
-        let is_corrupt = self.shard().is_corrupt();
+        let is_corrupt = self.shard().store().shard.is_corrupt();
         let keys = List::<&[u8]>::new(&self.work.keys).iter().take(count);
         self.shards.by_token(self.slot.first()).on_fetched(keys);
         let round = self.work.round.take().expect("a round is in flight");

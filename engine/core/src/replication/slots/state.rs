@@ -16,11 +16,11 @@ use smallvec::SmallVec;
 
 use super::outbox::{Address, Outbox, Sender};
 use crate::error::Error;
+use crate::exec::attempt::Attempt;
 use crate::replication::client_order::Path;
 use crate::replication::request::ReplicatedRequest;
-use crate::shard::attempt::Attempt;
-use crate::shard::batch::Current;
-use crate::shard::overlay::WriteSet;
+use crate::shard::view::batch::Current;
+use crate::shard::view::write_set::WriteSet;
 use crate::wait::Wait;
 
 /// Further messages for a slot that waits for the disk are dropped, as if they were lost.

@@ -20,6 +20,8 @@
 //!   and the sweep later finds the pages through the owner.
 
 pub(super) mod node;
+pub mod open;
+pub(crate) mod orphans;
 pub(crate) mod pager;
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Large hashes. A small one is a single value in the encoding of [`gridkv_cluster::hash`].
+//! Large hashes. A small one is a single value in the encoding of [`crate::types::hash`].
 //!
 //! ```text
 //!  fields    | hash of the name, 4 | name |  ->  | value | 0 |  or  | value | expiry, 8 | 1 |
@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,6 +21,7 @@ use crate::error::{Error, Result};
 use crate::root::{decode_time, encode_time};
 use crate::types::btree::node::intact;
 use crate::types::btree::{Collection, Direction};
+use crate::types::hash::{Edit, Field, Fields};
 
 const FIELDS: usize = 0;
 const EXPIRIES: usize = 1;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
-use gridkv_cluster::hash::Fields;
 use gridkv_core::commands::rdb::{Entries, Value};
+use gridkv_core::types::hash::Fields;
 use gridkv_storage::atomic_file::{Access, AtomicFile, FileError};
 
 use super::admin::node_flag;

@@ -17,11 +17,11 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::backup::restore::random_bytes;
 use gridkv::migration::Source;
 use gridkv::{KEY_BYTES_MAX, WallTime};
-use gridkv_cluster::hash::Fields;
 use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_core::commands::aof::{OutOfMemory, RecoveredKey, Replay, ReplayResult};
 use gridkv_core::commands::rdb::{Value, dump};
+use gridkv_core::types::hash::Fields;
 use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use super::admin::node_flag;

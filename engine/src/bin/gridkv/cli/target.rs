@@ -3,9 +3,9 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use gridkv_cluster::hash::Field;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_core::resp::{Value, encode_command, parse_reply};
+use gridkv_core::types::hash::Field;
 
 use super::admin::{NodeStream, connect};
 

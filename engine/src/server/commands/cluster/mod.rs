@@ -277,7 +277,7 @@ async fn scan_step<T: Send + 'static>(
     let (slot, handle, database) = (from.slot(), &call.handle, call.client.database);
     let work = move |shards: &mut Shards| {
         let mut items = Vec::new();
-        let next = shards.by_token(from).scan(from, STEP_POSITIONS, &mut |entry| {
+        let next = shards.store(from).scan(from, STEP_POSITIONS, &mut |entry| {
             if entry.token.slot() == slot && database.contains(entry.key) {
                 items.push(extract(name_of(entry.key)));
             }

@@ -5,14 +5,14 @@ use std::task::Poll;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::root::type_name;
-use gridkv_core::shard::Shard;
+use gridkv_core::shard::View;
 
 use crate::api::handle::Handle;
 
 /// Returns the Redis name of the type, or `None` if the key does not exist.
 pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<&'static str>, Error> {
-    let inspect = |shard: &mut Shard, key: &[u8]| {
-        Ok(shard.peek(shard.key(key))?.map(|it| type_name(it.value_type, it.value)))
+    let inspect = |view: &mut View, key: &[u8]| {
+        Ok(view.peek(view.key(key))?.map(|it| type_name(it.value_type, it.value)))
     };
     handle.on_owner(Access::Read, key.to_vec(), inspect).await
 }

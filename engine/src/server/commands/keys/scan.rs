@@ -15,7 +15,7 @@ use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::scan::command::{ScanCommand, StepRequest};
-use gridkv_core::shard::{Shard, Shards};
+use gridkv_core::shard::{Shards, View};
 
 use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};
@@ -195,7 +195,7 @@ async fn sample_key(handle: &Handle, scope: Option<&SlotSet>) -> Result<Option<V
     let layout = handle.node().layout;
     let shard = u16::try_from(chosen).expect("shard indexes fit in 16 bits");
     let first = ShardRange::new(shard, layout.shard_count).first();
-    let work = move |shards: &mut Shards| shards.by_token(first).random_key();
+    let work = move |shards: &mut Shards| shards.store(first).random_key();
     handle.caller().run_retryable(layout.core_of(first), work).await
 }
 
@@ -264,7 +264,7 @@ pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
     if call.client.database == Database::ZERO && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
         census::recent(handle).await?;
-        let shared = |it: &mut Shard| (!it.databases().is_empty()).then(|| it.range());
+        let shared = |it: &mut View| (!it.store().shard.databases().is_empty()).then(|| it.range());
         let before = handle.run_on_all(shared).await?;
         handle.transact(call.core, Core::flush_unshared).await?;
         let after = handle.run_on_all(shared).await?;

@@ -19,7 +19,7 @@ use gridkv_core::exec::job::Access;
 use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Key, Shard, Shards};
+use gridkv_core::shard::{Key, Shards, View};
 
 use super::reads::join_all;
 use crate::api::handle::Handle;
@@ -74,8 +74,8 @@ async fn send_file(call: &TaskCall) -> Result {
 /// The value and expiry of a key, or the reason why it is too large to export.
 type Exported = Result<Option<(Value, Option<WallTime>)>>;
 
-fn export(shard: &mut Shard, key: &[u8]) -> Result<Exported, Error> {
-    match read_value(shard, shard.key(key)) {
+fn export(view: &mut View, key: &[u8]) -> Result<Exported, Error> {
+    match read_value(view, view.key(key)) {
         Err(Failure::Store(error)) => Err(error),
         result => Ok(result.map_err(|_| {
             Failure::Text(format!("ERR the collection '{}' exceeds 256 MiB", text(name_of(key))))

@@ -77,7 +77,7 @@ fn record_sizes(host: &mut ServerCore, keys: &[Vec<u8>]) -> Vec<(Vec<u8>, Option
     for bytes in keys {
         let key = Key::new(shards.token_key(), bytes);
         if shards.owns(key.token) {
-            sizes.push((bytes.clone(), shards.by_token(key.token).record_bytes(key)));
+            sizes.push((bytes.clone(), shards.shard(key.token).record_bytes(key)));
         }
     }
     sizes

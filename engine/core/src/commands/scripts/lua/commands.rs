@@ -164,7 +164,7 @@ impl Host for CommandRunner<'_, '_> {
             self.scope.fail(failure, Reply::new(out, protocol)).map_err(|_| context.suspend())?;
         }
         context.check_cpu_time()?;
-        if self.scope.shard.check_write_set().is_err() {
+        if self.scope.view.check_write_set().is_err() {
             return Err(context.abort(MEMORY_EXCEEDED));
         }
         Ok(())

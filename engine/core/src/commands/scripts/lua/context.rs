@@ -13,7 +13,7 @@ use super::server::HOST;
 use crate::account::WorkBudget;
 use crate::coroutine;
 use crate::resp::Protocol;
-use crate::shard::task_reads::Link;
+use crate::shard::view::task_reads::Link;
 
 /// Amount of garbage in bytes beyond which it is collected after a script.
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;

@@ -54,7 +54,7 @@ use crate::exec::text;
 use crate::exec::transaction::Args;
 use crate::resp::Reply;
 use crate::resp::failure::Failure;
-use crate::shard::task_reads::Link;
+use crate::shard::view::task_reads::Link;
 
 /// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
@@ -218,7 +218,7 @@ pub(super) fn run(
 ) -> Result {
     let (flags, source) = split_shebang(script)?;
     source::check_len(source).map_err(Failure::limit)?;
-    let (budget, link) = (scope.budget().clone(), scope.shard.task_link().cloned());
+    let (budget, link) = (scope.budget().clone(), scope.view.task_link().cloned());
     let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
@@ -241,7 +241,7 @@ pub(super) fn run(
         }
     });
     if result == Err(Error::Busy.into()) {
-        commands.scope.shard.suspend();
+        commands.scope.view.suspend();
     }
     match result? {
         Err(failure) if failure == Failure::limit(MEMORY_EXCEEDED) => Err(out_of_memory(&budget)),

@@ -8,6 +8,7 @@ use crate::account::{RequestLimits, WorkBudget};
 use crate::clock::ManualClock;
 use crate::commands::table::find;
 use crate::error::Error;
+use crate::exec::attempt::{Attempt, Detached, Work};
 use crate::exec::scope::Reach;
 use crate::exec::transaction::Transaction;
 use crate::machine::tests::{store_options, token_key};
@@ -15,8 +16,7 @@ use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
-use crate::shard::attempt::{Attempt, Detached, Work};
-use crate::shard::{Layout, ShardOptions, Shards};
+use crate::shard::{Layout, ShardOptions, Shards, View};
 
 const TOO_SLOW: &str =
     "-ERR the script exceeded its time limit and was rolled back (script_timeout)|";
@@ -35,9 +35,9 @@ fn shard(step: Duration) -> Shards {
 
 struct Script(Rc<Transaction>);
 
-impl Work for Script {
-    fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
-        let replies = shards.by_index(0).transaction(|shard| self.0.run(shard, Reach::None));
+impl Script {
+    fn run(&self, view: &mut View, out: &mut Vec<u8>) -> PartOutcome {
+        let replies = view.transaction(|view| self.0.run(view, Reach::None));
         match replies {
             Ok(replies) => out.extend(replies.out),
             Err(Error::Busy) => {}
@@ -45,10 +45,16 @@ impl Work for Script {
         }
         PartOutcome::Reply
     }
+}
+
+impl Work for Script {
+    fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
+        self.run(shards.by_index(0), out)
+    }
 
     fn detach(&mut self) -> Option<Detached> {
-        let mut script = Self(Rc::clone(&self.0));
-        Some(Box::new(move |shards, out| script.run_inline(shards, out)))
+        let script = Self(Rc::clone(&self.0));
+        Some(Box::new(move |view, out| script.run(view, out)))
     }
 }
 

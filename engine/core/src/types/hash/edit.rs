@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
+use gridkv_cluster::WallTime;
+use gridkv_cluster::model::field_expiries::{
+    EXPIRY_BYTES, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER,
+};
 use smallvec::SmallVec;
 
-use super::{
-    EXPIRY_BYTES, Field, Fields, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, encode_expiry,
-    width,
-};
-use crate::model::time::WallTime;
+use super::small::{Field, Fields, encode_expiry, width};
 
 /// An edit of one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The reads of a [task](super::task). It asks its driver for records, and pauses until it has copies.
+//! The reads of a task. It asks its driver for records, and pauses until it has copies.
 //!
 //! The copies of keys are kept to the end, so reads are repeatable. Of the hidden records, only
 //! recent copies are kept, so a task can search a collection that is larger than memory.
@@ -12,10 +12,11 @@ use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_storage::Record;
 use rustc_hash::FxHashMap;
 
-use super::{Key, Shard, Versioned};
+use super::{Versioned, View};
 use crate::coroutine;
 use crate::error::{Error, Result};
 use crate::root::PageKey;
+use crate::shard::{Key, Store};
 
 /// The size at which the newer of the two generations of hidden records replaces the older.
 const GENERATION_BYTES: usize = 4 << 20;
@@ -54,15 +55,15 @@ impl Read {
     }
 
     /// Copies the record from its shard. A value that is not needed is not loaded.
-    pub(crate) fn copy(&self, shard: &mut Shard) -> Found {
+    pub(crate) fn copy(&self, view: &mut View) -> Found {
         if self.usage == Usage::Touch {
-            shard.touch(self.key())?;
+            view.touch(self.key())?;
         }
         Ok(match self.usage {
-            Usage::Access => shard.read_any(self.key())?.map(Versioned::from),
-            Usage::Value => shard.peek(self.key())?.map(Versioned::from),
+            Usage::Access => view.read_any(self.key())?.map(Versioned::from),
+            Usage::Value => view.peek(self.key())?.map(Versioned::from),
             Usage::Touch | Usage::Version => {
-                shard.version_of(self.key())?.map(|it| Versioned::new(Vec::new(), it, None))
+                view.version_of(self.key())?.map(|it| Versioned::new(Vec::new(), it, None))
             }
         })
     }
@@ -75,7 +76,7 @@ pub(crate) fn copy_bytes(read: &Read, found: &Found) -> usize {
 }
 
 /// The work of a [`Query`]. It is repeated after [`Error::Busy`].
-pub(crate) type QueryWork = Box<dyn FnMut(&mut Shard) -> Result<()> + Send>;
+pub(crate) type QueryWork = Box<dyn FnMut(&mut Store) -> Result<()> + Send>;
 
 /// A question about a store that no copy of a record answers.
 pub(crate) struct Query {
@@ -93,7 +94,7 @@ pub(crate) struct Exchange {
     pub(crate) found: Vec<(Read, Found)>,
     pub(crate) query: Option<Query>,
     /// A page that a leader should fetch from other replicas first.
-    pub(super) bad_page: Option<PageKey>,
+    pub(crate) bad_page: Option<PageKey>,
 }
 
 /// The state that a task shares with its driver.
@@ -101,11 +102,32 @@ pub(crate) struct Exchange {
 pub(crate) struct Link {
     pub(crate) exchange: RefCell<Exchange>,
     /// The work that the task has charged with its last pause.
-    pub(super) work: Cell<usize>,
+    pub(crate) work: Cell<usize>,
     /// The CPU time of the completed steps.
     pub(crate) cpu_time: Cell<Duration>,
     /// True if the result is no longer wanted. All further reads fail.
     pub(crate) is_cancelled: Cell<bool>,
+}
+
+impl Link {
+    /// Pauses the task until its driver has run `work`.
+    pub(super) fn query<T: Send + 'static>(
+        &self,
+        token: Token,
+        frozen_through: Option<Token>,
+        mut work: impl FnMut(&mut Store) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (sender, receiver) = oneshot::channel();
+        let mut sender = Some(sender);
+        let work = Box::new(move |store: &mut Store| {
+            let result = work(store)?;
+            let _ = sender.take().map(|it| it.send(result));
+            Ok(())
+        });
+        self.exchange.borrow_mut().query = Some(Query { token, frozen_through, work });
+        coroutine::pause();
+        receiver.try_recv().map_err(|_| Error::Closed)
+    }
 }
 
 struct RecordCopy {
@@ -113,19 +135,19 @@ struct RecordCopy {
     has_value: bool,
 }
 
-pub(super) struct TaskReads {
-    pub(super) link: Rc<Link>,
+pub(crate) struct TaskReads {
+    pub(crate) link: Rc<Link>,
     /// The copies of keys, and the newer and the older generation of hidden records.
     copies: [FxHashMap<Vec<u8>, RecordCopy>; 3],
     /// The memory of the copies of keys.
-    pub(super) key_bytes: usize,
+    pub(crate) key_bytes: usize,
     generation_bytes: usize,
     /// If set, collects the reads that have no copy. They fail with [`Error::Busy`].
     deferred: Option<Vec<Read>>,
 }
 
 impl TaskReads {
-    pub(super) fn new(link: Rc<Link>) -> Self {
+    pub(crate) fn new(link: Rc<Link>) -> Self {
         Self { link, copies: Default::default(), key_bytes: 0, generation_bytes: 0, deferred: None }
     }
 
@@ -135,16 +157,16 @@ impl TaskReads {
         (copy.has_value || usage > Usage::Value).then_some(&copy.found)
     }
 
-    pub(super) fn has_copy(&self, key: &[u8], usage: Usage) -> bool {
+    pub(crate) fn has_copy(&self, key: &[u8], usage: Usage) -> bool {
         self.find(key, usage).is_some()
     }
 
     /// Returns true if the key is known to have a value.
-    pub(super) fn is_present(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_present(&self, key: &[u8]) -> bool {
         matches!(self.find(key, Usage::Version), Some(Ok(Some(_))))
     }
 
-    pub(super) fn read(&mut self, key: Key<'_>, usage: Usage) -> Result<Option<Record<'_>>> {
+    pub(crate) fn read(&mut self, key: Key<'_>, usage: Usage) -> Result<Option<Record<'_>>> {
         if !self.has_copy(key.bytes, usage) {
             if let Some(deferred) = &mut self.deferred {
                 deferred.push(Read::new(key, usage));
@@ -164,23 +186,23 @@ impl TaskReads {
     }
 
     /// Returns false if reads are already deferred.
-    pub(super) fn defer(&mut self) -> bool {
+    pub(crate) fn defer(&mut self) -> bool {
         self.deferred.is_none() && self.deferred.replace(Vec::new()).is_none()
     }
 
     /// Fetches the deferred records together.
-    pub(super) fn fetch_deferred(&mut self) {
+    pub(crate) fn fetch_deferred(&mut self) {
         let reads = self.deferred.take().unwrap_or_default();
         self.fetch(reads);
     }
 
     /// Reads a page again, after a leader has fetched it from a quorum.
-    pub(super) fn refetch(&mut self, page: &PageKey, token: Token) {
+    pub(crate) fn refetch(&mut self, page: &PageKey, token: Token) {
         self.link.exchange.borrow_mut().bad_page = Some(*page);
         self.fetch(vec![Read::new(Key { bytes: page, token }, Usage::Value)]);
     }
 
-    pub(super) fn fetch(&mut self, mut reads: Vec<Read>) {
+    pub(crate) fn fetch(&mut self, mut reads: Vec<Read>) {
         if reads.is_empty() {
             return;
         }
@@ -196,7 +218,7 @@ impl TaskReads {
     }
 
     /// Stores the copies that the driver has supplied.
-    pub(super) fn take_found(&mut self) {
+    pub(crate) fn take_found(&mut self) {
         let found = std::mem::take(&mut self.link.exchange.borrow_mut().found);
         for (read, found) in coroutine::paced(found) {
             let is_hidden = is_hidden(&read.key);
@@ -208,8 +230,8 @@ impl TaskReads {
     }
 
     /// Frees the copies in steps.
-    pub(super) fn clear(&mut self) {
-        self.copies.iter_mut().for_each(|it| coroutine::paced(it.drain()).for_each(drop));
+    pub(crate) fn clear(&mut self) {
+        coroutine::paced(std::mem::take(&mut self.copies).into_iter().flatten()).for_each(drop);
     }
 }
 

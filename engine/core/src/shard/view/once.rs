@@ -21,8 +21,9 @@ use std::time::Duration;
 use gridkv_cluster::model::token::hidden;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::{Key, Overlay, Role, Shard};
+use super::{Overlay, View};
 use crate::error::{Error, OnceRefusal, Result};
+use crate::shard::{Key, Role};
 
 /// Retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.
@@ -76,14 +77,14 @@ impl RequestId {
 }
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
-impl Shard {
+impl View {
     /// Runs `work` as a transaction and returns its reply, unless the reply of an earlier run is
     /// stored for `key` and `id`. `work` may write any keys in the slot of `key`. Work that writes
     /// nothing leaves no saved reply.
     ///
     /// # Errors
     ///
-    /// The errors of `work`, [`Error::Once`], and those of [`Shard::transaction`]. Nothing is
+    /// The errors of `work`, [`Error::Once`], and those of [`Self::transaction`]. Nothing is
     /// written on error.
     pub fn once<E: From<Error>>(
         &mut self,
@@ -98,13 +99,13 @@ impl Shard {
         {
             return Ok(reply.to_vec());
         }
-        self.transaction(|shard| {
-            let reply = work(shard)?;
-            if matches!(&shard.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
+        self.transaction(|view| {
+            let reply = work(view)?;
+            if matches!(&view.overlay, Some(Overlay::WriteSet(it)) if it.has_new_writes()) {
                 let saved_reply = id.saved_reply(&reply).map_err(Error::Once)?;
                 // The other writes determine whether a full store admits the transaction.
-                shard.with_role(Role::Consumer, |it| {
-                    it.write_hidden(saved_reply_key, &saved_reply, Some(it.now + RETENTION))
+                view.with_role(Role::Consumer, |it| {
+                    it.write_hidden(saved_reply_key, &saved_reply, Some(it.now() + RETENTION))
                 })?;
             }
             Ok(reply)
@@ -123,9 +124,9 @@ mod tests {
     use crate::clock::ManualClock;
     use crate::shard::ShardOptions;
 
-    fn shard() -> Shard {
+    fn view() -> View {
         let store = Box::new(MemoryStorage::new(&contract::options(Tombstones::Drop)));
-        Shard::new(
+        View::new(
             0,
             1,
             store,
@@ -135,36 +136,37 @@ mod tests {
     }
 
     /// Increments two keys other than the one that scopes the ID, and returns their value.
-    fn increment_both(shard: &mut Shard) -> Result<Vec<u8>> {
-        shard.once(shard.key(b"{t}"), RequestId::new(b"id", 0, &[]), |shard| {
-            shard.increment(b"{t}a", 1)?;
-            Ok(shard.increment(b"{t}b", 1)?.to_string().into())
+    fn increment_both(view: &mut View) -> Result<Vec<u8>> {
+        view.once(view.key(b"{t}"), RequestId::new(b"id", 0, &[]), |view| {
+            view.increment(b"{t}a", 1)?;
+            Ok(view.increment(b"{t}b", 1)?.to_string().into())
         })
     }
 
     #[test]
     fn saved_reply_covers_several_keys_until_it_expires() {
-        let mut shard = shard();
+        let mut view = view();
         for (elapsed_ms, expected) in [(0, b"1"), (119_999, b"1"), (1, b"2")] {
-            shard.set_now(shard.now + Duration::from_millis(elapsed_ms));
-            assert_eq!(increment_both(&mut shard).unwrap(), expected);
-            assert_eq!(shard.get(b"{t}a").unwrap().unwrap(), expected);
+            let now = view.now() + Duration::from_millis(elapsed_ms);
+            view.store().shard.set_now(now);
+            assert_eq!(increment_both(&mut view).unwrap(), expected);
+            assert_eq!(view.get(b"{t}a").unwrap().unwrap(), expected);
         }
     }
 
     #[test]
     fn saved_reply_requires_a_write_of_its_own() {
-        let mut shard = shard();
-        let outer = shard.transaction(|shard| {
-            shard.set(b"{t}", b"outer")?;
-            shard.once(shard.key(b"{t}"), RequestId::new(b"id", 0, &[]), |shard| {
-                let failed = shard.transaction(|it| {
+        let mut view = view();
+        let outer = view.transaction(|view| {
+            view.set(b"{t}", b"outer")?;
+            view.once(view.key(b"{t}"), RequestId::new(b"id", 0, &[]), |view| {
+                let failed = view.transaction(|it| {
                     it.set(b"{t}a", b"x").and_then(|()| it.increment(b"{t}a", 1))
                 });
                 Ok::<_, Error>(failed.unwrap_err().to_string().into())
             })?;
-            increment_both(shard)?;
-            increment_both(shard)
+            increment_both(view)?;
+            increment_both(view)
         });
         assert_eq!(outer.unwrap(), b"1");
     }

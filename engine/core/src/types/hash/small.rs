@@ -24,27 +24,13 @@
 //! parsing the value. The key's own expiry is then stored in the value. An expired field keeps its
 //! bytes until the hash is next written.
 
-mod edit;
-#[cfg(test)]
-mod tests;
-
 use std::cmp::Ordering;
 use std::ops::Range;
 
-pub use self::edit::{Edit, Splice};
-use crate::model::time::WallTime;
-
-/// Flag: the count and the end offsets take 4 bytes instead of 2.
-const IS_WIDE: u8 = 1;
-/// Flag: the value stores expiries.
-const HAS_EXPIRIES: u8 = 2;
-/// The stored expiry of a field that does not expire.
-const NEVER: u64 = u64::MAX;
-/// Number of expiries before the per-field ones: the key's and the earliest field expiry.
-const HEADER_EXPIRY_COUNT: usize = 2;
-/// Index of the earliest field expiry among them.
-const FIRST_EXPIRY_INDEX: usize = 1;
-const EXPIRY_BYTES: usize = size_of::<u64>();
+use gridkv_cluster::WallTime;
+use gridkv_cluster::model::field_expiries::{
+    EXPIRY_BYTES, FieldExpiries, HAS_EXPIRIES, HEADER_EXPIRY_COUNT, IS_WIDE, NEVER, decode_expiry,
+};
 
 /// A field of a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,13 +54,13 @@ impl Field<'_> {
 /// A zero-copy view of the fields in an encoded hash. The default is empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fields<'a> {
-    count: usize,
-    is_wide: bool,
+    pub(super) count: usize,
+    pub(super) is_wide: bool,
     /// The end offset of each entry.
-    ends: &'a [u8],
+    pub(super) ends: &'a [u8],
     /// Empty unless a field has an expiry.
-    expiries: &'a [[u8; EXPIRY_BYTES]],
-    entries: &'a [u8],
+    pub(super) expiries: &'a [[u8; EXPIRY_BYTES]],
+    pub(super) entries: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
@@ -120,27 +106,23 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn first_expiry_ms(&self) -> u64 {
-        self.expiries.get(FIRST_EXPIRY_INDEX).map_or(NEVER, |at| u64::from_le_bytes(*at))
+    pub(super) fn first_expiry_ms(&self) -> u64 {
+        FieldExpiries(self.expiries).first_ms()
     }
 
-    fn has_expired_field(&self, now: WallTime) -> bool {
+    pub(super) fn has_expired_field(&self, now: WallTime) -> bool {
         self.first_expiry_ms() <= now.as_millis()
     }
 
     /// Returns the earliest field expiry after `now`.
     pub fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
-        if !self.has_expired_field(now) {
-            return decode_expiry(self.first_expiry_ms());
-        }
-        let expiries = (0..self.count).map(|index| self.expiry_ms(index));
-        decode_expiry(expiries.filter(|at| *at > now.as_millis()).min()?)
+        FieldExpiries(self.expiries).next(now)
     }
 
     /// Returns the key's own expiry, given the record's expiry.
     #[inline]
     pub fn key_expiry(&self, record_expires_at: Option<WallTime>) -> Option<WallTime> {
-        self.expiries.first().map_or(record_expires_at, |at| decode_expiry(u64::from_le_bytes(*at)))
+        FieldExpiries(self.expiries).key_expiry(record_expires_at)
     }
 
     /// Returns the record's expiry, given the key's own expiry.
@@ -152,7 +134,7 @@ impl<'a> Fields<'a> {
 
     /// Returns the index of a field, or the index at which it would be inserted.
     #[inline]
-    fn search(&self, name: &[u8]) -> Result<usize, usize> {
+    pub(super) fn search(&self, name: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.count);
         while low < high {
             let middle = low.midpoint(high);
@@ -205,29 +187,29 @@ impl<'a> Fields<'a> {
     }
 
     #[inline]
-    fn expiry_ms(&self, index: usize) -> u64 {
+    pub(super) fn expiry_ms(&self, index: usize) -> u64 {
         self.expiries.get(HEADER_EXPIRY_COUNT + index).map_or(NEVER, |at| u64::from_le_bytes(*at))
     }
 
     /// Returns the offset of the entry at `index`, or the end of the last entry if `index` is the
     /// count.
     #[inline]
-    fn entry_offset(&self, index: usize) -> usize {
+    pub(super) fn entry_offset(&self, index: usize) -> usize {
         index.checked_sub(1).map_or(0, |previous| read_uint(self.ends, previous, self.is_wide))
     }
 
     #[inline]
-    fn span(&self, indexes: Range<usize>) -> Range<usize> {
+    pub(super) fn span(&self, indexes: Range<usize>) -> Range<usize> {
         self.entry_offset(indexes.start)..self.entry_offset(indexes.end)
     }
 
     #[inline]
-    fn entry(&self, index: usize) -> &'a [u8] {
+    pub(super) fn entry(&self, index: usize) -> &'a [u8] {
         self.entries.get(self.span(index..index + 1)).unwrap_or_default()
     }
 }
 
-const fn width(is_wide: bool) -> usize {
+pub(super) const fn width(is_wide: bool) -> usize {
     if is_wide { 4 } else { 2 }
 }
 
@@ -240,12 +222,7 @@ fn read_uint(numbers: &[u8], index: usize, is_wide: bool) -> usize {
     }
 }
 
-#[inline]
-fn decode_expiry(millis: u64) -> Option<WallTime> {
-    (millis <= WallTime::MAX.as_millis()).then(|| WallTime::from_millis(millis))
-}
-
-fn encode_expiry(time: Option<WallTime>) -> u64 {
+pub(super) fn encode_expiry(time: Option<WallTime>) -> u64 {
     time.map_or(NEVER, WallTime::as_millis)
 }
 

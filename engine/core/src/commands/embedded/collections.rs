@@ -10,7 +10,7 @@ use crate::account::Quota;
 use crate::error::{Error, Result};
 use crate::exec::equivalent::{EquivalentCommand, to_bool, to_integer, to_value};
 use crate::resp::Value;
-use crate::shard::{Key, Role, Shard};
+use crate::shard::{Key, Role, View};
 use crate::types::btree::Direction;
 use crate::types::{Cut, List, Set, SortedSet, Stream, StreamId, window};
 
@@ -62,7 +62,7 @@ pub struct StreamEntry {
 /// A member of a sorted set, with its score.
 pub type Scored = (Vec<u8>, f64);
 
-type CallBody<T> = dyn Fn(&mut Shard, Key<'_>, &[Vec<u8>]) -> Result<T> + Send + Sync;
+type CallBody<T> = dyn Fn(&mut View, Key<'_>, &[Vec<u8>]) -> Result<T> + Send + Sync;
 type Decoder<T> = fn(Value) -> Option<T>;
 
 /// An operation on one key, with the result `T`.
@@ -101,8 +101,8 @@ impl<T> Call<T> {
     }
 
     /// Returns the work of a retryable job on a key. After an error, the key is unchanged.
-    pub fn into_work(self) -> impl Fn(&mut Shard, &[u8]) -> Result<T> + Send + Sync {
-        move |shard, key| shard.with_role(self.role, |it| (self.work)(it, it.key(key), &self.args))
+    pub fn into_work(self) -> impl Fn(&mut View, &[u8]) -> Result<T> + Send + Sync {
+        move |view, key| view.with_role(self.role, |it| (self.work)(it, it.key(key), &self.args))
     }
 }
 
@@ -113,7 +113,7 @@ macro_rules! call {
             args: Vec::new(),
             command: None,
             role: Role::Producer,
-            work: Arc::new(move |shard, key, _| $type::read(shard, key, |$view| $body)),
+            work: Arc::new(move |view, key, _| $type::read(view, key, |$view| $body)),
         }
     };
     ($type:ident, $name:expr, $values:expr, $decode:expr, |$view:ident, $args:pat_param| $body:expr) => {
@@ -121,7 +121,7 @@ macro_rules! call {
             args: $values,
             command: Some(($name, $decode)),
             role: Role::Producer,
-            work: Arc::new(move |shard, key, $args| $type::update(shard, key, |$view| $body)),
+            work: Arc::new(move |view, key, $args| $type::update(view, key, |$view| $body)),
         }
     };
 }

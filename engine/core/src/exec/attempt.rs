@@ -17,16 +17,18 @@
 
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
-use super::task::{Isolation, Output, PART_WORK, Step, Task};
-use super::task_reads::{Exchange, Read, Usage};
-use super::{Key, Role, Shard, Shards};
+use super::task::{Step, Task};
+use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
+use crate::shard::view::task_reads::{Exchange, Read, Usage};
+use crate::shard::{Key, Role, Shards, View};
+
 use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
 use crate::reply_to::PartOutcome;
 use crate::root::Id;
 
 /// Work that owns its arguments. It appends its reply, if any, to the buffer.
-pub(crate) type Detached = Box<dyn FnOnce(&mut Shards, &mut Vec<u8>) -> PartOutcome>;
+pub(crate) type Detached = Box<dyn FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome>;
 
 /// Returns the cost of committing `count` records of `bytes` in total, in bytes or their equivalent.
 pub(crate) const fn batch_work(count: usize, bytes: usize) -> usize {
@@ -68,9 +70,9 @@ struct Execution {
 
 impl Attempt {
     /// Returns the state of a request whose inline attempt on `shard` has just had to wait.
-    pub(crate) fn after_wait(shard: &Shard) -> Self {
-        let has_missed_page = shard.is_in_batch() && shard.batch.has_missed_page;
-        Self((shard.missing.needs_task || has_missed_page).then(Box::default))
+    pub(crate) fn after_wait(view: &mut View) -> Self {
+        let has_missed_page = view.is_in_batch() && view.batch.has_missed_page;
+        Self((view.store().missing.needs_task || has_missed_page).then(Box::default))
     }
 
     pub(crate) const fn is_suspended(&self) -> bool {
@@ -102,13 +104,13 @@ impl Attempt {
         if let Some(suspended) = &mut self.0 {
             return suspended.run(shards, token, work, out);
         }
-        let shard = shards.by_token(token);
-        shard.missing.needs_task = false;
-        shard.steps.start_slice();
+        let view = shards.by_token(token);
+        view.store().missing.needs_task = false;
+        view.slice.start();
         let part = work.run_inline(shards, out);
-        let shard = shards.by_token(token);
-        shard.steps.end_slice();
-        *self = Self::after_wait(shard);
+        let view = shards.by_token(token);
+        view.slice.end();
+        *self = Self::after_wait(view);
         Ok(part)
     }
 }
@@ -122,32 +124,32 @@ impl Suspended {
         work: &mut (impl Work + ?Sized),
         out: &mut Vec<u8>,
     ) -> Result<PartOutcome> {
-        let shard = shards.by_token(token);
+        let view = shards.by_token(token);
         let execution = match &mut self.execution {
             Some(execution) => execution,
-            None if !Task::<()>::can_start(shard) => return Err(shard.pause()),
+            None if !Task::<()>::can_start(view) => return Err(view.store().pause()),
             None => match work.detach() {
-                Some(work) => self.execution.insert(Execution::new(shard, work)?),
+                Some(work) => self.execution.insert(Execution::new(view, work)?),
                 None => return Ok(work.run_inline(shards, out)),
             },
         };
-        let saved_now = std::mem::replace(&mut shard.now, execution.now);
-        let is_valid = execution.advance(shard, self.has_restarted);
-        shard.now = saved_now;
+        let saved_now = std::mem::replace(&mut view.store().shard.now, execution.now);
+        let is_valid = execution.advance(view, self.has_restarted);
+        view.store().shard.now = saved_now;
         if !is_valid? {
             gridkv_cluster::probe!(true, "a task starts over");
             (self.execution, self.has_restarted) = (None, true);
-            return Err(shard.pause());
+            return Err(view.store().pause());
         }
         let output = execution.output.as_mut().expect("the task has completed");
         let output = output.as_mut().map_err(|error| error.clone())?;
         let (part, reply) = &output.result;
         if *part != PartOutcome::Failed {
-            shard.commit_task(output)?;
+            commit_task(view, output)?;
         }
         gridkv_cluster::probe!(true, "a task completes");
         let part = *part;
-        if out.is_empty() && !shard.is_in_batch() {
+        if out.is_empty() && !view.is_in_batch() {
             *out = std::mem::take(&mut output.result.1);
         } else {
             out.extend_from_slice(reply);
@@ -157,40 +159,40 @@ impl Suspended {
 }
 
 impl Execution {
-    fn new(shard: &mut Shard, work: Detached) -> Result<Self> {
-        let isolation = shard.batch.slot().map_or(Isolation::Queue, Isolation::Leader);
-        let task = Task::new(shard, isolation, |shards| {
+    fn new(view: &mut View, work: Detached) -> Result<Self> {
+        let isolation = view.batch.slot().map_or(Isolation::Queue, Isolation::Leader);
+        let task = Task::new(view, isolation, |view| {
             let mut reply = Vec::new();
-            let part = work(shards, &mut reply);
+            let part = work(view, &mut reply);
             assert!(part != PartOutcome::Wait, "a task waits for its records instead of failing");
             (part, reply)
         })?;
-        let (now, flushed_at) = (shard.now, shard.flushed_at);
+        let (now, flushed_at) = (view.now(), view.flushed_at());
         Ok(Self { task, output: None, reads: Vec::new(), pending_work: 0, now, flushed_at })
     }
 
     /// Runs a step. Returns true if the result can be committed, and false if the task must start
     /// over. Fails with [`Error::Busy`] until then.
-    fn advance(&mut self, shard: &mut Shard, is_strict: bool) -> Result<bool> {
+    fn advance(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
         // A task on one key notices at once that its root is gone.
-        let has_changed = !shard.is_in_batch() && !self.is_unchanged(shard)?;
-        if has_changed || self.flushed_at != shard.flushed_at {
+        let has_changed = !view.is_in_batch() && !self.is_unchanged(view)?;
+        if has_changed || self.flushed_at != view.flushed_at() {
             return Ok(false);
         }
         let mut has_run = false;
         while self.output.is_none() {
-            shard.batch.is_optimistic = !is_strict;
-            let served = self.serve(shard);
-            shard.batch.is_optimistic = false;
+            view.batch.is_optimistic = !is_strict;
+            let served = self.serve(view);
+            view.batch.is_optimistic = false;
             // A pause also releases the records that were pinned for earlier steps.
-            served.inspect_err(|_| _ = has_run.then(|| shard.pause()))?;
-            if has_run && self.task.is_slice_spent(shard) {
-                return Err(shard.pause());
+            served.inspect_err(|_| _ = has_run.then(|| view.store().pause()))?;
+            if has_run && self.task.is_slice_spent(view) {
+                return Err(view.store().pause());
             }
             has_run = true;
-            match self.task.step(shard) {
+            match self.task.step(view) {
                 Step::Waiting => {}
-                Step::Paused => return Err(shard.pause()),
+                Step::Paused => return Err(view.store().pause()),
                 Step::Done(output) => self.output = Some(output),
             }
         }
@@ -198,40 +200,41 @@ impl Execution {
             let bytes = writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
             self.pending_work = batch_work(writes.len(), bytes + reply.len());
             // A large commit gets an iteration of its own, which a leader announces first.
-            if self.pending_work > shard.steps.step_work() / 4 {
-                return Err(shard.pause());
+            if self.pending_work > view.slice.step_work / 4 {
+                return Err(view.store().pause());
             }
         }
-        self.fetch_used_keys(shard)?;
-        self.is_unchanged(shard)
+        self.fetch_used_keys(view)?;
+        self.is_unchanged(view)
     }
 
     /// Serves the requests of the task. All missing records are requested together.
-    fn serve(&mut self, shard: &mut Shard) -> Result<()> {
-        let mut wanted = Self::serve_query(shard, &mut self.task.exchange())?;
+    fn serve(&mut self, view: &mut View) -> Result<()> {
+        let mut wanted = Self::serve_query(view, &mut self.task.exchange())?;
         let mut waiting = Vec::new();
         while let Some(read) = wanted.pop() {
-            let is_local = shard.range.contains(read.token);
-            let found = if is_local { read.copy(shard) } else { Err(Error::WrongShard) };
+            let is_local = view.range().contains(read.token);
+            let found = if is_local { read.copy(view) } else { Err(Error::WrongShard) };
             if matches!(found, Err(Error::Busy)) {
                 waiting.push(read);
             } else {
                 if let Ok(record) = &found
-                    && !(Id::is_page_key(&read.key) && shard.batch.is_current(read.token))
+                    && !(Id::is_page_key(&read.key) && view.batch.is_current(read.token))
                 {
                     let version = record.as_ref().map(|it| it.version);
                     self.reads.push((Read::new(read.key(), Usage::Version), version));
                 }
                 self.task.supply(read, found);
             }
-            shard.budget.add(PART_WORK / 4);
-            if shard.is_read_batch_full() || (waiting.is_empty() && shard.budget.is_spent()) {
+            view.budget().add(PART_WORK / 4);
+            if view.store().is_read_batch_full() || (waiting.is_empty() && view.budget().is_spent())
+            {
                 break;
             }
         }
         let result = match (wanted.is_empty(), waiting.is_empty()) {
             (true, true) => Ok(()),
-            (false, true) => Err(shard.pause()),
+            (false, true) => Err(view.store().pause()),
             (_, false) => Err(Error::Busy),
         };
         wanted.append(&mut waiting);
@@ -240,58 +243,54 @@ impl Execution {
     }
 
     /// Serves the requests other than reads, and then returns the reads.
-    fn serve_query(shard: &mut Shard, exchange: &mut Exchange) -> Result<Vec<Read>> {
-        if exchange.bad_page.is_some_and(|page| shard.refetch(shard.key(&page)) == Error::Busy) {
+    fn serve_query(view: &mut View, exchange: &mut Exchange) -> Result<Vec<Read>> {
+        if exchange.bad_page.is_some_and(|page| view.refetch(view.key(&page)) == Error::Busy) {
             return Err(Error::Busy);
         }
         if let Some(query) = &mut exchange.query {
             if query.frozen_through.is_some() {
-                shard.batch.request_slot()?;
+                view.batch.request_slot()?;
             }
-            (query.work)(shard)?;
+            (query.work)(view.store())?;
         }
         (exchange.bad_page, exchange.query) = (None, None);
         Ok(std::mem::take(&mut exchange.wanted))
     }
 
     /// Has a leader fetch the keys that were read or written, unless they are current (C6).
-    fn fetch_used_keys(&self, shard: &mut Shard) -> Result<()> {
+    fn fetch_used_keys(&self, view: &mut View) -> Result<()> {
         let writes = self.output.iter().flatten().flat_map(|it| &it.writes);
         let keys = self.reads.iter().map(|(read, _)| read.key());
-        shard
-            .batch
-            .request_all(keys.chain(writes.map(|it| Key { bytes: &it.key, token: it.token })))
+        view.batch.request_all(keys.chain(writes.map(|it| Key { bytes: &it.key, token: it.token })))
     }
 
     /// Returns true if no record that was read has changed. For a leader, this counts as reading
     /// them in the current batch.
-    fn is_unchanged(&self, shard: &mut Shard) -> Result<bool> {
-        shard.budget.add(self.reads.len() * PART_WORK / 8);
+    fn is_unchanged(&self, view: &mut View) -> Result<bool> {
+        view.budget().add(self.reads.len() * PART_WORK / 8);
         let unchanged = try_map_all(&self.reads, |(read, version)| match version {
-            Some(version) => shard.confirm_version(read.key(), *version),
-            None => shard.contains(read.key()).map(|exists| !exists),
+            Some(version) => view.confirm_version(read.key(), *version),
+            None => view.contains(read.key()).map(|exists| !exists),
         });
         Ok(!unchanged?.contains(&false))
     }
 }
 
-impl Shard {
-    /// Makes the writes of a task those of the running call. After an error, nothing has changed.
-    fn commit_task<T>(&mut self, Output { writes, absent, .. }: &Output<T>) -> Result<()> {
-        self.budget.add(writes.len() * WorkBudget::REQUEST);
-        if self.is_in_batch() {
-            self.batch.absent.extend_from_slice(absent);
-            return writes.iter().try_for_each(|it| {
-                let mutation = it.mutation(Version::ZERO);
-                self.with_role(it.role, |shard| shard.write_in_batch(it.token, mutation)).map(drop)
-            });
-        }
-        if self.has_log {
-            // Some stores must read from disk to know whether a key exists.
-            try_map_all(writes, |it| self.contains(Key { bytes: &it.key, token: it.token }))?;
-        }
-        let mutations = self.assign_versions(writes);
-        let role = Role::of_all(writes.iter().map(|it| it.role));
-        self.admit(&mutations, role).map(|()| self.apply_all(&mutations))
+/// Makes the writes of a task those of the running call. After an error, nothing has changed.
+fn commit_task<T>(view: &mut View, Output { writes, absent, .. }: &Output<T>) -> Result<()> {
+    view.budget().add(writes.len() * WorkBudget::REQUEST);
+    if view.is_in_batch() {
+        view.batch.absent.extend_from_slice(absent);
+        return writes.iter().try_for_each(|it| {
+            let mutation = it.mutation(Version::ZERO);
+            view.with_role(it.role, |view| view.write_in_batch(it.token, mutation)).map(drop)
+        });
     }
+    if view.store().shard.has_log {
+        // Some stores must read from disk to know whether a key exists.
+        try_map_all(writes, |it| view.contains(Key { bytes: &it.key, token: it.token }))?;
+    }
+    let mutations = view.store().shard.assign_versions(writes);
+    let role = Role::of_all(writes.iter().map(|it| it.role));
+    view.store().commit(&mutations, role)
 }

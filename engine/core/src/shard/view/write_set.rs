@@ -7,7 +7,7 @@
 //! # Memory
 //!
 //! A short request can create or copy a long value, so the size of a request does not bound its
-//! write set. Each write is therefore checked against `Shard::request_bytes_max` before its
+//! write set. Each write is therefore checked against `View::request_bytes_max` before its
 //! value is copied. A rejection is permanent for that write set, because a transaction commits all
 //! its writes or none.
 
@@ -18,10 +18,11 @@ use gridkv_storage::Record;
 use hashbrown::HashTable;
 use smallvec::SmallVec;
 
-use super::{Key, Overlay, Role, Shard};
+use super::{Overlay, View};
 use crate::account::Quota;
 use crate::coroutine::{checkpoint, paced};
 use crate::error::{Error, Result};
+use crate::shard::{Key, Role};
 
 /// A transaction may always hold this many bytes of values.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
@@ -48,13 +49,13 @@ pub struct KeyWrite {
 }
 
 impl KeyWrite {
-    pub(super) fn mutation(&self, version: Version) -> Mutation<'_> {
+    pub(crate) fn mutation(&self, version: Version) -> Mutation<'_> {
         let Self { value_type, expires_at, .. } = *self;
         Mutation { key: &self.key, value: self.value.as_deref(), value_type, version, expires_at }
     }
 }
 
-/// The writes of a transaction to one shard. Once it has been [cleared](WriteSet::clear), similar
+/// The writes of a transaction to one view. Once it has been [cleared](WriteSet::clear), similar
 /// writes of small records allocate no memory.
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
@@ -224,7 +225,7 @@ impl WriteSet {
         self.entries.is_empty()
     }
 
-    /// Returns true if the innermost [`Shard::transaction`] has writes that were not rolled back.
+    /// Returns true if the innermost [`View::transaction`] has writes that were not rolled back.
     pub(super) fn has_new_writes(&self) -> bool {
         self.savepoints.last().map_or(!self.is_empty(), |mark| self.undo_log.len() > *mark)
     }
@@ -316,7 +317,7 @@ impl WriteSet {
     }
 }
 
-impl Shard {
+impl View {
     pub(crate) fn has_written(&self, key: Key<'_>) -> bool {
         matches!(&self.overlay, Some(Overlay::WriteSet(writes)) if writes.contains(key))
     }
@@ -336,7 +337,7 @@ impl Shard {
 
     /// Returns true if a task's copy of `key` has a value, regardless of its own writes.
     pub(crate) fn has_stored(&self, key: &[u8]) -> bool {
-        self.task.as_ref().is_some_and(|it| it.reads.is_present(key))
+        self.task().is_some_and(|it| it.reads.is_present(key))
     }
 
     /// Returns the memory budget of a request, in bytes.
@@ -351,7 +352,7 @@ impl Shard {
     /// Checks that a transaction may hold `bytes` of values, in addition to its copies of keys.
     #[inline]
     pub(crate) fn check_transaction_bytes(&self, bytes: usize) -> Result<()> {
-        let bytes = bytes.saturating_add(self.task.as_ref().map_or(0, |it| it.reads.key_bytes));
+        let bytes = bytes.saturating_add(self.task().map_or(0, |it| it.reads.key_bytes));
         let max_bytes = self.request_bytes_max();
         if bytes <= max_bytes { Ok(()) } else { Err(Error::RequestMemory { max_bytes }) }
     }
@@ -387,7 +388,7 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::check_write_set`], for a caller that then undoes the writes of the transaction.
+    /// Like [`Self::check_write_set`], for a caller that then undoes the writes of the transaction.
     pub(crate) fn take_write_set_error(&mut self) -> Result<()> {
         match &mut self.overlay {
             Some(Overlay::WriteSet(writes)) => writes.error.take().map_or(Ok(()), Err),
@@ -407,30 +408,6 @@ impl Shard {
         writes
     }
 
-    /// Assigns new versions to the `writes` that belong to this shard.
-    pub(crate) fn assign_versions<'w>(
-        &mut self,
-        writes: &'w [KeyWrite],
-    ) -> Vec<(Token, Mutation<'w>)> {
-        let mut mutations = Vec::with_capacity(writes.len());
-        for write in writes.iter().filter(|write| self.range.contains(write.token)) {
-            mutations.push((write.token, write.mutation(self.clock.tick(self.now))));
-        }
-        mutations
-    }
-
-    pub(crate) const fn has_memory_limit(&self) -> bool {
-        self.memory_limit.is_some()
-    }
-
-    /// Applies admitted mutations atomically: after a crash, either all or none are present.
-    pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
-        if !mutations.is_empty() {
-            self.replica.apply_all(mutations, self.now);
-            self.on_write();
-        }
-    }
-
     /// Runs `work` and applies all its writes atomically, or none if it fails. After a crash,
     /// either all or none are present. `work` sees its own writes. A nested transaction becomes
     /// part of the outer one.
@@ -440,7 +417,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// The errors of `work`. Its writes can fail with the errors of [`Shard::set`],
+    /// The errors of `work`. Its writes can fail with the errors of [`Self::set`],
     /// [`Error::RequestMemory`] and [`Error::TransactionTooLarge`].
     pub fn transaction<T, E: From<Error>>(
         &mut self,
@@ -458,7 +435,7 @@ impl Shard {
             work(self).and_then(|result| self.admit_write_set().map(|()| result).map_err(E::from));
         // If a value was missing, `work` is repeated as a task regardless of its result.
         self.suspend_if_waiting();
-        if result.is_ok() && (self.is_blocking || !self.must_retry()) {
+        if result.is_ok() && (self.store().is_blocking || !self.store().must_retry()) {
             self.apply_write_set();
         } else {
             self.discard_write_set();
@@ -472,22 +449,25 @@ impl Shard {
         self.resume_write_set(writes);
     }
 
-    /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
+    /// Checks that the writes of the transaction can be applied now. Fails like [`Self::write`].
     fn admit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
-        let admitted = writes.check().and_then(|()| self.admit(&writes.mutations(), writes.role()));
+        let admitted =
+            writes.check().and_then(|()| self.store().admit(&writes.mutations(), writes.role()));
         self.resume_write_set(writes);
         admitted
     }
 
     /// Admits and applies the writes of the transaction, or drops them. Fails like
-    /// [`Shard::admit_write_set`].
+    /// [`Self::admit_write_set`].
     pub(crate) fn commit_write_set(&mut self) -> Result<()> {
         let writes = self.suspend_write_set();
         writes.check()?;
         if !writes.is_empty() {
             let mutations = writes.mutations();
-            self.admit(&mutations, writes.role()).map(|()| self.apply_all(&mutations))?;
+            self.store()
+                .admit(&mutations, writes.role())
+                .map(|()| self.store().apply_all(&mutations))?;
         }
         self.recycle_write_set(writes);
         Ok(())
@@ -496,7 +476,7 @@ impl Shard {
     /// Applies the writes of the transaction, which were just admitted.
     fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
-        self.apply_all(&writes.mutations());
+        self.store().apply_all(&writes.mutations());
         self.recycle_write_set(writes);
     }
 

@@ -10,10 +10,11 @@ use gridkv_cluster::model::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Token, Version};
 use gridkv_storage::Record;
 
-use super::records::RecordDecoder;
 use super::task_reads::Usage;
-use super::{Key, Overlay, Shard};
+use super::{Overlay, Source, View};
 use crate::error::{Error, Result};
+use crate::shard::Key;
+use crate::shard::records::RecordDecoder;
 
 /// The effect of a dry run.
 #[derive(Clone, Debug)]
@@ -96,7 +97,7 @@ impl DryRun {
     }
 }
 
-impl Shard {
+impl View {
     /// Makes the next command a dry run.
     #[inline(always)]
     pub(crate) fn start_dry_run(&mut self, dry_run: DryRun) {
@@ -116,11 +117,11 @@ impl Shard {
         }
         self.overlay = None;
         // A dry run never waits for the store.
-        self.discard_waits();
+        self.store().discard_waits();
         effect
     }
 
-    /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_savepoint`].
+    /// Creates a savepoint of the overlay, which must be ended with [`Self::end_savepoint`].
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         match &mut self.overlay {
             None => Savepoint::NoOverlay,
@@ -157,12 +158,12 @@ impl Shard {
             None => false,
             Some(Overlay::DryRun(_)) => true,
             Some(Overlay::WriteSet(writes)) => {
-                self.is_in_batch() || self.task.is_some() || writes.contains(key)
+                self.is_in_batch() || self.is_task() || writes.contains(key)
             }
         }
     }
 
-    /// Reads the record of a key for which [`Shard::is_in_overlay`] is true.
+    /// Reads the record of a key for which [`Self::is_in_overlay`] is true.
     pub(super) fn read_overlay(
         &mut self,
         key: Key<'_>,
@@ -172,16 +173,16 @@ impl Shard {
             self.batch.is_read_counted = matches!(usage, Usage::Access | Usage::Touch);
             return self.read_in_batch(key, false);
         }
+        let now = self.now();
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
-            Some(Overlay::WriteSet(writes)) => match &mut self.task {
-                Some(task) if !writes.contains(key) => task.reads.read(key, usage)?,
+            Some(Overlay::WriteSet(writes)) => match &mut self.source {
+                Source::Copies(task) if !writes.contains(key) => task.reads.read(key, usage)?,
                 _ => writes.read(key),
             },
             None => unreachable!("the shard has an overlay"),
         };
-        let decoder =
-            RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now: self.now };
+        let decoder = RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now };
         Ok(record.map(|record| decoder.decode(key.bytes, record)))
     }
 
@@ -205,14 +206,14 @@ impl Shard {
             return self.write_in_batch(token, mutation);
         }
         let key = Key { bytes: mutation.key, token };
-        let replaced = match (&self.task, &self.overlay) {
+        let replaced = match (self.task(), &self.overlay) {
             // A write does not wait for the record that it replaces.
             (Some(task), Some(Overlay::WriteSet(writes))) if !writes.contains(key) => {
                 task.reads.is_present(key.bytes)
             }
             _ => self.contains(key)?,
         };
-        let version = self.clock.tick(self.now);
+        let version = self.next_version();
         self.stage(token, &Mutation { version, ..mutation })?;
         Ok(replaced)
     }

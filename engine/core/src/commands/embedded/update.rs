@@ -3,8 +3,8 @@
 use gridkv_cluster::WallTime;
 use rkyv::util::AlignedVec;
 
-use super::{Expiry, Shard};
 use crate::error::Result;
+use crate::shard::{Expiry, View};
 
 /// The alignment of lent values, in bytes.
 const ALIGNMENT: usize = 8;
@@ -43,14 +43,14 @@ impl From<Option<Vec<u8>>> for Update {
     }
 }
 
-impl Shard {
-    /// Like [`Shard::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to
+impl View {
+    /// Like [`Self::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to
     /// numeric slices require. In-memory values of 512 bytes or more are borrowed in place. Smaller
     /// ones may be copied.
     ///
     /// # Errors
     ///
-    /// As [`Shard::get`].
+    /// As [`Self::get`].
     pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
         let key = self.checked_key(key)?;
         let mut buffer = self.take_buffer();
@@ -70,7 +70,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// As [`Shard::set`].
+    /// As [`Self::set`].
     pub fn update<T>(
         &mut self,
         key: &[u8],
@@ -82,19 +82,19 @@ impl Shard {
         })
     }
 
-    /// Like [`Shard::update`], but `change` also receives the current time and chooses the expiry.
+    /// Like [`Self::update`], but `change` also receives the current time and chooses the expiry.
     /// An unchanged record is not written.
     ///
     /// # Errors
     ///
-    /// As [`Shard::set`].
+    /// As [`Self::set`].
     pub fn update_with<T>(
         &mut self,
         key: &[u8],
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T> {
         let key = self.checked_key(key)?;
-        let now = self.now;
+        let now = self.now();
         let mut buffer = self.take_buffer();
         let record = self.read(key)?;
         let value = record.map(|record| align(record.value, &mut buffer));

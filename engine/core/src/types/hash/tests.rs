@@ -5,7 +5,9 @@ use proptest::option;
 use proptest::prelude::*;
 use smallvec::SmallVec;
 
-use super::*;
+use gridkv_cluster::WallTime;
+
+use super::{Edit, Field, Fields};
 
 type Entry = (Vec<u8>, Option<WallTime>);
 type Model = BTreeMap<Vec<u8>, Entry>;

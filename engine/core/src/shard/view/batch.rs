@@ -11,13 +11,14 @@ use gridkv_storage::{Accepted, Record};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 
-use super::overlay::WriteSet;
-use super::records::RecordDecoder;
 use super::task_reads::Usage;
-use super::{Key, Overlay, Shard};
+use super::write_set::WriteSet;
+use super::{Overlay, View};
 use crate::KEY_BYTES_MAX;
 use crate::error::{Error, Result};
 use crate::root::Paging;
+use crate::shard::records::RecordDecoder;
+use crate::shard::{Key, Store};
 
 /// Further missing keys are requested when the command is retried.
 const MISSING_BYTES_MAX: usize = 1 << 20;
@@ -55,9 +56,9 @@ pub(crate) struct BatchAccess {
     pub(crate) miss_count: u64,
     /// True if it has accessed a key that is not current.
     pub(crate) has_missed: bool,
-    pub(super) has_missed_page: bool,
+    pub(crate) has_missed_page: bool,
     /// True while keys may be read although they are not current, because they are validated later.
-    pub(super) is_optimistic: bool,
+    pub(crate) is_optimistic: bool,
     /// True if the running command only requests its records, because an earlier one has to wait.
     pub(crate) is_lookahead: bool,
     /// Those keys, packed.
@@ -92,7 +93,7 @@ impl BatchAccess {
     }
 
     /// Returns true if the store has every acknowledged write of the key. That holds outside a batch.
-    pub(super) fn is_current(&self, token: Token) -> bool {
+    pub(crate) fn is_current(&self, token: Token) -> bool {
         match &self.current {
             Current::All => true,
             Current::Fetched(tokens) => tokens.contains(&token),
@@ -101,7 +102,7 @@ impl BatchAccess {
     }
 
     /// Requests those of `keys` that are not current. Fails with [`Error::Busy`] if there are any.
-    pub(super) fn request_all<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<()> {
+    pub(crate) fn request_all<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<()> {
         if !matches!(self.current, Current::All) {
             for key in keys {
                 if !self.is_current(key.token) {
@@ -113,7 +114,7 @@ impl BatchAccess {
     }
 
     /// Fails with [`Error::Busy`] until all keys of the slot are current. Any fetch checks for that.
-    pub(super) fn request_slot(&mut self) -> Result<()> {
+    pub(crate) fn request_slot(&mut self) -> Result<()> {
         match (self.slot, &self.current) {
             (None, _) | (_, Current::All) => Ok(()),
             (Some(slot), _) => {
@@ -147,7 +148,7 @@ impl BatchAccess {
     }
 }
 
-impl Shard {
+impl View {
     /// Makes the following commands part of a batch for `slot`, which starts with `writes`.
     pub(crate) fn begin_batch(&mut self, slot: Slot, current: Current, writes: WriteSet) {
         self.resume_write_set(writes);
@@ -174,7 +175,9 @@ impl Shard {
         &mut self,
         keys: impl Iterator<Item = (&'k [u8], Usage)>,
     ) -> Result<()> {
-        if !self.is_in_batch() || (matches!(self.batch.current, Current::All) && !self.has_log) {
+        if !self.is_in_batch()
+            || (matches!(self.batch.current, Current::All) && !self.store().shard.has_log)
+        {
             return Ok(());
         }
         let mut result = Ok(());
@@ -182,7 +185,11 @@ impl Shard {
             let (key, is_read) = (self.key(key), usage != Usage::Version);
             match self.batch.check(key, is_read) {
                 Err(Error::Busy) => result = Err(Error::Busy),
-                Ok(()) if is_read && self.is_on_disk(key) && !self.is_read_batch_full() => {
+                Ok(())
+                    if is_read
+                        && self.store().shard.is_on_disk(key)
+                        && !self.store().is_read_batch_full() =>
+                {
                     let read = self.read_in_batch(key, true).map(drop);
                     result = result.and(read);
                 }
@@ -194,26 +201,30 @@ impl Shard {
     }
 
     /// Makes a leader fetch a missing or outdated page from a quorum, unless that has just failed.
-    pub(super) fn refetch(&mut self, key: Key<'_>) -> Error {
+    pub(crate) fn refetch(&mut self, key: Key<'_>) -> Error {
         if !self.is_in_batch() || matches!(self.batch.current, Current::None) {
             return Error::Corrupt;
         }
         let fetched_at = *self.batch.bad_pages.entry(key.token).or_insert(WallTime::EPOCH);
-        if self.now < fetched_at + REFETCH_DELAY { Error::Corrupt } else { self.batch.request(key) }
+        if self.now() < fetched_at + REFETCH_DELAY {
+            Error::Corrupt
+        } else {
+            self.batch.request(key)
+        }
     }
 
     /// Records that the leader has fetched these keys from a quorum.
     pub(crate) fn on_fetched<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
-        let pages = &mut self.batch.bad_pages;
+        let (now, pages) = (self.now(), &mut self.batch.bad_pages);
         for key in keys.filter(|key| is_hidden(key)) {
-            pages.entry(self.token_key.token(key)).and_modify(|at| *at = self.now);
+            pages.entry(self.token_key.token(key)).and_modify(|at| *at = now);
         }
-        pages.retain(|_, at| self.now < *at + REFETCH_DELAY);
+        pages.retain(|_, at| now < *at + REFETCH_DELAY);
     }
 
     /// Returns true if the stored record of `key` has this version. Its value is not loaded. For a
     /// leader, this counts as reading it (R2).
-    pub(super) fn confirm_version(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
+    pub(crate) fn confirm_version(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
         if !self.is_in_batch() {
             return Ok(self.version_of(key)? == Some(version));
         }
@@ -221,7 +232,7 @@ impl Shard {
             self.batch.witnesses.push((key.token, SmallVec::from_slice(key.bytes)));
         }
         self.batch.last_read = (version.max(self.batch.last_read.0), None);
-        Ok(self.stored_version(key).map_err(|_| Error::Busy)? == version)
+        Ok(self.store().stored_version(key).map_err(|_| Error::Busy)? == version)
     }
 
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
@@ -231,18 +242,19 @@ impl Shard {
         key: Key<'_>,
         is_raw: bool,
     ) -> Result<Option<Record<'_>>> {
-        let Self { batch, overlay: Some(Overlay::WriteSet(writes)), .. } = self else {
+        let Self { batch, overlay: Some(Overlay::WriteSet(writes)), source, .. } = self else {
             unreachable!("a batch has a write set")
         };
+        let Store { shard, missing, .. } = source.store();
         let (version, record) = if let Some(version) = writes.version(key) {
             (version, writes.read(key))
         } else {
             batch.check(key, true)?;
-            let (version, record) = match self.replica.store_mut().accepted(key.token, key.bytes) {
+            let (version, record) = match shard.replica.store_mut().accepted(key.token, key.bytes) {
                 Accepted::Nothing => (Version::ZERO, None),
                 Accepted::Value(record)
-                    if record.expires_at.is_some_and(|at| at <= self.now)
-                        || (Paging::is_flushed(record, self.flushed_at)
+                    if record.expires_at.is_some_and(|at| at <= shard.now)
+                        || (Paging::is_flushed(record, shard.flushed_at)
                             && !is_hidden(key.bytes)) =>
                 {
                     writes.put(key.token, &Mutation::new(key.bytes, None, batch.version));
@@ -251,7 +263,7 @@ impl Shard {
                 Accepted::Value(record) => (record.version, Some(record)),
                 Accepted::Deleted(version) | Accepted::Expired(version, _) => (version, None),
                 Accepted::OnDisk(_) | Accepted::Unknown => {
-                    return Err(self.missing.need_record(key.token, key.bytes));
+                    return Err(missing.need_record(key.token, key.bytes));
                 }
             };
             let is_plain = version > Version::ZERO && !version.is_from_leader();
@@ -261,13 +273,16 @@ impl Shard {
             (version, record)
         };
         if std::mem::take(&mut batch.is_read_counted) {
-            self.evictions.on_read(key.token);
+            shard.evictions.on_read(key.token);
             batch.hit_count += u64::from(record.is_some());
             batch.miss_count += u64::from(record.is_none());
         }
         batch.last_read = (version, record.map(|_| key.token));
-        let decoder =
-            RecordDecoder { budget: &self.budget, changed_keys: &self.changed_keys, now: self.now };
+        let decoder = RecordDecoder {
+            budget: &self.budget,
+            changed_keys: &self.changed_keys,
+            now: shard.now,
+        };
         Ok(record.map(|record| if is_raw { record } else { decoder.decode(key.bytes, record) }))
     }
 
@@ -276,7 +291,7 @@ impl Shard {
         self.batch.check(Key { bytes: mutation.key, token }, false)?;
         self.budget.add(mutation.key.len());
         // A value that another node has computed may have expired on its way here.
-        let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now);
+        let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now());
         let mutation =
             if is_expired { Mutation::new(mutation.key, None, Version::ZERO) } else { mutation };
         self.stage(token, &Mutation { version: self.batch.version, ..mutation })?;

@@ -1,0 +1,340 @@
+//! A [`View`]: the records that a request sees, and the state of that request.
+//!
+//! ```text
+//!   command --> overlay, if any --> the store of a shard, or the copies of a task
+//! ```
+//!
+//! The overlay is a write set, or the single record of a dry run. Commands are written against the
+//! view, so they do not depend on where their records come from.
+
+pub(crate) mod batch;
+pub(crate) mod dry_run;
+mod once;
+mod options;
+pub(crate) mod pages;
+mod records;
+pub(crate) mod suspension;
+pub(crate) mod task_reads;
+pub mod write_set;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use gridkv_cluster::{ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
+use gridkv_storage::{Durability, Stats, Storage};
+use rkyv::util::AlignedVec;
+use smallvec::SmallVec;
+
+pub use self::once::RequestId;
+pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
+use self::suspension::{Copies, STEP_WORK, TimeSlice};
+use self::write_set::WriteSet;
+use super::{Key, Role, Shard, ShardOptions, Store};
+use crate::account::WorkBudget;
+use crate::error::{Error, Result};
+use crate::pubsub::changed::ChangedKeys;
+use crate::wait::Completed;
+
+#[expect(clippy::large_enum_variant, reason = "the large one is on the path of every request")]
+enum Source {
+    Store(Store),
+    Copies(Copies),
+}
+
+impl Source {
+    #[inline(always)]
+    fn store(&mut self) -> &mut Store {
+        let Self::Store(store) = self else { unreachable!("a task accesses no store") };
+        store
+    }
+}
+
+/// A buffer that receives the writes of commands instead of the store.
+enum Overlay {
+    /// Captures the effect of one command.
+    DryRun(dry_run::DryRun),
+    /// Buffers the writes of a transaction.
+    WriteSet(WriteSet),
+}
+
+/// The resources of the tasks that run on a shard.
+#[derive(Default)]
+pub(crate) struct TaskPool {
+    /// Each task holds a reference to the first. A long one also holds the second, its *permit*.
+    pub(crate) task_count: Rc<()>,
+    pub(crate) long_count: Rc<()>,
+    #[expect(clippy::vec_box, reason = "the boxes move into coroutines")]
+    pub(crate) spare: Vec<Box<View>>,
+}
+
+/// The keys of one shard, as a closure sees them. Not `Send`: it stays on its core.
+pub struct View {
+    source: Source,
+    overlay: Option<Overlay>,
+    /// Tracks the commands that run for a slot leader.
+    pub(crate) batch: batch::BatchAccess,
+    /// The role of the running command.
+    pub(crate) role: Role,
+    /// The hash tag that all keys of the current call must have.
+    hash_tag: Option<SmallVec<[u8; 32]>>,
+    pub(crate) slice: TimeSlice,
+    pub(crate) tasks: TaskPool,
+    token_key: TokenKey,
+    /// A task may use all tokens.
+    range: ShardRange,
+    value_bytes_max: usize,
+    longest_value: Arc<AtomicUsize>,
+    changed_keys: Rc<ChangedKeys>,
+    budget: WorkBudget,
+    rng: fastrand::Rng,
+    /// Empty, with the memory of an earlier transaction.
+    spare_writes: WriteSet,
+    scratch: Vec<u8>,
+    /// An aligned copy of the last value that was requested aligned but is stored unaligned.
+    pub(crate) aligned: AlignedVec,
+}
+
+impl std::fmt::Debug for View {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("View").field("range", &self.range).finish_non_exhaustive()
+    }
+}
+
+impl View {
+    /// Creates a shard and its view.
+    pub(crate) fn new(
+        index: u16,
+        shard_count: u16,
+        storage: Box<dyn Storage>,
+        options: ShardOptions,
+        budget: WorkBudget,
+    ) -> Self {
+        let shard = Shard::new(index, shard_count, storage, options.clone(), budget.clone());
+        let range = shard.range;
+        let mut view = Self::with_source(Source::Store(Store::new(shard)), options, range, budget);
+        view.rng.seed(view.token_key.token(&index.to_le_bytes()).0);
+        view
+    }
+
+    fn with_source(
+        source: Source,
+        options: ShardOptions,
+        range: ShardRange,
+        budget: WorkBudget,
+    ) -> Self {
+        let ShardOptions { token_key, value_bytes_max, longest_value, changed_keys, .. } = options;
+        Self {
+            source,
+            overlay: None,
+            batch: batch::BatchAccess::default(),
+            role: Role::Producer,
+            hash_tag: None,
+            slice: TimeSlice { work_left: usize::MAX, step_work: STEP_WORK },
+            tasks: TaskPool::default(),
+            token_key,
+            range,
+            value_bytes_max,
+            longest_value,
+            changed_keys,
+            budget,
+            rng: fastrand::Rng::with_seed(0),
+            spare_writes: WriteSet::default(),
+            scratch: Vec::new(),
+            aligned: AlignedVec::new(),
+        }
+    }
+
+    fn options(&self) -> ShardOptions {
+        ShardOptions {
+            longest_value: Arc::clone(&self.longest_value),
+            changed_keys: Rc::clone(&self.changed_keys),
+            ..ShardOptions::new(self.token_key.clone(), self.value_bytes_max)
+        }
+    }
+
+    /// Returns the range of tokens that the shard owns.
+    #[must_use]
+    pub fn range(&self) -> ShardRange {
+        self.range
+    }
+
+    /// Returns true if the shard owns `key`.
+    #[must_use]
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.range.contains(self.token_key.token(key))
+    }
+
+    /// Returns the time against which expiry is evaluated: the wall clock at the core's last event
+    /// loop iteration or the last [`Self::refresh_time`].
+    #[inline]
+    #[must_use]
+    pub fn now(&self) -> WallTime {
+        match &self.source {
+            Source::Store(store) => store.shard.now,
+            Source::Copies(copies) => copies.now,
+        }
+    }
+
+    /// Rereads the wall clock. A closure that uses a shard for milliseconds should call this so
+    /// that values expire on time.
+    pub fn refresh_time(&mut self) {
+        let now = self.budget.clock().wall();
+        match &mut self.source {
+            Source::Store(store) => store.shard.now = now,
+            Source::Copies(copies) => copies.now = now,
+        }
+    }
+
+    /// Returns the statistics of the shard's store.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        match &self.source {
+            Source::Store(store) => store.shard.stats(),
+            Source::Copies(Copies { reads, home, .. }) => {
+                reads.link.query(*home, None, |it| Ok(it.shard.stats())).unwrap_or_default()
+            }
+        }
+    }
+}
+
+#[doc(hidden)] // For drivers only; not part of the embedded API.
+impl View {
+    /// Returns the store. Panics in a task, so a command must use [`Self::query`] instead.
+    #[inline(always)]
+    pub fn store(&mut self) -> &mut Store {
+        self.source.store()
+    }
+
+    /// Returns the shard, or `None` in a task.
+    #[inline]
+    pub const fn shard(&self) -> Option<&Shard> {
+        if let Source::Store(store) = &self.source { Some(&store.shard) } else { None }
+    }
+
+    #[inline]
+    pub(crate) const fn task(&self) -> Option<&Copies> {
+        if let Source::Copies(copies) = &self.source { Some(copies) } else { None }
+    }
+
+    pub(crate) const fn task_mut(&mut self) -> Option<&mut Copies> {
+        if let Source::Copies(copies) = &mut self.source { Some(copies) } else { None }
+    }
+
+    #[inline]
+    pub(crate) const fn is_task(&self) -> bool {
+        self.task().is_some()
+    }
+
+    /// Returns the cut of the cluster's latest flush.
+    pub(crate) const fn flushed_at(&self) -> Timestamp {
+        match &self.source {
+            Source::Store(store) => store.shard.flushed_at,
+            Source::Copies(copies) => copies.flushed_at,
+        }
+    }
+
+    fn next_version(&mut self) -> Version {
+        match &mut self.source {
+            Source::Store(store) => store.shard.clock.tick(store.shard.now),
+            Source::Copies(copies) => copies.clock.tick(copies.now),
+        }
+    }
+
+    pub(crate) const fn rng(&mut self) -> &mut fastrand::Rng {
+        &mut self.rng
+    }
+
+    pub fn key<'k>(&self, bytes: &'k [u8]) -> Key<'k> {
+        Key::new(&self.token_key, bytes)
+    }
+
+    pub(crate) fn prefetch(&self, tokens: &[Token]) {
+        self.shard().into_iter().for_each(|shard| shard.prefetch(tokens));
+    }
+
+    /// Replaces the token key. Returns `false` if the store is not empty.
+    pub(super) fn rekey(&mut self, token_key: &TokenKey) -> bool {
+        let is_rekeyed = self.store().shard.rekey(token_key);
+        if is_rekeyed {
+            self.token_key = token_key.clone();
+        }
+        is_rekeyed
+    }
+
+    /// Runs a call. Returns `None` if it must wait for a record or for space, or has used its time
+    /// slice. It has then changed nothing and must be retried.
+    #[inline(always)]
+    pub fn try_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Completed<T>> {
+        self.slice.start();
+        let result = work(self);
+        self.slice.end();
+        let hold = self.store().take_hold();
+        (!self.store().must_retry()).then_some(Completed { result, hold })
+    }
+
+    /// See [`Store::with_blocking_reads`].
+    pub fn with_blocking_reads<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        self.store().begin_blocking_reads();
+        let result = work(self);
+        self.store().end_blocking_reads();
+        result
+    }
+
+    /// Gives the writes of `work` this durability, unless they are part of a transaction.
+    pub(crate) fn with_durability<T>(
+        &mut self,
+        durability: Option<Durability>,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        if self.overlay.is_some() {
+            return work(self);
+        }
+        self.store().write_durability = durability;
+        let result = work(self);
+        self.store().write_durability = None;
+        result
+    }
+
+    /// Cleans up after a call has panicked: drops its buffered writes and its waits.
+    pub fn reset_after_panic(&mut self) {
+        (self.overlay, self.hash_tag, self.role) = (None, None, Role::Producer);
+        self.slice.end();
+        let store = self.store();
+        (store.write_durability, store.hold) = (None, None);
+        store.end_blocking_reads();
+    }
+
+    /// Gives the writes of `work` this role, unless they are already part of a consumer's work.
+    #[inline(always)]
+    pub(crate) fn with_role<T>(&mut self, role: Role, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = self.role;
+        self.role = outer.max(role);
+        let result = work(self);
+        self.role = outer;
+        result
+    }
+
+    /// Runs `work` restricted to the hash tag of `key`. Keys with a different hash tag fail,
+    /// regardless of which shard owns them.
+    pub fn with_hash_tag<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
+        self.hash_tag = Some(self.token_key.hash_tag(key).into());
+        let result = work(self);
+        self.hash_tag = None;
+        result
+    }
+
+    #[inline]
+    pub(crate) fn check_tag(&self, key: &[u8]) -> Result<()> {
+        let is_allowed =
+            self.hash_tag.as_deref().is_none_or(|tag| tag == self.token_key.hash_tag(key));
+        if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
+    }
+
+    /// Computes the token of a key, after checking that the current call may access it.
+    pub(crate) fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>> {
+        self.check_tag(bytes)?;
+        let key = self.key(bytes);
+        if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }
+    }
+}

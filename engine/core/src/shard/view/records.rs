@@ -1,0 +1,365 @@
+//! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use gridkv_cluster::{Mutation, NodeId, Token, TokenKey, ValueType, Version, WallTime};
+use gridkv_storage::{Patch, Record};
+
+use super::task_reads::Usage;
+use super::{Overlay, Source, View};
+use crate::KEY_BYTES_MAX;
+use crate::account::WorkBudget;
+use crate::error::{Error, Result};
+use crate::pubsub::changed::ChangedKeys;
+use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+
+/// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
+/// value would leave resident pages behind in every size class of the allocator.
+const SCRATCH_BYTES_MAX: usize = 4 << 20;
+/// A scratch buffer up to this size is kept as it is.
+const SMALL_SCRATCH_BYTES: usize = 128 << 10;
+
+/// Returns the record, or `WrongType` if it is not a string.
+#[inline]
+pub(crate) fn require_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>> {
+    let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
+    if is_string { Ok(record) } else { Err(Error::WrongType) }
+}
+
+#[doc(hidden)] // For drivers only; not part of the embedded API.
+impl View {
+    /// Returns the string under `key`, or [`Error::WrongType`] for another type. Counts as an
+    /// access to the key.
+    #[inline]
+    pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        require_string(self.lookup::<true>(key)?)
+    }
+
+    /// Like `read`, for the hottest caller. Returns only the value.
+    #[inline(always)]
+    pub(crate) fn read_inlined(&mut self, key: Key<'_>) -> Result<Option<&[u8]>> {
+        match self.lookup::<true>(key)? {
+            Some(Record { value, value_type: ValueType::String, .. }) => Ok(Some(value)),
+            Some(_) => Err(Error::WrongType),
+            None => Ok(None),
+        }
+    }
+
+    /// Like `read`, but treats other types as absent, as multi-key reads do.
+    #[inline]
+    pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
+    }
+
+    /// Returns the record of `key`, of any type. Counts as an access to the key.
+    #[inline]
+    pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        self.lookup::<true>(key)
+    }
+
+    /// Returns the record of `key`, of any type. Does not count as an access.
+    #[inline]
+    pub fn peek(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        self.lookup::<false>(key)
+    }
+
+    pub(crate) const fn token_key(&self) -> &TokenKey {
+        &self.token_key
+    }
+
+    pub(crate) fn changed_keys(&self) -> &ChangedKeys {
+        &self.changed_keys
+    }
+
+    /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
+    #[inline(always)]
+    fn lookup<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>> {
+        if self.is_in_overlay(key) {
+            return self.read_overlay(key, if TOUCH { Usage::Access } else { Usage::Value });
+        }
+        self.store().lookup::<TOUCH>(key)
+    }
+
+    /// Returns true if the key has a value, without loading it. Counts as an access to the key.
+    #[inline]
+    pub(crate) fn touch(&mut self, key: Key<'_>) -> Result<bool> {
+        if self.is_in_overlay(key) {
+            return Ok(self.read_overlay(key, Usage::Touch)?.is_some());
+        }
+        self.store().touch(key)
+    }
+
+    /// Like [`Self::touch`], but does not count as an access.
+    #[inline]
+    pub(crate) fn contains(&mut self, key: Key<'_>) -> Result<bool> {
+        if self.is_in_overlay(key) {
+            return Ok(self.read_overlay(key, Usage::Version)?.is_some());
+        }
+        self.store().contains(key)
+    }
+
+    /// Returns the version of the key's value, without loading it. Does not count as an access.
+    #[inline]
+    pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>> {
+        if self.is_in_overlay(key) {
+            return Ok(self.read_overlay(key, Usage::Version)?.map(|record| record.version));
+        }
+        self.store().version_of(key)
+    }
+
+    /// Assigns a version to a mutation and applies it.
+    #[inline]
+    pub(crate) fn apply(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
+        if self.overlay.is_some() {
+            return self.write_overlay(token, mutation);
+        }
+        self.source.store().apply(token, mutation, self.role)
+    }
+
+    /// Returns true if [`Self::patch`] may be called.
+    #[inline]
+    pub(crate) fn may_patch(&self) -> bool {
+        self.overlay.is_none() && self.shard().is_some_and(|it| !it.has_log)
+    }
+
+    /// Changes a value in place. Returns false if the store needs a newly written value instead.
+    pub(crate) fn patch(
+        &mut self,
+        key: Key<'_>,
+        value_len: usize,
+        apply: &dyn Fn(&mut [u8]),
+    ) -> bool {
+        let Shard { replica, clock, now, .. } = &mut self.store().shard;
+        replica.patch(
+            key.token,
+            key.bytes,
+            Patch { version: clock.tick(*now), value_len, apply },
+            *now,
+        )
+    }
+
+    /// Records the length of a value, by which sessions limit their pipelines.
+    #[inline]
+    pub(crate) fn on_long_value(&self, len: usize) {
+        if len > SMALL_VALUE_BYTES {
+            self.longest_value.fetch_max(len, Ordering::Relaxed);
+        }
+    }
+
+    /// See [`gridkv_storage::Records::share`].
+    pub(crate) fn share(&mut self, key: Key<'_>) -> Option<Bytes> {
+        let Source::Store(store) = &mut self.source else { return None };
+        store.shard.replica.store_mut().share(key.token, key.bytes)
+    }
+
+    /// Keeps a copy for a caller that borrows it.
+    pub(crate) fn lend(&mut self, copy: Vec<u8>) -> &[u8] {
+        self.scratch = copy;
+        &self.scratch
+    }
+
+    /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
+    /// the past.
+    #[inline]
+    pub fn write(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool> {
+        self.write_record(key, ValueType::String, value, expires_at)
+    }
+
+    #[inline]
+    pub(crate) fn write_record(
+        &mut self,
+        key: Key<'_>,
+        value_type: ValueType,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool> {
+        // `apply` assigns the version.
+        let version = Version::ZERO;
+        let mutation =
+            Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
+        self.budget.add(value.len());
+        self.check_sizes(key, value)?;
+        self.on_long_value(value.len());
+        self.apply(key.token, mutation)
+    }
+
+    /// Writes a [hidden record](gridkv_cluster::model::token::hidden). `max_value` does not apply.
+    pub(super) fn write_hidden(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<()> {
+        self.budget.add(value.len());
+        let mutation = Mutation::new(key.bytes, Some(value), Version::ZERO);
+        self.apply(key.token, mutation.with_expiry(expires_at)).map(drop)
+    }
+
+    /// Writes a value, or deletes the key if the expiry is in the past.
+    #[inline]
+    pub(crate) fn write_or_remove(
+        &mut self,
+        key: Key<'_>,
+        value: &[u8],
+        expires_at: Option<WallTime>,
+    ) -> Result<bool> {
+        if expires_at.is_none_or(|time| time > self.now()) {
+            self.write(key, value, expires_at)
+        } else if self.is_dry_run() {
+            // Reading the old value would turn this into a read-modify-write, regardless of the
+            // client's consistency level.
+            self.check_sizes(key, value)?;
+            self.write_overlay(key.token, deletion(key))
+        } else {
+            self.remove(key)
+        }
+    }
+
+    /// Checks the size limits of a key and a value, and that the key is not reserved.
+    pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<()> {
+        key.check_writable()?;
+        if key.bytes.len() > KEY_BYTES_MAX {
+            return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
+        }
+        if value.len() > self.value_bytes_max {
+            let max_bytes = self.value_bytes_max;
+            return Err(Error::ValueTooLarge { bytes: value.len(), max_bytes });
+        }
+        Ok(())
+    }
+
+    /// Deletes a key. Returns whether it had a value; if not, nothing is written.
+    #[inline]
+    pub fn remove(&mut self, key: Key<'_>) -> Result<bool> {
+        key.check_writable()?;
+        if !self.contains(key)? {
+            if self.leader_slot().is_some() && !self.token_key.is_tagged(key.bytes) {
+                self.batch.absent.push((key.token, key.bytes.into()));
+            }
+            return Ok(false);
+        }
+        self.apply(key.token, deletion(key))
+    }
+
+    /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
+    pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize> {
+        let max_bytes = self.value_bytes_max;
+        self.rewrite(key, |value, _| {
+            let bytes = value.len() + suffix.len();
+            if bytes > max_bytes {
+                return Err(Error::ValueTooLarge { bytes, max_bytes });
+            }
+            value.extend_from_slice(suffix);
+            Ok((true, bytes))
+        })
+    }
+
+    /// Rewrites a string, keeping its expiry. `change` receives a copy of the value and whether the
+    /// key exists. It returns whether to write the copy back, and the caller's result.
+    pub(crate) fn rewrite<T, E: From<Error>>(
+        &mut self,
+        key: Key<'_>,
+        change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
+    ) -> Result<T, E> {
+        self.with_scratch(|view, scratch| {
+            let current = view.read(key)?;
+            let expires_at = current.and_then(|record| record.expires_at);
+            scratch.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
+            let (must_write, result) = change(scratch, current.is_some())?;
+            if must_write {
+                view.write(key, scratch, expires_at)?;
+            }
+            Ok(result)
+        })
+    }
+
+    pub fn increment_value(&mut self, key: Key<'_>, delta: i64) -> Result<i64> {
+        self.rewrite(key, |value, exists| {
+            let current =
+                if exists { parse_integer(value).ok_or(Error::NotAnInteger)? } else { 0 };
+            let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
+            value.clear();
+            value.extend_from_slice(itoa::Buffer::new().format(sum).as_bytes());
+            Ok((true, sum))
+        })
+    }
+
+    pub(crate) fn latest_version(&self) -> Version {
+        if self.is_in_batch() {
+            return self.batch.version;
+        }
+        if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
+            return dry_run.version;
+        }
+        let clock = match &self.source {
+            Source::Store(store) => &store.shard.clock,
+            Source::Copies(copies) => &copies.clock,
+        };
+        Version { timestamp: clock.latest(), node: NodeId(0) }
+    }
+
+    /// Runs `work` with the emptied scratch buffer. A buffer that has grown large is then replaced
+    /// by one of a fixed size, whose pages become resident only when used.
+    pub(crate) fn with_scratch<T>(&mut self, work: impl FnOnce(&mut Self, &mut Vec<u8>) -> T) -> T {
+        let mut scratch = std::mem::take(&mut self.scratch);
+        scratch.clear();
+        let result = work(self, &mut scratch);
+        let is_reused = matches!(scratch.capacity(), 0..=SMALL_SCRATCH_BYTES | SCRATCH_BYTES_MAX);
+        self.scratch = if is_reused { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
+        result
+    }
+
+    pub(crate) fn idle_time(&mut self, key: Key<'_>) -> Result<Option<Duration>> {
+        self.inspect(key, |shard, it| {
+            shard.replica.store().idle_time(it.token, it.bytes, shard.now)
+        })
+    }
+
+    /// Returns a property of a stored record that its copy does not have.
+    pub(crate) fn inspect<T: Send + 'static>(
+        &mut self,
+        key: Key<'_>,
+        property: fn(&Shard, Key<'_>) -> T,
+    ) -> Result<T> {
+        let (bytes, token) = (key.bytes.to_vec(), key.token);
+        self.query(token, None, move |store| {
+            Ok(property(&store.shard, Key { bytes: &bytes, token }))
+        })
+    }
+
+    pub(crate) fn frequency(&mut self, key: Key<'_>) -> Result<Option<u8>> {
+        self.inspect(key, |shard, key| shard.replica.store().frequency(key.token))
+    }
+
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    pub(crate) const fn budget(&self) -> &WorkBudget {
+        &self.budget
+    }
+
+    /// Deletes a key as the leader, unless it was written after `version` and may thus no longer be
+    /// eligible. Returns true if that removed a value.
+    pub(crate) fn evict(&mut self, key: Key<'_>, version: Version) -> Result<bool> {
+        key.check_writable()?;
+        let current = self.version_of(key)?;
+        if current > Some(version) {
+            return Ok(false);
+        }
+        // Even if the leader has no value, the replica that chose the key has one.
+        self.apply(key.token, Mutation::new(key.bytes, None, Version::ZERO))?;
+        Ok(current.is_some())
+    }
+}
+
+const fn deletion(key: Key<'_>) -> Mutation<'_> {
+    Mutation::new(key.bytes, None, Version::ZERO)
+}

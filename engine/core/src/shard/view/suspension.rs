@@ -1,0 +1,231 @@
+//! The side of suspension that a request sees: time slices, and the copies on which a task runs.
+
+use std::rc::Rc;
+
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{HybridClock, NodeId, ShardRange, Slot, Timestamp, Token, WallTime};
+
+use super::batch::KeyList;
+use super::task_reads::{Link, Read, TaskReads, Usage};
+use super::write_set::KeyWrite;
+use super::{Source, View};
+use crate::coroutine;
+use crate::error::{Error, Result};
+use crate::shard::{DRIFT_MAX, Key, Store};
+
+/// The time slice of an attempt and of a step, in the units of [`WorkBudget`]: about 500 pages.
+pub(crate) const STEP_WORK: usize = 4 << 20;
+/// The approximate work of a request in a transaction, or of one key of a request.
+pub(crate) const PART_WORK: usize = 1 << 10;
+
+/// The time slice of the running call.
+pub(crate) struct TimeSlice {
+    /// The work that the call may still do inline. `usize::MAX` is never reached.
+    pub(crate) work_left: usize,
+    pub(crate) step_work: usize,
+}
+
+impl TimeSlice {
+    /// A call that exceeds the slice fails with [`Error::Busy`].
+    #[inline(always)]
+    pub(crate) const fn start(&mut self) {
+        self.work_left = self.step_work;
+    }
+
+    #[inline(always)]
+    pub(crate) const fn end(&mut self) {
+        self.work_left = usize::MAX;
+    }
+}
+
+/// How a task's driver isolates it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    /// It is first in the queue of its only key.
+    Queue,
+    /// Each key is locked before it is copied, on any core.
+    Locks,
+    /// It is first in the queue of this slot, which the core leads.
+    Leader(Slot),
+}
+
+/// What a task has instead of a store.
+pub(crate) struct Copies {
+    pub(crate) reads: TaskReads,
+    isolation: Isolation,
+    /// True if a record may have to be waited for, so that reading ahead pays off.
+    pub(crate) may_wait: bool,
+    /// A token of the shard on which the task has started, and the state of that shard at the time.
+    pub(super) home: Token,
+    pub(super) now: WallTime,
+    pub(super) flushed_at: Timestamp,
+    /// Orders the writes. They get their versions when they are committed.
+    pub(super) clock: HybridClock,
+}
+
+/// The result of a task.
+pub(crate) struct Output<T> {
+    pub(crate) result: T,
+    pub(crate) writes: Vec<KeyWrite>,
+    /// See [`BatchAccess::absent`](super::batch::BatchAccess::absent).
+    pub(crate) absent: KeyList,
+}
+
+impl View {
+    /// Returns the view of a new task, which gets its records through `link`.
+    pub(crate) fn for_task(&mut self, link: Rc<Link>, isolation: Isolation) -> Box<Self> {
+        let shard = &self.source.store().shard;
+        let source = Source::Copies(Copies {
+            reads: TaskReads::new(link),
+            isolation,
+            may_wait: shard.has_log || isolation == Isolation::Locks,
+            home: shard.range.first(),
+            now: shard.now,
+            flushed_at: shard.flushed_at,
+            clock: HybridClock::new(NodeId(0), Timestamp::ZERO, DRIFT_MAX),
+        });
+        let mut view = match self
+            .tasks
+            .spare
+            .pop()
+            .filter(|it| it.token_key.id() == self.token_key.id())
+        {
+            Some(mut view) => {
+                view.source = source;
+                view
+            }
+            None => {
+                let budget = self.budget.separate();
+                Box::new(Self::with_source(source, self.options(), ShardRange::new(0, 1), budget))
+            }
+        };
+        view.rng = self.rng.fork();
+        view.budget.reset();
+        view.open_write_set();
+        view
+    }
+
+    /// Runs the work of a task. It fails as a whole if it has exceeded its memory budget.
+    pub(crate) fn run_task<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Result<Output<T>> {
+        self.task_mut().into_iter().for_each(|it| it.reads.take_found());
+        let result = work(self);
+        let mut write_set = self.suspend_write_set();
+        let writes = write_set.check().map(|()| write_set.take_writes());
+        self.recycle_write_set(write_set);
+        if let Ok(writes) = &writes
+            && self.task().is_some_and(|it| it.isolation == Isolation::Locks)
+        {
+            // A key that was only written has not been locked yet.
+            let keys = writes.iter().map(|it| (&it.key[..], Usage::Version));
+            self.read_ahead_keys(keys.filter(|(key, _)| !is_hidden(key)))?;
+        }
+        self.task_mut().into_iter().for_each(|it| it.reads.clear());
+        let absent = std::mem::take(&mut self.batch.absent);
+        Ok(Output { result, writes: writes?, absent })
+    }
+
+    /// Lets a call run to its end if it has written to the store, because a retry would not undo that.
+    pub(crate) const fn on_final_write(&mut self) {
+        if self.overlay.is_none() {
+            self.slice.end();
+        }
+    }
+
+    /// Sets the time slice, in the units of [`WorkBudget`]. Tests lower it, so that small requests
+    /// are suspended too.
+    #[doc(hidden)]
+    pub fn set_step_work(&mut self, work: usize) {
+        self.slice.step_work = work.max(1);
+    }
+
+    /// Ends an inline attempt, which must be repeated as a task.
+    #[cold]
+    pub(crate) fn suspend(&mut self) -> Error {
+        let store = self.store();
+        store.missing.needs_task = true;
+        store.pause()
+    }
+
+    /// Has a call that must wait repeated as a task, because its further reads are not known.
+    pub(crate) fn suspend_if_waiting(&mut self) {
+        if let Source::Store(store) = &mut self.source {
+            store.missing.needs_task |=
+                store.must_retry() || (self.batch.is_active() && self.batch.has_missed);
+        }
+    }
+
+    /// Accounts for work. Pauses a task, and ends an inline attempt that has used its time slice.
+    #[inline]
+    pub(crate) fn charge_work(&mut self, work: usize) -> Result<()> {
+        if let Some(task) = self.task() {
+            task.reads.link.work.set(work);
+            coroutine::pause();
+            return if task.reads.link.is_cancelled.get() { Err(Error::Closed) } else { Ok(()) };
+        }
+        let left = self.slice.work_left;
+        self.slice.work_left = left.saturating_sub(work);
+        if left > work {
+            return Ok(());
+        }
+        self.budget.add(if left > 0 { self.slice.step_work } else { 0 });
+        Err(self.suspend())
+    }
+
+    /// Runs one part of a request or transaction, after which its task may pause.
+    #[inline]
+    pub(crate) fn run_paced<T, E: From<Error>>(
+        &mut self,
+        part: impl FnOnce(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let spent = self.budget.spent();
+        let result = part(self)?;
+        self.charge_since(spent)?;
+        Ok(result)
+    }
+
+    /// Accounts for a part of a request, before which the work budget was at `spent`.
+    #[inline]
+    pub(crate) fn charge_since(&mut self, spent: usize) -> Result<()> {
+        self.budget.add(PART_WORK);
+        self.charge_work(self.budget.spent().saturating_sub(spent))
+    }
+
+    /// Returns the state that the running task shares with its driver, or `None` inline.
+    pub(crate) fn task_link(&self) -> Option<&Rc<Link>> {
+        self.task().map(|it| &it.reads.link)
+    }
+
+    /// Returns the slot for whose leader the running request executes, if any.
+    pub(crate) fn leader_slot(&self) -> Option<Slot> {
+        match self.task().map(|it| it.isolation) {
+            Some(Isolation::Leader(slot)) => Some(slot),
+            _ => self.batch.slot(),
+        }
+    }
+
+    /// Requests the records of `keys` together, if they may have to be waited for.
+    pub(crate) fn read_ahead_keys<'k>(
+        &mut self,
+        keys: impl Iterator<Item = (&'k [u8], Usage)>,
+    ) -> Result<()> {
+        let Source::Copies(task) = &mut self.source else { return self.load_for_batch(keys) };
+        let lacking = coroutine::paced(keys).filter(|(key, it)| !task.reads.has_copy(key, *it));
+        let reads = lacking.map(|(key, usage)| Read::new(Key::new(&self.token_key, key), usage));
+        let reads = reads.collect();
+        task.reads.fetch(reads);
+        Ok(())
+    }
+
+    /// Runs `work` on the store that owns `token`. See [`Query`].
+    pub(crate) fn query<T: Send + 'static>(
+        &mut self,
+        token: Token,
+        frozen_through: Option<Token>,
+        mut work: impl FnMut(&mut Store) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let Some(link) = self.task_link() else {
+            return if frozen_through.is_some() { Err(self.suspend()) } else { work(self.store()) };
+        };
+        link.query(token, frozen_through, work)
+    }
+}

@@ -1,0 +1,235 @@
+//! Opens [collections](super) on a view, and writes their changes atomically.
+
+use std::cell::RefCell;
+
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Timestamp, Token, ValueType, WallTime};
+use smallvec::SmallVec;
+
+use super::Collection;
+use super::pager::{PageSource, Pager};
+use crate::account::Quota;
+use crate::error::{Error, Result};
+use crate::root::{Id, Kind, Owner, PageKey, Paging};
+use crate::shard::view::pages::mutation;
+use crate::shard::{Key, SMALL_VALUE_BYTES, View};
+
+const SPARE_COUNT_MAX: usize = 8;
+
+thread_local! {
+    /// The buffers of collections that have been closed.
+    #[expect(clippy::vec_box, reason = "the boxes are reused")]
+    static SPARE: RefCell<Vec<Box<Buffers>>> = const { RefCell::new(Vec::new()) };
+}
+
+#[derive(Default)]
+struct Buffers {
+    pager: Pager,
+    root: Vec<u8>,
+    owner: Vec<u8>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Read,
+    /// A read that does not count as an access.
+    Peek,
+    Update,
+    Replace,
+}
+
+/// The work of reading a page and using its entries, in the units of the work budget.
+const PAGE_WORK: usize = 8 << 10;
+
+impl PageSource for View {
+    fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
+        self.charge_work(PAGE_WORK)?;
+        Ok(self.peek(self.page_key(key))?.map(|record| record.value))
+    }
+
+    fn on_bad_page(&mut self, key: &PageKey) -> Result<()> {
+        let page = self.page_key(key);
+        let Some(task) = self.task_mut() else { return Err(self.refetch(page)) };
+        task.reads.refetch(key, page.token);
+        Ok(())
+    }
+
+    fn quota(&self) -> Quota {
+        Self::quota(self)
+    }
+
+    fn may_wait(&self) -> bool {
+        self.task().is_some_and(|it| it.may_wait)
+    }
+
+    fn charge(&mut self, work: usize) -> Result<()> {
+        self.charge_work(work)
+    }
+
+    fn defer_reads(&mut self) -> bool {
+        self.task_mut().is_some_and(|it| it.may_wait && it.reads.defer())
+    }
+
+    fn fetch_deferred(&mut self) {
+        self.task_mut().into_iter().for_each(|it| it.reads.fetch_deferred());
+    }
+}
+
+/// Runs `work` on the collection under `key`, which is empty if the key is absent. Changes are
+/// dropped. Fails with [`Error::WrongType`] for another type or kind.
+#[inline]
+pub fn read_collection<T, E: From<Error>>(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    with_collection(view, key, kind, Mode::Read, work)
+}
+
+/// Like [`read_collection`], and applies all changes atomically if `work` succeeds. A
+/// collection without entries and metadata is deleted. Can also fail like [`View::set`].
+#[inline]
+pub fn update_collection<T, E: From<Error>>(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    with_collection(view, key, kind, Mode::Update, work)
+}
+
+/// Like [`update_collection`], but starts with an empty collection without an expiry,
+/// which replaces any value.
+#[inline]
+pub fn replace_collection<T, E: From<Error>>(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    with_collection(view, key, kind, Mode::Replace, work)
+}
+
+/// Returns the kind of the collection under `key`, or `None` if the key holds none.
+pub fn collection_kind(view: &mut View, key: Key<'_>) -> Result<Option<Kind>> {
+    let root = view.peek(key)?.filter(|it| it.value_type == ValueType::Collection);
+    Ok(root.and_then(|root| Kind::of(root.value)))
+}
+
+#[inline]
+pub(crate) fn with_collection<T, E: From<Error>>(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    mode: Mode,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T, E>,
+) -> Result<T, E> {
+    let mut buffers = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();
+    let run = || {
+        let mut collection = open_collection(view, key, kind, mode, &mut buffers.pager)?;
+        let result = work(&mut collection)?;
+        let expires_at = collection.expires_at;
+        if mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed) {
+            write_collection(view, key, kind, expires_at, &mut buffers)?;
+            view.on_final_write();
+        }
+        Ok(result)
+    };
+    let result = run();
+    // Sessions limit their pipelines by the longest value, and a range of entries is like one.
+    if !buffers.pager.is_changed && buffers.pager.loaded_bytes > SMALL_VALUE_BYTES {
+        view.on_long_value(buffers.pager.loaded_bytes.min(view.value_bytes_max()));
+    }
+    buffers.pager.close();
+    SPARE.with_borrow_mut(|spare| spare.extend((spare.len() < SPARE_COUNT_MAX).then_some(buffers)));
+    result
+}
+
+fn open_collection<'a>(
+    view: &'a mut View,
+    key: Key<'_>,
+    kind: Kind,
+    mode: Mode,
+    pager: &'a mut Pager,
+) -> Result<Collection<'a>> {
+    let root = match mode {
+        Mode::Read => view.read_any(key)?,
+        Mode::Peek | Mode::Update => view.peek(key)?,
+        // The read also keeps this from becoming a plain write in a cluster.
+        Mode::Replace => view.contains(key).map(|_| None)?,
+    };
+    if let Some(root) = root
+        && (root.value_type != ValueType::Collection
+            || Kind::of(root.value) != Some(kind)
+            || is_hidden(key.bytes))
+    {
+        return Err(Error::WrongType);
+    }
+    pager.open(root.map(|root| root.value))?;
+    let (exists, expires_at) = (root.is_some(), root.and_then(|root| root.expires_at));
+    if pager.stored_page_count > 0 && Token(pager.paging.id.token).slot() != key.token.slot() {
+        return Err(Error::Corrupt);
+    }
+    let (now, value_bytes_max) = (view.now(), view.value_bytes_max());
+    // The generator repeats its sequence on every node and after a restart.
+    pager.stamp = (view.rng().u64(..) >> 32 ^ now.as_millis() & 0xffff_ffff) as u32;
+    Ok(Collection { source: view, pager, kind, exists, now, expires_at, value_bytes_max })
+}
+
+fn write_collection(
+    view: &mut View,
+    key: Key<'_>,
+    kind: Kind,
+    expires_at: Option<WallTime>,
+    Buffers { pager, root, owner }: &mut Buffers,
+) -> Result<()> {
+    view.check_sizes(key, &[])?;
+    let has_pages = pager.seal();
+    if has_pages && pager.stored_page_count == 0 {
+        assign_id(view, key, &mut pager.paging)?;
+    }
+    pager.encode_root(kind, root);
+    let expires_at = crate::root::record_expiry(root, expires_at);
+    if expires_at.is_some_and(|at| at <= view.now()) || (pager.is_empty(kind) && !has_pages) {
+        return view.remove(key).map(drop);
+    }
+    let value = (!pager.is_empty(kind)).then_some(&root[..]);
+    let root = mutation(key.bytes, value).with_expiry(value.and(expires_at));
+    if !has_pages {
+        view.budget().add(value.map_or(0, <[u8]>::len));
+        return view.apply(key.token, root).map(drop);
+    }
+    let mut pages: SmallVec<[_; 16]> = pager.changes().collect();
+    let Paging { id, page_count, bytes, .. } = pager.paging;
+    if bytes == 0 && !pager.has_trunks() {
+        pages.push((id.owner_key(), None));
+    } else if page_count != pager.stored_page_count || view.leader_slot().is_some() {
+        // A cluster flushes by version, and no page may outlast its owner.
+        Owner { root_key: key.bytes, page_count }.encode(owner);
+        pages.push((id.owner_key(), Some(owner)));
+    }
+    view.write_pages(&pages, Some((key.token, root)))
+}
+
+/// Chooses an unused ID for the pages of `key`, in O(log n) reads for n IDs in use.
+///
+/// Only a writer of `key` can take IDs with its token, so no further lock is needed.
+pub(crate) fn assign_id(view: &mut View, key: Key<'_>, paging: &mut Paging) -> Result<()> {
+    let id = |serial| Id { token: key.token.0, serial };
+    let (mut low, mut unused) = (0, 0_u32);
+    while view.read_page(&id(unused).owner_key())?.is_some() {
+        (low, unused) = (unused + 1, unused.checked_mul(2).ok_or(Error::Corrupt)?.max(1));
+    }
+    while low < unused {
+        let middle = low.midpoint(unused);
+        match view.read_page(&id(middle).owner_key())? {
+            Some(_) => low = middle + 1,
+            None => unused = middle,
+        }
+    }
+    paging.id = id(unused);
+    let after_flush = Timestamp(view.flushed_at().0.saturating_add(1));
+    paging.created_at = Timestamp::from_wall(view.now()).max(after_flush);
+    Ok(())
+}
