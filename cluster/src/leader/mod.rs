@@ -4,7 +4,7 @@
 //! This is Multi-Paxos without a log: a replica keeps only its latest batch, in the slot's
 //! [`Head`], and merges the records into its store once the batch is committed. As in Cassandra's
 //! lightweight transactions, a replica that has missed batches still votes, and ordinary repair
-//! supplies their records. This module has the messages and the state; `gridkv-core` drives them.
+//! supplies their records. [`slots`] makes all decisions, and `gridkv-core` drives it.
 //!
 //! # Invariants
 //!
@@ -65,6 +65,7 @@ mod head;
 mod lease;
 mod message;
 mod route;
+pub mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
 

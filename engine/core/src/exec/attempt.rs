@@ -15,6 +15,7 @@
 //! - After a failed validation, each key is fetched before it is read, and the leader defers the
 //!   plain writes of the slot. Only an eviction or a flush can then cause another execution.
 
+use gridkv_cluster::leader::slots;
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
 use super::task::{Step, Task};
@@ -75,20 +76,6 @@ impl Attempt {
         Self((view.store().missing.needs_task || has_missed_page).then(Box::default))
     }
 
-    pub(crate) const fn is_suspended(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// Returns the [`batch_work`] of a task that has completed, or else 0.
-    pub(crate) fn pending_work(&self) -> usize {
-        self.0.as_ref().and_then(|it| it.execution.as_ref()).map_or(0, |it| it.pending_work)
-    }
-
-    /// Returns true if the request must not fail another validation.
-    pub(crate) fn has_restarted(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| it.has_restarted)
-    }
-
     /// Runs the request on the shard of `token`, or its next step. The last step applies the writes
     /// and appends the reply to `out`. After an error, nothing has changed.
     ///
@@ -112,6 +99,20 @@ impl Attempt {
         view.slice.end();
         *self = Self::after_wait(view);
         Ok(part)
+    }
+}
+
+impl slots::Attempt for Attempt {
+    fn is_suspended(&self) -> bool {
+        self.0.is_some()
+    }
+
+    fn pending_work(&self) -> usize {
+        self.0.as_ref().and_then(|it| it.execution.as_ref()).map_or(0, |it| it.pending_work)
+    }
+
+    fn has_restarted(&self) -> bool {
+        self.0.as_ref().is_some_and(|it| it.has_restarted)
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gridkv_cluster::Token;
+use gridkv_cluster::leader::slots::Attempt as _;
 
 use super::branches::lock_key;
 use super::commit_queue::HeldReplies;

@@ -78,7 +78,7 @@ impl Replication {
         let request = self.pool.request(&self.account, reply_to, header, args);
         let request =
             ReplicatedRequest::Client { request, part: PartOutcome::Wait, out: self.pool.reply() };
-        self.prefetch_slot(header.token);
+        self.slots.prefetch_state(header.token.slot());
         let is_token_final = shards.was_rekeyed() && matches!(reply_to, ReplyTo::Client(_));
         self.enqueue(QueuedRequest { request, level: header.level, is_token_final });
     }
@@ -184,13 +184,13 @@ impl Replication {
     ) {
         let admitted = match awaited_level {
             _ if self.coordinator.view().is_none() => Err(OpError::NoCluster),
-            _ if self.slots.request_count >= self.config.op_count_max => Err(OpError::Overloaded),
+            _ if self.hosts.request_count >= self.config.op_count_max => Err(OpError::Overloaded),
             Some(level) => self.coordinator.check_reachable(request.token(), level),
             None => Ok(()),
         };
         let op = self.coordinator.allocate_id();
         self.traces.begin(now.at, SpanPart::Operation(op), request.name(), request.key());
-        self.slots.request_count += 1;
+        self.hosts.request_count += 1;
         let request = SlotRequest {
             attempt: Default::default(),
             request,
@@ -202,7 +202,7 @@ impl Replication {
             conditional: Vec::new(),
         };
         match admitted {
-            Ok(()) => self.submit_to_leader(request),
+            Ok(()) => self.slots.submit(request.request.token().slot(), request),
             Err(why) => self.finish_slot_request(now, request, Err(Error::not_applied(why))),
         }
     }
@@ -215,7 +215,7 @@ impl Replication {
         result: Result<Version, Error>,
     ) {
         drop(attempt);
-        self.slots.request_count -= 1;
+        self.hosts.request_count -= 1;
         match result.as_ref().map_err(Error::outcome) {
             Ok(_) => {}
             Err(error::Outcome::NotApplied) => self.coordinator.stats_mut().not_applied += 1,

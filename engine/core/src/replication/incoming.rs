@@ -2,6 +2,7 @@
 
 use arrayvec::ArrayVec;
 use gridkv_cluster::anti_entropy::AntiEntropy;
+use gridkv_cluster::leader::slots::{Address, ENVELOPE_ID, Sender};
 use gridkv_cluster::quorum::{OpId, split_request_id};
 use gridkv_cluster::wire::message::{
     self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
@@ -9,7 +10,6 @@ use gridkv_cluster::wire::message::{
 use gridkv_cluster::{Mutation, NodeId, Now, Token};
 use gridkv_storage::prefetch;
 
-use super::slots::{Address, ENVELOPE_ID, Sender};
 use super::{Replication, ReplicationOutput, replica_repair};
 use crate::reply_to::{LinkId, ReplicaReplyTo};
 use crate::shard::Shards;
@@ -63,7 +63,7 @@ impl Replication {
                 Message::Reply(Reply { id: ENVELOPE_ID, kind }, record) => {
                     match (kind, record.and_then(|it| it.value)) {
                         (ReplyKind::Slots, Some(bytes)) => {
-                            let sender = Sender { node: from, reply_to: Address::Link(link) };
+                            let sender = Sender { node: from, reply_to: Address::Link(link.0) };
                             self.on_envelope(now, shards, sender, bytes)?;
                         }
                         // The peer does not know this node yet, and has dropped the envelope.
@@ -139,7 +139,7 @@ impl Replication {
                 self.on_watermark(from, link, request, mutation);
             }
             PeerRequestKind::Slots => {
-                let sender = Sender { node: from, reply_to: Address::Link(link) };
+                let sender = Sender { node: from, reply_to: Address::Link(link.0) };
                 self.on_envelope(now, shards, sender, mutation.value.unwrap_or_default())?;
                 self.drain(now, shards);
             }

@@ -12,7 +12,7 @@
 //! - `commands`: chooses the path of a `request`
 //! - `reads`: starts plain reads, speculatively if possible
 //! - `client_order`: keeps a client's requests in order across those paths
-//! - `slots`: slot leaders, their acceptors, and forwarding to them
+//! - `slots`: drives slot leaders, their acceptors, and forwarding to them
 //! - `eviction`: deletes keys while a replica is above its memory limit
 //! - `flush`: applies a cluster-wide flush to the local shards
 //! - `incoming`, `outgoing`: decode and encode the messages of peers
@@ -39,7 +39,7 @@ mod eviction;
 mod flush;
 mod incoming;
 mod outgoing;
-mod output;
+
 pub mod readiness;
 mod reads;
 mod replica_repair;
@@ -59,6 +59,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{self, AntiEntropy};
+use gridkv_cluster::leader::slots::Slots;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Level, OpKind, OpTable, ReplicaState, View,
@@ -77,7 +78,7 @@ use self::commands::CoordinatedRequest;
 use self::flush::FlushProgress;
 use self::reads::SpeculativeRead;
 use self::slot_cleanup::SlotCleanup;
-use self::slots::Slots;
+use self::slots::{HostState, SlotRequest};
 use self::tombstone_gc::TombstoneGc;
 use self::traces::{SpanOutcome, SpanPart, Tracer};
 use self::watermarks::Watermarks;
@@ -91,7 +92,7 @@ use crate::wait::Wait;
 
 pub use self::commands::LookupStats;
 pub(crate) use self::commands::QueuedRequest;
-pub use self::output::{PeerShard, ReplicationOutput};
+pub use self::outgoing::{PeerShard, ReplicationOutput};
 
 /// A core runs an event loop iteration at least every 100 ms. A gap this long means that the
 /// process was paused, and other nodes may have declared it dead.
@@ -169,7 +170,8 @@ pub struct Replication {
     batches: outgoing::Batches,
     /// Operations to start for writes that a leader has committed.
     awaiting: Vec<(CoordinatedRequest, Level, OpKind)>,
-    slots: Slots,
+    slots: Slots<SlotRequest>,
+    hosts: HostState,
     order: ClientOrder<QueuedRequest>,
     /// The peers for which the coordinator wants the sync log read, each with the first entry.
     log_reads: VecDeque<(NodeId, u64)>,
@@ -234,6 +236,7 @@ impl Replication {
             batches: outgoing::Batches::default(),
             awaiting: Vec::new(),
             slots: Slots::new(seed),
+            hosts: HostState::default(),
             order: ClientOrder::new(),
             log_reads: VecDeque::new(),
             local_requests: VecDeque::new(),
@@ -265,18 +268,18 @@ impl Replication {
 
     /// Returns the number of requests that were forwarded to other nodes.
     pub fn forwarded_count(&self) -> u64 {
-        self.slots.forwarded_count
+        self.hosts.forwarded_count
     }
 
     /// Returns the number of requests that wait for replicas or for a leader.
     pub fn request_count(&self) -> usize {
-        self.coordinator.op_count() + self.speculative.count() + self.slots.request_count
+        self.coordinator.op_count() + self.speculative.count() + self.hosts.request_count
     }
 
     /// Returns true if so much is in flight that no new request may start.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        let command_count = self.slots.request_count;
+        let command_count = self.hosts.request_count;
         let load = self.queued.len()
             + self.coordinator.op_count()
             + self.speculative.count()
@@ -296,7 +299,7 @@ impl Replication {
 
     /// Returns true if a vote is waiting for a write-ahead log.
     pub(crate) fn has_held_votes(&self) -> bool {
-        self.slots.has_held_votes()
+        self.slots.outbox.has_held()
     }
 
     /// Returns true if all records up to `version` have been flushed from this core.
@@ -308,6 +311,7 @@ impl Replication {
     pub(crate) fn is_idle(&self) -> bool {
         self.queued.is_empty()
             && self.pending.count() + self.speculative.count() == 0
+            && self.hosts.request_count == 0
             && self.slots.is_idle()
     }
 
@@ -398,7 +402,8 @@ impl Replication {
     pub fn run_iteration(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let has_started = !self.queued.is_empty();
-        self.start_slot_iteration(now);
+        self.hosts.spent = 0;
+        self.slots.start_iteration(now, &self.coordinator);
         let has_expired = self.handle_timeouts(now, shards);
         self.retry_flush(now, shards);
         self.advance_cleanup(now.at, shards);
@@ -437,7 +442,7 @@ impl Replication {
         self.start_tombstone_gc(now, shards, &state.topology.gc);
         self.watermarks.on_state(now, shards, &state, self.config.drift_max * 2);
         if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {
-            self.watch_all_heads(now);
+            self.slots.watch_all_heads(now);
         }
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
@@ -577,7 +582,7 @@ impl Replication {
         view.suspected.extend(self.slots.avoided.keys());
         self.coordinator.on_view(now, view);
         self.cancel_speculations(|_| true);
-        self.expedite_slots(now);
+        self.slots.expedite(now);
     }
 
     /// Processes all work that follows from an event.
@@ -636,9 +641,9 @@ impl Replication {
             CoordinatorOutput::NeedLeader { op, token, faulty } => {
                 // After a pause of this process, the leader's reply may be waiting in a socket.
                 if let Some(node) = faulty.filter(|_| self.resumed_at < now.at) {
-                    self.avoid_leader(now, node);
+                    self.slots.avoid(now, node);
                 }
-                self.find_leader(now, op, token);
+                self.slots.find_leader(now, op, token.slot());
             }
             CoordinatorOutput::AppendLog { sequence, mutation } => {
                 let assigned = self.sync_log.push(&mutation);

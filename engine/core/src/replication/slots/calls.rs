@@ -5,13 +5,14 @@
 //! records are still current (Kung and Robinson, "On Optimistic Methods for Concurrency Control",
 //! 1981). After a conflict, the leader reserves the slot for the next attempt.
 
+use gridkv_cluster::leader::slots::Current;
 use gridkv_cluster::leader::{Command, CommandOutcome, CommandPacker, CommandResult, Records};
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::{Mutation, Version};
 use smallvec::SmallVec;
 
-use super::state::SlotRequest;
+use super::SlotRequest;
 use crate::commands::table::lookup;
 use crate::error::{Error, Result};
 use crate::exec::equivalent;
@@ -21,7 +22,6 @@ use crate::replication::request::ReplicatedRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::shard::Shards;
-use crate::shard::view::batch::Current;
 use crate::shard::view::write_set::WriteSet;
 
 /// The error for a result that does not fit its command.

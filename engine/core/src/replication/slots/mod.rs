@@ -1,163 +1,89 @@
-//! Drives [slot leaders](gridkv_cluster::leader) on one core. Comments cite the rules of that
-//! module. For each of its slots, the core plays up to three roles:
+//! Drives the [slots](gridkv_cluster::leader::slots) of one core, and decides nothing.
 //!
-//! ```text
-//!   clients -> origin --Forward--> leader --Prepare, Accept, Confirm, Fetch--> acceptor -> store
-//!                     <---Done----        <--------------- votes -------------
-//! ```
-//!
-//! - `origin`: queues this core's requests, finds the leader and learns their outcome
+//! - `events`: passes events to the slots, and sends their messages
+//! - `host`: gives a slot its store, and completes its requests
+//! - `execute`: runs commands for a leader
 //! - `calls`: forwards API calls, whose closures cannot be sent
-//! - `election`: starts and ends a term
-//! - `execute`, `propose`: run the waiting commands, and turn their effects into a round
-//! - `rounds`: collects votes and completes rounds
-//! - `progress`: keeps the origins from timing out while the leader works
-//! - `renewal`: renews the leases that other threads use
-//! - `acceptor`: votes, and maintains the head
-//! - `events`: the entry points, timers and waits for the disk
-//! - `outbox`: packs the messages for each peer
-//!
-//! Every step that can wait for the disk is restartable. Meanwhile, the slot's messages queue up.
 
-mod acceptor;
 mod calls;
-mod election;
 mod events;
 mod execute;
-mod origin;
-mod outbox;
-mod progress;
-mod propose;
-mod renewal;
-mod rounds;
-mod state;
+mod host;
 
-pub(super) use self::outbox::{Address, ENVELOPE_ID, Sender};
-pub(super) use self::state::{SlotRequest, Slots};
+use std::collections::BTreeMap;
 
-use std::time::Duration;
+use gridkv_cluster::leader::slots::{Effects, Request};
+use gridkv_cluster::quorum::{Level, OpId};
+use gridkv_cluster::{Instant, Slot, Version};
 
-use gridkv_cluster::leader::{Decline, Lease, Message};
-use gridkv_cluster::quorum::{OpError, RecordError, View};
-use gridkv_cluster::topology::replica_set::ReplicaSet;
-use gridkv_cluster::wire::message::Reason;
-use gridkv_cluster::{NodeId, Now, Slot};
+use super::client_order::Path;
+use super::request::ReplicatedRequest;
+use crate::error::Error;
+use crate::exec::attempt::Attempt;
+use crate::exec::job::Access;
+use crate::shard::view::write_set::WriteSet;
+use crate::wait::Wait;
 
-use self::state::{SlotRequests, SlotState};
-use super::Replication;
-use crate::shard::Shards;
-
-/// One slot and its surroundings, for the duration of one event.
-struct SlotDriver<'a> {
-    now: Now,
-    slot: Slot,
-    view: &'a View,
-    replicas: &'a ReplicaSet,
-    /// Zero, which is no replica, if this node is not a member.
-    local: NodeId,
-    state: &'a mut SlotState,
-    work: &'a mut SlotRequests,
-    node: &'a mut Replication,
-    shards: &'a mut Shards,
+/// A request that runs at the leader of its slot.
+pub(super) struct SlotRequest {
+    /// Its state at this core as the leader. It may hold the closure of the request.
+    pub(super) attempt: Attempt,
+    pub(super) request: ReplicatedRequest,
+    /// The path under which the request is ordered.
+    pub(super) path: Path,
+    /// The level of a write that needs more replicas than the leader waits for.
+    pub(super) awaited_level: Option<Level>,
+    pub(super) op: OpId,
+    pub(super) arrived_at: Instant,
+    /// The outcome of the last execution by this core as the leader.
+    pub(super) local_result: Option<Result<Version, Box<Error>>>,
+    /// The packed effect of the last execution of an API call on another leader's records.
+    pub(super) conditional: Vec<u8>,
 }
 
-impl SlotDriver<'_> {
+impl Request for SlotRequest {
+    type Attempt = Attempt;
+
+    fn arrived_at(&self) -> Instant {
+        self.arrived_at
+    }
+
+    fn may_write(&self) -> bool {
+        self.request.access() != Access::Read
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.request.memory_bytes()
+    }
+
+    fn attempt(&self) -> &Attempt {
+        &self.attempt
+    }
+
     #[inline]
-    fn shard(&mut self) -> &mut crate::shard::View {
-        self.shards.by_token(self.slot.first())
+    fn prefetch_buffers(&self) {
+        self.request.prefetch();
     }
 
-    /// Grants or revokes linearizable reads by other threads (R1).
-    fn share_lease(&mut self, lease: Option<Lease>) {
-        let (slot, lease) =
-            (self.slot, lease.filter(|it| self.node.allows_direct_reads && it.is_valid(self.now)));
-        self.shard().store().shard.with_gate(|gate| gate.set_lease(slot, lease));
+    #[inline]
+    fn prefetch<T: ?Sized>(value: &T) {
+        gridkv_storage::prefetch(value);
     }
+}
 
-    /// Handles a message, or queues it while the slot waits for the disk.
-    fn receive(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
-        let result = match *message {
-            Message::Forward(group) => return self.on_forward(sender, id, &group),
-            Message::Done { committed, count, results } => {
-                // Lets the client read its write from the local replica.
-                self.receive(sender, 0, &Message::Commit(committed));
-                return self.on_done(sender.node, id, count, results);
-            }
-            Message::Declined { reason, is_in_doubt } => {
-                return self.on_declined(sender.node, id, reason, is_in_doubt);
-            }
-            Message::Working => return self.on_working(sender.node, id, None),
-            Message::Extended { deadline, patience_ms } => {
-                let patience = Duration::from_millis(patience_ms.into());
-                return self.on_working(sender.node, id, Some((deadline, patience)));
-            }
-            _ if self.work.disk.is_waiting() => return self.work.disk.park(sender, id, message),
-            Message::Prepare(_)
-            | Message::Accept { .. }
-            | Message::Commit(_)
-            | Message::Confirm { .. }
-            | Message::Fetch { .. }
-            | Message::Merge(_) => {
-                self.on_request(sender, id, message).map_err(|error| (error, true))
-            }
-            _ => self.on_response(sender.node, id, message).map_err(|error| (error, false)),
-        };
-        let Err((error, is_request)) = result else { return };
-        match self.wait_or_refuse(error) {
-            None => self.work.disk.park(sender, id, message),
-            Some(_) if matches!(message, Message::Commit(_)) => {}
-            Some(reason) if is_request => self.send(sender.reply_to, id, &Message::Refused(reason)),
-            Some(reason) => self.resign(Decline::Failed(OpError::Refused(reason))),
-        }
-    }
-
-    fn send(&mut self, to: Address, id: u64, message: &Message<'_>) {
-        self.node.slots.outbox.push(to, self.slot, id, message);
-    }
-
-    /// Makes the slot wait for a busy store. Returns the reason if the step has failed instead.
-    fn wait_or_refuse(&mut self, error: RecordError) -> Option<Reason> {
-        let reason = match error {
-            RecordError::Refused(reason) => reason,
-            RecordError::Busy if std::mem::take(&mut self.work.disk.has_failed) => Reason::Failed,
-            RecordError::Busy => {
-                for wait in self.shards.take_next_waits(&mut self.work.disk.tickets) {
-                    if self.node.slots.waits.insert(wait, self.slot).is_none() {
-                        self.work.disk.pending_count += 1;
-                    }
-                }
-                assert!(self.work.disk.is_waiting(), "a busy store says what to wait for");
-                return None;
-            }
-        };
-        self.shard().store().discard_waits();
-        Some(reason)
-    }
-
-    /// Does everything that has become possible.
-    fn advance(&mut self) {
-        self.check_term();
-        while !self.work.is_idle() {
-            self.advance_origin();
-            if self.work.disk.is_waiting() {
-                break;
-            }
-            let result = match &self.state.leader {
-                Some(_) if self.work.round.is_some() => self.advance_round(),
-                _ if self.work.groups.is_empty() => break,
-                Some(_) => self.start_batch(),
-                None => self.redirect_or_campaign(),
-            };
-            match result {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(error) => {
-                    if let Some(reason) = self.wait_or_refuse(error) {
-                        self.resign(Decline::Failed(OpError::Refused(reason)));
-                    }
-                }
-            }
-        }
-        self.announce_commit();
-    }
+/// The state that the hosts of a core's slots share.
+#[derive(Default)]
+pub(super) struct HostState {
+    pub(super) request_count: usize,
+    pub(super) forwarded_count: u64,
+    /// The work done by commands in this iteration, in the units of the work budget.
+    pub(super) spent: usize,
+    /// The slot that waits for each ticket.
+    waits: BTreeMap<Wait, Slot>,
+    /// Ready tickets, which keep the loaded records in memory while their slot waits for others.
+    tickets: BTreeMap<Slot, Vec<Wait>>,
+    finished: Vec<(SlotRequest, Result<Version, Error>)>,
+    /// Buffers.
+    due: Vec<Slot>,
+    effects: Option<Box<Effects<WriteSet>>>,
 }

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::leader::slots::{Current, KeyList};
 use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
 use gridkv_storage::{Accepted, Record};
-use rustc_hash::{FxHashMap, FxHashSet};
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::task_reads::Usage;
@@ -24,19 +25,6 @@ use crate::shard::{Key, Store};
 const MISSING_BYTES_MAX: usize = 1 << 20;
 /// A page that is still bad after a fetch is an error for this long.
 const REFETCH_DELAY: Duration = Duration::from_secs(1);
-
-pub(crate) type KeyList = Vec<(Token, SmallVec<[u8; 64]>)>;
-
-/// The keys for which a store has every acknowledged write.
-#[derive(Debug, Default)]
-pub(crate) enum Current {
-    #[default]
-    All,
-    /// The keys that a new leader has fetched from a quorum (C6).
-    Fetched(FxHashSet<Token>),
-    /// This node does not lead the slot. The write set holds the records that the leader has sent.
-    None,
-}
 
 /// The accesses of the commands of one batch.
 #[derive(Default)]

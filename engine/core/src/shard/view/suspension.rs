@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
+use gridkv_cluster::leader::slots::KeyList;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{HybridClock, NodeId, ShardRange, Slot, Timestamp, Token, WallTime};
 
-use super::batch::KeyList;
 use super::task_reads::{Link, Read, TaskReads, Usage};
 use super::write_set::KeyWrite;
 use super::{Source, View};

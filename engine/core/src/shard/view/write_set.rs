@@ -170,6 +170,11 @@ impl WriteSet {
         self.bytes
     }
 
+    /// Returns the bytes of the values and of the room for keys.
+    pub(crate) const fn memory_bytes(&self) -> usize {
+        self.bytes + self.entries.capacity() * size_of::<Entry>()
+    }
+
     /// Fails if a write has exceeded the memory bound.
     pub(crate) fn check(&self) -> Result<()> {
         self.error.clone().map_or(Ok(()), Err)

@@ -5,38 +5,37 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::Lease;
-use gridkv_cluster::{Instant, Now, probe};
-
-use super::SlotDriver;
 use super::state::{Phase, Renewal};
-use crate::account::WorkBudget;
+use super::{Host, SlotDriver};
+use crate::leader::Lease;
+use crate::{Instant, Now, probe};
 
 /// Renewals start at multiples of this time, so that those of many slots share their messages.
 const GRID_NANOS: u64 = 4_000_000;
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Installs the lease that a quorum has granted for `duration`, on a request at `sent`.
     pub(super) fn on_lease(&mut self, sent: Now, duration: Duration) {
         let lease = Lease::new(sent, duration);
         self.leader().lease = lease;
-        if !duration.is_zero() && self.shard().store().shard.is_shared() {
+        if !duration.is_zero() && self.host.is_shared() {
             // A quarter of the usable time is then left.
             let nanos = (sent.at + duration * 3 / 5).as_nanos();
             let due_at = Instant::from_nanos(nanos.next_multiple_of(GRID_NANOS));
-            self.node.slots.renewals.push_back(Renewal { due_at, slot: self.slot, lease });
+            self.slots.renewals.push_back(Renewal { due_at, slot: self.slot, lease });
         }
     }
 
     /// Starts to renew `lease`, unless it is unused or replaced, or the slot is busy.
     pub(super) fn renew(&mut self, lease: Lease) {
-        // This also accounts for the votes, and allows 256 renewals per event loop iteration.
-        self.node.slots.spent += 8 * WorkBudget::REQUEST;
-        let (slot, mut is_used) = (self.slot, false);
-        if self.state.leader.as_ref().is_some_and(|it| it.is_serving && it.lease == lease) {
-            self.shard().store().shard.with_gate(|gate| is_used = gate.take_lease_use(slot));
-        }
-        if is_used && self.work.is_idle() && !self.node.is_draining && self.check_voter().is_ok() {
+        let is_current =
+            self.state.leader.as_ref().is_some_and(|it| it.is_serving && it.lease == lease);
+        if is_current
+            && self.host.take_lease_use()
+            && self.work.is_idle()
+            && !self.node.is_draining
+            && self.check_voter().is_ok()
+        {
             probe!(true, "a lease is renewed");
             self.work.keys.clear();
             self.work.witnesses.clear();

@@ -2,23 +2,19 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{
-    Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
-};
-use gridkv_cluster::quorum::{Level, OpError, RecordError};
-use gridkv_cluster::wire::codec::{List, Packed, pack_all};
-use gridkv_cluster::wire::message::Reason;
-use gridkv_cluster::{Instant, NodeId, probe};
-
-use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::state::{InFlight, Leader, PendingGroup, Phase};
-use crate::shard::view::batch::Current;
+use super::{Current, Host, SlotDriver};
+use crate::leader::{Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term};
+use crate::quorum::{Level, OpError, RecordError};
+use crate::wire::codec::{List, Packed, pack_all};
+use crate::wire::message::Reason;
+use crate::{Instant, NodeId, probe};
 
 /// How long a candidate waits for a quorum that does not force it to adopt an outdated batch.
 const OUTDATED_BATCH_DELAY: Duration = Duration::from_millis(100);
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Queues a group from another node.
     pub(super) fn on_forward(&mut self, sender: Sender, id: u64, group: &Group<'_>) {
         // A clock that is too far ahead can be ignored: no replica has accepted its versions.
@@ -40,7 +36,13 @@ impl SlotDriver<'_> {
         if let Some(index) = waiting.find(|index| groups[*index].origin == origin) {
             groups.remove(index);
         }
-        let mut buffer = || if commands.is_empty() { Vec::new() } else { self.node.pool.reply() };
+        let mut buffer = || {
+            if commands.is_empty() {
+                Vec::new()
+            } else {
+                self.slots.buffers.pop().unwrap_or_default()
+            }
+        };
         let (results, mut packed) = (buffer(), buffer());
         packed.extend_from_slice(commands.bytes());
         groups.push_back(PendingGroup {
@@ -63,7 +65,7 @@ impl SlotDriver<'_> {
     }
 
     /// Sends the response to a group.
-    pub(super) fn respond(&mut self, group: &PendingGroup, response: &Message<'_>) {
+    pub(super) fn respond(&mut self, group: &PendingGroup<H::Request>, response: &Message<'_>) {
         match group.sender.reply_to {
             Address::Local => self.receive(group.sender, group.id, response),
             to => self.send(to, group.id, response),
@@ -77,7 +79,7 @@ impl SlotDriver<'_> {
     }
 
     /// Returns true if the origin of `group` could turn to the other node `node`.
-    fn is_alternative(&self, group: &PendingGroup, node: NodeId) -> bool {
+    fn is_alternative(&self, group: &PendingGroup<H::Request>, node: NodeId) -> bool {
         let is_excluded = match group.sender.reply_to {
             Address::Local => self.work.origin.route.excludes(self.view, node),
             _ => List::<NodeId>::new(&group.excluded).iter().any(|it| it == node),
@@ -89,7 +91,6 @@ impl SlotDriver<'_> {
     pub(super) fn check_eligible(&mut self) -> bool {
         let coordinator = &self.node.coordinator;
         let clock = *self
-            .node
             .slots
             .clock_check
             .get_or_insert_with(|| coordinator.clock_error(self.now).map_or(Ok(()), Err));
@@ -108,7 +109,7 @@ impl SlotDriver<'_> {
 
     /// Handles the first group at a node that does not lead. Always makes progress.
     pub(super) fn redirect_or_campaign(&mut self) -> Result<bool, RecordError> {
-        let lack_of_space = self.shard().store().shard.lack_of_space();
+        let lack_of_space = self.host.lack_of_space();
         let (promised, epoch, group) =
             (self.state.head.promised, self.replicas.epoch(), &self.work.groups[0]);
         let rank = |node| self.replicas.current().iter().position(|it| *it == node);
@@ -152,7 +153,7 @@ impl SlotDriver<'_> {
             .lagged_at
             .max(self.node.resumed_at)
             .max(self.node.started_at.unwrap_or_default());
-        self.node.anti_entropy.ensure_merged(self.now.at, self.slot.first(), leader, since)
+        self.host.ensure_merged(leader, since)
     }
 
     /// Returns the head from which the candidate must continue, once enough replicas have promised.

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Decline, LeaderBatch, Message, Records, Witnesses};
-use gridkv_cluster::quorum::{OpError, RecordError};
-use gridkv_cluster::wire::codec::{List, Packed, pack_all};
-use gridkv_cluster::wire::message::Reason;
-use gridkv_cluster::{Mutation, NodeId, Token, probe};
-
-use super::SlotDriver;
 use super::outbox::Address;
 use super::state::{InFlight, Phase};
-use crate::shard::view::batch::Current;
+use super::{Current, Host, SlotDriver};
+use crate::leader::{Ballot, Decline, LeaderBatch, Message, Records, Witnesses};
+use crate::quorum::{OpError, RecordError};
+use crate::wire::codec::{List, Packed, pack_all};
+use crate::wire::message::Reason;
+use crate::{Mutation, NodeId, Token, probe};
 
 /// Larger witnesses are first sent without their values, which most replicas already have.
 const INLINE_WITNESS_BYTES_MAX: usize = 256;
@@ -23,7 +21,7 @@ const WITNESSED_COUNT_MAX: usize = 100_000;
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Creates a round without sending it, and returns its ID.
     pub(super) fn new_round(&mut self, phase: Phase) -> u64 {
         let voters = self.state.leader.as_ref().map_or(&[][..], |it| &it.voters);
@@ -52,9 +50,9 @@ impl SlotDriver<'_> {
         self.work.committed = None;
         let id = self.new_round(Phase::Accept(Vec::new()));
         self.send_round(false);
-        match self.shard().store().take_hold() {
+        match self.host.take_hold() {
             None => return self.on_response(self.local, id, &vote),
-            hold => self.node.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
+            hold => self.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
         }
         Ok(())
     }
@@ -94,7 +92,7 @@ impl SlotDriver<'_> {
         };
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
-            self.node.slots.outbox.push(to, self.slot, round.votes.id, &request);
+            self.slots.outbox.push(to, self.slot, round.votes.id, &request);
         }
     }
 
@@ -263,8 +261,7 @@ impl SlotDriver<'_> {
         // Other threads must not see a batch that is applied in part.
         self.apply_open_batch().inspect_err(|_| self.share_lease(None))?;
         let round = self.work.round.as_mut().expect("a round is in flight");
-        let archives = List::<&[u8]>::new(self.state.head.batch().records.bytes());
-        let record_count = archives.iter().map(|archive| self.node.sync_log.push(archive)).count();
+        let record_count = self.host.log_commit(self.state.head.batch().records);
         let leader = self.state.leader.as_mut().expect("this node has a term");
         if !std::mem::replace(&mut leader.is_serving, true) {
             self.node.coordinator.stats_mut().takeovers += 1;
@@ -296,19 +293,17 @@ impl SlotDriver<'_> {
             stats.lease_reads += run_count;
         }
         if self.node.config.has_read_leases {
-            let witnessed = &mut self.node.slots.witnessed;
+            let witnessed = &mut self.slots.witnessed;
             if witnessed.len() >= WITNESSED_COUNT_MAX {
                 witnessed.clear();
             }
             let witnesses = Records::new(&self.work.witnesses).iter();
-            witnessed
-                .extend(witnesses.map(|it| (self.shards.token_key().token(it.key), it.version)));
+            witnessed.extend(witnesses.map(|it| (self.host.token(it.key), it.version)));
             let lease =
                 matches!(self.leader().current, Current::All).then_some(self.leader().lease);
             self.share_lease(lease);
         }
-        let is_corrupt = !matches!(self.leader().current, Current::All)
-            && self.shard().store().shard.is_corrupt();
+        let is_corrupt = !matches!(self.leader().current, Current::All) && self.host.is_corrupt();
         if let Current::Fetched(tokens) = &mut self.leader().current
             && (is_corrupt || tokens.len() > FETCHED_COUNT_MAX)
         {
@@ -325,27 +320,20 @@ impl SlotDriver<'_> {
                     results: List::new(&group.results),
                 },
             );
-            self.node.pool.recycle_reply(group.commands);
-            self.node.pool.recycle_reply(group.results);
+            self.slots.recycle(group.commands);
+            self.slots.recycle(group.results);
         }
     }
 
     /// Marks the fetched keys as current, or all keys if anti-entropy has made them so (C6).
     fn complete_fetch(&mut self, count: usize) {
-        let is_corrupt = self.shard().store().shard.is_corrupt();
+        let is_corrupt = self.host.is_corrupt();
         let keys = List::<&[u8]>::new(&self.work.keys).iter().take(count);
-        self.shards.by_token(self.slot.first()).on_fetched(keys);
+        self.host.on_fetched(keys);
         let round = self.work.round.take().expect("a round is in flight");
         let leader = self.state.leader.as_mut().expect("this node has a term");
         let mut merged = leader.voters.clone();
-        merged.retain(|node| {
-            self.node.anti_entropy.ensure_merged(
-                self.now.at,
-                self.slot.first(),
-                *node,
-                leader.voted_at,
-            )
-        });
+        merged.retain(|node| self.host.ensure_merged(*node, leader.voted_at));
         if !is_corrupt && round.votes.is_quorum(|node| node == self.local || merged.contains(&node))
         {
             probe!(true, "anti-entropy completes a leader");
@@ -353,7 +341,7 @@ impl SlotDriver<'_> {
         } else if let Current::Fetched(tokens) = &mut leader.current {
             probe!(true, "a leader fetches keys");
             let keys = List::<&[u8]>::new(&self.work.keys).iter().take(count);
-            tokens.extend(keys.map(|key| self.shards.token_key().token(key)));
+            tokens.extend(keys.map(|key| self.host.token(key)));
         }
     }
 }

@@ -3,36 +3,35 @@
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::leader::Message;
-use gridkv_cluster::quorum::View;
-use gridkv_cluster::wire::codec::Packed;
-use gridkv_cluster::{NodeId, ShardRange, Slot};
-
-use crate::reply_to::LinkId;
-use crate::wait::{DurablePoint, HoldState};
+use super::SyncPoint;
+use crate::leader::Message;
+use crate::quorum::View;
+use crate::wire::codec::Packed;
+use crate::{NodeId, ShardRange, Slot};
 
 /// The request ID of all envelopes. It lies between those of the coordinator and of anti-entropy.
-pub(in crate::replication) const ENVELOPE_ID: u64 = u64::MAX / 2;
+pub const ENVELOPE_ID: u64 = u64::MAX / 2;
 /// An envelope of this size takes no further messages.
-pub(super) const ENVELOPE_BYTES: usize = 64 << 10;
+pub const ENVELOPE_BYTES: usize = 64 << 10;
 const SPARE_COUNT_MAX: usize = 16;
 
 /// The destination of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replication) enum Address {
+pub enum Address {
+    /// This core.
     Local,
     /// This core's anti-entropy, which has supplied a head.
     AntiEntropy,
     /// A request goes to a shard of a peer.
     Peer(NodeId, u16),
     /// A response returns on the link of its request.
-    Link(LinkId),
+    Link(u32),
 }
 
 impl Address {
     /// Returns the address of the replica of `slot` on `node`.
     #[inline]
-    pub(super) fn of_replica(view: &View, node: NodeId, slot: Slot) -> Self {
+    pub fn of_replica(view: &View, node: NodeId, slot: Slot) -> Self {
         if view.local == Some(node) {
             return Self::Local;
         }
@@ -43,26 +42,30 @@ impl Address {
 
 /// The source of a message.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::replication) struct Sender {
-    pub(in crate::replication) node: NodeId,
-    pub(in crate::replication) reply_to: Address,
+pub struct Sender {
+    /// The node that has sent it.
+    pub node: NodeId,
+    /// The destination of its response.
+    pub reply_to: Address,
 }
 
 struct Envelope {
     to: Address,
-    hold: Option<DurablePoint>,
+    hold: Option<SyncPoint>,
     bytes: Vec<u8>,
 }
 
+/// The messages that have not been sent yet.
 #[derive(Default)]
-pub(super) struct Outbox {
+pub struct Outbox {
     ready: VecDeque<Envelope>,
     held: VecDeque<Envelope>,
     spare: Vec<Vec<u8>>,
 }
 
 impl Outbox {
-    pub(super) fn push(&mut self, to: Address, slot: Slot, id: u64, message: &Message<'_>) {
+    /// Adds a message.
+    pub fn push(&mut self, to: Address, slot: Slot, id: u64, message: &Message<'_>) {
         self.push_held(to, None, slot, id, message);
     }
 
@@ -70,7 +73,7 @@ impl Outbox {
     pub(super) fn push_held(
         &mut self,
         to: Address,
-        hold: Option<DurablePoint>,
+        hold: Option<SyncPoint>,
         slot: Slot,
         id: u64,
         message: &Message<'_>,
@@ -88,29 +91,30 @@ impl Outbox {
         message.pack(bytes);
     }
 
-    pub(super) fn has_held(&self) -> bool {
+    /// Returns true if a vote is waiting for a write-ahead log.
+    pub fn has_held(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Releases the envelopes that have become durable, and drops those that never will. Returns
-    /// true if any can be sent.
-    pub(super) fn release(&mut self, state: impl Fn(DurablePoint) -> HoldState) -> bool {
+    /// Releases the envelopes that have become durable, and drops those that never will. `is_durable`
+    /// returns `None` while that is open. Returns true if any can be sent.
+    pub fn release(&mut self, is_durable: impl Fn(SyncPoint) -> Option<bool>) -> bool {
         self.held.retain_mut(|Envelope { to, hold, bytes }| {
-            let state = hold.map_or(HoldState::Durable, &state);
-            if state == HoldState::Durable {
+            let state = hold.map_or(Some(true), &is_durable);
+            if state == Some(true) {
                 self.ready.push_back(Envelope {
                     to: *to,
                     hold: None,
                     bytes: std::mem::take(bytes),
                 });
             }
-            state == HoldState::Waiting
+            state.is_none()
         });
         !self.ready.is_empty()
     }
 
     /// Returns the next envelope to deliver. Pass its buffer to [`Outbox::recycle`] afterwards.
-    pub(super) fn pop(&mut self) -> Option<(Address, Vec<u8>)> {
+    pub fn pop(&mut self) -> Option<(Address, Vec<u8>)> {
         self.ready.pop_front().map(|envelope| (envelope.to, envelope.bytes))
     }
 
@@ -119,8 +123,9 @@ impl Outbox {
         self.spare.pop().unwrap_or_default()
     }
 
+    /// Keeps a buffer for reuse.
     #[inline]
-    pub(super) fn recycle(&mut self, mut bytes: Vec<u8>) {
+    pub fn recycle(&mut self, mut bytes: Vec<u8>) {
         if (1..=2 * ENVELOPE_BYTES).contains(&bytes.capacity())
             && self.spare.len() < SPARE_COUNT_MAX
         {

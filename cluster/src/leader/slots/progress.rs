@@ -3,23 +3,21 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::WallTime;
-use gridkv_cluster::leader::Message;
-use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
-
-use super::SlotDriver;
 use super::outbox::Address;
-use crate::exec::attempt::Attempt;
+use super::{Attempt, Host, SlotDriver};
+use crate::WallTime;
+use crate::leader::Message;
+use crate::wire::VERSION_LONG_REQUESTS;
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
-/// The time allowed for each unit of [`batch_work`](crate::exec::attempt::batch_work), which is
+/// The time allowed for each unit of [`Attempt::pending_work`], which is
 /// written twice on each replica.
 const NANOS_PER_UNIT: u64 = 100;
 /// Bounds the pause if a leader fails with a very large batch.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Records that the leader has done a step, and is about to replicate this much `work`.
     pub(super) fn on_progress(&mut self, work: usize) {
         let work = work.max(self.work.first_attempt().map_or(0, Attempt::pending_work));

@@ -3,59 +3,54 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::{Attempt, Current, Request};
 use fastrand::Rng;
-use gridkv_cluster::anti_entropy::Digest;
-use gridkv_cluster::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
-use gridkv_cluster::model::token::slot_set::SlotSet;
-use gridkv_cluster::quorum::{Level, OpError, OpId, Round, SlotStatus, View};
-use gridkv_cluster::wire::codec::Packed;
-use gridkv_cluster::wire::message::Leadership;
-use gridkv_cluster::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::outbox::{Address, Outbox, Sender};
-use crate::error::Error;
-use crate::exec::attempt::Attempt;
-use crate::replication::client_order::Path;
-use crate::replication::request::ReplicatedRequest;
-use crate::shard::view::batch::Current;
-use crate::shard::view::write_set::WriteSet;
-use crate::wait::Wait;
+use crate::anti_entropy::Digest;
+use crate::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
+use crate::model::token::slot_set::SlotSet;
+use crate::quorum::{OpError, OpId, Round, SlotStatus, View};
+use crate::wire::codec::Packed;
+use crate::wire::message::Leadership;
+use crate::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 
 /// Further messages for a slot that waits for the disk are dropped, as if they were lost.
 const PARKED_COUNT_MAX: usize = 256;
 /// Larger buffers and queues are freed instead of reused.
 pub(super) const SPARE_BYTES_MAX: usize = 256 << 10;
 const SPARE_LEN_MAX: usize = 64;
+const BUFFER_BYTES_MAX: usize = 512;
+const BUFFER_COUNT_MAX: usize = 2_048;
 
 /// The slots of one core.
-pub(in crate::replication) struct Slots {
+pub struct Slots<R: Request> {
     /// Indexed by slot number. Empty until a slot is first used.
-    pub(super) table: Vec<Option<Box<SlotState>>>,
+    pub(super) table: Vec<Option<Box<SlotState<R>>>>,
     #[expect(clippy::vec_box, reason = "the boxes move between slots")]
-    pub(super) spare: Vec<Box<SlotRequests>>,
+    pub(super) spare: Vec<Box<SlotRequests<R>>>,
     /// Slots to advance in this event, and in the next event loop iteration.
-    pub(super) runnable: VecDeque<Slot>,
+    pub(super) runnable: Vec<Slot>,
     pub(super) deferred: Vec<Slot>,
-    /// The work done by commands in this iteration, in the units of the work budget.
-    pub(super) spent: usize,
     /// The slots that have work in flight.
     pub(super) active: Periodic,
     /// The slots whose heads may need to be settled, written or trimmed.
     pub(super) watched: Periodic,
-    pub(super) waits: BTreeMap<Wait, Slot>,
-    pub(super) outbox: Outbox,
+    /// The messages to send.
+    pub outbox: Outbox,
+    /// Spare buffers for the commands and results of groups.
+    pub(super) buffers: Vec<Vec<u8>>,
     /// Identifies this core in its groups.
     pub(super) origin: u64,
     pub(super) rng: Rng,
-    pub(in crate::replication) request_count: usize,
-    pub(in crate::replication) forwarded_count: u64,
     /// Nodes that have failed as leaders, each with the time until which it is avoided.
-    pub(in crate::replication) avoided: BTreeMap<NodeId, Instant>,
-    pub(super) has_avoided_changed: bool,
+    pub avoided: BTreeMap<NodeId, Instant>,
+    /// Set when `avoided` has gained or lost a node.
+    pub has_avoided_changed: bool,
     /// The results for plain writes that have asked for a leader.
-    pub(super) found_leaders: Vec<(OpId, Result<(), OpError>)>,
+    pub found_leaders: Vec<(OpId, Result<(), OpError>)>,
     /// The coordinator's clock error, once it has been computed for the current event.
     pub(super) clock_check: Option<Result<(), OpError>>,
     /// The expiry of the last lease that this core has granted.
@@ -65,7 +60,7 @@ pub(in crate::replication) struct Slots {
     /// Plain writes that a quorum is known to hold, and that can thus be read under a lease.
     pub(super) witnessed: FxHashMap<Token, Version>,
     /// The cut of this node's latest snapshot (G3).
-    pub(super) snapshot_cut: Timestamp,
+    pub snapshot_cut: Timestamp,
     pub(super) scratch: Option<Box<Scratch>>,
 }
 
@@ -101,19 +96,20 @@ impl Periodic {
         self.slots.iter().take(self.count)
     }
 
-    /// Removes and returns all slots if their timer has expired.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<Vec<Slot>> {
-        self.due_at.take_if(|at| *at <= now)?;
-        let slots: Vec<_> = self.iter().collect();
-        slots.iter().for_each(|slot| self.remove(*slot));
-        Some(slots)
+    /// Moves all slots to the empty `due` if their timer has expired. Returns true if it has.
+    pub(super) fn take_due(&mut self, now: Instant, due: &mut Vec<Slot>) -> bool {
+        let is_due = self.due_at.take_if(|at| *at <= now).is_some();
+        if is_due {
+            due.extend(self.iter());
+            due.iter().for_each(|slot| self.remove(*slot));
+        }
+        is_due
     }
 }
 
 /// Buffers for building a batch.
 #[derive(Default)]
 pub(super) struct Scratch {
-    pub(super) writes: WriteSet,
     pub(super) history: Vec<u8>,
     pub(super) receipts: Vec<u8>,
     pub(super) records: Vec<u8>,
@@ -121,8 +117,7 @@ pub(super) struct Scratch {
 }
 
 /// The state of a slot that outlasts its requests.
-#[derive(Default)]
-pub(super) struct SlotState {
+pub(super) struct SlotState<R: Request> {
     pub(super) head: Head,
     pub(super) accepted_at: Instant,
     /// When this replica last noticed that it had missed a batch.
@@ -138,7 +133,25 @@ pub(super) struct SlotState {
     pub(super) hint: Hint,
     /// True after a store has rejected a batch. Commands then run alone, to isolate the cause.
     pub(super) is_short_of_space: bool,
-    pub(super) work: Option<Box<SlotRequests>>,
+    pub(super) work: Option<Box<SlotRequests<R>>>,
+}
+
+impl<R: Request> Default for SlotState<R> {
+    fn default() -> Self {
+        Self {
+            head: Head::default(),
+            accepted_at: Instant::ZERO,
+            lagged_at: Instant::ZERO,
+            is_dirty: false,
+            tenure_ends_at: Instant::ZERO,
+            grant: LeaseGrant::default(),
+            leader: None,
+            abandoned: Ballot::default(),
+            hint: Hint::default(),
+            is_short_of_space: false,
+            work: None,
+        }
+    }
 }
 
 /// This node's term, as a candidate or as the leader.
@@ -160,11 +173,10 @@ pub(super) struct Leader {
 }
 
 /// The requests in flight for a slot.
-#[derive(Default)]
-pub(super) struct SlotRequests {
-    pub(super) origin: Origin,
+pub(super) struct SlotRequests<R: Request> {
+    pub(super) origin: Origin<R>,
     /// At the leader: the groups of the round in flight, followed by the waiting ones.
-    pub(super) groups: VecDeque<PendingGroup>,
+    pub(super) groups: VecDeque<PendingGroup<R>>,
     pub(super) executed_count: usize,
     pub(super) round: Option<InFlight>,
     /// The packed witnesses of the round, and the keys that it fetches or expects to be absent.
@@ -181,6 +193,26 @@ pub(super) struct SlotRequests {
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
     pub(super) disk: DiskWait,
+}
+
+impl<R: Request> Default for SlotRequests<R> {
+    fn default() -> Self {
+        Self {
+            origin: Origin::default(),
+            groups: VecDeque::new(),
+            executed_count: 0,
+            round: None,
+            witnesses: Vec::new(),
+            keys: Vec::new(),
+            committed: None,
+            reservation: None,
+            needs_tombstones: false,
+            busy_until: Instant::ZERO,
+            has_lost_election: false,
+            is_runnable: false,
+            disk: DiskWait::default(),
+        }
+    }
 }
 
 /// A round of the leader.
@@ -205,8 +237,8 @@ pub(super) enum Phase {
     },
 }
 
-/// An owned [`Group`](gridkv_cluster::leader::Group) at the leader.
-pub(super) struct PendingGroup {
+/// An owned [`Group`](crate::leader::Group) at the leader.
+pub(super) struct PendingGroup<R: Request> {
     pub(super) sender: Sender,
     pub(super) origin: u64,
     pub(super) id: u64,
@@ -222,7 +254,7 @@ pub(super) struct PendingGroup {
     pub(super) commands: Vec<u8>,
     pub(super) command_count: usize,
     /// The state of the first command of a remote group.
-    pub(super) attempt: Attempt,
+    pub(super) attempt: R::Attempt,
     /// The outcome of the last execution.
     pub(super) run_count: usize,
     pub(super) results: Vec<u8>,
@@ -230,9 +262,8 @@ pub(super) struct PendingGroup {
 }
 
 /// This core's requests for a slot.
-#[derive(Default)]
-pub(super) struct Origin {
-    pub(super) requests: VecDeque<SlotRequest>,
+pub(super) struct Origin<R> {
+    pub(super) requests: VecDeque<R>,
     /// The group made of the first requests.
     pub(super) group: Option<SentGroup>,
     pub(super) route: Route,
@@ -246,6 +277,22 @@ pub(super) struct Origin {
     /// Since when a batch has been needed even without commands, and the writes that wait for it.
     pub(super) sync_requested_at: Option<Instant>,
     pub(super) plain_writes: Vec<OpId>,
+}
+
+impl<R> Default for Origin<R> {
+    fn default() -> Self {
+        Self {
+            requests: VecDeque::new(),
+            group: None,
+            route: Route::default(),
+            error: None,
+            retry_at: Instant::ZERO,
+            timeout_count: 0,
+            progress_at: Instant::ZERO,
+            sync_requested_at: None,
+            plain_writes: Vec::new(),
+        }
+    }
 }
 
 /// A group whose outcome its origin does not know yet.
@@ -265,29 +312,10 @@ pub(super) struct SentGroup {
     pub(super) sent_at: Instant,
 }
 
-/// A request that runs at the leader of its slot.
-pub(in crate::replication) struct SlotRequest {
-    /// Its state at this core as the leader. It may hold the closure of the request.
-    pub(in crate::replication) attempt: Attempt,
-    pub(in crate::replication) request: ReplicatedRequest,
-    /// The path under which the request is ordered.
-    pub(in crate::replication) path: Path,
-    /// The level of a write that needs more replicas than the leader waits for.
-    pub(in crate::replication) awaited_level: Option<Level>,
-    pub(in crate::replication) op: OpId,
-    pub(in crate::replication) arrived_at: Instant,
-    /// The outcome of the last execution by this core as the leader.
-    pub(in crate::replication) local_result: Option<Result<Version, Box<Error>>>,
-    /// The packed effect of the last execution of an API call on another leader's records.
-    pub(in crate::replication) conditional: Vec<u8>,
-}
-
 /// A slot's wait for its store.
 #[derive(Default)]
 pub(super) struct DiskWait {
     pub(super) pending_count: usize,
-    /// Ready tickets, which keep the loaded records in memory.
-    pub(super) tickets: Vec<Wait>,
     pub(super) has_failed: bool,
     pub(super) parked: Vec<(Sender, u64, Vec<u8>)>,
 }
@@ -306,13 +334,13 @@ impl DiskWait {
     }
 }
 
-impl Origin {
+impl<R> Origin<R> {
     pub(super) fn is_idle(&self) -> bool {
         self.requests.is_empty() && self.sync_requested_at.is_none()
     }
 }
 
-impl SlotRequests {
+impl<R: Request> SlotRequests<R> {
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.origin.is_idle()
@@ -323,10 +351,10 @@ impl SlotRequests {
     }
 
     /// Returns the state of the command that the leader runs next.
-    pub(super) fn first_attempt(&self) -> Option<&Attempt> {
+    pub(super) fn first_attempt(&self) -> Option<&R::Attempt> {
         match self.groups.front()? {
             group if group.sender.reply_to != Address::Local => Some(&group.attempt),
-            _ => self.origin.requests.front().map(|it| &it.attempt),
+            _ => self.origin.requests.front().map(R::attempt),
         }
     }
 
@@ -345,23 +373,21 @@ impl SlotRequests {
     }
 }
 
-impl Slots {
-    pub(in crate::replication) fn new(seed: u64) -> Self {
+impl<R: Request> Slots<R> {
+    /// Creates slots without heads. `seed` must differ for each core and process.
+    pub fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         Self {
             table: Vec::new(),
             spare: Vec::new(),
-            runnable: VecDeque::new(),
+            runnable: Vec::new(),
             deferred: Vec::new(),
-            spent: 0,
             active: Periodic::default(),
             watched: Periodic::default(),
-            waits: BTreeMap::new(),
             outbox: Outbox::default(),
+            buffers: Vec::new(),
             origin: rng.u64(..),
             rng,
-            request_count: 0,
-            forwarded_count: 0,
             avoided: BTreeMap::new(),
             has_avoided_changed: false,
             found_leaders: Vec::new(),
@@ -375,41 +401,46 @@ impl Slots {
     }
 
     #[inline]
-    pub(super) fn get(&self, slot: Slot) -> Option<&SlotState> {
+    pub(super) fn get(&self, slot: Slot) -> Option<&SlotState<R>> {
         self.table.get(usize::from(slot.number()))?.as_deref()
     }
 
     #[inline]
-    pub(super) fn entry(&mut self, slot: Slot) -> &mut Option<Box<SlotState>> {
+    pub(super) fn entry(&mut self, slot: Slot) -> &mut Option<Box<SlotState<R>>> {
         if self.table.is_empty() {
             self.table.extend(Slot::all().map(|_| None));
         }
         &mut self.table[usize::from(slot.number())]
     }
 
+    pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
+        if (1..=BUFFER_BYTES_MAX).contains(&buffer.capacity())
+            && self.buffers.len() < BUFFER_COUNT_MAX
+        {
+            buffer.clear();
+            self.buffers.push(buffer);
+        }
+    }
+
     /// Returns the heads whose batches have an unknown fate.
-    pub(in crate::replication) fn unsettled(&self) -> impl Iterator<Item = &Head> {
+    pub fn unsettled(&self) -> impl Iterator<Item = &Head> {
         let heads = self.watched.iter().filter_map(|slot| Some(&self.get(slot)?.head));
         heads.filter(|head| head.unsettled_since().is_some())
     }
 
-    /// Returns true if no client of any node waits for this core.
-    pub(in crate::replication) fn is_idle(&self) -> bool {
+    /// Returns true if no command of any node waits at this core as its leader.
+    pub fn is_idle(&self) -> bool {
         let mut work = self.active.iter().filter_map(|slot| self.get(slot)?.work.as_ref());
-        self.request_count == 0 && work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
+        work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 
     /// Returns the number of slots that have work in flight.
-    pub(in crate::replication) const fn active_count(&self) -> usize {
+    pub const fn active_count(&self) -> usize {
         self.active.count
     }
 
-    /// Returns true if a vote is waiting for a write-ahead log.
-    pub(in crate::replication) fn has_held_votes(&self) -> bool {
-        self.outbox.has_held()
-    }
-
-    pub(in crate::replication) fn next_deadline(&self) -> Option<Instant> {
+    /// Returns when [`Slots::poll_due`] has work next.
+    pub fn next_deadline(&self) -> Option<Instant> {
         let deferred = (!self.deferred.is_empty()).then_some(Instant::ZERO);
         let deadlines = [
             deferred,
@@ -422,7 +453,7 @@ impl Slots {
 
     /// Returns what a plain request for `token` must know about its slot.
     #[inline]
-    pub(in crate::replication) fn status(&self, view: &View, token: Token) -> SlotStatus {
+    pub fn status(&self, view: &View, token: Token) -> SlotStatus {
         let Some(SlotState { head, leader, work, .. }) = self.get(token.slot()) else {
             return SlotStatus::default();
         };

@@ -2,21 +2,15 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{Ballot, Decline, LeaderBatch, Message, Receipt, Records};
-use gridkv_cluster::quorum::{OpError, RecordError};
-use gridkv_cluster::wire::codec::{List, Packed, pack_all};
-use gridkv_cluster::wire::frame::BODY_BYTES_MAX;
-use gridkv_cluster::wire::message::Reason;
-use gridkv_cluster::{Mutation, Timestamp, Version, probe};
-
-use super::SlotDriver;
 use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
-use crate::account::WorkBudget;
-use crate::exec::attempt::batch_work;
-use crate::shard::view::batch::Current;
-use crate::shard::view::write_set::WriteSet;
-use crate::shard::{Key, Role};
+use super::{Effects, Host, KeyList, SlotDriver, Writes};
+use crate::leader::{Ballot, Decline, LeaderBatch, Message, Receipt, Records};
+use crate::quorum::{OpError, RecordError};
+use crate::wire::codec::{List, Packed, pack_all};
+use crate::wire::frame::BODY_BYTES_MAX;
+use crate::wire::message::Reason;
+use crate::{Mutation, Timestamp, probe};
 
 /// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
 /// All nodes must use the same value.
@@ -28,7 +22,7 @@ const BATCH_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * ENVELOPE_BYTES;
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Executes waiting groups and starts their round. Returns false if they have to wait.
     pub(super) fn start_batch(&mut self) -> Result<bool> {
         assert!(self.leader().is_serving, "commands run only after the opening batch (C2)");
@@ -37,8 +31,8 @@ impl SlotDriver<'_> {
             return Ok(true);
         }
         self.on_progress(0);
-        if self.node.slots.spent >= WorkBudget::PER_ITERATION {
-            self.node.slots.deferred.push(self.slot);
+        if self.host.is_budget_spent() {
+            self.slots.deferred.push(self.slot);
             return Ok(false);
         }
         let version = self.next_version();
@@ -51,13 +45,14 @@ impl SlotDriver<'_> {
             };
             self.work.groups.make_contiguous()[..=index].rotate_right(1);
         }
-        let mut scratch = self.node.slots.scratch.take().unwrap_or_default();
-        let result = self.execute_batch(version, &mut scratch);
+        let mut scratch = self.slots.scratch.take().unwrap_or_default();
+        let mut effects = self.execute_batch(version, &mut scratch.reply);
+        let result = self.start_round(&mut effects, &mut scratch);
+        self.host.recycle(effects);
         if scratch.records.capacity() + scratch.receipts.capacity() + scratch.reply.capacity()
             <= SPARE_BYTES_MAX
         {
-            scratch.writes.clear();
-            self.node.slots.scratch = Some(scratch);
+            self.slots.scratch = Some(scratch);
         }
         if result.is_err() {
             self.work.executed_count = 0;
@@ -87,37 +82,25 @@ impl SlotDriver<'_> {
     }
 
     /// Returns true if a group must not run in a batch of `time` (F2).
-    pub(super) fn is_expired(&self, group: &PendingGroup, time: Timestamp) -> bool {
+    pub(super) fn is_expired(&self, group: &PendingGroup<H::Request>, time: Timestamp) -> bool {
         self.now.wall > group.deadline + self.node.config.drift_max
             || time.wall() > group.deadline + RECEIPT_MARGIN
             || group.deadline > self.now.wall + DEADLINE_LEAD_MAX + self.node.config.request_timeout
     }
 
-    fn execute_batch(&mut self, version: Version, scratch: &mut Scratch) -> Result {
-        let (slot, mut current) = (self.slot, std::mem::take(&mut self.leader().current));
-        if matches!(current, Current::All)
-            && self.shards.have_logs()
-            && self.shard().store().shard.is_corrupt()
-        {
-            current = Current::Fetched(Default::default());
-            self.share_lease(None);
-        }
-        self.shard().begin_batch(slot, current, std::mem::take(&mut scratch.writes));
-        let execution = self.execute_groups(version, &mut scratch.reply);
-        (self.leader().current, scratch.writes) = self.shard().end_batch();
-
-        let shard = self.shards.by_token(slot.first());
-        if execution.is_blocked && shard.batch.missing.is_empty() {
+    /// Starts the round that the effects of a batch need.
+    fn start_round(&mut self, effects: &mut Effects<H::Writes>, scratch: &mut Scratch) -> Result {
+        if effects.is_blocked && effects.missing.is_empty() {
             return Err(RecordError::Busy);
         }
-        shard.store().discard_waits();
-        if execution.is_blocked {
-            std::mem::swap(&mut self.work.keys, &mut shard.batch.missing);
+        self.host.discard_waits();
+        if effects.is_blocked {
+            std::mem::swap(&mut self.work.keys, &mut effects.missing);
             self.new_round(Phase::Fetch { count: usize::MAX });
             self.send_round(false);
             return Ok(());
         }
-        let (absent, writes) = (&shard.batch.absent, &mut scratch.writes);
+        let (absent, writes) = (&effects.absent, &mut effects.writes);
         let has_receipt =
             self.work.groups.iter().take(self.work.executed_count).any(|it| it.has_receipt);
         let needs_tombstones = !absent.is_empty()
@@ -125,42 +108,38 @@ impl SlotDriver<'_> {
                 || !self.replicas.nodes().iter().all(|it| self.view.is_responsive(*it)));
         if writes.is_empty() && !has_receipt && !needs_tombstones {
             pack_all(&mut self.work.keys, absent.iter().map(|(_, key)| &key[..]));
-            return self.collect_witnesses(writes).map(|()| self.confirm_reads());
+            return self
+                .collect_witnesses(&mut effects.witnesses, writes)
+                .map(|()| self.confirm_reads());
         }
         for (token, key) in absent {
-            if !writes.contains(Key { bytes: key, token: *token }) {
-                writes.put(*token, &Mutation::new(key, None, execution.version));
+            if !writes.contains(*token, key) {
+                writes.put(*token, &Mutation::new(key, None, effects.version));
             }
         }
-        self.collect_witnesses(writes)?;
+        self.collect_witnesses(&mut effects.witnesses, writes)?;
         // A later leader may adopt the batch and return its replies, so it needs the witnesses too.
         for witness in Records::new(&self.work.witnesses).iter() {
-            writes.put(self.shards.token_key().token(witness.key), &witness);
+            writes.put(self.host.token(witness.key), &witness);
         }
         self.work.witnesses.clear();
-        self.propose_writes(execution.version.timestamp, scratch)
+        self.propose_writes(effects.version.timestamp, writes, scratch)
     }
 
     /// Copies the plain writes that were read and not replaced, unless a quorum has them (R2).
-    fn collect_witnesses(&mut self, writes: &WriteSet) -> Result {
+    fn collect_witnesses(&mut self, keys: &mut KeyList, writes: &H::Writes) -> Result {
         self.work.witnesses.clear();
-        let shard = self.shards.by_token(self.slot.first());
-        if shard.batch.witnesses.is_empty() {
-            return Ok(());
-        }
-        let mut keys = std::mem::take(&mut shard.batch.witnesses);
         keys.sort_unstable();
         keys.dedup();
-        for key in keys.iter().map(|(token, bytes)| Key { bytes, token: *token }) {
-            if !writes.contains(key)
-                && let Some(record) = shard.store().stored_record(key)?
+        for (token, key) in keys {
+            if !writes.contains(*token, key)
+                && let Some(record) = self.host.stored_record(*token, key)?
                 && record.version > self.view.topology.gc.horizon()
-                && self.node.slots.witnessed.get(&key.token) != Some(&record.version)
+                && self.slots.witnessed.get(token) != Some(&record.version)
             {
                 record.pack(&mut self.work.witnesses);
             }
         }
-        shard.batch.witnesses = keys;
         Ok(())
     }
 
@@ -178,14 +157,19 @@ impl SlotDriver<'_> {
         self.send_round(false);
     }
 
-    fn propose_writes(&mut self, time: Timestamp, scratch: &mut Scratch) -> Result {
-        let Scratch { writes, history, receipts, records, .. } = scratch;
+    fn propose_writes(
+        &mut self,
+        time: Timestamp,
+        writes: &H::Writes,
+        scratch: &mut Scratch,
+    ) -> Result {
+        let Scratch { history, receipts, records, .. } = scratch;
         let mutations = writes.mutations();
         pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
-        self.on_progress(batch_work(mutations.len(), records.len()));
+        self.on_progress(H::batch_work(mutations.len(), records.len()));
         self.pack_history(history);
         self.pack_receipts(time, receipts);
-        if writes.role() == Role::Consumer && mutations.iter().any(|(_, it)| it.value.is_some()) {
+        if writes.is_consumer() && mutations.iter().any(|(_, it)| it.value.is_some()) {
             Receipt::CONSUMER_MARK.pack(receipts);
         }
         let previous = self.state.head.accepted();

@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::{Digest, TokenRange};
-use gridkv_cluster::leader::{
-    Ballot, Head, HeadState, LeaderBatch, Message, Receipt, Records, TENURE, Term, Witnesses,
-};
-use gridkv_cluster::quorum::{RecordError, ReplicaState};
-use gridkv_cluster::wire::codec::{List, Packed};
-use gridkv_cluster::wire::message::Reason;
-use gridkv_cluster::{Mutation, Timestamp, Token, Version, WallTime, probe};
-use gridkv_storage::Reserve;
 use smallvec::SmallVec;
 
-use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::propose::RECEIPT_MARGIN;
-use crate::KEY_BYTES_MAX;
-use crate::shard::{Key, Role};
+use super::{Host, SlotDriver};
+use crate::anti_entropy::{Digest, TokenRange};
+use crate::leader::{
+    Ballot, Head, HeadState, LeaderBatch, Message, Receipt, Records, TENURE, Term, Witnesses,
+};
+use crate::quorum::{RecordError, ReplicaState};
+use crate::wire::codec::{List, Packed};
+use crate::wire::message::Reason;
+use crate::{Mutation, Timestamp, Token, Version, WallTime, probe};
 
 /// A slot with more entries gets no digest. Its new leader relies on anti-entropy instead.
 const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
@@ -32,7 +29,7 @@ const DRIFT: RecordError = RecordError::Refused(Reason::Drift);
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Handles a request. After [`RecordError::Busy`], it must be repeated.
     pub(super) fn on_request(&mut self, sender: Sender, id: u64, request: &Message<'_>) -> Result {
         let to = sender.reply_to;
@@ -82,18 +79,16 @@ impl SlotDriver<'_> {
 
     /// Sends a response once the state on which it depends is durable.
     fn vote(&mut self, to: Address, id: u64, response: &Message<'_>) {
-        let hold = self.shard().store().take_hold();
-        self.node.slots.outbox.push_held(to, hold, self.slot, id, response);
+        let hold = self.host.take_hold();
+        self.slots.outbox.push_held(to, hold, self.slot, id, response);
     }
 
     /// Checks that this replica counts for the slot's quorums (M1).
     pub(super) fn check_voter(&self) -> std::result::Result<(), Reason> {
-        match self.node.replica_state() {
+        match self.node.replica_state {
             ReplicaState::Frozen | ReplicaState::Verifying => Err(Reason::Frozen),
             ReplicaState::Empty => Err(Reason::Empty),
-            ReplicaState::Recovering if !self.node.anti_entropy.is_complete(self.slot.first()) => {
-                Err(Reason::Recovering)
-            }
+            ReplicaState::Recovering if !self.host.is_recovered() => Err(Reason::Recovering),
             _ if !self.is_replica() => Err(Reason::NotReplica),
             ReplicaState::Serving | ReplicaState::Recovering => Ok(()),
         }
@@ -113,15 +108,13 @@ impl SlotDriver<'_> {
     }
 
     fn mark_dirty(&mut self) {
-        self.state.is_dirty = self.shards.have_logs();
+        self.state.is_dirty = self.host.has_log();
     }
 
     /// Writes the head if it has changed.
     fn write_head(&mut self) -> Result {
         if self.state.is_dirty {
-            self.shards
-                .store(self.slot.first())
-                .put_head(self.slot, Some(&self.state.head.state()))?;
+            self.host.put_head(Some(&self.state.head.state()))?;
             self.state.is_dirty = false;
         }
         Ok(())
@@ -129,7 +122,7 @@ impl SlotDriver<'_> {
 
     /// Makes the next vote wait until the head and all applied records are durable.
     fn sync_head(&mut self) -> Result {
-        self.write_head().map(|()| self.shard().store().on_write())
+        self.write_head().map(|()| self.host.hold_for_log())
     }
 
     fn prepare(&mut self, to: Address, id: u64, term: Term) -> Result {
@@ -141,9 +134,8 @@ impl SlotDriver<'_> {
         }
         self.raise_promise(term);
         self.sync_head()?;
-        let (hold, promise) =
-            (self.shard().store().take_hold(), Message::Promised(self.state.head.state()));
-        self.node.slots.outbox.push_held(to, hold, self.slot, id, &promise);
+        let (hold, promise) = (self.host.take_hold(), Message::Promised(self.state.head.state()));
+        self.slots.outbox.push_held(to, hold, self.slot, id, &promise);
         Ok(())
     }
 
@@ -174,7 +166,8 @@ impl SlotDriver<'_> {
                 {
                     return Err(DRIFT);
                 }
-                self.shard().store().admit_batch(records, role_of(batch))?;
+                let is_consumer = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
+                self.host.admit(records, is_consumer)?;
             }
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
@@ -194,7 +187,7 @@ impl SlotDriver<'_> {
                 self.apply_open_batch()?;
             }
         }
-        self.shards.store(self.slot.first()).put_head(self.slot, Some(state))?;
+        self.host.put_head(Some(state))?;
         self.state.head.install(self.now.at, state, records);
         self.state.accepted_at = self.now.at;
         self.state.is_dirty = false;
@@ -221,11 +214,7 @@ impl SlotDriver<'_> {
 
     pub(super) fn apply_open_batch(&mut self) -> Result {
         let horizon = self.view.topology.gc.horizon();
-        self.shards.store(self.slot.first()).merge_all(
-            self.state.head.records(),
-            horizon,
-            Reserve::Committed,
-        )
+        self.host.apply(self.state.head.records(), horizon)
     }
 
     /// Merges records from another replica's store.
@@ -236,7 +225,7 @@ impl SlotDriver<'_> {
     fn merge_indexed(&mut self, records: &[(Token, Mutation<'_>)]) -> Result {
         self.observe(records.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default())?;
         let horizon = self.view.topology.gc.horizon();
-        self.shard().store().merge_all(records.iter().copied(), horizon, Reserve::Repair)
+        self.host.repair(records, horizon)
     }
 
     /// Returns true if this replica has the witnesses or newer records (R2).
@@ -252,11 +241,10 @@ impl SlotDriver<'_> {
             self.merge_indexed(&records)?;
         }
         for (token, witness) in records {
-            let key = Key { bytes: witness.key, token };
-            if !has_values && self.shard().store().stored_version(key)? < witness.version {
+            if !has_values && self.host.stored_version(token, witness.key)? < witness.version {
                 return Ok(false);
             }
-            self.shard().store().hold_for_key(key);
+            self.host.hold_for_key(token, witness.key);
         }
         Ok(true)
     }
@@ -271,8 +259,7 @@ impl SlotDriver<'_> {
         self.raise_promise(term);
         let mut has_value = false;
         for key in absent.iter() {
-            let key = self.checked_key(key)?;
-            has_value |= self.shard().store().contains(key).map_err(|_| RecordError::Busy)?;
+            has_value |= self.host.has_value(self.checked_token(key)?, key)?;
         }
         let duration = self.node.config.drift_max;
         // The leader needs no grant from itself: a higher promise ends its term at once.
@@ -282,7 +269,7 @@ impl SlotDriver<'_> {
             && (term.leader == self.local
                 || self.state.grant.extend(self.now.at, term.leader, duration));
         if is_granted {
-            self.node.slots.leases_expire_at = self.now.at + duration;
+            self.slots.leases_expire_at = self.now.at + duration;
         }
         let lease_ms =
             if is_granted { duration.as_millis().try_into().unwrap_or(u32::MAX) } else { 0 };
@@ -302,14 +289,13 @@ impl SlotDriver<'_> {
         }
         let (mut count, mut is_busy) = (0, false);
         for key in keys.iter().take(FETCH_COUNT_MAX) {
-            let key = self.checked_key(key)?;
-            match self.shard().store().stored_record(key) {
+            match self.host.stored_record(self.checked_token(key)?, key) {
                 Ok(record) => record.iter().for_each(|record| record.pack(out)),
                 // Continue, so that the records are read concurrently.
                 Err(_) => is_busy = true,
             }
             count += 1;
-            if out.len() >= FETCH_BYTES_MAX || self.shard().store().is_read_batch_full() {
+            if out.len() >= FETCH_BYTES_MAX || self.host.is_read_batch_full() {
                 break;
             }
         }
@@ -343,7 +329,7 @@ impl SlotDriver<'_> {
     /// Does the periodic work for a head that is unsettled, unwritten or large.
     pub(super) fn maintain_head(&mut self) -> Result {
         if self.view.local.is_some() && !self.is_replica() {
-            self.shards.store(self.slot.first()).put_head(self.slot, None)?;
+            self.host.put_head(None)?;
             (self.state.head, self.state.is_dirty) = (Head::default(), false);
         }
         if let Some(since) = self.state.head.unsettled_since()
@@ -373,13 +359,9 @@ impl SlotDriver<'_> {
     fn digest(&mut self) -> Option<Digest> {
         let range = TokenRange { first: self.slot.first(), last: self.slot.last() };
         let mut digest = Digest::default();
-        let next = self.shard().store().shard.scan_versions(
-            range,
-            DIGEST_ENTRY_COUNT_MAX,
-            &mut |token, version| {
-                digest.add(token, version);
-            },
-        );
+        let next = self.host.scan_versions(range, DIGEST_ENTRY_COUNT_MAX, &mut |token, version| {
+            digest.add(token, version);
+        });
         next.is_none_or(|next| !range.contains(next)).then_some(digest)
     }
 
@@ -393,15 +375,15 @@ impl SlotDriver<'_> {
             if record.version == Version::ZERO {
                 return Err(MALFORMED);
             }
-            indexed.push((self.checked_key(record.key)?.token, record));
+            indexed.push((self.checked_token(record.key)?, record));
         }
         Ok(indexed)
     }
 
-    fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>> {
-        let key = Key::new(self.shards.token_key(), bytes);
-        if key.token.slot() == self.slot && bytes.len() <= KEY_BYTES_MAX {
-            Ok(key)
+    fn checked_token(&self, key: &[u8]) -> Result<Token> {
+        let token = self.host.token(key);
+        if token.slot() == self.slot && key.len() <= H::KEY_BYTES_MAX {
+            Ok(token)
         } else {
             Err(MALFORMED)
         }
@@ -411,9 +393,4 @@ impl SlotDriver<'_> {
 /// Returns true if `head` shows that the batch `id` was committed.
 fn proves_commit(head: &HeadState<'_>, id: Ballot) -> bool {
     head.batch.follows(id) || (!head.is_open && head.batch.id == id)
-}
-
-fn role_of(batch: &LeaderBatch<'_>) -> Role {
-    let is_marked = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
-    if is_marked { Role::Consumer } else { Role::Producer }
 }

@@ -3,19 +3,13 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::leader::{
-    CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route,
-};
-use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::wire::codec::{List, pack_all};
-use gridkv_cluster::{Instant, NodeId, Version, WallTime, probe};
-
-use super::SlotDriver;
 use super::outbox::{Address, Sender};
 use super::state::{PendingGroup, SentGroup};
-use crate::error::Error;
-use crate::exec::job::Access;
-use crate::replication::traces::{SpanOutcome, SpanPart};
+use super::{Failure, Host, Request, SlotDriver};
+use crate::leader::{CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route};
+use crate::quorum::OpError;
+use crate::wire::codec::{List, pack_all};
+use crate::{Instant, NodeId, WallTime, probe};
 
 /// Limits of a group. A larger command is sent alone.
 const GROUP_COUNT_MAX: usize = 1_024;
@@ -28,14 +22,14 @@ const BACKOFF_MILLIS_MAX: u64 = 20;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
 
-impl SlotDriver<'_> {
+impl<H: Host> SlotDriver<'_, H> {
     /// Has a batch committed, even without commands. That elects a leader and settles all heads.
     pub(super) fn request_sync(&mut self) {
         self.work.origin.sync_requested_at.get_or_insert(self.now.at);
     }
 
     /// Returns true if this core still wants its own `group` to run here.
-    pub(super) fn awaits_local(&self, group: &PendingGroup) -> bool {
+    pub(super) fn awaits_local(&self, group: &PendingGroup<H::Request>) -> bool {
         self.work.origin.group.is_some_and(|sent| {
             sent.id == group.id
                 && sent.target == Some(self.local)
@@ -46,7 +40,7 @@ impl SlotDriver<'_> {
     /// Returns the time at which the first request, or else the sync, times out.
     fn deadline(&self) -> Option<Instant> {
         let origin = &self.work.origin;
-        let since = origin.requests.front().map(|it| it.arrived_at).or(origin.sync_requested_at)?;
+        let since = origin.requests.front().map(Request::arrived_at).or(origin.sync_requested_at)?;
         Some(since.max(origin.progress_at) + self.node.config.request_timeout)
     }
 
@@ -73,7 +67,7 @@ impl SlotDriver<'_> {
                 Next::Fail(_) | Next::BackOff => {
                     origin.route.restart();
                     origin.retry_at = self.now.at
-                        + Duration::from_millis(self.node.slots.rng.u64(1..BACKOFF_MILLIS_MAX));
+                        + Duration::from_millis(self.slots.rng.u64(1..BACKOFF_MILLIS_MAX));
                 }
             }
         }
@@ -81,7 +75,7 @@ impl SlotDriver<'_> {
 
     fn send_group(&mut self, target: NodeId) {
         let is_local = target == self.local;
-        let mut commands = if is_local { Vec::new() } else { self.node.slots.outbox.buffer() };
+        let mut commands = if is_local { Vec::new() } else { self.slots.outbox.buffer() };
         let mut sent =
             self.work.origin.group.unwrap_or_else(|| self.new_group(target, &mut commands));
         (sent.target, sent.was_responsive, sent.sent_at) =
@@ -95,7 +89,7 @@ impl SlotDriver<'_> {
             );
         }
         let group = Group {
-            origin: self.node.slots.origin,
+            origin: self.slots.origin,
             deadline: sent.deadline,
             clock: self.node.coordinator.clock_mut().latest(),
             needs_receipt: sent.is_sync || sent.is_in_doubt,
@@ -117,7 +111,7 @@ impl SlotDriver<'_> {
                 sent.id,
                 &Message::Forward(group),
             );
-            self.node.slots.outbox.recycle(commands);
+            self.slots.outbox.recycle(commands);
         }
     }
 
@@ -140,25 +134,15 @@ impl SlotDriver<'_> {
         let mut packer = CommandPacker::new(commands);
         let count_max = if self.work.origin.route.needs_space() { 1 } else { GROUP_COUNT_MAX };
         for request in self.work.origin.requests.iter_mut().take(count_max) {
-            let bytes = request.request.memory_bytes();
+            let bytes = request.memory_bytes();
             if group.count > 0 && group.bytes + bytes > GROUP_BYTES {
                 break;
             }
             group.count += 1;
             group.bytes += bytes;
-            group.may_write |= request.request.access() != Access::Read;
-            if target != self.local {
-                self.node.slots.forwarded_count += 1;
-                let span = SpanPart::Forwarded(request.op.0, target);
-                self.node.traces.begin(
-                    self.now.at,
-                    span,
-                    request.request.name(),
-                    request.request.key(),
-                );
-                if !request.pack(self.shards, &mut packer) {
-                    break;
-                }
+            group.may_write |= request.may_write();
+            if target != self.local && !self.host.forward(request, target, &mut packer) {
+                break;
             }
         }
         group
@@ -186,24 +170,11 @@ impl SlotDriver<'_> {
         let mut needs_release = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
         let (mut results, mut repeated) = (results.iter(), Vec::new());
         for _ in 0..count {
-            let mut request = self.work.origin.requests.pop_front().expect("the group is queued");
-            let result = if let Some(result) = results.next() {
-                self.node.traces.end(
-                    self.now.at,
-                    SpanPart::Forwarded(request.op.0, from),
-                    SpanOutcome::Answered,
-                );
-                // The client's next plain write must be newer.
-                let _ = self.observe(result.version.timestamp);
-                request.on_result(self.shards, result, &mut needs_release)
-            } else {
-                let lost = || Err(Error::Unknown { why: OpError::NoLeader });
-                Some(request.local_result.take().map_or_else(lost, |it| it.map_err(|error| *error)))
-            };
-            match result {
-                Some(result) => self.node.finish_slot_request(self.now, request, result),
-                None => repeated.push(request),
-            }
+            let request = self.work.origin.requests.pop_front().expect("the group is queued");
+            let result = results.next();
+            // The client's next plain write must be newer.
+            let _ = result.map(|it| self.observe(it.version.timestamp));
+            repeated.extend(self.host.complete(request, from, result, &mut needs_release));
         }
         let origin = &mut self.work.origin;
         repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
@@ -247,7 +218,7 @@ impl SlotDriver<'_> {
 
     fn remember_leader(&mut self, node: NodeId) {
         self.state.hint.confirm(self.now.at, node);
-        self.node.slots.has_avoided_changed |= self.node.slots.avoided.remove(&node).is_some();
+        self.slots.has_avoided_changed |= self.slots.avoided.remove(&node).is_some();
     }
 
     pub(super) fn on_declined(
@@ -271,9 +242,7 @@ impl SlotDriver<'_> {
         self.node.coordinator.stats_mut().retries += 1;
         match reason {
             Decline::TooLarge(bytes) if has_commands => {
-                self.finish_first(Err(Error::TransactionTooLarge {
-                    bytes: bytes.try_into().unwrap_or(usize::MAX),
-                }));
+                self.finish_first(Failure::TooLarge(bytes));
                 self.reset_route();
             }
             // Asking another node would only depose a leader that is not at fault.
@@ -322,7 +291,7 @@ impl SlotDriver<'_> {
             if self.now.at >= since + timeout * (1 + self.work.origin.timeout_count) {
                 probe!(true, "a leader times out");
                 self.work.origin.timeout_count += 1;
-                self.node.avoid_leader(self.now, node);
+                self.slots.avoid(self.now, node);
                 self.give_up_on(node);
             } else if !self.view.reachable.contains(&node)
                 || (was_responsive && !self.view.is_responsive(node))
@@ -356,17 +325,13 @@ impl SlotDriver<'_> {
             self.finish_sync(Err(why));
         }
         for _ in 0..doubtful_count.max(1) {
-            let may_write = self
-                .work
-                .origin
-                .requests
-                .front()
-                .is_some_and(|it| it.request.access() != Access::Read);
-            self.finish_first(Err(if may_write && doubtful_count > 0 {
-                Error::Unknown { why }
+            let may_write = self.work.origin.requests.front().is_some_and(Request::may_write);
+            let is_unknown = may_write && doubtful_count > 0;
+            self.finish_first(if is_unknown {
+                Failure::Unknown(why)
             } else {
-                Error::not_applied(why)
-            }));
+                Failure::NotApplied(why)
+            });
         }
         if why.is_lack_of_space() {
             self.work.origin.progress_at = self.now.at;
@@ -374,16 +339,15 @@ impl SlotDriver<'_> {
         self.reset_route();
     }
 
-    fn finish_first(&mut self, result: Result<Version, Error>) {
+    fn finish_first(&mut self, failure: Failure) {
         if let Some(request) = self.work.origin.requests.pop_front() {
-            self.node.finish_slot_request(self.now, request, result);
+            self.host.fail(request, failure);
         }
     }
 
     fn finish_sync(&mut self, result: Result<(), OpError>) {
         self.work.origin.sync_requested_at = None;
-        self.node
-            .slots
+        self.slots
             .found_leaders
             .extend(self.work.origin.plain_writes.drain(..).map(|op| (op, result)));
     }

@@ -1,0 +1,333 @@
+//! The entry points of the slots: requests, messages, timers and the store.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use super::state::{SlotRequests, SlotState};
+use super::{Host, Request, Sender, SlotDriver, Slots};
+use crate::leader::{Head, HeadState, Lease, Message};
+use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View};
+use crate::wire::codec::Packed;
+use crate::{Instant, Mutation, NodeId, Now, Slot, Token, probe};
+
+/// Interval between checks of the timeouts of slots with work in flight.
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between visits of the heads that need maintenance.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which a node is not asked to lead after it has failed to. Longer than a link takes to
+/// fail.
+const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
+const SPARE_WORK_COUNT_MAX: usize = 1_024;
+
+/// What has happened to a slot.
+#[derive(Clone, Copy, Debug)]
+pub enum Event<'a> {
+    /// It has new requests, or may continue in a new event loop iteration.
+    Runnable,
+    /// Its timeouts must be checked.
+    Tick,
+    /// Its head may need to be settled, written or trimmed.
+    Maintenance,
+    /// This lease should be renewed.
+    Renewal(Lease),
+    /// A message with this ID has arrived.
+    Message(Sender, u64, &'a Message<'a>),
+    /// Messages to or from this node were lost.
+    Lost(NodeId),
+    /// One of the [waits](super::Store::start_waits) has ended.
+    Ready {
+        /// True if it has ended with an error.
+        has_failed: bool,
+    },
+}
+
+/// The state of the core that all its slots share.
+pub struct Node<'a> {
+    /// Has the view, the clock and the round-trip times. It must have a view.
+    pub coordinator: &'a mut Coordinator,
+    /// The settings.
+    pub config: &'a Config,
+    /// Determines whether the replicas vote.
+    pub replica_state: ReplicaState,
+    /// True if the node is about to stop, and leaves leadership to others.
+    pub is_draining: bool,
+    /// When the first cluster state arrived.
+    pub started_at: Option<Instant>,
+    /// The end of the last pause of the process.
+    pub resumed_at: Instant,
+}
+
+impl Node<'_> {
+    /// Returns the time until which an earlier process of this node may have granted leases.
+    pub(super) fn forgotten_leases_expire_at(&self) -> Instant {
+        forgotten_leases_expire_at(self.config, self.started_at)
+    }
+}
+
+fn forgotten_leases_expire_at(config: &Config, started_at: Option<Instant>) -> Instant {
+    started_at.filter(|_| config.has_read_leases).map_or(Instant::ZERO, |at| at + config.drift_max)
+}
+
+impl<R: Request> SlotState<R> {
+    const fn needs_maintenance(&self) -> bool {
+        self.is_dirty || self.head.unsettled_since().is_some() || self.head.is_large()
+    }
+}
+
+impl<R: Request> Slots<R> {
+    /// Passes an event to a slot, which then does everything that has become possible. Returns true
+    /// if it waits for its store.
+    #[inline]
+    pub fn handle<H: Host<Request = R>>(
+        &mut self,
+        now: Now,
+        node: Node<'_>,
+        host: &mut H,
+        slot: Slot,
+        event: Event<'_>,
+    ) -> bool {
+        let view = Rc::clone(node.coordinator.view().expect("slots are used only with a view"));
+        let (replicas, local) =
+            (view.placement.replica_set(slot.first()), view.local.unwrap_or_default());
+        let is_replica = replicas.nodes().contains(&local);
+        let is_obsolete = match (event, self.get(slot)) {
+            (Event::Tick, state) => state.is_none_or(|it| it.work.is_none()),
+            (Event::Maintenance, Some(state)) => is_replica && !state.needs_maintenance(),
+            (Event::Renewal(_), state) => state.is_none(),
+            _ => false,
+        };
+        if is_obsolete {
+            return self
+                .get(slot)
+                .and_then(|it| it.work.as_ref())
+                .is_some_and(|it| it.disk.is_waiting());
+        }
+        let mut state = self.entry(slot).take().unwrap_or_default();
+        let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
+        let (view, slots) = (&*view, &mut *self);
+        let mut driver = SlotDriver {
+            now,
+            slot,
+            view,
+            replicas,
+            local,
+            state: &mut state,
+            work: &mut work,
+            slots,
+            node,
+            host,
+        };
+        driver.check_term();
+        driver.on_event(event);
+        driver.advance();
+        // A step that has failed may have left a hold behind.
+        host.take_hold();
+        if state.needs_maintenance() {
+            self.watched.insert(slot, || now.at + MAINTENANCE_INTERVAL);
+        } else if is_replica {
+            self.watched.remove(slot);
+        }
+        let is_waiting = work.disk.is_waiting();
+        work.disk.has_failed &= is_waiting;
+        work.is_runnable = false;
+        if work.is_idle() {
+            self.active.remove(slot);
+            if self.spare.len() < SPARE_WORK_COUNT_MAX {
+                work.reset();
+                self.spare.push(work);
+            }
+        } else {
+            state.work = Some(work);
+            self.active.insert(slot, || now.at + TICK_INTERVAL);
+        }
+        *self.entry(slot) = Some(state);
+        is_waiting
+    }
+
+    /// Returns the next events that are due: one event, and the slots that must handle it.
+    /// `may_renew` is false once the event loop iteration has done enough work.
+    pub fn poll_due(
+        &mut self,
+        now: Instant,
+        may_renew: bool,
+        slots: &mut Vec<Slot>,
+    ) -> Option<Event<'static>> {
+        slots.clear();
+        if self.active.take_due(now, slots) {
+            Some(Event::Tick)
+        } else if !self.runnable.is_empty() {
+            std::mem::swap(slots, &mut self.runnable);
+            Some(Event::Runnable)
+        } else if self.watched.take_due(now, slots) {
+            Some(Event::Maintenance)
+        } else {
+            let renewal = *self.renewals.front().filter(|it| may_renew && it.due_at <= now)?;
+            self.renewals.pop_front();
+            slots.push(renewal.slot);
+            Some(Event::Renewal(renewal.lease))
+        }
+    }
+
+    /// Starts an event loop iteration: resumes deferred slots and ends expired avoidances.
+    pub fn start_iteration(&mut self, now: Now, coordinator: &Coordinator) {
+        self.runnable.append(&mut self.deferred);
+        let count = self.avoided.len();
+        self.avoided.retain(|node, until| {
+            let is_reachable = || coordinator.view().is_some_and(|it| it.reachable.contains(node));
+            if *until <= now.at && is_reachable() && coordinator.is_slow(*node) {
+                *until = now.at + AVOIDANCE_PERIOD;
+            }
+            *until > now.at
+        });
+        self.has_avoided_changed |= self.avoided.len() < count;
+    }
+
+    /// Ends the events of one point in time.
+    pub const fn end_events(&mut self) {
+        self.clock_check = None;
+    }
+
+    /// Queues a request for the leader of `slot`.
+    pub fn submit(&mut self, slot: Slot, request: R) {
+        self.schedule_slot(slot).origin.requests.push_back(request);
+    }
+
+    /// Finds a serving leader for the plain write `op` (P1). See [`Slots::found_leaders`].
+    pub fn find_leader(&mut self, now: Now, op: OpId, slot: Slot) {
+        probe!(true, "a plain write needs a leader");
+        let origin = &mut self.schedule_slot(slot).origin;
+        origin.plain_writes.push(op);
+        origin.sync_requested_at.get_or_insert(now.at);
+    }
+
+    /// Returns the work of a slot, which is advanced after all queued requests have been submitted.
+    fn schedule_slot(&mut self, slot: Slot) -> &mut SlotRequests<R> {
+        let mut state = self.entry(slot).take().unwrap_or_default();
+        let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
+        if !std::mem::replace(&mut work.is_runnable, true) {
+            self.runnable.push(slot);
+        }
+        self.entry(slot).insert(state).work.insert(work)
+    }
+
+    /// Stops asking `node` to lead, for a few seconds.
+    pub fn avoid(&mut self, now: Now, node: NodeId) {
+        self.has_avoided_changed |= self.avoided.insert(node, now.at + AVOIDANCE_PERIOD).is_none();
+    }
+
+    /// Installs a head from the write-ahead log, given its records with their tokens.
+    pub fn load_head(
+        &mut self,
+        slot: Slot,
+        head: &HeadState<'_>,
+        records: &[(Token, Mutation<'_>)],
+    ) {
+        self.entry(slot).insert(Box::default()).head.install(Instant::ZERO, head, records);
+    }
+
+    /// Returns the head of a slot, if it has one.
+    pub fn head(&self, slot: Slot) -> Option<&Head> {
+        self.get(slot).map(|state| &state.head)
+    }
+
+    /// Returns the slots that have work in flight.
+    pub fn active(&self) -> Vec<Slot> {
+        self.active.iter().collect()
+    }
+
+    /// Returns the time by which all leases of this core have expired, also those of an earlier process.
+    pub fn leases_expire_at(&self, config: &Config, started_at: Option<Instant>) -> Instant {
+        self.leases_expire_at.max(forgotten_leases_expire_at(config, started_at))
+    }
+
+    /// Has every head checked against a new placement.
+    pub fn watch_all_heads(&mut self, now: Now) {
+        for (slot, state) in Slot::all().zip(&self.table) {
+            if state.is_some() {
+                self.watched.insert(slot, || now.at);
+            }
+        }
+    }
+
+    /// Makes the active slots react to a new view at once.
+    pub fn expedite(&mut self, now: Now) {
+        self.active.due_at = self.active.due_at.map(|_| now.at);
+    }
+
+    /// Prefetches what a new request needs to know about its slot.
+    #[inline]
+    pub fn prefetch_state(&self, slot: Slot) {
+        self.get(slot).into_iter().for_each(R::prefetch);
+    }
+
+    /// Prefetches the state of up to 16 slots, their first requests, and the records
+    /// that their open batches replace. Each pass follows the pointers that the previous one loaded.
+    pub fn prefetch(
+        &self,
+        view: &View,
+        slots: impl Iterator<Item = Slot>,
+        prefetch_records: impl FnOnce(&[Token]),
+    ) {
+        let mut states = SmallVec::<[_; 16]>::new();
+        for slot in slots {
+            R::prefetch(view.placement.replica_set(slot.first()));
+            states.extend(self.get(slot));
+        }
+        states.iter().copied().for_each(R::prefetch);
+        let mut tokens = SmallVec::<[_; 16]>::new();
+        for state in &states {
+            R::prefetch(state.head.buffer());
+            state.leader.as_deref().into_iter().for_each(R::prefetch);
+            state.work.as_deref().into_iter().for_each(R::prefetch);
+            tokens.extend(state.head.tokens().next());
+        }
+        let work = states.iter().filter_map(|state| state.work.as_deref());
+        for work in work.clone() {
+            work.groups.front().into_iter().for_each(R::prefetch);
+            work.origin.requests.front().into_iter().for_each(R::prefetch);
+        }
+        prefetch_records(&tokens);
+        work.filter_map(|it| it.origin.requests.front()).for_each(R::prefetch_buffers);
+    }
+}
+
+impl<H: Host> SlotDriver<'_, H> {
+    #[inline]
+    fn on_event(&mut self, event: Event<'_>) {
+        match event {
+            Event::Runnable => {}
+            Event::Tick => {
+                self.work.reservation.take_if(|(_, until)| *until <= self.now.at);
+                self.repeat_progress();
+                self.check_origin_timeouts();
+                self.send_round(true);
+            }
+            Event::Maintenance => match self.maintain_head() {
+                Ok(()) => {}
+                // The next visit tries again.
+                Err(_) => self.host.discard_waits(),
+            },
+            Event::Renewal(lease) => self.renew(lease),
+            Event::Message(sender, id, message) => self.receive(sender, id, message),
+            Event::Lost(node) => {
+                self.work.round.iter_mut().for_each(|round| round.votes.on_lost(node));
+                self.give_up_on(node);
+            }
+            Event::Ready { has_failed } => {
+                let disk = &mut self.work.disk;
+                disk.has_failed |= has_failed;
+                disk.pending_count -= 1;
+                let parked =
+                    if disk.is_waiting() { Vec::new() } else { std::mem::take(&mut disk.parked) };
+                for (sender, id, bytes) in parked {
+                    let message =
+                        Message::unpack(&mut &bytes[..]).expect("the message was validated");
+                    self.receive(sender, id, &message);
+                    self.check_term();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Has the host run the commands that wait at a leader, and decides which of them form a batch.
+
+use std::time::Duration;
+
+use super::outbox::Address;
+use super::{Attempt, Current, Effects, Host, Ran, Request, SlotDriver, Step};
+use crate::leader::{Command, CommandOutcome, CommandResult};
+use crate::wire::codec::{List, Packed};
+use crate::{Version, probe};
+
+/// If the first command has to wait for a record, this many more run only to request theirs.
+const LOOKAHEAD_COUNT: usize = 256;
+/// How long a slot stays reserved, in addition to the round trips.
+const RESERVATION: Duration = Duration::from_millis(50);
+
+/// The progress of executing one batch.
+struct Execution {
+    /// The version of the latest command.
+    version: Version,
+    /// See [`Effects::is_blocked`].
+    is_blocked: bool,
+    is_closed: bool,
+    /// True if the running command is a step of a task.
+    has_task: bool,
+    count: usize,
+}
+
+impl<H: Host> SlotDriver<'_, H> {
+    pub(super) fn next_version(&mut self) -> Version {
+        self.node.coordinator.clock_mut().tick_as_leader(self.now.timestamp())
+    }
+
+    /// Runs as many commands as fit into a batch, starting with `version`.
+    pub(super) fn execute_batch(
+        &mut self,
+        version: Version,
+        reply: &mut Vec<u8>,
+    ) -> Box<Effects<H::Writes>> {
+        let mut current = std::mem::take(&mut self.leader().current);
+        if matches!(current, Current::All) && self.host.has_log() && self.host.is_corrupt() {
+            current = Current::Fetched(Default::default());
+            self.share_lease(None);
+        }
+        self.host.begin_batch(current);
+        let mut execution =
+            Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };
+        for index in 0..self.work.groups.len() {
+            let group = &mut self.work.groups[index];
+            (group.run_count, group.has_receipt) = (0, group.needs_receipt);
+            group.results.clear();
+
+            if group.sender.reply_to == Address::Local {
+                self.execute_local(index, &mut execution);
+            } else {
+                self.execute_remote(index, &mut execution, reply);
+            }
+            let group = &self.work.groups[index];
+            if !execution.is_blocked && (group.run_count > 0 || group.command_count == 0) {
+                self.work.executed_count += 1;
+            }
+            if execution.is_closed {
+                break;
+            }
+        }
+        let (current, mut effects) = self.host.end_batch();
+        self.leader().current = current;
+        (effects.version, effects.is_blocked) = (execution.version, execution.is_blocked);
+        effects
+    }
+
+    /// Returns `None` if the batch is full.
+    fn start_command(&mut self, execution: &mut Execution, is_suspended: bool) -> Option<Step> {
+        if execution.count > 0 {
+            let version = self.next_version();
+            // A task reads the store, so it must be the first command of its batch.
+            execution.is_closed |= is_suspended
+                || self.state.is_short_of_space
+                || self.host.is_batch_full()
+                || (execution.is_blocked && (execution.count > LOOKAHEAD_COUNT || self.host.is_read_batch_full()))
+                // Snapshots are cut at the end of a millisecond, and must not split the batch.
+                || version.timestamp.wall() != execution.version.timestamp.wall();
+            if execution.is_closed {
+                return None;
+            }
+            execution.version = version;
+        }
+        execution.has_task = is_suspended;
+        let Execution { version, is_blocked, count, .. } = *execution;
+        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked })
+    }
+
+    /// Counts a command of the group `index`.
+    fn end_command(&mut self, index: usize, execution: &mut Execution, ran: Ran) {
+        let must_wait = ran == Ran::Waiting;
+        execution.is_blocked |= must_wait && execution.count == 0 && self.work.executed_count == 0;
+        execution.is_closed |= must_wait && (!execution.is_blocked || execution.has_task);
+        execution.count += 1;
+        let group = &mut self.work.groups[index];
+        group.run_count += usize::from(!must_wait);
+        group.has_receipt |= ran == Ran::Wrote;
+    }
+
+    fn execute_local(&mut self, index: usize, execution: &mut Execution) {
+        for position in 0..self.work.groups[index].command_count {
+            let is_suspended = self.work.origin.requests[position].attempt().is_suspended();
+            let Some(step) = self.start_command(execution, is_suspended) else { return };
+            let ran = self.host.run_local(&mut self.work.origin.requests[position], step);
+            self.end_command(index, execution, ran);
+        }
+    }
+
+    fn execute_remote(&mut self, index: usize, execution: &mut Execution, reply: &mut Vec<u8>) {
+        let group = &mut self.work.groups[index];
+        let (commands, origin, node) =
+            (std::mem::take(&mut group.commands), group.origin, group.sender.node);
+        let was_reserved = self.work.reservation.is_some();
+        let mut is_reserved = false;
+        for command in List::<Command<'_>>::new(&commands).iter() {
+            let group = &self.work.groups[index];
+            let is_suspended = group.run_count == 0 && group.attempt.is_suspended();
+            let Some(step) = self.start_command(execution, is_suspended) else { break };
+            reply.clear();
+            let attempt = &mut self.work.groups[index].attempt;
+            let (ran, CommandResult { version, mut outcome }) =
+                self.host.run_remote((command, &commands), attempt, step, reply);
+            self.end_command(index, execution, ran);
+            if ran == Ran::Waiting {
+                continue;
+            }
+            let is_repeated = match (command, &mut outcome) {
+                (Command::Client { is_call, .. }, CommandOutcome::Failed(_)) => is_call,
+                (
+                    Command::Conditional { is_read_only: false, .. },
+                    CommandOutcome::Current { is_reserved: has_conflict, .. },
+                ) => {
+                    *has_conflict |= was_reserved && execution.count == 1;
+                    is_reserved = *has_conflict;
+                    true
+                }
+                _ => false,
+            };
+            CommandResult { version, outcome }.pack(&mut self.work.groups[index].results);
+
+            if is_repeated {
+                break;
+            }
+        }
+        self.work.groups[index].commands = commands;
+        if !execution.is_blocked {
+            // Without a reservation, a busy key would make the closure fail every time.
+            probe!(is_reserved, "a slot is reserved");
+            let until = || self.now.at + RESERVATION + self.node.coordinator.round_trip(node) * 4;
+            self.work.reservation = is_reserved.then(|| (origin, until()));
+            execution.is_closed |= is_reserved;
+        }
+    }
+}

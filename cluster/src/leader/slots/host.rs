@@ -1,0 +1,292 @@
+//! What the slots need from the core that drives them.
+
+use crate::anti_entropy::TokenRange;
+use crate::leader::{Command, CommandPacker, CommandResult, HeadState, Lease, Records};
+use crate::quorum::{OpError, RecordError};
+use crate::wire::message::Reason;
+use crate::{Instant, Mutation, NodeId, Token, Version};
+use rustc_hash::FxHashSet;
+use smallvec::SmallVec;
+
+type Result<T = ()> = std::result::Result<T, RecordError>;
+
+/// Keys with their tokens.
+pub type KeyList = Vec<(Token, SmallVec<[u8; 64]>)>;
+
+/// A position in the write-ahead log of a shard. A vote is sent once that is durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncPoint {
+    /// The index of the shard.
+    pub shard: u16,
+    /// The position, in the units of the store.
+    pub position: u64,
+}
+
+/// The records of one slot on this replica.
+///
+/// A method that fails with [`RecordError::Busy`] is called again after [`Store::start_waits`].
+pub trait Store {
+    /// The length of the longest valid key, in bytes.
+    const KEY_BYTES_MAX: usize;
+
+    /// Computes the token of a key.
+    fn token(&self, key: &[u8]) -> Token;
+
+    /// Returns the record of a key, including a tombstone or an expired record.
+    fn stored_record<'a>(&'a mut self, token: Token, key: &'a [u8])
+    -> Result<Option<Mutation<'a>>>;
+
+    /// Returns the version of that record without loading its value, or [`Version::ZERO`].
+    fn stored_version(&mut self, token: Token, key: &[u8]) -> Result<Version>;
+
+    /// Returns true if the key has a live value.
+    fn has_value(&mut self, token: Token, key: &[u8]) -> Result<bool>;
+
+    /// Visits about `budget` records. Returns the token at which to resume.
+    fn scan_versions(
+        &mut self,
+        range: TokenRange,
+        budget: usize,
+        visit: &mut dyn FnMut(Token, Version),
+    ) -> Option<Token>;
+
+    /// Checks that there is space for a new batch. That of a consumer may use the reserve.
+    fn admit(&mut self, records: &[(Token, Mutation<'_>)], is_consumer: bool) -> Result;
+
+    /// Stores the records of a committed batch that are above `horizon` and newer than the stored ones.
+    fn apply<'m>(
+        &mut self,
+        records: impl Iterator<Item = (Token, Mutation<'m>)>,
+        horizon: Version,
+    ) -> Result;
+
+    /// Like [`Store::apply`], for the records of another replica. They may be rejected for lack of space.
+    fn repair(&mut self, records: &[(Token, Mutation<'_>)], horizon: Version) -> Result;
+
+    /// Appends the head to the write-ahead log, if there is one. `None` removes the head.
+    fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Result;
+
+    /// Returns true if there is a write-ahead log.
+    fn has_log(&self) -> bool;
+
+    /// Makes the next hold cover the record of a key.
+    fn hold_for_key(&mut self, token: Token, key: &[u8]);
+
+    /// Makes the next hold cover everything that has been written.
+    fn hold_for_log(&mut self);
+
+    /// Takes the hold, unless all that it covers is durable.
+    fn take_hold(&mut self) -> Option<SyncPoint>;
+
+    /// Starts what the busy calls have to wait for. Returns the number of
+    /// [`Event::Ready`](super::Event::Ready) that will follow.
+    fn start_waits(&mut self) -> usize;
+
+    /// Forgets what the busy calls have to wait for.
+    fn discard_waits(&mut self);
+
+    /// Returns true if no further records should be requested before [`Store::start_waits`].
+    fn is_read_batch_full(&mut self) -> bool;
+
+    /// Returns the reason why new values are rejected, if they are.
+    fn lack_of_space(&mut self) -> Option<Reason>;
+
+    /// Returns true while records are known to be damaged.
+    fn is_corrupt(&mut self) -> bool;
+}
+
+/// A core as the host of one slot: its store, its commands, and its other protocols.
+pub trait Host: Store {
+    /// A request of one of its clients.
+    type Request: Request;
+    /// The writes of a batch.
+    type Writes: Writes;
+
+    /// Returns the cost of committing `count` records of `bytes` in total, in bytes or their equivalent.
+    fn batch_work(count: usize, bytes: usize) -> usize;
+
+    /// Returns true if no further batch should start in this event loop iteration.
+    fn is_budget_spent(&self) -> bool;
+
+    /// Makes the following commands write to an empty batch, and read only `current` keys.
+    fn begin_batch(&mut self, current: Current);
+
+    /// Runs a request of this core, which keeps its result.
+    fn run_local(&mut self, request: &mut Self::Request, step: Step) -> Ran;
+
+    /// Runs a forwarded command, given the commands of its group. The result borrows `reply`.
+    fn run_remote<'a, 'r>(
+        &mut self,
+        command: (Command<'a>, &'a [u8]),
+        attempt: &mut <Self::Request as Request>::Attempt,
+        step: Step,
+        reply: &'r mut Vec<u8>,
+    ) -> (Ran, CommandResult<'r>);
+
+    /// Returns true if the batch has used its share of memory or time.
+    fn is_batch_full(&mut self) -> bool;
+
+    /// Ends the batch without applying its writes.
+    fn end_batch(&mut self) -> (Current, Box<Effects<Self::Writes>>);
+
+    /// Takes back the buffers of a batch.
+    fn recycle(&mut self, effects: Box<Effects<Self::Writes>>);
+
+    /// Packs a request for the leader `to`. Returns false if it should end its group.
+    fn forward(
+        &mut self,
+        request: &mut Self::Request,
+        to: NodeId,
+        out: &mut CommandPacker<'_>,
+    ) -> bool;
+
+    /// Completes a request that has run at `leader`, or returns it if it must be sent again. There is
+    /// no `result` if it has run on this core. Sets `is_reserved` if the leader waits for its next group.
+    fn complete(
+        &mut self,
+        request: Self::Request,
+        leader: NodeId,
+        result: Option<CommandResult<'_>>,
+        is_reserved: &mut bool,
+    ) -> Option<Self::Request>;
+
+    /// Completes a request without a result.
+    fn fail(&mut self, request: Self::Request, failure: Failure);
+
+    /// Passes the records of a committed batch to catch-up. Returns their number.
+    fn log_commit(&mut self, records: Records<'_>) -> usize;
+
+    /// Records that these keys have been fetched from a quorum.
+    fn on_fetched<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>);
+
+    /// Returns true if the store has all that `node` had at `since`. Otherwise has that fetched.
+    fn ensure_merged(&mut self, node: NodeId, since: Instant) -> bool;
+
+    /// Returns true if a recovering node has fetched this slot again.
+    fn is_recovered(&self) -> bool;
+
+    /// Returns true if other threads read the store.
+    fn is_shared(&mut self) -> bool;
+
+    /// Lets those threads serve linearizable reads under a lease, or stops them.
+    fn share_lease(&mut self, lease: Option<Lease>);
+
+    /// Returns true if they have used the lease since the last call.
+    fn take_lease_use(&mut self) -> bool;
+}
+
+/// A request that runs at the leader of its slot.
+pub trait Request {
+    /// The state of a command between its steps at the leader.
+    type Attempt: Attempt;
+
+    /// Returns the time from which its timeout counts.
+    fn arrived_at(&self) -> Instant;
+
+    /// Returns false if it only reads.
+    fn may_write(&self) -> bool;
+
+    /// Returns the size of its arguments, in bytes.
+    fn memory_bytes(&self) -> usize;
+
+    /// Returns its state at this core as the leader.
+    fn attempt(&self) -> &Self::Attempt;
+
+    /// Prefetches the memory that is needed to complete it.
+    fn prefetch_buffers(&self) {}
+
+    /// Prefetches `value` into the CPU cache.
+    fn prefetch<T: ?Sized>(_value: &T) {}
+}
+
+/// The state of a command between its steps. The default is that of a command that has not run.
+pub trait Attempt: Default {
+    /// Returns true if it runs in several steps.
+    fn is_suspended(&self) -> bool;
+
+    /// Returns true if plain writes must wait for it, because they have made it start over.
+    fn has_restarted(&self) -> bool;
+
+    /// Returns the [`Host::batch_work`] of its result, once that is known, and otherwise 0.
+    fn pending_work(&self) -> usize;
+}
+
+/// The writes of a batch, with one record for each key.
+pub trait Writes {
+    /// Returns true if there are none.
+    fn is_empty(&self) -> bool;
+
+    /// Returns true if the key is written.
+    fn contains(&self, token: Token, key: &[u8]) -> bool;
+
+    /// Adds a write that no command has requested.
+    fn put(&mut self, token: Token, mutation: &Mutation<'_>);
+
+    /// Returns the writes in the order of their versions.
+    fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]>;
+
+    /// Returns true if their commands only work off a backlog.
+    fn is_consumer(&self) -> bool;
+}
+
+/// The keys for which a store has every acknowledged write.
+#[derive(Debug, Default)]
+pub enum Current {
+    /// All keys of the slot.
+    #[default]
+    All,
+    /// The keys that a new leader has fetched from a quorum (C6).
+    Fetched(FxHashSet<Token>),
+    /// This node does not lead the slot. The write set holds the records that the leader has sent.
+    None,
+}
+
+/// The place of a command in its batch.
+#[derive(Clone, Copy, Debug)]
+pub struct Step {
+    /// The version of its writes.
+    pub version: Version,
+    /// True for the first command, the only one whose [`Attempt`] is kept.
+    pub is_first: bool,
+    /// True if it only requests its records, because an earlier command has to wait.
+    pub is_lookahead: bool,
+}
+
+/// The effect of a command on its batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ran {
+    /// None, because it has to wait for the disk or for other replicas.
+    Waiting,
+    /// It has a result, and no writes.
+    Read,
+    /// It has a result and writes.
+    Wrote,
+}
+
+/// What the commands of a batch have done.
+#[derive(Debug, Default)]
+pub struct Effects<W> {
+    /// The version of the last command.
+    pub version: Version,
+    /// True if the first command has to wait. Only `missing` counts in that case.
+    pub is_blocked: bool,
+    /// Their writes.
+    pub writes: W,
+    /// The packed keys that they need but are not [`Current`].
+    pub missing: Vec<u8>,
+    /// The keys whose records were read and are plain writes (R2).
+    pub witnesses: KeyList,
+    /// The keys that a deletion did not find. A minority may hold a plain write of them.
+    pub absent: KeyList,
+}
+
+/// The reason why a request has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// It has had no effect.
+    NotApplied(OpError),
+    /// It may have been applied.
+    Unknown(OpError),
+    /// Its writes of this many bytes do not fit into a batch.
+    TooLarge(u64),
+}

@@ -1,0 +1,159 @@
+//! The state machine of a core's slots. Comments cite the [rules](super). For each of its slots, the
+//! core plays up to three roles:
+//!
+//! ```text
+//!   clients -> origin --Forward--> leader --Prepare, Accept, Confirm, Fetch--> acceptor -> store
+//!                     <---Done----        <--------------- votes -------------
+//! ```
+//!
+//! - `origin`: queues this core's requests, finds the leader and learns their outcome
+//! - `election`: starts and ends a term
+//! - `execute`, `propose`: run the waiting commands, and turn their effects into a round
+//! - `rounds`: collects votes and completes rounds
+//! - `progress`: keeps the origins from timing out while the leader works
+//! - `renewal`: renews the leases that other threads use
+//! - `acceptor`: votes, and maintains the head
+//! - `events`: the entry points and timers
+//! - `outbox`: packs the messages for each peer
+//!
+//! A driver passes each [`Event`] to [`Slots::handle`], with a [`Host`] that stores the records and
+//! runs the commands. It then sends the envelopes of the [`Outbox`].
+//!
+//! Every step that can wait for the disk is restartable. Meanwhile, the slot's messages queue up.
+
+mod acceptor;
+
+mod election;
+mod events;
+mod execute;
+mod host;
+mod origin;
+mod outbox;
+mod progress;
+mod propose;
+mod renewal;
+mod rounds;
+mod state;
+#[cfg(test)]
+mod tests;
+
+pub use self::events::{Event, Node};
+pub use self::host::{
+    Attempt, Current, Effects, Failure, Host, KeyList, Ran, Request, Step, Store, SyncPoint, Writes,
+};
+pub use self::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Outbox, Sender};
+pub use self::state::Slots;
+
+use std::time::Duration;
+
+use self::state::{SlotRequests, SlotState};
+use crate::leader::{Decline, Lease, Message};
+use crate::quorum::{OpError, RecordError, View};
+use crate::topology::replica_set::ReplicaSet;
+use crate::wire::message::Reason;
+use crate::{NodeId, Now, Slot};
+
+/// One slot and its surroundings, for the duration of one event.
+struct SlotDriver<'a, H: Host> {
+    now: Now,
+    slot: Slot,
+    view: &'a View,
+    replicas: &'a ReplicaSet,
+    /// Zero, which is no replica, if this node is not a member.
+    local: NodeId,
+    state: &'a mut SlotState<H::Request>,
+    work: &'a mut SlotRequests<H::Request>,
+    slots: &'a mut Slots<H::Request>,
+    node: Node<'a>,
+    host: &'a mut H,
+}
+
+impl<H: Host> SlotDriver<'_, H> {
+    /// Grants or revokes linearizable reads by other threads (R1).
+    fn share_lease(&mut self, lease: Option<Lease>) {
+        self.host.share_lease(lease.filter(|it| it.is_valid(self.now)));
+    }
+
+    /// Handles a message, or queues it while the slot waits for the disk.
+    fn receive(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
+        let result = match *message {
+            Message::Forward(group) => return self.on_forward(sender, id, &group),
+            Message::Done { committed, count, results } => {
+                // Lets the client read its write from the local replica.
+                self.receive(sender, 0, &Message::Commit(committed));
+                return self.on_done(sender.node, id, count, results);
+            }
+            Message::Declined { reason, is_in_doubt } => {
+                return self.on_declined(sender.node, id, reason, is_in_doubt);
+            }
+            Message::Working => return self.on_working(sender.node, id, None),
+            Message::Extended { deadline, patience_ms } => {
+                let patience = Duration::from_millis(patience_ms.into());
+                return self.on_working(sender.node, id, Some((deadline, patience)));
+            }
+            _ if self.work.disk.is_waiting() => return self.work.disk.park(sender, id, message),
+            Message::Prepare(_)
+            | Message::Accept { .. }
+            | Message::Commit(_)
+            | Message::Confirm { .. }
+            | Message::Fetch { .. }
+            | Message::Merge(_) => {
+                self.on_request(sender, id, message).map_err(|error| (error, true))
+            }
+            _ => self.on_response(sender.node, id, message).map_err(|error| (error, false)),
+        };
+        let Err((error, is_request)) = result else { return };
+        match self.wait_or_refuse(error) {
+            None => self.work.disk.park(sender, id, message),
+            Some(_) if matches!(message, Message::Commit(_)) => {}
+            Some(reason) if is_request => self.send(sender.reply_to, id, &Message::Refused(reason)),
+            Some(reason) => self.resign(Decline::Failed(OpError::Refused(reason))),
+        }
+    }
+
+    fn send(&mut self, to: Address, id: u64, message: &Message<'_>) {
+        self.slots.outbox.push(to, self.slot, id, message);
+    }
+
+    /// Makes the slot wait for a busy store. Returns the reason if the step has failed instead.
+    fn wait_or_refuse(&mut self, error: RecordError) -> Option<Reason> {
+        let reason = match error {
+            RecordError::Refused(reason) => reason,
+            RecordError::Busy if std::mem::take(&mut self.work.disk.has_failed) => Reason::Failed,
+            RecordError::Busy => {
+                self.work.disk.pending_count += self.host.start_waits();
+                assert!(self.work.disk.is_waiting(), "a busy store says what to wait for");
+                return None;
+            }
+        };
+        self.host.discard_waits();
+        Some(reason)
+    }
+
+    /// Does everything that has become possible.
+    fn advance(&mut self) {
+        self.check_term();
+        while !self.work.is_idle() {
+            self.advance_origin();
+            if self.work.disk.is_waiting() {
+                break;
+            }
+            let result = match &self.state.leader {
+                Some(_) if self.work.round.is_some() => self.advance_round(),
+                _ if self.work.groups.is_empty() => break,
+                Some(_) => self.start_batch(),
+                None => self.redirect_or_campaign(),
+            };
+            match result {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    if let Some(reason) = self.wait_or_refuse(error) {
+                        self.resign(Decline::Failed(OpError::Refused(reason)));
+                    }
+                }
+            }
+        }
+        self.announce_commit();
+    }
+}
