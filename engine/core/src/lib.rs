@@ -13,19 +13,19 @@
 //! simulator drives it with generated events. Applications should depend on `gridkv`: anything that
 //! it does not re-export may change in any version.
 //!
-//! - [`commands`]: the command table and the key commands; [`scripts`]: Lua scripts; [`acl`]:
-//!   permissions
-//! - [`shard`], [`shards`]: the stores; [`wait`]: the conditions that a call waits for; [`views`]:
-//!   state derived from the stores
-//! - [`collections`]: the trees under lists, sets, sorted sets and streams
-//! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores;
-//!   [`job`]: embedded API calls
-//! - [`transaction`]: atomic multi-key operations; [`scan`]: incremental key scans
-//! - `types`: lists, sets, sorted sets and streams; [`blocking`]: commands that wait for data
+//! Each module imports only from those below it.
+//!
+//! - [`machine`]: the core, its queues, and forwarding to other cores
+//! - [`replication`]: drives the protocols of `gridkv-cluster`
+//! - [`transaction`]: locks, and commits over several shards
+//! - [`commands`]: the command table and its handlers, scripts, permissions, Redis file formats, and
+//!   the operations of the embedded API
+//! - [`exec`]: the request loop, and suspension
+//! - [`types`]: hashes, lists, sets, sorted sets and streams; [`scan`]: incremental key scans
+//! - [`shard`]: the stores, and the view that a request has of them
 //! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
-//! - [`dispatch`]: dispatch of requests to the replicas in a cluster
-//! - [`resp`]: the client protocol; [`replies`]: per-client reply ordering; [`rdb`], [`aof`]: Redis
-//!   file formats
+//! - [`replies`]: the order of a client's replies
+//! - [`resp`]: the client protocol
 
 #![deny(unsafe_code)]
 #![cfg_attr(

@@ -9,7 +9,7 @@ use super::{code_lines, none, sources, without_tests};
 
 /// The layers of each package, from top to bottom. A module may import from later layers, but not
 /// from its own.
-const LAYERS: [(&str, &[&str]); 4] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         "cluster",
         &[
@@ -19,7 +19,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "topology",
             "identity",
             "wire",
-            "catalog hash user_lease",
+            "catalog user_lease",
             "model probe registry",
         ],
     ),
@@ -35,6 +35,23 @@ const LAYERS: [(&str, &[&str]); 4] = [
         ],
     ),
     ("net", &["transport", "free_address ring tls"]),
+    (
+        "engine/core",
+        &[
+            "machine",
+            "replication",
+            "transaction",
+            "commands",
+            "exec",
+            "scan types",
+            "shard",
+            "pubsub",
+            "replies",
+            "resp",
+            "account",
+            "clock coroutine error glob reply_to root wait",
+        ],
+    ),
     (
         "engine",
         &[

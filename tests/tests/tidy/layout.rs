@@ -6,8 +6,8 @@ use super::{code_lines, none, root, sources, tracked_files};
 
 const ENGINE: &str = "engine/src/";
 const FOLDER_FILES_MAX: usize = 17;
-/// `engine/core` does not have its layers yet, and each property of the simulator has a file.
-const LARGE_FOLDERS: [&str; 2] = ["engine/core/", "tests/sim/src/properties"];
+/// Each property of the simulator has a file.
+const LARGE_FOLDERS: [&str; 1] = ["tests/sim/src/properties"];
 const FEATURE_LINES_MAX: usize = 40;
 
 /// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.

@@ -23,6 +23,7 @@ use crate::commands::collections::check_blocking_pop;
 use crate::commands::collections::stream_reads::{StreamRead, write_header};
 use crate::commands::slot_transaction::routing_key;
 use crate::commands::table::find;
+use crate::exec::key_use::MOVES;
 use crate::exec::transaction::Transaction;
 use crate::exec::{Command, KeySearch};
 use crate::pubsub::waiters::Interest;
@@ -284,7 +285,7 @@ impl BlockingCommand {
 }
 
 fn is_move(command: &Command) -> bool {
-    matches!(command.name, "blmove" | "brpoplpush")
+    command.uses.broadest == MOVES
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ pub struct Command {
     /// The flags, as listed by `COMMAND INFO`.
     pub flags: &'static [Flag],
     /// One bit for each of `flags`.
-    pub(crate) flag_bits: u16,
+    pub(crate) flag_bits: u32,
     /// The kinds of writes that it may make.
     pub effects: Effects,
     /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
@@ -159,8 +159,30 @@ pub enum Flag {
     Internal,
     /// It may use keys that are not among its arguments.
     FindsKeys,
-    /// It runs in the driver, except as part of a transaction. See [`listing`].
+    /// It runs in the driver, except as part of a transaction. See [`listing`](crate::commands::listing).
     ListsKeys,
+    /// It can replace its key without reading it.
+    BlindWrite,
+    /// It runs at once between `MULTI` and `EXEC`, instead of being queued.
+    Immediate,
+    /// It cannot be queued. A transaction has one user, one protocol and one reply.
+    NoMulti,
+    /// A RESP2 client may send it while it has subscriptions.
+    WhileSubscribed,
+    /// In a cluster, it waits until the other members have the new users.
+    ChangesUsers,
+    /// A member that is starting must first learn the current users and scripts.
+    NeedsCatalog,
+    /// Its arguments are data of the application, although it has no keys.
+    Payload,
+    /// Scripts may call it, although it has no keys.
+    InScripts,
+    /// With a negative count, its reply can repeat elements.
+    RepeatsAtRandom,
+    /// Its reply repeats a field that is named several times.
+    RepeatsFields,
+    /// It has subcommands, but also runs on its own.
+    Subcommands,
 }
 
 impl Flag {
@@ -177,7 +199,7 @@ impl Flag {
             Self::NoAuth => "no_auth",
             Self::NoScript => "noscript",
             Self::Blocking => "blocking",
-            Self::Secret | Self::Internal | Self::FindsKeys | Self::ListsKeys => return None,
+            _ => return None,
         })
     }
 }
@@ -214,7 +236,7 @@ impl Command {
     /// Returns true if the command has `flag`.
     #[inline]
     pub fn has(&self, flag: Flag) -> bool {
-        self.flag_bits & 1 << flag as u16 != 0
+        self.flag_bits & 1 << flag as u32 != 0
     }
 
     /// Returns what a request with `arg_count` arguments needs of the records of its keys.
@@ -222,7 +244,7 @@ impl Command {
         match self.run {
             Run::PerKey(KeyOp::Count(_)) => Usage::Touch,
             Run::PerKey(KeyOp::Set) => Usage::Version,
-            _ if arg_count == 3 && self.name == "set" => Usage::Version,
+            _ if arg_count == 3 && self.has(Flag::BlindWrite) => Usage::Version,
             _ => Usage::Access,
         }
     }

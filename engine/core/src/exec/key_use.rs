@@ -104,7 +104,7 @@ impl Command {
         /// The RDB types of lists, sorted sets and streams.
         const ANNOUNCING_TYPES: [u8; 13] = [1, 10, 14, 18, 3, 5, 12, 17, 15, 19, 21, 26, 27];
         let announces = self.effects == Effects::UNTYPED
-            && self.name == "restore"
+            && self.has(Flag::BlindWrite)
             && matches!(args.get(3), Some([kind, ..]) if ANNOUNCING_TYPES.contains(kind));
         if announces { Effects::ANNOUNCEMENT } else { self.effects }
     }
@@ -124,12 +124,11 @@ impl Command {
             names.sort_unstable();
             names.windows(2).any(|pair| pair[0] == pair[1])
         };
-        match self.name {
-            _ if args.len() <= 2 || (args.len() <= 16 && self.has(Flag::Fast)) => false,
-            "hrandfield" | "srandmember" | "zrandmember" => args[2].starts_with(b"-"),
-            "hmget" | "hgetex" => repeats_names(),
-            _ => false,
+        if args.len() <= 2 || (args.len() <= 16 && self.has(Flag::Fast)) {
+            return false;
         }
+        (self.has(Flag::RepeatsAtRandom) && args[2].starts_with(b"-"))
+            || (self.has(Flag::RepeatsFields) && repeats_names())
     }
 
     /// Returns true if the reply can hold a whole collection. A client may have only a few such

@@ -34,7 +34,7 @@ pub struct RequestHeader {
 /// A single-key request that owns its arguments.
 pub(crate) struct Request {
     pub(crate) reply_to: ReplyTo,
-    command: &'static Command,
+    pub(crate) command: &'static Command,
     protocol: Protocol,
     pub(crate) token: Token,
     pub(crate) client: u64,

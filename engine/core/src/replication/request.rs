@@ -5,6 +5,7 @@ use gridkv_cluster::quorum::{ClientId, Level};
 use gridkv_storage::prefetch;
 
 use super::client_order::OrderingKey;
+use crate::exec::Flag;
 use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, Job};
 use crate::exec::request::Request;
@@ -103,8 +104,10 @@ impl ReplicatedRequest {
 
     /// Returns false if the request is known to read its key before it writes.
     pub(super) fn may_be_blind(&self) -> bool {
-        matches!(self, Self::Job(_))
-            || matches!(self.name(), "set" | "setex" | "psetex" | "mset" | "restore")
+        match self {
+            Self::Client { request, .. } => request.command.has(Flag::BlindWrite),
+            Self::Job(_) => true,
+        }
     }
 
     /// Runs the request in one step on its shard's overlay.

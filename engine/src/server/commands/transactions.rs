@@ -11,7 +11,7 @@ use gridkv_core::account::{ClientAccounts, ClientCharge, ENTRY_BYTES};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::exec::transaction::{Transaction, Watch};
-use gridkv_core::exec::{Command, Run};
+use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::shard::{Key, Shards};
 
@@ -160,17 +160,9 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Erro
 
 /// Returns true if the command may be queued in a transaction.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
-    match (command.name, &command.run) {
-        ("shutdown" | "save" | "sync" | "gridkv|snapshot", _) => false,
-        // A transaction has one user, one protocol and one reply.
-        ("auth" | "hello" | "client|reply", _) => false,
-        (_, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::WithLevel | Run::Once) => false,
-        _ => true,
-    }
-}
-
-/// Returns true if the command runs immediately, instead of being queued, between `MULTI` and
-/// `EXEC`.
-pub(crate) fn bypasses_queue(command: &Command) -> bool {
-    matches!(command.name, "exec" | "discard" | "multi" | "quit" | "reset")
+    !command.has(Flag::NoMulti)
+        && !matches!(
+            command.run,
+            Run::Subscribe(_) | Run::Unsubscribe(_) | Run::WithLevel | Run::Once
+        )
 }

@@ -22,11 +22,10 @@ impl ServerState {
     /// Returns true if a starting member must learn the current users and scripts before `command`.
     #[cold]
     fn needs_catalog(&self, command: &Command) -> bool {
-        let is_affected = match command.name {
-            "auth" | "evalsha" | "evalsha_ro" | "script|exists" => true,
-            "hello" => !self.shared.users.allows_anonymous(),
-            _ => false,
-        };
+        let is_affected = command.has(Flag::NeedsCatalog)
+            || (command.has(Flag::NoAuth)
+                && command.has(Flag::Secret)
+                && !self.shared.users.allows_anonymous());
         is_affected && !self.is_joining()
     }
 

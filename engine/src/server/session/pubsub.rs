@@ -20,7 +20,7 @@ use crate::server::state::ServerState;
 /// Returns whether a RESP2 client in subscribed mode may send this command.
 pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
     matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_))
-        || matches!(command.name, "ping" | "quit" | "reset")
+        || command.has(Flag::WhileSubscribed)
 }
 
 /// Builds the error for a command that is not allowed in subscribed mode.

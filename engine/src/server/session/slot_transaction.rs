@@ -16,7 +16,6 @@ use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 
 use super::{Session, WINDOW_BYTES};
-use crate::server::commands::transactions::bypasses_queue;
 use crate::server::state::ServerState;
 
 /// Maximum transactions of one client in flight. The size of their replies is not known in advance.
@@ -62,7 +61,7 @@ impl Session {
     ) -> bool {
         let (key, publishes) = match (&self.client.multi, &command.run) {
             _ if !command.accepts_arity(args.len()) => return false,
-            (Some(_), _) if !bypasses_queue(command) => return true,
+            (Some(_), _) if !command.has(Flag::Immediate) => return true,
             (Some(multi), Run::Exec) => {
                 let queued = &multi.transaction;
                 let mut commands = (0..queued.request_count()).map(|index| queued.command(index));

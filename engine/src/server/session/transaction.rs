@@ -25,7 +25,7 @@ use gridkv_core::wait::{Completed, DurablePoint};
 use super::Session;
 use super::slot_transaction::leader_key;
 use crate::server::commands::scope::slot_scope;
-use crate::server::commands::transactions::{bypasses_queue, may_be_queued};
+use crate::server::commands::transactions::may_be_queued;
 use crate::server::commands::{Handler, parse_level};
 use crate::server::state::ServerState;
 
@@ -81,7 +81,7 @@ impl Session {
         if command.is_script() && !matches!(original.run, Run::EvalSha) {
             state.scripts.add(&state.shared.scripts, args[1]);
         }
-        if self.client.multi.is_some() && !bypasses_queue(command) {
+        if self.client.multi.is_some() && !command.has(Flag::Immediate) {
             self.enqueue(state, command, original, args);
         } else {
             self.run_timed(state, header, original, args, request_bytes);
@@ -95,7 +95,7 @@ impl Session {
             Err(failure) => return self.reject(state, &failure),
         };
         let command = resolve(args[3], || args.get(4).copied());
-        if command.is_some_and(|it| bypasses_queue(it) || matches!(it.run, Run::WithLevel)) {
+        if command.is_some_and(|it| it.has(Flag::Immediate) || matches!(it.run, Run::WithLevel)) {
             let text = "ERR this command cannot be used with GRIDKV WITH";
             return self.reject(state, &Failure::text(text));
         }
@@ -130,9 +130,8 @@ impl Session {
             // This error does not abort the transaction.
             return self.reply(|reply| reply.error("ERR WATCH inside MULTI is not allowed"));
         }
-        // In a cluster, these wait for the other members.
-        let changes_users = || matches!(command.name, "acl|setuser" | "acl|deluser" | "acl|load");
-        if !may_be_queued(command) || (state.is_replicated() && changes_users()) {
+
+        if !may_be_queued(command) || (state.is_replicated() && command.has(Flag::ChangesUsers)) {
             let text = "ERR Command not allowed inside a transaction";
             return self.reject(state, &Failure::text(text));
         }

@@ -11,9 +11,8 @@ const REDACTED: &[u8] = b"(redacted)";
 pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let command = arguments.first().and_then(|name| resolve(name, || arguments.get(1).copied()));
     let Some(command) = command else { return arguments[..arguments.len().min(1)].to_vec() };
-    let has_payload = matches!(command.run, Run::Publish(_))
-        || command.is_script()
-        || matches!(command.name, "echo" | "ping");
+    let has_payload =
+        matches!(command.run, Run::Publish(_)) || command.is_script() || command.has(Flag::Payload);
     let is_secret = has_payload || command.has(Flag::Secret);
     if !is_secret && (command.has(Flag::ReadOnly) || command.keys.first == 0) {
         return arguments.to_vec();

@@ -96,7 +96,8 @@ pub(super) const ROWS: &[Command] = &[
     command("spop", -2, WRITE_FAST, "set", "1.0.0", Run::Key(sets::pop),
         "Pops random members of a set.").with_keys(ONE_KEY, TAKES),
     command("srandmember", -2, READ, "set", "1.0.0", Run::Key(sets::random),
-        "Returns random members of a set.").with_keys(ONE_KEY, READS),
+        "Returns random members of a set.").with_keys(ONE_KEY, READS)
+        .with_flag(Flag::RepeatsAtRandom),
     command("srem", -3, WRITE_FAST, "set", "1.0.0", Run::Key(sets::remove),
         "Removes members of a set.").with_keys(ONE_KEY, REMOVES),
     command("sscan", -3, READ, "set", "2.8.0", Run::Key(sets::scan),
@@ -180,7 +181,8 @@ pub(super) const ROWS: &[Command] = &[
     command("zpopmin", -2, WRITE_FAST, "sorted-set", "5.0.0", Run::Key(sorted_sets::pop::<FRONT>),
         "Pops the members with the lowest scores.").with_keys(ONE_KEY, TAKES),
     command("zrandmember", -2, READ, "sorted-set", "6.2.0", Run::Key(sorted_sets::random),
-        "Returns random members of a sorted set.").with_keys(ONE_KEY, READS),
+        "Returns random members of a sorted set.").with_keys(ONE_KEY, READS)
+        .with_flag(Flag::RepeatsAtRandom),
     command("zrange", -4, READ, "sorted-set", "1.2.0", Run::Key(ranges::range),
         "Returns the members between two ranks, scores or names.").with_keys(ONE_KEY, READS),
     command("zrangebylex", -4, READ, "sorted-set", "2.8.9", Run::Key(ranges::range_by::<BY_NAME, FRONT>),

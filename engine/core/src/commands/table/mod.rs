@@ -11,7 +11,7 @@ mod server;
 
 use std::sync::LazyLock;
 
-use crate::exec::{Command, Run};
+use crate::exec::{Command, Flag, Run};
 
 /// The table is empty in builds that serve no clients.
 #[cfg(not(feature = "commands"))]
@@ -131,8 +131,8 @@ pub fn resolve<'a>(
     subcommand: impl FnOnce() -> Option<&'a [u8]>,
 ) -> Option<&'static Command> {
     let command = find(name)?;
-    // `COMMAND` has subcommands, but also runs on its own.
-    if matches!(command.run, Run::Container) || command.name == "command" {
+
+    if matches!(command.run, Run::Container) || command.has(Flag::Subcommands) {
         return Some(find_subcommand(command, subcommand()).unwrap_or(command));
     }
     Some(command)

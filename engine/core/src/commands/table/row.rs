@@ -76,13 +76,13 @@ pub(super) const fn command(
     let uses = AccessSpec { broadest: &[], by_args: None };
     let (mut flag_bits, mut rest) = (0, flags);
     while let [flag, others @ ..] = rest {
-        flag_bits |= 1 << *flag as u16;
+        flag_bits |= 1 << *flag as u32;
         rest = others;
     }
     let effects = match (group.as_bytes(), run) {
         (_, Run::Publish(_)) => Effects::ANNOUNCEMENT,
         (_, Run::Session | Run::Task | Run::Container) => Effects::NONE,
-        _ if flag_bits & 1 << Flag::Write as u16 == 0 => Effects::NONE,
+        _ if flag_bits & 1 << Flag::Write as u32 == 0 => Effects::NONE,
         (b"list" | b"sorted-set" | b"stream", _) => Effects::ANNOUNCEMENT,
         (b"string" | b"bitmap" | b"hyperloglog" | b"hash" | b"set", _) => Effects::DATA,
         (b"generic", Run::Key(_) | Run::PerKey(_)) => Effects::UNTYPED,
@@ -111,7 +111,7 @@ impl Command {
 
     /// Adds a flag that clients do not see.
     pub(super) const fn with_flag(self, flag: Flag) -> Self {
-        Self { flag_bits: self.flag_bits | 1 << flag as u16, ..self }
+        Self { flag_bits: self.flag_bits | 1 << flag as u32, ..self }
     }
 
     /// Adds one key whose access depends on the arguments.

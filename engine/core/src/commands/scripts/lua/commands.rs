@@ -116,9 +116,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
 
     /// Runs the commands without keys that need no connection.
     fn run_keyless(&mut self, command: &Command, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-        if !command.has(Flag::ListsKeys)
-            && !matches!(command.name, "ping" | "echo" | "select" | "time")
-        {
+        if !command.has(Flag::ListsKeys) && !command.has(Flag::InScripts) {
             // Valkey runs these, so the script's author does not expect them to fail.
             let uses_data = command.has(Flag::ReadOnly) || command.has(Flag::Write);
             let message = format!("This command is not allowed from script: {}", command.name);
