@@ -6,7 +6,7 @@ shrunk to the fewest commands and arguments and printed, and the script exits wi
 Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 
-Scripts are compared in three ways. The fixed scripts in engine/core/src/scripts/lua/cases.txt run first; --record writes
+Scripts are compared in three ways. The fixed scripts in engine/core/src/commands/scripts/lua/cases.txt run first; --record writes
 Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
 some cases send each command from a script, with either protocol of redis.setresp.
 """
@@ -23,7 +23,7 @@ import time
 import collection_cases
 from harness import REPOSITORY, UNTUNED, Cluster, Error, failed, until
 
-SCRIPT_CASES = REPOSITORY / "engine/core/src/scripts/lua/cases.txt"
+SCRIPT_CASES = REPOSITORY / "engine/core/src/commands/scripts/lua/cases.txt"
 TAG = "{tag}"
 KEYS = ["a", "b", "c", "{a}d", ""]
 # The values that replace each lower-case placeholder in FORMS.

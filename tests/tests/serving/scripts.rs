@@ -1,5 +1,5 @@
 //! Tests of the interface between scripts and the node. The language and its libraries are tested
-//! in `engine/core/src/scripts/lua`.
+//! in `engine/core/src/commands/scripts/lua`.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, error_text, report_field, text};
@@ -62,7 +62,7 @@ fn pipelined_scripts_succeed_and_fail_individually() {
 /// The second script runs until its time limit, which is longer than the key lives.
 #[test]
 fn key_expires_between_pipelined_scripts() {
-    let node = Node::on_two_cores();
+    let node = Node::start_with(SHAPES[1], &[("script_timeout", "90ms")]);
     let mut client = node.connect();
     let scripts = [
         ("a", "return redis.call('SET', 'lock', 1, 'PX', 20)"),
@@ -78,7 +78,7 @@ fn key_expires_between_pipelined_scripts() {
 
 #[test]
 fn key_expires_during_an_earlier_script() {
-    let node = Node::on_one_core();
+    let node = Node::start_with(SHAPES[0], &[("script_timeout", "90ms")]);
     let mut client = node.connect();
     let slow = ["EVAL", "while true do end", "0"];
     let requests = [&["SET", "lock", "1", "PX", "20"][..], &slow, &["GET", "lock"]];

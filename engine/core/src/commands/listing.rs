@@ -15,6 +15,7 @@ use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, name_of};
 
 use super::databases::anchor;
+use super::scan::{ScanCommand, StepRequest};
 use super::table::lookup;
 use crate::coroutine::paced;
 use crate::exec::scope::TxnScope;
@@ -23,7 +24,6 @@ use crate::exec::{Command, Flag, is_keyword};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
-use crate::scan::command::{ScanCommand, StepRequest};
 use crate::scan::{STEP_INDEX_SLOTS, ScanStep};
 use crate::shard::View;
 use crate::shard::view::task_reads::Usage;

@@ -27,6 +27,7 @@ pub mod listing;
 pub(crate) mod multi_key;
 #[cfg(feature = "commands")]
 pub mod rdb;
+pub mod scan;
 #[cfg(feature = "commands")]
 pub mod scripts;
 pub mod simple_batch;

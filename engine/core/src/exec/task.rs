@@ -57,7 +57,7 @@ pub(crate) struct Task<T> {
     work: usize,
     /// The number of times that it may still pause within its current time slice.
     pauses_left: usize,
-    _count: Rc<()>,
+    _count: Option<Rc<()>>,
     permit: Option<Rc<()>>,
 }
 
@@ -83,14 +83,16 @@ impl<T: 'static> Task<T> {
         let mut own = view.for_task(Rc::clone(&link), isolation);
         let run = move || (own.run_task(work), own);
         let no_stack = || Error::Limit("cannot allocate a stack for the request".into());
+        // It waits for another node, whose tasks may wait for this one, so it must not hold them up.
+        let is_counted = !matches!(isolation, Isolation::Remote(_));
         Ok(Self {
             coroutine: Coroutine::new(run).ok_or_else(no_stack)?,
             link,
             recorded: RefCell::default(),
             work: 0,
             pauses_left: 0,
-            _count: Rc::clone(&view.tasks.task_count),
-            permit: None,
+            _count: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
+            permit: (!is_counted).then(Rc::default),
         })
     }
 

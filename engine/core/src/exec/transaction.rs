@@ -10,12 +10,10 @@ use super::job::Access;
 use super::requests::{Grouping, Request, run_requests};
 use super::scope::{PermissionCheck, Reach, TxnScope};
 use super::{Command, Flag, Run};
-#[cfg(feature = "commands")]
-use crate::commands::scripts::cache::digest;
 use crate::error::Result;
 use crate::pubsub::published;
+use crate::resp::Protocol;
 use crate::resp::reply::encode_error;
-use crate::resp::{Protocol, encode_command};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Key, View};
 use crate::types::hash::next_field_expiry;
@@ -250,21 +248,6 @@ impl Transaction {
         });
         let used = used.chain(self.inner_keys.iter().map(|key| (&key[..], Usage::Access)));
         used.chain(self.watches.iter().map(|watch| (&watch.key[..], Usage::Version)))
-    }
-
-    /// Encodes the requests as a client would send them.
-    #[cfg(feature = "commands")]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
-        for (index, QueuedCommand { original, .. }) in self.requests.iter().enumerate() {
-            let sha = matches!(original.run, Run::EvalSha).then(|| digest(self.args(index)[1]));
-            let mut args = self.args(index);
-            if let Some(sha) = &sha {
-                (args[0], args[1]) = (original.name.as_bytes(), sha.as_bytes());
-            }
-            encode_command(&mut out, &args);
-        }
-        out
     }
 
     /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].

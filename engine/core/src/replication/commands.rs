@@ -193,6 +193,8 @@ impl Replication {
         self.hosts.request_count += 1;
         let request = SlotRequest {
             attempt: Default::default(),
+            remote: None,
+            task_count: 0,
             request,
             path,
             awaited_level,
@@ -211,10 +213,10 @@ impl Replication {
     pub(super) fn finish_slot_request(
         &mut self,
         now: Now,
-        SlotRequest { attempt, request, path, awaited_level, op, .. }: SlotRequest,
+        SlotRequest { attempt, remote, request, path, awaited_level, op, .. }: SlotRequest,
         result: Result<Version, Error>,
     ) {
-        drop(attempt);
+        drop((attempt, remote));
         self.hosts.request_count -= 1;
         match result.as_ref().map_err(Error::outcome) {
             Ok(_) => {}

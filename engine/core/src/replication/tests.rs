@@ -1,6 +1,9 @@
 //! Counts the allocations and messages of requests on three nodes. Faults are covered in `tests/sim`.
 
+use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
 
 use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::topology::placement::Placement;
@@ -12,11 +15,12 @@ use gridkv_storage::{MemoryStorage, Options, Tombstones};
 
 use super::*;
 use crate::clock::ManualClock;
+use crate::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use crate::exec::request::RequestHeader;
 use crate::machine::tests::{header, parse, store_options, token_key};
 use crate::machine::{Core, CoreOutput, CoreSetup};
 use crate::reply_to::{LinkId, ReplyPosition};
-use crate::shard::{Layout, ShardOptions};
+use crate::shard::{Layout, ShardOptions, View};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(2),
@@ -416,4 +420,35 @@ fn new_leader_fetches_undeclared_keys_together() {
     let count = |name| probes.iter().find(|it| *it.0 == name).map_or(0, |it| *it.1);
     assert!((1..=3).contains(&count("a leader fetches keys")), "{probes:?}");
     assert_eq!((count("a task starts over"), trio.takeover_count()), (0, 2));
+}
+
+/// Each run of a closure costs as much as its reads, so their number must not depend on the keys. The
+/// two closures conflict, which costs one of them a further run.
+#[test]
+fn closures_at_followers_wait_for_records() {
+    let mut trio = Trio::new();
+    let tag = trio.tag([2, 1, 3]);
+    (0..40).for_each(|it| _ = trio.call(&format!("INCR {tag}{it}")));
+    let run_count = Arc::new(AtomicUsize::new(0));
+    let results = [0, 2].map(|follower| {
+        let (key, counter) = (tag.clone(), Arc::clone(&run_count));
+        let sum = move |view: &mut View| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let increment = |it| view.increment(format!("{key}{it}").as_bytes(), 1);
+            (0..40).map(increment).sum::<Result<i64, Error>>()
+        };
+        let (key, level) = (tag.clone().into_bytes(), Level::Linearizable);
+        let token = trio.cores[follower].shards.token_key().token(&key);
+        let header = JobHeader { access: Access::Write, key, level, ..JobHeader::ANY_KEY };
+        let (job, result) = retryable_with_key(header, token, sum, ReplicationHooks::default());
+        trio.cores[follower].start_job(job);
+        result
+    });
+    (0..100).for_each(|_| trio.advance(1));
+    let sums =
+        results.map(|mut it| Pin::new(&mut it).poll(&mut Context::from_waker(Waker::noop())));
+    for sum in [80, 120] {
+        assert!(sums.contains(&Poll::Ready(Ok(Ok(sum)))), "{sums:?}");
+    }
+    assert_eq!((run_count.load(Ordering::Relaxed), trio.takeover_count()), (3 + 4, 1));
 }

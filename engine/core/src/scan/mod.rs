@@ -4,7 +4,6 @@
 //! after the table has grown. A key that exists from the first step to the last is returned exactly
 //! once.
 
-pub mod command;
 pub mod replicated;
 
 use std::str::FromStr;

@@ -59,7 +59,7 @@ impl Store {
         is_present(lookup).map_err(|OnDisk| self.missing.need_record(key.token, key.bytes))
     }
 
-    /// [`Shard::touch`] for when a client may cache the result, which must then be invalidated when
+    /// [`Self::touch`] for when a client may cache the result, which must then be invalidated when
     /// the record expires.
     #[cold]
     fn touch_tracked(&mut self, key: Key<'_>) -> Result<bool> {

@@ -136,7 +136,7 @@ impl Store {
         }
     }
 
-    /// Like [`Shard::hold_for_key`], for all keys.
+    /// Like [`Self::hold_for_key`], for all keys.
     pub(super) fn hold_for_scan(&mut self) {
         if self.shard.durability == Durability::Commit {
             self.hold_until(self.shard.appended);

@@ -64,7 +64,7 @@ impl Commit {
         self.done_count > 0
     }
 
-    /// Applies the writes. Fails like [`Shard::set`]. After [`Error::Busy`], the next call resumes
+    /// Applies the writes. Fails like [`Store::admit`]. After [`Error::Busy`], the next call resumes
     /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {

@@ -100,8 +100,9 @@ impl Handle {
     /// of the number of shards.
     ///
     /// In a cluster the transaction is linearizable, and takes one round trip on the leader of the
-    /// tag's slot. Any other node reruns `work` on records from the leader, which costs a request
-    /// for each read that `work` stops at, and one to commit. The versions that `work` sees for its
+    /// tag's slot. Any other node runs `work` on records from the leader, which costs a request for
+    /// each key, or for each [`Shard::get_many`], and one to commit. It runs three times, and again
+    /// after a conflicting write. The versions that `work` sees for its
     /// own writes are provisional. It is suspended while it waits for a record, so it must hold no
     /// lock of the application across a call on the shard.
     ///

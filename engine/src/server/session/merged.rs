@@ -11,12 +11,13 @@
 //! runs key by key, without isolation.
 
 use gridkv_cluster::model::token::database::name_of;
+use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::exec::{Command, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
 use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
-use gridkv_core::resp::Parser;
+use gridkv_core::resp::{Parser, encode_command};
 use gridkv_core::wait::Completed;
 
 use super::transaction::Replay;
@@ -220,8 +221,23 @@ impl Session {
         }
         // The parser may have consumed part of a later request.
         self.parser = Parser::new();
-        let mut bytes = declined.encode();
+        let mut bytes = encode(declined);
         bytes.extend(self.replay.iter().flat_map(|replay| &replay.bytes[replay.offset..]));
         self.replay = Some(Replay::new(state, bytes, self.client.consistency));
     }
+}
+
+/// Encodes the requests of a transaction as their client has sent them.
+fn encode(transaction: &Transaction) -> Vec<u8> {
+    let mut out = Vec::with_capacity(transaction.memory_bytes());
+    for index in 0..transaction.request_count() {
+        let original = transaction.original_command(index);
+        let sha = matches!(original.run, Run::EvalSha).then(|| digest(transaction.args(index)[1]));
+        let mut args = transaction.args(index);
+        if let Some(sha) = &sha {
+            (args[0], args[1]) = (original.name.as_bytes(), sha.as_bytes());
+        }
+        encode_command(&mut out, &args);
+    }
+    out
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::scan::{ScanCommand, StepRequest};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Job, JobResult};
@@ -20,7 +21,6 @@ use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
 };
 use gridkv_core::scan;
-use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::wait::DurablePoint;
 
 use super::SharedNode;

@@ -225,7 +225,7 @@ fn g2_batch_below_the_fence_is_rejected() {
     let mut trio = Trio::led();
     let Some((version, _)) = trio.members[0].host.record else { panic!("the key has a record") };
     trio = Trio::with_topology(fenced);
-    for (timestamp, is_accepted) in [(Timestamp(1 << 20), false), (version.timestamp, true)] {
+    for (timestamp, is_accepted) in [(Timestamp((1 << 20) - 1), false), (version.timestamp, true)] {
         let (ballot, mut records) = (Ballot { term: term(&trio, 1, 0), sequence: 1 }, Vec::new());
         Mutation::new(KEY, Some(b"v"), Version { timestamp, ..version }).pack(&mut records);
         let batch = LeaderBatch {

@@ -4,28 +4,59 @@
 //! it runs on this core, on records from the leader, and the leader applies its writes if those
 //! records are still current (Kung and Robinson, "On Optimistic Methods for Concurrency Control",
 //! 1981). After a conflict, the leader reserves the slot for the next attempt.
+//!
+//! The call runs inline to name its first records, and again when it has them. If it then needs
+//! further ones, it runs as a task that waits for each, so its cost stays linear.
 
 use gridkv_cluster::leader::slots::Current;
 use gridkv_cluster::leader::{Command, CommandOutcome, CommandPacker, CommandResult, Records};
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::wire::codec::{List, Packed, pack_all};
-use gridkv_cluster::{Mutation, Version};
+use gridkv_cluster::{Instant, Mutation, Version};
+use gridkv_storage::Record;
 use smallvec::SmallVec;
 
 use super::SlotRequest;
 use crate::commands::table::lookup;
 use crate::error::{Error, Result};
+use crate::exec::attempt::Work;
 use crate::exec::equivalent;
 use crate::exec::events::attach_deletion;
 use crate::exec::job::Access;
+use crate::exec::task::{Step, Task};
 use crate::replication::request::ReplicatedRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
-use crate::shard::Shards;
+use crate::shard::view::suspension::Isolation;
+use crate::shard::view::task_reads::{Read, Usage};
 use crate::shard::view::write_set::WriteSet;
+use crate::shard::{Shards, Versioned, View};
 
 /// The error for a result that does not fit its command.
 const INVALID_RESULT: Error = Error::Unknown { why: OpError::NoLeader };
+
+/// The timeout of a call restarts with each step of this many tasks. Only a call that is too slow for
+/// its reservation needs more.
+const PATIENT_TASK_COUNT: u8 = 2;
+
+/// A call that runs as a task, and fetches its records from the leader.
+pub(in crate::replication) struct RemoteTask {
+    task: Task<PartOutcome>,
+    /// The keys and versions of the records that it has received.
+    reads: Vec<u8>,
+    /// True if it waits for no record.
+    is_paused: bool,
+}
+
+impl RemoteTask {
+    fn supply(&mut self, view: &View, records: Records<'_>) {
+        for record in records.iter() {
+            Mutation::new(record.key, None, record.version).pack(&mut self.reads);
+            let found = Record::from_mutation(&record).map(Versioned::from);
+            self.task.supply(Read::new(view.key(record.key), Usage::Access), Ok(found));
+        }
+    }
+}
 
 impl SlotRequest {
     /// Appends the request as a command. Returns false if it will probably end its group.
@@ -64,6 +95,7 @@ impl SlotRequest {
     /// `is_slot_reserved` if the leader waits for another group.
     pub(super) fn on_result(
         &mut self,
+        now: Instant,
         shards: &mut Shards,
         CommandResult { version, outcome }: CommandResult<'_>,
         is_slot_reserved: &mut bool,
@@ -75,7 +107,14 @@ impl SlotRequest {
             CommandOutcome::Failed(text) => (PartOutcome::Failed, text),
             CommandOutcome::Current { is_reserved, records } if is_conditional => {
                 *is_slot_reserved |= is_reserved;
-                return self.run_on_copies(shards, records).then(|| self.take_outcome(version));
+                if self.remote.is_none() {
+                    return self.run_on_copies(shards, records).then(|| self.take_outcome(version));
+                }
+                if self.task_count <= PATIENT_TASK_COUNT {
+                    self.arrived_at = now;
+                }
+                self.step_task(shards.by_token(self.request.token()), records);
+                return None;
             }
             CommandOutcome::Current { .. } => return Some(Err(INVALID_RESULT)),
         };
@@ -123,6 +162,10 @@ impl SlotRequest {
         let shard = shards.by_token(token);
         self.local_result = shard.take_write_set_error().err().map(|error| Err(Box::new(error)));
         let (_, copies) = shard.end_batch();
+        if shard.batch.has_missed && !records.is_empty() && self.start_task(shard) {
+            self.step_task(shard, records);
+            return false;
+        }
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
         let missing =
             List::<&[u8]>::new(&shard.batch.missing).iter().map(|key| (key, Version::MAX));
@@ -148,5 +191,65 @@ impl SlotRequest {
             }],
         );
         !shard.batch.has_missed && writes.is_empty()
+    }
+
+    /// Returns false if the call cannot run as a task.
+    fn start_task(&mut self, view: &mut View) -> bool {
+        let isolation = Isolation::Remote(self.request.token().slot());
+        let ReplicatedRequest::Job(job) = &mut self.request else { return false };
+        let Some(work) = job.detach() else { return false };
+        match Task::new(view, isolation, |view| work(view, &mut Vec::new())) {
+            Ok(task) => {
+                self.remote =
+                    Some(Box::new(RemoteTask { task, reads: Vec::new(), is_paused: false }))
+            }
+            Err(error) => self.local_result = Some(Err(Box::new(error))),
+        }
+        self.task_count = self.task_count.saturating_add(1);
+        true
+    }
+
+    /// Passes records to the task, and packs what it needs next, or its effect.
+    fn step_task(&mut self, view: &mut View, records: Records<'_>) {
+        let (mut reads, mut writes) = (Vec::new(), Vec::new());
+
+        if let Some(mut remote) = self.remote.take() {
+            // A step that has only paused has asked for the call's key, which it may have read earlier.
+            if !std::mem::take(&mut remote.is_paused) {
+                remote.supply(view, records);
+            }
+            match remote.task.step(view) {
+                Step::Done(output) => {
+                    let made = output.iter().flat_map(|it| &it.writes);
+                    pack_all(&mut writes, made.map(|it| it.mutation(Version::MAX)));
+                    self.local_result = output.err().map(|error| Err(Box::new(error)));
+                    reads = remote.reads;
+                }
+                Step::Waiting | Step::Paused => {
+                    let (wanted, query) = {
+                        let mut exchange = remote.task.exchange();
+                        (std::mem::take(&mut exchange.wanted), exchange.query.take())
+                    };
+                    query.into_iter().for_each(|mut it| _ = (it.work)(view.store()));
+                    // The round trip renews a reservation, and lets other work run meanwhile.
+                    remote.is_paused = wanted.is_empty();
+                    let own = remote.is_paused.then(|| self.request.key());
+                    pack_all(
+                        &mut reads,
+                        wanted
+                            .iter()
+                            .map(|it| &it.key[..])
+                            .chain(own)
+                            .map(|key| Mutation::new(key, None, Version::MAX)),
+                    );
+                    self.remote = Some(remote);
+                }
+            }
+        }
+        let (reads, writes) = (List::new(&reads), List::new(&writes));
+        pack_all(
+            &mut self.conditional,
+            [Command::Conditional { is_read_only: false, reads, writes }],
+        );
     }
 }

@@ -56,8 +56,9 @@ impl SlotHost<'_> {
     }
 
     pub(super) fn execute_local(&mut self, request: &mut SlotRequest, step: Step) -> Ran {
-        let SlotRequest { request, attempt, local_result, conditional, .. } = request;
+        let SlotRequest { request, attempt, local_result, conditional, remote, .. } = request;
         conditional.clear();
+        *remote = None;
         let (ran, result) =
             self.run_command(step, attempt, |shards, it| request.run_in_batch(shards, it));
         self.reply_bytes += request.reply_len();

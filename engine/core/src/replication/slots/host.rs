@@ -230,7 +230,7 @@ impl Host for SlotHost<'_> {
                 SpanPart::Forwarded(request.op.0, leader),
                 SpanOutcome::Answered,
             );
-            request.on_result(self.shards, result, is_reserved)
+            request.on_result(self.now, self.shards, result, is_reserved)
         } else {
             let lost = || Err(Error::Unknown { why: OpError::NoLeader });
             Some(request.local_result.take().map_or_else(lost, |it| it.map_err(|error| *error)))

@@ -28,6 +28,10 @@ use crate::wait::Wait;
 pub(super) struct SlotRequest {
     /// Its state at this core as the leader. It may hold the closure of the request.
     pub(super) attempt: Attempt,
+    /// Its state while it runs on the records of another leader. That may hold the closure too.
+    pub(super) remote: Option<Box<calls::RemoteTask>>,
+    /// The number of such tasks so far.
+    pub(super) task_count: u8,
     pub(super) request: ReplicatedRequest,
     /// The path under which the request is ordered.
     pub(super) path: Path,

@@ -11,7 +11,7 @@ use crate::root::{Id, PageKey};
 use crate::shard::{Key, Shard};
 
 impl View {
-    /// Like [`Shard::key`], without parsing the hash tag.
+    /// Like [`Self::key`], without parsing the hash tag.
     #[inline]
     pub(crate) fn page_key<'k>(&self, key: &'k PageKey) -> Key<'k> {
         Key { bytes: key, token: self.token_key.token_in_slot(Id::slot_of(key), key) }

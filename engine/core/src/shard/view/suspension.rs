@@ -47,6 +47,8 @@ pub(crate) enum Isolation {
     Locks,
     /// It is first in the queue of this slot, which the core leads.
     Leader(Slot),
+    /// Another node leads this slot, and validates its reads.
+    Remote(Slot),
 }
 
 /// What a task has instead of a store.
@@ -78,7 +80,7 @@ impl View {
         let source = Source::Copies(Copies {
             reads: TaskReads::new(link),
             isolation,
-            may_wait: shard.has_log || isolation == Isolation::Locks,
+            may_wait: shard.has_log || matches!(isolation, Isolation::Locks | Isolation::Remote(_)),
             home: shard.range.first(),
             now: shard.now,
             flushed_at: shard.flushed_at,
@@ -198,7 +200,7 @@ impl View {
     /// Returns the slot for whose leader the running request executes, if any.
     pub(crate) fn leader_slot(&self) -> Option<Slot> {
         match self.task().map(|it| it.isolation) {
-            Some(Isolation::Leader(slot)) => Some(slot),
+            Some(Isolation::Leader(slot) | Isolation::Remote(slot)) => Some(slot),
             _ => self.batch.slot(),
         }
     }

@@ -9,12 +9,12 @@ use gridkv_cluster::model::token::database::{Database, name_of};
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{ShardRange, Slot, Token};
+use gridkv_core::commands::scan::{ScanCommand, StepRequest};
 use gridkv_core::error::Error;
 use gridkv_core::exec::is_keyword;
 use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
-use gridkv_core::scan::command::{ScanCommand, StepRequest};
 use gridkv_core::shard::{Shards, View};
 
 use super::reads::{join_all, type_of};

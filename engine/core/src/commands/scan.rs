@@ -9,12 +9,12 @@ use std::sync::{Arc, LazyLock};
 use gridkv_cluster::model::token::database::name_of;
 use gridkv_cluster::{Slot, Token};
 
-use super::{Cursor, STEP_INDEX_SLOTS, ScanStep};
 use crate::exec::{integer, is_keyword, text};
 use crate::glob;
 use crate::resp::failure::Failure;
 use crate::resp::{Protocol, Reply};
 use crate::root::Kind;
+use crate::scan::{Cursor, STEP_INDEX_SLOTS, ScanStep};
 
 /// The overhead of a key in a reply, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;
