@@ -74,6 +74,8 @@ struct Trio {
     read_count: usize,
     /// The node that receives nothing.
     frozen: Option<u16>,
+    /// True if the nodes send in turn. Otherwise the first one goes first.
+    takes_turns: bool,
     /// Selects further messages to drop, by their sender, their receiver and their first entry.
     is_lost: fn(u16, u16, &leader::Message<'_>) -> bool,
 }
@@ -110,6 +112,7 @@ impl Trio {
             replies: String::new(),
             read_count: 0,
             frozen: None,
+            takes_turns: false,
             is_lost: |_, _, _| false,
         };
         (0..100).for_each(|_| trio.advance(20));
@@ -146,9 +149,12 @@ impl Trio {
             core.run_iteration(self.now);
             core.with_replication(|it, shards| it.run_iteration(self.now, shards));
         }
-        while let Some((from, output)) =
-            (1..).zip(&mut self.cores).find_map(|(node, it)| Some((node, it.poll_output()?)))
+        let mut first = 0;
+        while let Some((from, output)) = (first..first + 3)
+            .map(|it| it % 3)
+            .find_map(|it| Some((it as u16 + 1, self.cores[it].poll_output()?)))
         {
+            first = if self.takes_turns { from.into() } else { 0 };
             match output {
                 CoreOutput::Replication(output) => self.deliver(from, output),
                 CoreOutput::ReplyPart(..) if from != 1 => {}
@@ -429,6 +435,7 @@ fn closures_at_followers_wait_for_records() {
     let mut trio = Trio::new();
     let tag = trio.tag([2, 1, 3]);
     (0..40).for_each(|it| _ = trio.call(&format!("INCR {tag}{it}")));
+    trio.takes_turns = true;
     let run_count = Arc::new(AtomicUsize::new(0));
     let results = [0, 2].map(|follower| {
         let (key, counter) = (tag.clone(), Arc::clone(&run_count));
