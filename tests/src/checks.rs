@@ -219,3 +219,21 @@ pub fn check_limits_abort(client: &mut Client) {
     client.exec(&[&["INCR", "{t}source"], &["DEL", "{t}source"]]);
     check_replies(client, "GET {t}source => -");
 }
+
+/// Writes a list, a transaction and a value that each exceed a segment of 1 MiB. The keys `a` and `b`
+/// have different shards.
+pub fn write_oversized(client: &mut Client) {
+    let value = "v".repeat(100_000);
+    client.call(&[&["RPUSH", "list"][..], &[&value[..]; 12]].concat());
+    let keys: Vec<_> = (0..24).map(|it| format!("{{{}}}{it}", ["a", "b"][it % 2])).collect();
+    let sets: Vec<_> = keys.iter().map(|key| ["SETRANGE", key, "0", &value]).collect();
+    client.exec(&sets.iter().map(|it| &it[..]).collect::<Vec<_>>());
+    client.call_ok(&["SET", "string", &value.repeat(12)]);
+    check_oversized(client);
+}
+
+/// Checks the data of [`write_oversized`].
+pub fn check_oversized(client: &mut Client) {
+    check_replies(client, "DBSIZE => 26; LLEN list => 12; STRLEN string => 1200000");
+    assert_eq!(client.cmd_text("LINDEX list 11").len(), 100_000);
+}

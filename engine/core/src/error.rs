@@ -46,10 +46,10 @@ pub enum Error {
         /// The option `request_memory`, in bytes.
         max_bytes: usize,
     },
-    /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log.
-    /// Not applied.
+    /// The writes of a transaction exceed what one message to the replicas (512 MiB) or one log file
+    /// (2 GiB) can hold. Not applied.
     #[error(
-        "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it, or use a larger `segment`"
+        "the transaction writes {bytes} bytes to one shard, more than one message or log file can hold: split it"
     )]
     TransactionTooLarge {
         /// The size of the transaction's log records in that shard, in bytes.

@@ -238,7 +238,7 @@ pub trait Records {
     /// # Errors
     ///
     /// The same as [`Records::apply`]. [`Error::TooLarge`] is also returned if the batch as a whole
-    /// is too large. The store is unchanged.
+    /// is too large, which is 2 GiB in `file`. The store is unchanged.
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
 
     /// Like [`Records::admit`], after that has rejected a consumer's batch for lack of space. Commands

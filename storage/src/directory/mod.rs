@@ -54,7 +54,7 @@ pub use snapshot_files::SnapshotFiles;
 
 /// Minimum size of a WAL segment, in bytes.
 pub const SEGMENT_BYTES_MIN: usize = 16 * BLOCK_BYTES;
-/// Maximum size of a WAL segment, in bytes. The index stores an offset as a 23-bit granule count.
+/// Maximum size of a WAL segment, in bytes. An index entry has 23 bits for an offset, in granules.
 pub const SEGMENT_BYTES_MAX: usize = 64 << 20;
 
 /// Returns true if `bytes` is a valid segment size.

@@ -4,13 +4,14 @@ use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 
-use super::format::{record_bytes, toc_bytes};
+use super::format::record_bytes;
 use super::index::RecordMeta;
 use super::log::{AppendError, Priority, Wal};
 use super::{FileStorage, is_expired};
 use crate::backend::Revocable;
 use crate::backend::{Error, Reserve, Tombstones};
 use crate::disk::Disk;
+use crate::memory::check_size;
 
 impl<D: Disk> FileStorage<D> {
     /// Returns true if the index may accept a new key beyond the memory limit. See [`Reserve`].
@@ -64,7 +65,7 @@ impl<D: Disk> FileStorage<D> {
         let (mut bytes, mut added, mut replaced, mut new_keys) = (0, 0, 0, Vec::new());
         let (mut has_value, mut has_string) = (false, false);
         for (token, mutation) in mutations {
-            self.check_size(mutation)?;
+            check_size(mutation)?;
             let key_id = self.key_id(*token, mutation.key);
             let old = self.index.find(key_id);
             bytes += record_bytes(payload_bytes(mutation));
@@ -77,9 +78,8 @@ impl<D: Disk> FileStorage<D> {
             }
         }
         self.reserve_memory(&new_keys, now)?;
-        if !self.log.fits_segment(bytes + toc_bytes(mutations.len())) {
-            return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
-        }
+        let too_large = Error::TooLarge { key_bytes: 0, value_bytes: bytes };
+        let bytes = self.log.batch_bytes(bytes, mutations.len()).ok_or(too_large)?;
         let shrinks = match priority {
             Priority::Client => added < replaced && !has_string,
             _ => added <= replaced,
@@ -94,7 +94,7 @@ impl<D: Disk> FileStorage<D> {
         } else {
             priority
         };
-        self.with_space(priority, |log, priority| log.admit_batch(bytes, mutations.len(), priority))
+        self.with_space(priority, |log, priority| log.admit(bytes, priority))
     }
 
     /// Runs an operation that needs space in the WAL, and converts its error for the caller.
@@ -131,6 +131,7 @@ impl<D: Disk> FileStorage<D> {
         };
         result.map_err(|error| match error {
             AppendError::Busy => Error::Busy(self.reads.wait_for_space()),
+            AppendError::Oversized => Error::Busy(self.reads.wait_for_oversized()),
             AppendError::Full | AppendError::Unwritable => Error::DiskFull,
             AppendError::Failed => Error::LogFailed,
         })

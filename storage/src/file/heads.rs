@@ -25,6 +25,7 @@ use super::recovery::inventory::{read, read_error};
 use super::recovery::read_ahead::{ByteRange, ReadAhead};
 use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk};
+use crate::memory::check_size;
 
 /// The live record of each slot that has ever had a head.
 pub(super) type HeadIndex = BTreeMap<Slot, HeadMeta>;
@@ -65,7 +66,7 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn append_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
         let key = slot.number().to_le_bytes();
         let mutation = Mutation::new(&key, head, Version::ZERO);
-        self.check_size(&mutation)?;
+        check_size(&mutation)?;
         let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
         let priority = if is_small { Priority::Deletion } else { Priority::Repair };
         let location = self.append(&to_append(slot, &mutation, priority))?;

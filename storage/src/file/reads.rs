@@ -92,6 +92,8 @@ pub(super) struct Reads {
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets waiting for space in the WAL.
     space_waiters: VecDeque<Ticket>,
+    /// Tickets waiting for an oversized segment. They are kept apart, because a retry is expensive.
+    oversized_waiters: Vec<Ticket>,
     pub(super) read_count: u64,
     pub(super) error_count: u64,
 }
@@ -126,9 +128,20 @@ impl Reads {
         self.ready.extend(self.space_waiters.drain(..count).map(|ticket| (ticket, Ok(()))));
     }
 
+    pub(super) fn wait_for_oversized(&mut self) -> Ticket {
+        let ticket = self.new_ticket();
+        self.oversized_waiters.push(ticket);
+        ticket
+    }
+
+    pub(super) fn wake_oversized_waiters(&mut self) {
+        self.ready.extend(self.oversized_waiters.drain(..).map(|ticket| (ticket, Ok(()))));
+    }
+
     /// Withdraws a ticket that nothing is going to wait for.
     pub(super) fn cancel_wait(&mut self, ticket: Ticket) {
         self.space_waiters.retain(|it| *it != ticket);
+        self.oversized_waiters.retain(|it| *it != ticket);
     }
 
     pub(super) fn has_space_waiters(&self) -> bool {

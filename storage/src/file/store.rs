@@ -11,7 +11,7 @@ use gridkv_cluster::Timestamp;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
-use super::format::{record_bytes, record_bytes_max};
+use super::format::record_bytes;
 use super::index::{KeyId, RecordMeta};
 use super::log::{FileState, Priority, Wal};
 use super::reads::{Purpose, ReadRequest};
@@ -26,7 +26,7 @@ use crate::backend::{
     Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
-use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
+use crate::memory::check_size;
 
 /// The expiry sweep frees one partition of a cleared index per this many slots of its budget.
 const SLOTS_PER_FREED_PARTITION: usize = 256;
@@ -36,16 +36,6 @@ const LOADED_BYTES_MAX: usize = 64 << 20;
 const PENDING_SAMPLES_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
-    /// Rejects a mutation whose key or value is too long, or that does not fit into a segment.
-    pub(super) fn check_size(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
-        let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
-        let is_large = key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX;
-        if is_large || !self.log.fits_segment(record_bytes_max(key_bytes + value_bytes)) {
-            return Err(Error::TooLarge { key_bytes, value_bytes });
-        }
-        Ok(())
-    }
-
     /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
     fn merge(
         &mut self,
@@ -55,7 +45,7 @@ impl<D: Disk> FileStorage<D> {
         reserve: Option<Reserve>,
     ) -> Result<Applied, Error> {
         self.now = now;
-        self.check_size(mutation)?;
+        check_size(mutation)?;
         let key_id = self.key_id(token, mutation.key);
         let mut meta = self.index.find(key_id);
         if self.tombstones == Tombstones::Drop
@@ -266,6 +256,9 @@ impl<D: Disk> Log for FileStorage<D> {
         if self.log.accepts_writes() {
             self.log.starved = None;
             self.reads.wake_space_waiters();
+        }
+        if !self.log.is_preparing_oversized() {
+            self.reads.wake_oversized_waiters();
         }
     }
 

@@ -198,6 +198,13 @@ fn is_foreign(directory: &Path) -> io::Result<bool> {
     Ok(entries.iter().any(|entry| entry.file_name() != LSM_DIRECTORY))
 }
 
+/// Returns the free space that a write of `values` requires: `bytes_min`, unless it only deletes or is
+/// very large. A value is written to the journal and to a table, and may be compacted.
+fn space_for<'v>(values: impl Iterator<Item = Option<&'v [u8]>>, bytes_min: u64) -> u64 {
+    let bytes = values.flatten().map(|value| value.len() as u64).reduce(|sum, len| sum + len);
+    bytes.map_or(DELETION_FREE_BYTES_MIN, |bytes| bytes_min.max(3 * bytes))
+}
+
 impl LsmStorage {
     fn open(options: &Options, disk: &DiskOptions, readers: Readers) -> fjall::Result<Self> {
         if is_foreign(&disk.directory)? {
@@ -408,7 +415,7 @@ impl LsmStorage {
         if mutation.version <= newest {
             return Ok(Applied::Superseded);
         }
-        self.check_space(mutation.value.map_or(DELETION_FREE_BYTES_MIN, |_| free_bytes_min))?;
+        self.check_space(space_for(std::iter::once(mutation.value), free_bytes_min))?;
         if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
             && self.tombstones == Tombstones::Drop
         {
@@ -416,6 +423,14 @@ impl LsmStorage {
             meta = None;
         }
         Ok(Applied::Won { replaced: self.merge(token, mutation, now, meta) })
+    }
+
+    fn check_batch(
+        &mut self,
+        batch: &[(Token, Mutation<'_>)],
+        bytes_min: u64,
+    ) -> Result<(), Error> {
+        self.check_space(space_for(batch.iter().map(|(_, it)| it.value), bytes_min))
     }
 
     /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.

@@ -20,7 +20,7 @@ use super::threads::{
     CONSUMER_FREE_BYTES_MIN, DELETION_FREE_BYTES_MIN, FREE_BYTES_MIN, Job, REPAIR_FREE_BYTES_MIN,
     ReadRequest,
 };
-use super::{LsmStorage, PendingBatch, Sample, cache_entry};
+use super::{LsmStorage, PendingBatch, Sample, cache_entry, space_for};
 use crate::backend::Revocable;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
@@ -114,8 +114,7 @@ impl Records for LsmStorage {
         if !unknown.is_empty() {
             return Err(Error::Busy(self.read_all(unknown)));
         }
-        let has_value = mutations.iter().any(|(_, mutation)| mutation.value.is_some());
-        self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_FREE_BYTES_MIN })
+        self.check_batch(mutations, FREE_BYTES_MIN)
     }
 
     fn admit_consumer(
@@ -124,14 +123,14 @@ impl Records for LsmStorage {
         now: WallTime,
     ) -> Result<(), Error> {
         match self.admit(mutations, now) {
-            Err(Error::DiskFull) => self.check_space(CONSUMER_FREE_BYTES_MIN),
+            Err(Error::DiskFull) => self.check_batch(mutations, CONSUMER_FREE_BYTES_MIN),
             admitted => admitted,
         }
     }
 
     fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         match self.admit(mutations, now) {
-            Err(Error::DiskFull) => self.check_space(DELETION_FREE_BYTES_MIN),
+            Err(Error::DiskFull) => self.check_batch(mutations, DELETION_FREE_BYTES_MIN),
             admitted => admitted,
         }
     }
@@ -342,7 +341,8 @@ impl Replicable for LsmStorage {
     fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
         check_size(&Mutation::new(b"", head, Version::ZERO))?;
         let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
-        self.check_space(if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN })?;
+        let bytes_min = if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN };
+        self.check_space(space_for(std::iter::once(head), bytes_min))?;
         self.pending.heads.insert(slot, head.map(fjall::Slice::from));
         self.append();
         Ok(())

@@ -367,3 +367,10 @@ fn range_omits_keys_pending_removal() {
     let listing = query.execute(&store.trees).unwrap();
     assert_eq!(listing.entries, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);
 }
+
+#[test]
+fn large_batch_requires_more_free_space() {
+    let value = vec![0; 1 << 20];
+    let space = |count| space_for(std::iter::repeat_n(Some(&value[..]), count), 512 << 20) >> 20;
+    assert_eq!([0, 1, 1_000].map(space), [4, 512, 3_000]);
+}

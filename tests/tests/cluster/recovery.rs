@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use gridkv_core::resp::Value;
+use gridkv_tests::checks::{check_oversized, write_oversized};
 use gridkv_tests::client::{bulk, numbered_keys, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::data::{temp_path, utf8, wal_files};
@@ -46,6 +47,17 @@ fn rolling_restart(spec: &Spec, stop: impl Fn(&mut Cluster, usize)) {
         cluster.wait_until_healthy();
     }
     assert_all_keys(&mut cluster);
+}
+
+#[test]
+#[ignore = "slow"]
+fn batches_above_the_segment_size_survive_kills() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    write_oversized(&mut cluster.members[0].connect());
+    cluster.members.iter_mut().for_each(|member| member.kill());
+    cluster.start_all();
+    cluster.wait_until_healthy();
+    check_oversized(&mut cluster.members[1].connect());
 }
 
 #[test]

@@ -1,7 +1,8 @@
-//! WAL segment sizes: the allowed values, and the error message for other values.
+//! WAL segment sizes: the allowed values, the error message for other values, and larger writes.
 
 use gridkv::{Config, ConfigError, OpenError};
 use gridkv_tests::assert_contains;
+use gridkv_tests::checks::{check_oversized, write_oversized};
 use gridkv_tests::client::text;
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, any_port, builder};
@@ -75,4 +76,21 @@ fn library_rejects_invalid_segment_sizes() {
     let opened = builder(SHAPES[0]).set("segment", "64MiB").unwrap().storage("file").data(data);
     let node = Node::open(opened);
     node.connect().cmd_ok("SET key value");
+}
+
+#[test]
+fn writes_above_the_segment_size_are_durable() {
+    let (root, data) = temp_path("data");
+    let start = |data| ServerProcess::on_disk(data, "--segment 1MiB --cores 2 --shards 2");
+    let mut program = start(&data);
+    write_oversized(&mut program.connect());
+    let snapshot = program.connect().cmd_text("GRIDKV SNAPSHOT one");
+    program.signal(rustix::process::Signal::KILL);
+    program.wait();
+    run_cli(&["check", "--data", utf8(&data)]).assert_success();
+    let restored = root.path().join("restored");
+    run_cli(&["restore", "--from", &snapshot, "--data", utf8(&restored)]).assert_success();
+    for data in [&data, &restored] {
+        check_oversized(&mut start(data).connect());
+    }
 }

@@ -2,8 +2,7 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, flatten, ok, variadic};
-use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::wait_for;
 
@@ -154,15 +153,6 @@ fn rewritten_values_count_once() {
     let append: &[&str] = &["EVAL", "return redis.call('APPEND', KEYS[1], 'b')", "1", "k"];
     client.exec(&[&["SET", "k", "a"], append, &["EVAL", &failing, "1", "k"]]);
     assert_eq!(client.cmd_text("GET k"), "ab");
-}
-
-#[test]
-fn transaction_above_a_segment_names_the_limit() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let node = Node::open(with(on_disk(SHAPES[0], temp_dir.path()), "segment", "1MiB"));
-    let requests = ["{t}a", "{t}b", "{t}c"].map(|key| ["SETRANGE", key, "400000", "x"]);
-    let error = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
-    assert!(flatten(&error).contains("log segment"), "{error:?}");
 }
 
 #[test]

@@ -125,8 +125,8 @@ impl Commit {
         marked.map(|it| it.marker_write(&self.marked, self.decision.as_deref())).collect()
     }
 
-    /// Writes the pages of large new collections in steps, because a log takes the other writes as one
-    /// record. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
+    /// Writes the pages of large new collections in steps, because a log takes the other writes in one
+    /// step. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
     /// deletes them if the commit fails.
     fn write_new_pages(&mut self, shards: &mut Shards) -> Result<()> {
         if self.new_pages.is_none()

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Maximum size of a file or listing read from a store, in bytes. A WAL segment is at most 64 MiB.
-pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// Maximum size of a file or listing read from a store, in bytes: that of an oversized WAL segment.
+pub(super) const RESPONSE_BYTES_MAX: usize = 2 << 30;
 
 /// Interval at which a call checks its [`CallLimits`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

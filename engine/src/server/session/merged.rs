@@ -26,7 +26,7 @@ use crate::server::state::ServerState;
 
 /// Maximum total size of the values in one isolated read, or in merged requests.
 const VALUE_BYTES_MAX: usize = 8 << 20;
-/// An upper bound on what a log adds to a key or a value.
+/// An upper bound on what a store adds to a key or a value.
 const RECORD_OVERHEAD_BYTES: usize = 128;
 /// No request is added to a transaction that has this many requests or bytes.
 const REQUEST_COUNT_MAX: usize = 64;
@@ -44,12 +44,12 @@ pub(super) enum Merged {
 /// Returns whether a request is a multi-key read or write that runs as a transaction.
 #[inline]
 pub(super) fn is_isolated(state: &ServerState, command: &Command, args: &[&[u8]]) -> bool {
-    // A log takes the writes of a transaction as one record, and a cache must hold them all.
+    // A cache must hold all writes of a transaction.
     let fits = || {
         let bytes = args.iter().map(|it| name_of(it).len() + RECORD_OVERHEAD_BYTES).sum::<usize>();
         let shard_count = u64::from(state.core.shards.layout().shard_count);
         let shard_bytes = state.settings.max_memory.map_or(u64::MAX, |it| it / shard_count);
-        bytes as u64 <= shard_bytes.min(state.settings.segment.into()) / 2
+        bytes as u64 <= shard_bytes / 2
     };
     matches!(command.run, Run::PerKey(_))
         && (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())

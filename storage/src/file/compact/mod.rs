@@ -47,6 +47,8 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
 /// Bytes per read, unless a single commit is longer.
 const CHUNK_BYTES: usize = 128 << 10;
+/// A larger buffer is not kept for the next chunk.
+const BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Records examined per event loop iteration.
 const RECORDS_PER_TICK: usize = 64;
 /// Interval between searches for a segment to compact.
@@ -323,7 +325,10 @@ impl<D: Disk> FileStorage<D> {
             let retained = retained_bytes(number, file, &oldest_segments);
             retained_sum += retained;
             tombstone_bytes += retained - file.compacted_bytes();
-            if file.state != FileState::Sealed || !self.can_copy(number, retained) {
+            // An oversized segment would otherwise keep its dead data until more is written.
+            let is_complete = file.state == FileState::Sealed
+                || (file.state == FileState::Active && u64::from(file.data_end) > segment_bytes);
+            if !is_complete || !self.can_copy(number, retained) {
                 continue;
             }
             let gain = gain(file, retained);
@@ -496,7 +501,9 @@ impl<D: Disk> FileStorage<D> {
                 let Some(header) = header.filter(|header| header.padded_len() <= rest.len()) else {
                     // Read the rest again, starting at this commit.
                     job.offset += next;
-                    self.compaction.buffer = bytes;
+                    if bytes.capacity() <= BUFFER_BYTES_MAX {
+                        self.compaction.buffer = bytes;
+                    }
                     return true;
                 };
                 at = next + COMMIT_HEADER_BYTES;

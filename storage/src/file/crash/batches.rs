@@ -7,10 +7,15 @@ use super::*;
 impl Simulation {
     pub(super) fn write_batch(&mut self) {
         let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.random_key()).collect();
+        // A large batch takes several commits, and an oversized segment.
+        let is_large = self.rng.u32(..self.large_batch_period) == 0;
         let mut written = Vec::new();
         for key in keys {
             let len = self.rng.usize(..self.value_bytes_max);
-            let value = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
+            let mut value: Vec<u8> = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
+            if is_large {
+                value = [&value[..], &vec![7; self.rng.usize(..200_000)]].concat();
+            }
             let version = self.next_version();
             written.push((key, KeyState { version, value: Some(value), expires_at: None }));
         }
@@ -20,10 +25,15 @@ impl Simulation {
         });
         let mutations: Vec<_> = mutations.collect();
         self.coverage.writes += 1;
-        match self.store.admit(&mutations, self.now) {
+        let mut admitted = self.store.admit(&mutations, self.now);
+        while let Err(Error::Busy(_)) = admitted
+            && self.store.log.is_preparing_oversized()
+        {
+            self.tick();
+            admitted = self.store.admit(&mutations, self.now);
+        }
+        match admitted {
             Ok(()) => self.store.apply_all(&mutations, self.now),
-            // Segments are small in these tests.
-            Err(Error::TooLarge { .. }) => return self.coverage.rejected += 1,
             Err(error) => return self.on_rejected(error),
         }
         let position = self.store.appended();

@@ -124,6 +124,8 @@ struct Simulation {
     version_count: u64,
     key_count: u32,
     value_bytes_max: usize,
+    /// One in this many batches is large.
+    large_batch_period: u32,
     flips_bits: bool,
     coverage: Coverage,
 }
@@ -153,6 +155,7 @@ impl Simulation {
         Self {
             key_count: rng.u32(1..60),
             value_bytes_max: [20, 300, 6_000][rng.usize(..3)],
+            large_batch_period: if rng.u8(..8) == 0 { 8 } else { u32::MAX },
             rng,
             disk,
             store,

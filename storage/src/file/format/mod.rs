@@ -23,11 +23,11 @@
 //!                                   | check- | seg-   | index  | bytes  | records|
 //!                                   | sum    | ment   |        |        |        |
 //!                                   +--------+--------+--------+--------+--------+
-//!                                   24       28       32              40     44     48
-//!                                   +--------+--------+---------------+------+------+
-//!                                   | durable| durable| highest       | node | seal-| records and
-//!                                   | segment| offset | timestamp     |      | ed   | zero padding
-//!                                   +--------+--------+---------------+------+------+
+//!                                   24       28       32          40     42     44     48
+//!                                   +--------+--------+-----------+------+------+------+
+//!                                   | durable| durable| highest   | node | cont-| seal-| records and
+//!                                   | segment| offset | timestamp |      | inued| ed   | zero padding
+//!                                   +--------+--------+-----------+------+------+------+
 //!
 //!  record, aligned to a granule     0        4             8          12
 //!  of 8 bytes                       +--------+-------------+----------+-----------+--------+
@@ -44,14 +44,16 @@
 //! Integers are little-endian. A checksum is the XXH3-64 of the bytes that follow it; the trailer's
 //! also covers the table of contents, and a record's is truncated to the low 32 bits. The checksums
 //! of commits, records and the trailer are mixed with the segment number, so that the stale bytes
-//! in a recycled file are never valid for its current segment.
+//! in a recycled file are never valid for its current segment. The bits of a size above the
+//! 28th are stored at the top of the record's key length, and at the bottom of the entry's offset.
 //!
 //! # Recovery
 //!
 //! A record is valid if it lies within its commit, its checksum matches and its archive can be
 //! accessed. Each commit records the location up to which the WAL was durable when the commit was
 //! written. Invalid bytes *before* that location are corruption. Invalid bytes after it are a torn
-//! write that was never acknowledged, and are truncated.
+//! write that was never acknowledged, and are truncated. A large atomic batch takes several commits
+//! of one segment. All but the last are marked as *continued*, and they are truncated together.
 //!
 //! A *run* starts whenever a store is opened. The header of its first segment records where
 //! recovery found the prior end of the WAL. Everything after that end was truncated and stays
@@ -88,6 +90,8 @@ pub(crate) const FORMAT: u32 = 7;
 /// The oldest readable format. Later formats only add value types and record kinds, which older
 /// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
+/// Maximum size of an oversized segment, which holds a record or batch above the segment size.
+pub(crate) const FILE_BYTES_MAX: usize = 1 << 31;
 /// Alignment of records, in bytes.
 pub(crate) const GRANULE_BYTES: usize = 8;
 /// Number of copies of the segment header, each in its own block.
@@ -200,7 +204,7 @@ pub(super) fn fingerprint(token_key: &TokenKey, key: &[u8]) -> u32 {
 
 /// Narrows a size or an offset within a segment to its width on disk.
 pub(super) fn size_u32(bytes: usize) -> u32 {
-    u32::try_from(bytes).expect("a segment has at most 64 MiB")
+    u32::try_from(bytes).expect("a segment has at most 2 GiB")
 }
 
 pub(super) fn put_u64(bytes: &mut [u8], at: usize, value: u64) {
@@ -340,6 +344,8 @@ pub(crate) struct CommitHeader {
     pub(crate) version_max: Version,
     /// All segments before this one were sealed.
     pub(crate) sealed_before: SegmentId,
+    /// True if an atomic batch continues in the next commit.
+    pub(crate) is_continued: bool,
 }
 
 impl CommitHeader {
@@ -362,6 +368,7 @@ impl CommitHeader {
         put_u32(header, commit::DURABLE_SEGMENT, self.durable_end.segment.0);
         put_u32(header, commit::DURABLE_OFFSET, self.durable_end.offset);
         put_version(header, commit::VERSION_MAX, self.version_max);
+        header[commit::IS_CONTINUED] = u8::from(self.is_continued);
         put_u32(header, commit::SEALED_BEFORE, self.sealed_before.0);
         let sum = checksum(&header[8..], segment);
         put_u64(header, 0, sum);
@@ -381,6 +388,7 @@ impl CommitHeader {
             durable_end: LogLocation::new(durable_segment, u32_at(header, commit::DURABLE_OFFSET)),
             version_max: version_at(header, commit::VERSION_MAX),
             sealed_before: SegmentId(u32_at(header, commit::SEALED_BEFORE)),
+            is_continued: header[commit::IS_CONTINUED] != 0,
         })
     }
 
@@ -428,13 +436,12 @@ pub(crate) fn append_record(
     let start = commit.len();
     let key_len = u32::try_from(mutation.key.len()).expect("a key has at most 64 KiB");
     let archive_bytes = size_u32(encoded_bytes(payload_bytes(mutation)));
-    assert!(archive_bytes <= ARCHIVE_MASK);
     let has_origin = header.kind.shadows_older() && header.origin != segment;
     let origin_flag = if has_origin { HAS_ORIGIN } else { 0 };
-    let packed = archive_bytes | (header.kind as u32) << ARCHIVE_BITS | origin_flag;
+    let packed = archive_bytes & ARCHIVE_MASK | (header.kind as u32) << ARCHIVE_BITS | origin_flag;
     commit.extend_from_slice(&[0; 4]);
     commit.extend_from_slice(&packed.to_le_bytes());
-    commit.extend_from_slice(&key_len.to_le_bytes());
+    commit.extend_from_slice(&(key_len | archive_bytes & !ARCHIVE_MASK).to_le_bytes());
     encode_into(mutation, commit);
     if has_origin {
         commit.extend_from_slice(&header.origin.0.to_le_bytes());
@@ -462,8 +469,13 @@ pub(crate) struct Record<'a> {
 /// Returns the unpadded end offsets of a record's archive and of the record itself.
 fn record_ends(header: &[u8]) -> (usize, usize) {
     let packed = u32_at(header, record::SIZE_AND_KIND);
-    let archive_end = RECORD_HEADER_BYTES + (packed & ARCHIVE_MASK) as usize;
+    let archive_bytes = packed & ARCHIVE_MASK | u32_at(header, record::KEY_LEN) & !ARCHIVE_MASK;
+    let archive_end = RECORD_HEADER_BYTES + archive_bytes as usize;
     (archive_end, archive_end + if packed & HAS_ORIGIN != 0 { ORIGIN_BYTES } else { 0 })
+}
+
+fn key_len(header: &[u8]) -> usize {
+    (u32_at(header, record::KEY_LEN) & ARCHIVE_MASK) as usize
 }
 
 /// Verifies and parses the record at the start of `bytes`. Returns `None` if it is invalid.
@@ -486,7 +498,7 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     let packed = u32_at(header, record::SIZE_AND_KIND);
     let kind = Kind::from_code(packed >> ARCHIVE_BITS & KIND_MASK)?;
     let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
-    let is_consistent = mutation.key.len() == u32_at(header, record::KEY_LEN) as usize
+    let is_consistent = mutation.key.len() == key_len(header)
         && (mutation.value.is_some() == (kind == Kind::Value) || kind == Kind::Head);
     let origin = if end > archive_end { SegmentId(u32_at(encoded, archive_end)) } else { segment };
     let header = RecordHeader { kind, origin };
@@ -498,7 +510,7 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
 /// entire record. The caller must verify the key against its token.
 pub(crate) fn read_key(bytes: &[u8]) -> Option<&[u8]> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
-    bytes[RECORD_HEADER_BYTES..].get(..u32_at(header, record::KEY_LEN) as usize)
+    bytes[RECORD_HEADER_BYTES..].get(..key_len(header))
 }
 
 /// Returns the key and the size of a record without verifying it. Used for prefetching.
@@ -536,11 +548,12 @@ const HAS_EXPIRY: u32 = 1 << 31;
 /// Flag above the fingerprint for the entry of a hidden record.
 const IS_HIDDEN: u32 = 1 << 31;
 
-/// Largest payload size that an entry can represent.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = PAYLOAD_MASK as usize;
-const _: () = assert!(SEGMENT_BYTES_MAX <= GRANULE_BYTES << 23);
-const _: () = assert!(SEGMENT_BYTES_MAX <= PAYLOAD_BYTES_MAX);
-const _: () = assert!(SEGMENT_BYTES_MAX <= ARCHIVE_MASK as usize);
+/// The bits of an offset that alignment leaves unused.
+const PAYLOAD_HIGH_MASK: u32 = GRANULE_BYTES as u32 - 1;
+
+const _: () = assert!(FILE_BYTES_MAX <= GRANULE_BYTES << PAYLOAD_BITS);
+// The entry of a purge has an offset in place of the fingerprint.
+const _: () = assert!(FILE_BYTES_MAX <= IS_HIDDEN as usize);
 
 impl TocEntry {
     pub(crate) fn encode(&self) -> [u8; TOC_ENTRY_BYTES] {
@@ -550,16 +563,18 @@ impl TocEntry {
                 u64::from(self.origin.0)
             }
         };
-        assert!(self.payload_bytes <= PAYLOAD_MASK);
+        let payload_high = self.payload_bytes >> PAYLOAD_BITS;
+        assert!(payload_high <= PAYLOAD_HIGH_MASK);
         let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
-        let packed_size = self.payload_bytes | (self.kind as u32) << PAYLOAD_BITS | expiry_flag;
+        let packed_size =
+            self.payload_bytes & PAYLOAD_MASK | (self.kind as u32) << PAYLOAD_BITS | expiry_flag;
         let mut bytes = [0; TOC_ENTRY_BYTES];
         put_u64(&mut bytes, entry::TOKEN, self.token.0);
         put_u64(&mut bytes, entry::TIMESTAMP, self.version.timestamp.0);
         put_u64(&mut bytes, entry::EXPIRY_OR_ORIGIN, expiry_or_origin);
         // The node id is stored above the 48 bits of the expiry.
         bytes[entry::NODE..entry::OFFSET].copy_from_slice(&self.version.node.0.to_le_bytes());
-        put_u32(&mut bytes, entry::OFFSET, self.offset);
+        put_u32(&mut bytes, entry::OFFSET, self.offset | payload_high);
         put_u32(&mut bytes, entry::SIZE_AND_KIND, packed_size);
         let hidden_flag = if self.is_hidden { IS_HIDDEN } else { 0 };
         put_u32(&mut bytes, entry::FINGERPRINT, self.fingerprint | hidden_flag);
@@ -579,6 +594,7 @@ impl TocEntry {
         let kind = Self::decode_kind(bytes)?;
         let has_origin = !matches!(kind, Kind::Value | Kind::Expired);
         let timestamp = Timestamp(u64_at(bytes, entry::TIMESTAMP));
+        let offset = u32_at(bytes, entry::OFFSET);
         Some(Self {
             token: Token(u64_at(bytes, entry::TOKEN)),
             fingerprint: u32_at(bytes, entry::FINGERPRINT) & !IS_HIDDEN,
@@ -588,8 +604,9 @@ impl TocEntry {
                 .then(|| WallTime::from_millis(expiry_or_origin)),
             kind,
             origin: SegmentId(if has_origin { expiry_or_origin as u32 } else { 0 }),
-            offset: u32_at(bytes, entry::OFFSET),
-            payload_bytes: packed_size & PAYLOAD_MASK,
+            offset: offset & !PAYLOAD_HIGH_MASK,
+            payload_bytes: packed_size & PAYLOAD_MASK
+                | (offset & PAYLOAD_HIGH_MASK) << PAYLOAD_BITS,
         })
     }
 }

@@ -20,6 +20,7 @@ pub(crate) mod commit {
     pub(in crate::file) const DURABLE_SEGMENT: usize = 24;
     pub(in crate::file) const DURABLE_OFFSET: usize = 28;
     pub(in crate::file) const VERSION_MAX: usize = 32;
+    pub(in crate::file) const IS_CONTINUED: usize = 42;
     pub(in crate::file) const SEALED_BEFORE: usize = 44;
 }
 

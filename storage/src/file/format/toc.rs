@@ -126,7 +126,7 @@ mod tests {
                 kind: Kind::Value,
                 origin: SegmentId(0),
                 offset: 4_096,
-                payload_bytes: 7,
+                payload_bytes: 7 << (number % 29),
             };
             let mut toc = TocBuilder::new(file_bytes);
             (0..count).for_each(|number| toc.push(&entry(number)));

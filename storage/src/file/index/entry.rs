@@ -13,8 +13,8 @@
 //!
 //! The first byte of the position is implied by the entry's partition. `t` marks a tombstone. `e`
 //! marks an entry with an [`Extra`], which holds the fields that do not fit: an expiry, a payload
-//! of 16 KiB or more, a node id of 64 or more, or a timestamp after the year 2200. Entries are
-//! ordered by position, then by fingerprint. `h` marks a hidden record.
+//! of 16 KiB or more, a node id of 64 or more, a timestamp after the year 2200, or an offset of
+//! 64 MiB or more. Entries are ordered by position, then by fingerprint. `h` marks a hidden record.
 //!
 //! # Collision probability
 //!
@@ -53,6 +53,8 @@ const TIMESTAMP_SHIFT: u32 = MIDDLE_BITS;
 const FILE_SHIFT: u32 = GRANULE_SHIFT + GRANULE_BITS;
 const GRANULE_SHIFT: u32 = PAYLOAD_SHIFT + PAYLOAD_BITS;
 const GRANULE_MASK: u64 = (1 << GRANULE_BITS) - 1;
+/// The bits of an offset that an entry holds.
+const OFFSET_BITS: u32 = GRANULE_BITS + GRANULE_BYTES.ilog2();
 const PAYLOAD_SHIFT: u32 = NODE_SHIFT + NODE_BITS;
 const PAYLOAD_MASK: u64 = (1 << PAYLOAD_BITS) - 1;
 const NODE_SHIFT: u32 = 2;
@@ -87,6 +89,13 @@ pub(crate) struct Location {
     pub(crate) offset: u32,
 }
 
+impl Location {
+    /// Returns the bits of the offset that only an extra can hold.
+    pub(super) const fn offset_high(self) -> u8 {
+        (self.offset >> OFFSET_BITS) as u8
+    }
+}
+
 /// The metadata that the index holds for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordMeta {
@@ -116,6 +125,7 @@ impl RecordMeta {
     #[inline]
     fn fits_inline(&self) -> bool {
         self.expires_at.is_none()
+            && self.location.offset_high() == 0
             && u64::from(self.payload_bytes) <= PAYLOAD_MASK
             && u64::from(self.version.node.0) <= NODE_MASK
             && self.version.timestamp.0 >> (63 - TIMESTAMP_SHIFT) == 0
@@ -161,6 +171,7 @@ pub(super) struct Extra {
     payload_bytes: u32,
     /// True if the value has been freed, so that it no longer needs to expire.
     is_value_freed: bool,
+    offset_high: u8,
 }
 
 /// The packed metadata of a record. See the module documentation for its layout.
@@ -192,6 +203,7 @@ impl Entry {
                 expires_at: meta.expires_at,
                 payload_bytes: meta.payload_bytes,
                 is_value_freed: meta.is_tombstone,
+                offset_high: meta.location.offset_high(),
             });
         }
         let mut bytes = [0; ENTRY_BYTES];
@@ -220,6 +232,7 @@ impl Entry {
         self.word(2) & HAS_EXTRA != 0
     }
 
+    /// Returns the location, without the high bits of its offset.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the fields are masked to their bits")]
     pub(super) fn location(&self) -> Location {
@@ -241,9 +254,11 @@ impl Entry {
         let word2 = self.word(2);
         let is_tombstone = word2 & TOMBSTONE != 0;
         let is_hidden = self.word(1) & HIDDEN != 0;
-        if let Some(Extra { version, expires_at, payload_bytes, .. }) = extra.copied() {
+        if let Some(Extra { version, expires_at, payload_bytes, offset_high, .. }) = extra.copied()
+        {
+            let offset = location.offset | u32::from(offset_high) << OFFSET_BITS;
             return RecordMeta {
-                location,
+                location: Location { offset, ..location },
                 version,
                 expires_at,
                 payload_bytes,
@@ -270,10 +285,9 @@ impl Entry {
 
 #[inline]
 fn location_bits(location: Location) -> u64 {
-    let granule = u64::from(location.offset / GRANULE_BYTES as u32);
+    let granule = u64::from(location.offset / GRANULE_BYTES as u32) & GRANULE_MASK;
     assert!(location.file.0 < FILE_COUNT_MAX);
     assert!((location.offset as usize).is_multiple_of(GRANULE_BYTES));
-    assert!(granule <= GRANULE_MASK);
     u64::from(location.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
 }
 
@@ -284,10 +298,12 @@ impl Extra {
 
     /// Appends five little-endian words: the high part of the sort key, the expiry (0 for none),
     /// the timestamp, a packed word, and the payload size. The packed word has the node id at
-    /// bit 0, `is_value_freed` at bit 16 and the low part of the sort key at bit 32.
+    /// bit 0, `is_value_freed` at bit 16, `offset_high` at bit 24 and the low part of the sort key
+    /// at bit 32.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let packed = u64::from(self.version.node.0)
             | u64::from(self.is_value_freed) << 16
+            | u64::from(self.offset_high) << 24
             | u64::from(self.sort_key.low) << 32;
         out.extend_from_slice(&self.sort_key.high.to_le_bytes());
         out.extend_from_slice(&self.expires_at.map_or(0, WallTime::as_millis).to_le_bytes());
@@ -308,6 +324,7 @@ impl Extra {
             expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
             payload_bytes: u64_at(bytes, 32) as u32,
             is_value_freed: packed >> 16 & 1 == 1,
+            offset_high: (packed >> 24) as u8,
         }
     }
 }

@@ -319,6 +319,12 @@ impl Index {
 
     /// Changes the location of a key's record, provided that it is still `from`.
     pub(crate) fn relocate(&mut self, key_id: KeyId, from: Location, to: Location) -> bool {
+        if from.offset_high() > 0 || to.offset_high() > 0 {
+            let meta = self.find(key_id).filter(|meta| meta.location == from);
+            return meta
+                .and_then(|it| self.put(key_id, &RecordMeta { location: to, ..it }))
+                .is_some();
+        }
         let number = self.trie.leaf(key_id.position);
         let search_result = self.search(number, SortKey::new(key_id));
         let partition = self.partitions.get_mut(number);

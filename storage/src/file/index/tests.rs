@@ -10,10 +10,11 @@ use crate::file::format::GRANULE_BYTES;
 
 fn random_meta(rng: &mut Rng) -> RecordMeta {
     let needs_extra = rng.u8(..8) == 0;
+    let granule_bits = if rng.u8(..16) == 0 { 28 } else { 23 };
     RecordMeta {
         location: Location {
             file: FileId(rng.u32(..FILE_COUNT_MAX)),
-            offset: rng.u32(..1 << 23) * GRANULE_BYTES as u32,
+            offset: rng.u32(..1 << granule_bits) * GRANULE_BYTES as u32,
         },
         version: Version {
             timestamp: Timestamp(if needs_extra { rng.u64(..) } else { rng.u64(..1 << 58) }),
@@ -417,10 +418,14 @@ fn relocate_requires_the_current_location() {
     let key_id = KeyId { position: 1, fingerprint: 9 };
     let meta = random_meta(&mut rng);
     index.put(key_id, &meta);
-    let to = Location { file: FileId(3), offset: 16 };
-    assert!(!index.relocate(key_id, to, meta.location));
-    assert!(index.relocate(key_id, meta.location, to));
-    assert_eq!(index.find(key_id), Some(RecordMeta { location: to, ..meta }));
+    let mut from = meta.location;
+    for offset in [16, 1 << 30, 24] {
+        let to = Location { file: FileId(3), offset };
+        assert!(!index.relocate(key_id, to, from));
+        assert!(index.relocate(key_id, from, to));
+        assert_eq!(index.find(key_id), Some(RecordMeta { location: to, ..meta }));
+        from = to;
+    }
 }
 
 #[test]

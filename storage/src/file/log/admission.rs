@@ -4,11 +4,15 @@ use super::{
     AppendError, COMMIT_BYTES_MAX, FileMeta, FileState, Priority, Purpose, QUEUE_BYTES_MAX, Wal,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
-use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, SegmentId, toc_bytes};
+use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, FILE_BYTES_MAX, SegmentId, toc_bytes};
 
 impl<D: Disk> Wal<D> {
-    /// Ensures that the active segment has space for `bytes` bytes of records in one commit.
-    pub(super) fn admit(&mut self, bytes: usize, priority: Priority) -> Result<(), AppendError> {
+    /// Ensures that the active segment has space for `bytes` bytes of records.
+    pub(in crate::file) fn admit(
+        &mut self,
+        bytes: usize,
+        priority: Priority,
+    ) -> Result<(), AppendError> {
         if self.has_failed {
             return Err(AppendError::Failed);
         }
@@ -41,15 +45,14 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Like [`Wal::admit`], for an atomic batch of `count` records. The batch goes into a single
-    /// commit, which is recovered either completely or not at all.
-    pub(in crate::file) fn admit_batch(
-        &mut self,
-        bytes: usize,
-        count: usize,
-        priority: Priority,
-    ) -> Result<(), AppendError> {
-        self.admit(bytes + toc_bytes(count), priority)
+    /// Returns the space to admit for an atomic batch of `count` records with `bytes` in total, or
+    /// `None` if no file can be that large.
+    pub(in crate::file) fn batch_bytes(&self, bytes: usize, count: usize) -> Option<usize> {
+        // Any two adjacent commits of a batch together exceed the size limit of one.
+        let continued_count = bytes / (COMMIT_BYTES_MAX / 2 - COMMIT_HEADER_BYTES);
+        let bytes =
+            bytes + toc_bytes(count) + continued_count * (BLOCK_BYTES + COMMIT_HEADER_BYTES);
+        (self.file_bytes_for(bytes) <= FILE_BYTES_MAX).then_some(bytes)
     }
 
     /// Sets whether the following records belong to an admitted batch.
@@ -82,12 +85,15 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if a record may start a new segment now.
     pub(super) fn may_roll(&self, bytes: usize, priority: Priority) -> bool {
-        self.spare.is_some_and(|spare| fits_empty_file(self.file(spare).bytes as usize, bytes))
+        self.spare.is_some_and(|spare| self.fits_file(self.file(spare), bytes))
             && self.can_afford_roll(bytes, priority)
     }
 
     /// Records that an append has no space, and returns its error.
     pub(super) fn reject(&mut self, bytes: usize, priority: Priority) -> AppendError {
+        if self.file_bytes_for(bytes) > self.segment_bytes {
+            return self.request_oversized(bytes);
+        }
         self.waiting_record_bytes = self.waiting_record_bytes.max(Some(bytes));
         let is_request = !matches!(priority, Priority::Client | Priority::Compaction);
         if is_request {
@@ -95,8 +101,7 @@ impl<D: Disk> Wal<D> {
         }
         let is_coming = |file: &FileMeta| {
             let has_header = file.state == FileState::Preparing && file.id != SegmentId(0);
-            (has_header || file.state == FileState::Free)
-                && fits_empty_file(file.bytes as usize, bytes)
+            (has_header || file.state == FileState::Free) && self.fits_file(file, bytes)
         };
         let should_wait = !self.cannot_create_file()
             || (is_request && self.expects_space)
@@ -155,10 +160,4 @@ impl<D: Disk> Wal<D> {
     pub(in crate::file) fn has_backlog(&self) -> bool {
         self.queue_bytes > COMMIT_BYTES_MAX
     }
-}
-
-/// Returns true if a record takes at most seven eighths of an otherwise empty file.
-pub(super) fn fits_empty_file(file_bytes: usize, bytes: usize) -> bool {
-    let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
-    end + toc_bytes(1) + file_bytes / 8 <= file_bytes
 }

@@ -20,7 +20,9 @@ pub(super) struct Commit {
     pub(super) index: u32,
     pub(super) record_count: u32,
     pub(super) bytes: Buffer,
+    /// The commits of an atomic batch share a position, which is reached with the last of them.
     pub(super) position: LogPosition,
+    pub(super) is_continued: bool,
     pub(super) opened_at: Instant,
 }
 
@@ -43,6 +45,7 @@ impl<D: Disk> Wal<D> {
             durable_end: self.durable_end,
             version_max: self.version_max,
             sealed_before: self.sealing.front().map_or(commit.segment, |job| job.id),
+            is_continued: commit.is_continued,
         };
         header.write(commit.segment, &mut commit.bytes);
         commit.bytes.resize(commit.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
@@ -77,9 +80,12 @@ impl<D: Disk> Wal<D> {
         self.on_writable();
         match in_flight {
             InFlight::Commit { commit, is_durable, started_at } => {
-                self.written = commit.position;
-                let end = size_u32(commit.offset + commit.bytes.len());
-                self.written_end = LogLocation::new(commit.segment, end);
+                self.is_batch_partly_written = commit.is_continued;
+                if !commit.is_continued {
+                    self.written = commit.position;
+                    let end = size_u32(commit.offset + commit.bytes.len());
+                    self.written_end = LogLocation::new(commit.segment, end);
+                }
                 if is_durable {
                     self.mark_written_durable();
                     self.record_sync(started_at);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Priority, Purpose, Wal, capacity, fits_empty_file};
+use super::{DISK_FULL_RETRY, FIRST_FILE_BYTES, Oversized, Priority, Purpose, Wal, capacity};
 use crate::disk::{Disk, FileId, Op, is_out_of_space, run_blocking};
 use crate::file::format::{SegmentHeader, SegmentId, size_u32};
 use crate::file::index::FILE_COUNT_MAX;
@@ -110,20 +110,30 @@ impl<D: Disk> Wal<D> {
         if self.active.is_none() {
             self.update_totals();
         }
-        if self.needs_spare()
+        let renews_header = self.oversized.needs_header
+            && self.oversized.requested_bytes.is_none()
+            && self.free.iter().any(|file| !self.is_oversized(self.file(*file)));
+        if (self.needs_spare() || renews_header)
             && (self.has_active() || self.has_reserve() || self.cannot_resume)
             && let Some(file) = self.take_free()
         {
-            if let Some(undersized) = self.spare.take() {
-                self.push_free(undersized);
-            }
-            return self.write_header(file);
+            return self.replace_spare(file);
         }
-        if self.needs_new_file() {
-            self.create();
+        if let Some(bytes) = self.oversized.requested_bytes {
+            self.prepare_oversized(bytes);
+        } else if self.needs_new_file() {
+            self.create(self.next_file_size());
         } else {
             self.on_space_available();
         }
+    }
+
+    /// Starts preparing a file that was taken from the free list as the next segment.
+    pub(super) fn replace_spare(&mut self, file: FileId) {
+        if let Some(spare) = self.spare.take() {
+            self.push_free(spare);
+        }
+        self.write_header(file);
     }
 
     pub(super) fn needs_spare(&self) -> bool {
@@ -146,19 +156,20 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the time at which to retry creating a file, if one is still needed.
     pub(super) fn create_due_at(&self) -> Option<Instant> {
-        let is_waiting = self.needs_new_file() && !self.is_closed && !self.is_preparing;
+        let is_needed = self.needs_new_file() || self.oversized.requested_bytes.is_some();
+        let is_waiting = is_needed && !self.is_closed && !self.is_preparing;
         if is_waiting { self.full_until.or(self.create_retry_at) } else { None }
     }
 
     /// Returns true if a file is large enough for the record that is waiting for the next segment.
     fn is_large_enough(&self, file: FileId) -> bool {
-        self.waiting_record_bytes
-            .is_none_or(|bytes| fits_empty_file(self.file(file).bytes as usize, bytes))
+        self.waiting_record_bytes.is_none_or(|bytes| self.fits_file(self.file(file), bytes))
     }
 
-    /// Returns the index of the largest file in the free list.
+    /// Returns the index of the largest file in the free list. Oversized files are a last resort.
     fn largest_free(&self) -> Option<usize> {
-        (0..self.free.len()).max_by_key(|at| self.file(self.free[*at]).bytes)
+        let rank = |file: &FileMeta| (!self.is_oversized(file), file.bytes);
+        (0..self.free.len()).max_by_key(|at| rank(self.file(self.free[*at])))
     }
 
     /// Takes the largest free file, if it is large enough.
@@ -179,8 +190,21 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Returns the size of the next file that is not oversized.
+    pub(super) fn next_file_size(&self) -> usize {
+        // Size files by the live data, or they would dominate the disk usage of a small store.
+        let live_bytes: u64 = self.files.iter().flatten().map(|file| file.live_bytes).sum();
+        let expected_bytes = live_bytes + self.oversized.requested_bytes.unwrap_or(0) as u64 / 8;
+        let mut bytes = self.next_file_bytes;
+        while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > expected_bytes {
+            bytes /= 2;
+        }
+        let needed = self.waiting_record_bytes.map_or(0, |it| self.file_bytes_for(it));
+        bytes.max(needed.next_power_of_two())
+    }
+
     /// Starts creating a file, unless it is too early to retry after a failure.
-    fn create(&mut self) {
+    pub(super) fn create(&mut self, bytes: usize) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
         let wait_until = self.full_until.or(self.create_retry_at);
         if wait_until.is_some_and(|deadline| self.now < deadline) {
@@ -196,24 +220,11 @@ impl<D: Disk> Wal<D> {
         if vacant == self.files.len() {
             self.files.push(None);
         }
-        // Size files by the live data, or they would dominate the disk usage of a small store.
-        let live_bytes: u64 = self.files.iter().flatten().map(|file| file.live_bytes).sum();
-        let mut bytes = self.next_file_bytes;
-        while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
-            bytes /= 2;
-        }
-        while self
-            .waiting_record_bytes
-            .is_some_and(|record_len| !fits_empty_file(bytes, record_len))
-            && bytes < self.segment_bytes
-        {
-            bytes *= 2;
-        }
         self.next_file_bytes = (bytes * 2).min(self.segment_bytes);
         let size = size_u32(bytes);
         self.files[vacant] = Some(FileMeta::new(FileState::Preparing, SegmentId(0), size));
         self.is_preparing = true;
-        let op = Op::Create { file, bytes: bytes as u64, write_zeros: true };
+        let op = Op::Create { file, bytes: bytes as u64, write_zeros: bytes <= self.segment_bytes };
         self.submit(Purpose::Create(file), op);
     }
 
@@ -246,6 +257,9 @@ impl<D: Disk> Wal<D> {
                     self.full_until = None;
                     return;
                 }
+                if self.oversized.requested_bytes.is_some() {
+                    return self.refuse_oversized();
+                }
                 if self.full_until.is_none() {
                     tracing::error!(%error, "cannot create a WAL segment; the disk may be full");
                 }
@@ -263,7 +277,9 @@ impl<D: Disk> Wal<D> {
         self.next_segment.0 += 1;
         let bytes = self.file(file).bytes;
         *self.file_mut(file) = FileMeta::new(FileState::Preparing, id, bytes);
+        self.update_totals();
         self.pending_floor = self.floor;
+        self.oversized.needs_header = false;
         let buffer = self.header(Some(id), bytes).encode();
         let op = Op::Write { file, offset: 0, buffer, is_durable: true };
         self.submit(Purpose::Header(file), op);
@@ -357,7 +373,8 @@ impl<D: Disk> Wal<D> {
         }
         self.on_writable();
         self.push_free(file);
-        self.last_freed = Some(file);
+        self.oversized.needs_header = self.is_oversized(self.file(file));
+        self.last_freed = Some(file).filter(|_| !self.oversized.needs_header);
         if self.is_short() && self.writable_bytes() >= self.target_bytes() {
             // A write that still does not fit is rejected again.
             self.waiting_record_bytes = None;
@@ -369,9 +386,19 @@ impl<D: Disk> Wal<D> {
     pub(super) fn surplus_file(&self) -> Option<usize> {
         let kept_bytes = self.target_bytes() + self.waiting_record_bytes.unwrap_or(0) as u64;
         let surplus_bytes = self.totals.empty_bytes.checked_sub(kept_bytes)?;
+        let is_oversized = |file: FileId| self.is_oversized(self.file(file));
+        let Oversized { requested_bytes, needs_header, .. } = self.oversized;
+        if requested_bytes.is_some() || needs_header || self.spare.is_some_and(is_oversized) {
+            return None;
+        }
         let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.last_freed);
-        let smallest = others.min_by_key(|at| self.file(self.free[*at]).bytes);
-        smallest.filter(|at| capacity(self.file(self.free[*at])) <= surplus_bytes)
+        let rank = |file: FileId| (!is_oversized(file), self.file(file).bytes);
+        let first = others.min_by_key(|at| rank(self.free[*at]));
+        first.filter(|at| {
+            let file = self.free[*at];
+            // The header that is being written may be the one that replaces this file's.
+            capacity(self.file(file)) <= surplus_bytes && !(is_oversized(file) && self.is_preparing)
+        })
     }
 
     /// Returns the time of the next removal of a surplus free file, or of the next step that

@@ -16,6 +16,7 @@
 //!   stay readable. A write that only runs out of space has not failed, and is retried in full.
 //! - A segment is sealed only after all of its commits are durable. They are also durable before
 //!   the next segment is written, so recovery always finds a prefix of the WAL.
+//! - An atomic batch lies within one segment, which may be [oversized], and becomes durable as a whole.
 //! - Appends leave a [reserve], so that deletions and compaction can free a full disk.
 //!
 //! # Why files are zero-filled and recycled
@@ -37,6 +38,7 @@ mod admission;
 mod commit;
 mod disk_full;
 mod files;
+mod oversized;
 mod reserve;
 mod schedule;
 mod seal;
@@ -52,9 +54,9 @@ use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
-use self::admission::fits_empty_file;
 use self::commit::{Commit, InFlight};
 pub(super) use self::files::{FileMeta, FileState, OldestSegments};
+use self::oversized::Oversized;
 use self::reserve::FileTotals;
 pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
@@ -110,6 +112,8 @@ pub(super) enum Purpose {
 pub(super) enum AppendError {
     /// Space will become available later.
     Busy,
+    /// An [oversized] segment is being prepared.
+    Oversized,
     /// The disk is full.
     Full,
     /// The disk has no space even for writes into existing files.
@@ -191,6 +195,7 @@ pub(super) struct Wal<D> {
     is_preparing: bool,
     /// Size of a record that did not fit and needs the next segment.
     waiting_record_bytes: Option<usize>,
+    oversized: Oversized,
     /// Size of the next new file.
     next_file_bytes: usize,
     next_segment: SegmentId,
@@ -205,6 +210,8 @@ pub(super) struct Wal<D> {
     /// Position of the last commit that was opened.
     position: LogPosition,
     written: LogPosition,
+    /// True if some, but not all, commits of the position after `written` are written.
+    is_batch_partly_written: bool,
     durable: LogPosition,
     /// End of the durable part of the WAL.
     durable_end: LogLocation,
@@ -224,7 +231,7 @@ pub(super) struct Wal<D> {
     /// The floor in the header being written, and in the last durable header.
     pending_floor: Version,
     durable_floor: Version,
-    /// True while an atomic batch is appended. All its records must go into the open commit.
+    /// True while an atomic batch is appended. Its space was admitted as a whole.
     is_in_batch: bool,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
@@ -295,6 +302,7 @@ impl<D: Disk> Wal<D> {
             pending_free: Vec::new(),
             is_preparing: false,
             waiting_record_bytes: None,
+            oversized: Oversized::default(),
             next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
             next_segment: SegmentId(segment_max.0 + 1),
             open_commit: None,
@@ -304,6 +312,7 @@ impl<D: Disk> Wal<D> {
             sealing: VecDeque::new(),
             position: LogPosition(0),
             written: LogPosition(0),
+            is_batch_partly_written: false,
             durable: LogPosition(0),
             durable_end: LogLocation::default(),
             written_end: LogLocation::default(),
@@ -377,11 +386,6 @@ impl<D: Disk> Wal<D> {
         (0..).zip(&self.files).filter_map(|(number, file)| Some((FileId(number), file.as_ref()?)))
     }
 
-    /// Returns true if a record of `bytes` bytes fits into a segment.
-    pub(super) fn fits_segment(&self, bytes: usize) -> bool {
-        fits_empty_file(self.segment_bytes, bytes)
-    }
-
     /// Appends a record and returns its location.
     pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Location, AppendError> {
         let payload = payload_bytes(append.mutation);
@@ -389,7 +393,9 @@ impl<D: Disk> Wal<D> {
             Some(_) => record_bytes_max(payload),
             None => record_bytes(payload),
         };
-        if !self.is_in_batch {
+        if self.is_in_batch {
+            self.continue_batch(bytes);
+        } else {
             self.admit(bytes, append.priority)?;
         }
         if self.open_commit.is_none() {
@@ -447,7 +453,7 @@ impl<D: Disk> Wal<D> {
             self.buffer_pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
         bytes.clear();
         bytes.resize(COMMIT_HEADER_BYTES, 0);
-        self.position.0 += 1;
+        self.position.0 += u64::from(self.queue.back().is_none_or(|last| !last.is_continued));
         self.open_commit = Some(Commit {
             file: active.file,
             segment: active.id,
@@ -456,8 +462,19 @@ impl<D: Disk> Wal<D> {
             record_count: 0,
             bytes,
             position: self.position,
+            is_continued: false,
             opened_at: self.now,
         });
+    }
+
+    /// Closes the open commit within a batch, if a record of `bytes` bytes would make it too large.
+    fn continue_batch(&mut self, bytes: usize) {
+        if let Some(open) = &mut self.open_commit
+            && open.bytes.len() + bytes > COMMIT_BYTES_MAX
+        {
+            open.is_continued = true;
+            self.close_commit();
+        }
     }
 
     /// Moves the open commit, if any, to the write queue.

@@ -1,12 +1,13 @@
 //! The reserve: preallocated space that lets a WAL free a full disk.
 //!
 //! The *writable* space is the rest of the active segment and all empty files. An append must leave
-//! the shares of all higher [priorities](Priority) unused. With `F` the size of the largest file:
+//! the shares of all higher [priorities](Priority) unused. With `F` the size of the largest file that is
+//! not [oversized](super::oversized):
 //!
 //! | share | size | reason |
 //! |---|---|---|
 //! | flush | one block | |
-//! | compaction | a little more than `F` | The live records of any segment fit. |
+//! | compaction | a little more than `F`, or than an oversized segment | The live records of any segment fit. |
 //! | deletions | `F`/8, and 1/64 of the segments | That many tombstones make some segment worth compacting. |
 //! | heads (replicas) | enough for every slot that has none | Even a rejected request may elect a leader. |
 //! | repairs (replicas) | 7/8 `F` | No tombstone is collected until the replicas have converged. |
@@ -31,6 +32,8 @@ const DELETION_FILES_MAX: u64 = 16;
 #[derive(Clone, Copy, Default)]
 pub(super) struct FileTotals {
     pub(super) largest_bytes: u64,
+    /// The largest oversized file that is not free. `largest_bytes` excludes oversized files.
+    pub(super) oversized_bytes: u64,
     pub(super) empty_bytes: u64,
     segment_bytes: u64,
     pub(super) segment_count: usize,
@@ -55,7 +58,11 @@ impl<D: Disk> Wal<D> {
                 }
                 _ => totals.empty_bytes += capacity(file),
             }
-            totals.largest_bytes = totals.largest_bytes.max(capacity(file));
+            if !self.is_oversized(file) {
+                totals.largest_bytes = totals.largest_bytes.max(capacity(file));
+            } else if file.state != FileState::Free {
+                totals.oversized_bytes = totals.oversized_bytes.max(capacity(file));
+            }
         }
         self.totals = totals;
     }
@@ -63,7 +70,8 @@ impl<D: Disk> Wal<D> {
     /// Returns the writable bytes that an append of this priority must leave.
     pub(super) fn reserved_bytes(&self, priority: Priority) -> u64 {
         let FileTotals { largest_bytes: file, segment_bytes, segment_count, .. } = self.totals;
-        let compaction = file + file / 32 + 2 * BLOCK;
+        let largest = file.max(self.totals.oversized_bytes);
+        let compaction = largest + largest / 32 + 2 * BLOCK;
         let deletions = file / 8 + (segment_bytes / 64).min(DELETION_FILES_MAX * file);
         let (all_heads, repairs) =
             self.missing_head_count.map_or((0, 0), |count| (count * HEAD_BYTES, file - file / 8));

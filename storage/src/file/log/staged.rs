@@ -40,7 +40,8 @@ impl<D: Disk> Wal<D> {
             return None;
         }
         // A record outside the in-memory commits has been written and is waiting for a sync.
-        Some(self.find_commit(location).map_or(self.written, |commit| commit.position))
+        let written = LogPosition(self.written.0 + u64::from(self.is_batch_partly_written));
+        Some(self.find_commit(location).map_or(written, |commit| commit.position))
     }
 
     /// Returns the memory used by write buffers, in bytes.

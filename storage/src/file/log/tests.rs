@@ -129,8 +129,9 @@ fn freed_files_end_the_shortage() {
 #[test]
 fn file_fits_record_headers_contents_and_reserve() {
     let rest = (64 << 10) - DATA_START - COMMIT_HEADER_BYTES - BLOCK_BYTES - (8 << 10);
-    assert!(fits_empty_file(64 << 10, rest));
-    assert!(!fits_empty_file(64 << 10, rest + 1));
+    let log = Fixture::new(64 << 10, Durability::Commit).log;
+    assert!(log.file_bytes_for(rest) <= 64 << 10);
+    assert!(log.file_bytes_for(rest + 1) > 64 << 10);
 }
 
 /// After the disk was full, file creation is retried after a delay, and only if a file is needed.
@@ -454,20 +455,24 @@ fn record_waits_for_the_write_that_carries_it() {
     assert_eq!(fx.log.pending_position(location), Some(LogPosition(1)), "it was not synced");
 }
 
-/// A batch must be in one commit so that a crash keeps all of it or none.
 #[test]
-fn admitted_writes_share_one_commit() {
+fn batch_becomes_durable_with_its_last_commit() {
     let mut fx = Fixture::with_files(4 << 20, Durability::Commit, &[4 << 20]);
     fx.append(400 << 10, Priority::Client).unwrap();
-    fx.log.admit_batch(601 << 10, 6, Priority::Client).unwrap();
+    fx.log.admit(fx.log.batch_bytes(601 << 10, 6).unwrap(), Priority::Client).unwrap();
     fx.log.set_in_batch(true);
-    for _ in 0..6 {
+    let first = fx.append(100 << 10, Priority::Client).unwrap();
+    for _ in 0..5 {
         fx.append(100 << 10, Priority::Client).unwrap();
     }
     fx.log.set_in_batch(false);
     fx.log.close_commit();
     let counts: Vec<u32> = fx.log.queue.iter().map(|commit| commit.record_count).collect();
-    assert_eq!(counts, [1, 6]);
+    assert_eq!((counts, fx.log.appended()), (vec![1, 5, 1], LogPosition(2)));
+    fx.run_until(|log| log.staged(first).is_none());
+    assert_eq!(fx.log.durable(), LogPosition(1));
+    assert_eq!(fx.log.pending_position(first), Some(LogPosition(2)));
+    fx.run_until(|log| log.durable == log.position);
 }
 
 #[test]

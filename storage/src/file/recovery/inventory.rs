@@ -6,8 +6,8 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, zeroed};
 use crate::file::damage::{Damage, DamagedPart};
 use crate::file::error::RecoveryError;
 use crate::file::format::{
-    DATA_START, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader,
-    SegmentId, Trailer, parse_header, read_trailer, u64_at,
+    DATA_START, FILE_BYTES_MAX, HEADER_COUNT, HeaderBlock, LogLocation, SEGMENT_BYTES_MIN,
+    SegmentHeader, SegmentId, Trailer, parse_header, read_trailer, u64_at,
 };
 use crate::file::log::{FileMeta, FileState};
 
@@ -124,8 +124,10 @@ impl Inventory {
         } else {
             HeaderState::parse(&read(disk, file, 0, DATA_START)?)
         };
-        let is_valid_size = bytes.is_power_of_two()
+        let is_regular = bytes.is_power_of_two()
             && (SEGMENT_BYTES_MIN as u64..=segment_bytes as u64).contains(&bytes);
+        let is_oversized = bytes.is_multiple_of(SEGMENT_BYTES_MIN as u64)
+            && (segment_bytes as u64..=FILE_BYTES_MAX as u64).contains(&bytes);
         let name = disk.name(file);
         let size = u32::try_from(bytes).unwrap_or(u32::MAX);
         let has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
@@ -134,7 +136,7 @@ impl Inventory {
                 return Err(RecoveryError::UnknownFormat { file: name, format });
             }
             // The creation of the file was interrupted.
-            HeaderState::Blank if !is_valid_size => (FileState::Releasing, None),
+            HeaderState::Blank if !is_regular => (FileState::Releasing, None),
             HeaderState::Blank => (FileState::Free, None),
             HeaderState::Torn(headers) => {
                 headers.iter().for_each(|header| self.merge_watermarks(header));
@@ -157,7 +159,7 @@ impl Inventory {
         };
         self.files[file.0 as usize] = Some(FileMeta::new(state, SegmentId(0), size));
         let Some(header) = header else { return Ok(()) };
-        if bytes != u64::from(header.file_bytes) || !is_valid_size {
+        if bytes != u64::from(header.file_bytes) || !(is_regular || is_oversized) {
             let expected = u64::from(header.file_bytes);
             return Err(RecoveryError::SizeMismatch { file: name, found: bytes, expected });
         }

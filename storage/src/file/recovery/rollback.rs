@@ -110,12 +110,14 @@ impl<D: Disk> FileStorage<D> {
                 Err(Error::DiskFull) => return Err(io::ErrorKind::StorageFull.into()),
                 result => return result.map(drop).map_err(io::Error::other),
             }
+            let was_preparing = self.log.is_preparing_oversized();
             self.log.tick(self.log.now());
-            if !self.log.is_busy() {
+            if self.log.is_busy() {
+                self.log.disk.wait()?;
+                self.poll_completions();
+            } else if !was_preparing || self.log.is_preparing_oversized() {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            self.log.disk.wait()?;
-            self.poll_completions();
         }
     }
 }

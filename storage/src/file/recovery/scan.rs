@@ -19,11 +19,13 @@ use crate::file::purge::Purge;
 /// A part of a segment in which records are invalid or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hole {
-    /// Start of the commit that contains, or should contain, the hole.
+    /// Start of the commit that contains, or should contain, the hole. In a batch of several
+    /// commits, the start of the first.
     pub(crate) commit_at: usize,
     /// Start of the invalid bytes.
     pub(crate) offset: usize,
-    /// Number of invalid bytes. There are none if two adjacent commits merely skip an index.
+    /// Number of invalid bytes. There are none if two adjacent commits merely skip an index, or if
+    /// the last commit is continued.
     pub(crate) bytes: usize,
     /// True if a valid commit follows in the segment. Set once the scan is complete.
     pub(super) has_successor: bool,
@@ -59,6 +61,8 @@ pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
     let mut holes_before_last_commit = 0;
+    // The start of the batch that the next commit continues.
+    let mut batch_at = None;
     while at + COMMIT_HEADER_BYTES <= bytes.len() {
         let header = CommitHeader::read(segment, &bytes[at..]).filter(|header| {
             at + header.bytes as usize <= bytes.len() && header.index >= scan.next_commit_index
@@ -69,7 +73,7 @@ pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
         };
         let are_commits_missing = at > scan.end || header.index > scan.next_commit_index;
         if are_commits_missing {
-            scan.add_hole(scan.end, scan.end, at);
+            scan.add_hole(batch_at.unwrap_or(scan.end), scan.end, at);
         }
         holes_before_last_commit = scan.holes.len();
         scan.next_commit_index = header.index + 1;
@@ -77,9 +81,14 @@ pub(crate) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
         let end = at + header.bytes as usize;
-        scan_commit(segment, &bytes[..end], at, token_key, &mut scan);
+        let first_at = batch_at.unwrap_or(at);
+        scan_commit(segment, &bytes[..end], (first_at, at), token_key, &mut scan);
+        batch_at = header.is_continued.then_some(first_at);
         at += header.padded_len();
         scan.end = at;
+    }
+    if let Some(batch_at) = batch_at {
+        scan.add_hole(batch_at, scan.end, scan.end);
     }
     let tail = bytes.get(scan.end..).unwrap_or_default();
     scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit_index, tail);
@@ -103,11 +112,12 @@ pub(crate) fn scan_records(
     }
 }
 
-/// Adds the valid records and the holes of the commit at `commit_at` to the scan.
+/// Adds the valid records and the holes of the commit at `commit_at` to the scan. Its batch starts
+/// at `first_at`.
 fn scan_commit(
     segment: SegmentId,
     bytes: &[u8],
-    commit_at: usize,
+    (first_at, commit_at): (usize, usize),
     token_key: &TokenKey,
     scan: &mut Scan,
 ) {
@@ -120,7 +130,7 @@ fn scan_commit(
             continue;
         };
         if let Some(offset) = hole_start.take() {
-            scan.add_hole(commit_at, offset, at);
+            scan.add_hole(first_at, offset, at);
         }
         if record.header.kind.has_version() {
             scan.version_max = scan.version_max.max(record.mutation.version);
@@ -129,7 +139,7 @@ fn scan_commit(
         at += record.bytes;
     }
     if let Some(offset) = hole_start {
-        scan.add_hole(commit_at, offset, bytes.len());
+        scan.add_hole(first_at, offset, bytes.len());
     }
 }
 

@@ -4,21 +4,6 @@ use super::*;
 
 const VALUE: [u8; 100] = [7; 100];
 
-#[test]
-fn largest_accepted_value_survives_a_crash() {
-    let (mut fx, disk) = Fixture::new(1);
-    let is_rejected = |fx: &mut Fixture<_>, len| {
-        let value = vec![7; len as usize];
-        matches!(fx.write(b"key", Some(&value), None), Err(Error::TooLarge { .. }))
-    };
-    let len = (0..SEGMENT_BYTES).rev().find(|len| !is_rejected(&mut fx, *len)).unwrap();
-    assert!(len > SEGMENT_BYTES / 2);
-    let value = vec![8; len as usize];
-    fx.set(b"key", &value);
-    fx.commit();
-    assert_eq!(fx.crash(&disk).read(b"key").unwrap(), Some(value));
-}
-
 fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
     let (mut store, _) = open(disk, &file_options(1 << 20, 256 << 20));
     for number in 1..=count {

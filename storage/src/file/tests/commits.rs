@@ -1,5 +1,5 @@
 //! Group commit: all records that arrive during a write share the next write, and no block is
-//! written twice.
+//! written twice. A large batch takes several commits in an oversized segment.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -253,4 +253,113 @@ fn slow_disk_blocks_writes_past_the_interval() {
         assert!(writer.accepted_count > 1_000, "{} were taken", writer.accepted_count);
         assert!(writer.rejected_count > 1_000, "{} had to wait", writer.rejected_count);
     }
+}
+
+/// Returns 12 keys whose values take three commits, and twenty times the segment size.
+fn large_batch() -> Model {
+    (0..12).map(|number| (key(number), vec![1; 110_000])).collect()
+}
+
+/// Applies a batch, waiting like a client. Its versions start at `first`.
+fn apply_batch(fx: &mut Fixture, batch: &Model, first: u64) -> Result<(), Error> {
+    let mutations = batch.iter().zip(first..).map(|((key, value), number)| {
+        (contract::token_of(key), Mutation::new(key, Some(value), contract::version(number)))
+    });
+    let mutations: Vec<_> = mutations.collect();
+    loop {
+        match fx.store.admit(&mutations, START) {
+            Err(error @ Error::Busy(_)) => fx.wait_if_busy(error),
+            admitted => return admitted.map(|()| fx.store.apply_all(&mutations, START)),
+        }
+    }
+}
+
+#[test]
+fn batch_above_the_segment_size_is_atomic() {
+    let old: Model = (0..2).map(|number| (key(number), b"old".to_vec())).collect();
+    let new = large_batch();
+    let mut has_torn_batch = false;
+    for tick_count in 0.. {
+        let (mut fx, disk) = Fixture::new(tick_count);
+        old.iter().for_each(|(key, value)| fx.set(key, value));
+        fx.commit();
+        apply_batch(&mut fx, &new, 100).unwrap();
+        (0..tick_count).for_each(|_| fx.tick());
+        let is_durable = fx.store.durable() == fx.store.appended();
+        let mut fx = fx.crash(&disk);
+        assert_eq!(fx.recovered.damages, []);
+        has_torn_batch |= fx.recovered.torn_bytes > 0;
+        let is_applied = is_durable || fx.store.stats().key_count > 2;
+        fx = fx.crash(&disk);
+        fx.assert_contents(if is_applied { &new } else { &old });
+        if is_durable {
+            return assert!(has_torn_batch);
+        }
+    }
+}
+
+#[test]
+fn oversized_records_survive_compaction_and_restarts() {
+    let (mut fx, disk) = Fixture::new(1);
+    let (slot, large) = (Slot::new(1).unwrap(), vec![7; 3 * SEGMENT_BYTES as usize]);
+    let mut batch = large_batch();
+    batch.insert(b"kept".to_vec(), large.clone());
+    apply_batch(&mut fx, &batch, 1).unwrap();
+    batch.keys().for_each(|_| fx.skip_version());
+    contract::put_head(&mut fx.store, slot, Some(&large)).unwrap();
+    large_batch().keys().for_each(|key| fx.delete(key));
+    let location = fx.location_of(b"kept");
+    fx.run_until_idle(&disk);
+    assert_ne!(fx.location_of(b"kept"), location);
+    for is_clean in [false, true] {
+        is_clean.then(|| fx.store.close());
+        fx = fx.crash(&disk);
+        assert_eq!(fx.recovered.has_checkpoint, is_clean);
+        fx.assert_contents(&[(b"kept".to_vec(), large.clone())].into());
+        assert!(fx.store.take_heads() == [(slot, large.clone())]);
+    }
+}
+
+#[test]
+fn idle_store_deletes_a_dead_oversized_segment() {
+    let (mut fx, disk) = Fixture::new(1);
+    fx.set(b"key", &vec![7; 20 * SEGMENT_BYTES as usize]);
+    fx.delete(b"key");
+    fx.run_until_idle(&disk);
+    assert!(fx.stats().disk_bytes <= 4 * u64::from(SEGMENT_BYTES), "{:?}", fx.stats());
+}
+
+#[test]
+fn full_disk_refuses_only_the_oversized_batch() {
+    // Neither its reserve nor its own file fits.
+    for file_count in [10, 35] {
+        let (mut fx, disk) = Fixture::new(1);
+        let capacity_bytes = Some(file_count * u64::from(SEGMENT_BYTES));
+        disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+        assert_eq!(apply_batch(&mut fx, &large_batch(), 1_000), Err(Error::DiskFull));
+        assert_eq!((fx.store.stats().key_count, fx.stats().full_count), (0, 0));
+        (0..100).for_each(|number| fx.set(&key(number % 12), &[7; 4_000]));
+        disk.set_faults(Faults::NONE);
+        fx.run_until_idle(&disk);
+        assert!(fx.stats().disk_bytes < 8 * u64::from(SEGMENT_BYTES));
+        apply_batch(&mut fx, &large_batch(), 1_000).unwrap();
+    }
+}
+
+#[test]
+fn full_disk_can_compact_an_oversized_segment() {
+    let (mut fx, disk) = Fixture::new(1);
+    let capacity_bytes = Some(55 * u64::from(SEGMENT_BYTES));
+    disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+    let batch: Model = (0..300).map(|number| (key(number), vec![1; 4_000])).collect();
+    apply_batch(&mut fx, &batch, 1).unwrap();
+    batch.keys().for_each(|_| fx.skip_version());
+    let mut number = 1_000;
+    while fx.write(&key(number), Some(&[7; 4_000]), None) != Err(Error::DiskFull) {
+        fx.tick_after(Duration::from_millis(10));
+        number += 1;
+    }
+    (0..100).for_each(|number| fx.delete(&key(number)));
+    (0..2_000).for_each(|_| fx.tick_after(Duration::from_millis(10)));
+    (1..=20).for_each(|more| fx.set(&key(number + more), &[7; 4_000]));
 }

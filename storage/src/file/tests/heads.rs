@@ -106,16 +106,6 @@ fn full_disk_keeps_accepting_heads() {
 }
 
 #[test]
-fn head_is_limited_by_the_segment_size() {
-    let (mut fx, disk) = Fixture::with_options(1, file_options(32 << 20, 0));
-    let head = vec![7; 32 << 20];
-    assert!(matches!(fx.store.put_head(KEPT, Some(&head)), Err(Error::TooLarge { .. })));
-    contract::put_head(&mut fx.store, KEPT, Some(&head[..24 << 20])).unwrap();
-    fx.commit();
-    assert!(fx.crash(&disk).store.take_heads() == [(KEPT, head[..24 << 20].to_vec())]);
-}
-
-#[test]
 fn heads_are_neither_counted_nor_restored() {
     let root = tempfile::tempdir().unwrap();
     let from = create_directory(&root.path().join("from"), 1);

@@ -195,12 +195,7 @@ fn edit_copy(
         view.remove(key)?;
     } else if remaining >= old_count && scratch.len() > SMALL_HASH_BYTES {
         // A removal does not convert, because it must not need more space.
-        match write_large_hash(view, key, Fields::new(scratch), expires_at) {
-            Err(Error::TransactionTooLarge { .. }) if scratch.len() <= view.value_bytes_max() => {
-                write_hash(view, key, scratch, expires_at)?;
-            }
-            written => written?,
-        }
+        write_large_hash(view, key, Fields::new(scratch), expires_at)?;
     } else {
         write_hash(view, key, scratch, expires_at)?;
     }
