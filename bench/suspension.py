@@ -109,12 +109,17 @@ def overload(directory, binary):
 
 def large(directory, binary):
     numbers = lambda count, words=lambda n: (n,): [word for n in range(count) for word in words(n)]
-    fill = lambda client: add(client, "ZADD", "z", 400_000, lambda n: (n, f"{n:0160}"))
+    fill = lambda client: add(client, "ZADD", "z", 800_000, lambda n: (n, f"{n:0160}"))
+    queue = lambda client, commands: client.pipeline([("MULTI",), *commands])
     requests = {
         "ZADD of 16,384": (None, ["ZADD", "z", *numbers(16_384, lambda n: (n, n))]),
         "RPUSH of 50,000": (None, ["RPUSH", "l", *numbers(50_000)]),
         "HSET of 140,000": (None, ["HSET", "h", *numbers(140_000, lambda n: (n, n))]),
         "RPUSH of 70 MB": (None, ["RPUSH", "l", *["x" * 1_000_000] * 70]),
+        "MULTI of 1,000 x 100 KB": (lambda it: queue(it, [("SET", n, "x" * 100_000) for n in range(1_000)]), ["EXEC"]),
+        "MULTI of 100,001": (lambda it: queue(it, [("SET", n, n) for n in range(100_001)]), ["EXEC"]),
+        "SET of 17 MiB": (None, ["SET", "k", "x" * (17 << 20)]),
+        "SETBIT at 2^27": (None, ["SETBIT", "k", 1 << 27, 1]),
         "ZREMRANGEBYSCORE of 160,000": (fill, ["ZREMRANGEBYSCORE", "z", 0, 159_999]),
         "LRANGE of 280 MB": (lambda it: [it.must("RPUSH", "l", *["x" * 100_000] * 100) for _ in range(28)], ["LRANGE", "l", 0, -1]),
         "SORT BY of 40,000": (lambda it: add(it, "RPUSH", "l", 40_000, lambda n: (n,)), ["SORT", "l", "BY", "w*", "STORE", "d"]),

@@ -203,7 +203,7 @@ pub fn check_limits_abort(client: &mut Client) {
         &["SETRANGE", "{t}long", "100000000", "x"],
         &["EVAL", "while true do end", "1", "{t}source"],
         &["EVAL", "return ('x'):rep(1e8)", "1", "{t}source"],
-        &["EVAL", "local t = {} for i = 1, 99 do t = {t} end return t", "1", "{t}source"],
+        &["EVAL", "local t = {} for i = 1, 9999 do t = {t} end return t", "1", "{t}source"],
         &repeated,
         &caught,
     ];
@@ -211,7 +211,7 @@ pub fn check_limits_abort(client: &mut Client) {
         let reply = client.try_exec(&[&["INCR", "{t}count"], request, &["DEL", "{t}source"]]);
         assert!(error_text(&reply).starts_with("EXECABORT "), "{request:?}: {reply:?}");
     }
-    assert_contains(&error_text(&client.call(&caught)), &["max_value"]);
+    assert_contains(&error_text(&client.call(&caught)), &["max_value", "request_memory"]);
     // These run in parts.
     client.exec(&[excessive[1], &["CLIENT", "UNPAUSE"], &["DEL", "{t}source"]]);
     client.try_exec(&[&["SETRANGE", "job", "100000000", "x"], &["RPUSH", "queue", "job"]]);

@@ -69,6 +69,13 @@ pub struct RequestLimits {
 impl RequestLimits {
     /// The limits of a node without a memory limit.
     pub const DEFAULT: Self = Self { bytes: 1 << 30, script_time: Duration::from_secs(5) };
+    /// The lower bound of [`RequestLimits::value_bytes_max`].
+    pub const VALUE_BYTES_MIN: usize = 16 << 20;
+
+    /// Returns the maximum size of a value. A request can hold both the old and the new one.
+    pub fn value_bytes_max(self) -> usize {
+        (self.bytes / 2).max(Self::VALUE_BYTES_MIN)
+    }
 }
 
 /// The memory that one request has used of its budget.

@@ -31,7 +31,7 @@ pub enum Error {
     /// The key starts with the reserved bytes `\xffgridkv{` or `\xfegridkv{`. Not applied.
     #[error("keys that start with \\xffgridkv{{ or \\xfegridkv{{ are reserved")]
     ReservedKey,
-    /// The value exceeds `max_value`. Not applied.
+    /// The value exceeds `max_value`, or half of `request_memory`. Not applied.
     #[error("value of {bytes} bytes is longer than the {max_bytes} allowed")]
     ValueTooLarge {
         /// The length of the value in bytes.

@@ -172,7 +172,7 @@ impl Builder {
         self
     }
 
-    /// Sets the maximum value size in bytes. The default is 16 MiB.
+    /// Sets the maximum value size in bytes. The default is 512 MiB.
     #[must_use]
     pub fn max_value(mut self, bytes: usize) -> Self {
         self.config.max_value = bytes;

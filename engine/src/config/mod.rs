@@ -286,10 +286,13 @@ impl Config {
     pub(crate) fn request_limits(&self) -> RequestLimits {
         let memory = self.max_memory.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let automatic = memory.clamp(256 << 20, RequestLimits::DEFAULT.bytes);
-        // A request can always copy a value of the maximum size.
-        let bytes =
-            self.request_memory.unwrap_or_else(|| automatic.max(self.max_value.saturating_mul(3)));
+        let bytes = self.request_memory.unwrap_or(automatic);
         RequestLimits { bytes, script_time: self.script_timeout }
+    }
+
+    /// Returns the maximum size of a value that a client may send.
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        self.max_value.min(self.request_limits().value_bytes_max())
     }
 
     /// Records the backend's retention and applies its defaults. A cache needs a memory limit.

@@ -157,8 +157,8 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; \
          volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with an \
          expiry";
-    Memory "max_value": "SIZE" = "16MiB", max_value: Size(1, 512 << 20),
-        "maximum value size, at most 512MiB";
+    Memory "max_value": "SIZE" = "512MiB", max_value: Size(1, 512 << 20),
+        "maximum value size; above 16MiB, a value must also fit into half of `request_memory`";
     CPU "script_timeout": "TIME" = "5s", script_timeout: POSITIVE_TIME,
         "CPU time after which a script is rolled back; other keys are served meanwhile";
     Memory "change_log": "SIZE|off" = "off", change_log: Or("off", Size(64 << 10, 16 << 30)),

@@ -13,8 +13,8 @@ use crate::clock::wall_time;
 use crate::peers::host::PeerHost;
 use crate::runtime::node::CONTROL_CORE;
 
-/// Longer scripts do not compile.
-const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// Longer scripts do not compile with any `request_memory`.
+const SOURCE_BYTES_MAX: usize = 2 << 20;
 
 /// Puts the entries that are new in `catalog` into effect.
 pub(super) fn install(server: &ServerNode, catalog: &Catalog, entries: &[Entry]) {

@@ -137,7 +137,7 @@ impl ServerState {
         let settings = &self.settings;
         settings
             .output_limit
-            .max(settings.request_limits().bytes.saturating_add(settings.max_value))
+            .max(settings.request_limits().bytes.saturating_add(settings.value_bytes_max()))
     }
 
     /// Adds a slow or large request to the slow log.

@@ -26,6 +26,7 @@ fn reply_before_close(mut client: Client, bytes: &[u8]) -> String {
 fn malformed_request_gets_an_error_and_close() {
     let node = Node::on_two_cores();
     let long = "x".repeat(70_000);
+    let too_large = "invalid bulk length (max_value, request_memory)";
     let cases: Vec<(Vec<u8>, &str)> = vec![
         (b"*abc\r\n".to_vec(), "invalid multibulk length"),
         (b"*1048577\r\n".to_vec(), "invalid multibulk length"),
@@ -35,9 +36,9 @@ fn malformed_request_gets_an_error_and_close() {
         (b"*1\r\n$abc\r\n".to_vec(), "invalid bulk length"),
         (b"*1\r\n$-1\r\n".to_vec(), "invalid bulk length"),
         (b"*1\r\n$-5\r\n".to_vec(), "invalid bulk length"),
-        (b"*2\r\n$3\r\nGET\r\n$99999999999\r\n".to_vec(), "invalid bulk length"),
-        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$16777217\r\n".to_vec(), "invalid bulk length"),
-        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4294967296\r\n".to_vec(), "invalid bulk length"),
+        (b"*2\r\n$3\r\nGET\r\n$99999999999\r\n".to_vec(), too_large),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$536870913\r\n".to_vec(), too_large),
+        (b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4294967296\r\n".to_vec(), too_large),
         (b"get \"key\r\n".to_vec(), "unbalanced quotes in request"),
         (b"get 'key\r\n".to_vec(), "unbalanced quotes in request"),
         (b"get \"a\"b\r\n".to_vec(), "unbalanced quotes in request"),
@@ -117,7 +118,7 @@ fn oversized_argument_is_refused_by_its_header() {
         assert_eq!(reply_before_close(node.connect(), header.as_bytes()), key_error, "{header:?}");
     }
     let value = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048577\r\n";
-    let value_error = "-ERR Protocol error: invalid bulk length\r\n";
+    let value_error = "-ERR Protocol error: invalid bulk length (max_value, request_memory)\r\n";
     assert_eq!(reply_before_close(node.connect(), value.as_bytes()), value_error);
 
     // The longest allowed key is accepted.
@@ -127,7 +128,7 @@ fn oversized_argument_is_refused_by_its_header() {
     assert_eq!(client.call(&["GET", &key]), bulk(&value));
     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));
     let error = error_text(&client.call(&["APPEND", &key, "x"]));
-    assert_eq!(error, "ERR string exceeds maximum allowed size (max_value)");
+    assert_eq!(error, "ERR string exceeds maximum allowed size (max_value, request_memory)");
     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));
     node.stop();
 }
@@ -160,7 +161,7 @@ fn unauthenticated_client_has_tight_request_limits() {
 
 #[test]
 fn memory_follows_arrived_not_announced_bytes() {
-    let program = ServerProcess::start(&["--max-value", "512MiB"]);
+    let program = ServerProcess::start(&[]);
     let mut first = program.connect();
     assert_eq!(first.cmd("PING"), simple("PONG"));
     let before = program.resident_bytes();

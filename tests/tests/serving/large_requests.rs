@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, numbered_keys, ok, report_field};
+use gridkv_tests::client::{Client, bulk, encode, error_text, numbered_keys, ok, report_field};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::http_get;
 use gridkv_tests::stall::{Stall, retry_on_stall};
@@ -175,4 +175,20 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
         |it: &Value| matches!(it, Value::Error(text) if text.starts_with(b"EXECABORT "));
     assert!(replies[19_999..].iter().all(is_skipped));
     assert_eq!(node.connect().cmd("GET count"), Value::Null);
+}
+
+#[test]
+fn size_limits_follow_the_memory_budget() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    let padded = format!("{} return 1", " ".repeat(300_000));
+    let requests: [&[&str]; 2] = [&["SETBIT", "bits", "134217728", "0"], &["EVAL", &padded, "0"]];
+    for request in requests {
+        client.cmd_ok("CONFIG SET request-memory 32MiB");
+        assert!(error_text(&client.call(request)).contains("request_memory)"));
+        client.cmd_ok("CONFIG SET request-memory auto");
+        assert!(matches!(client.call(request), Value::Integer(_)));
+    }
+    let nested = "local t = 1 for i = 1, 50 do t = {t} end return t";
+    assert!(matches!(client.call(&["EVAL", nested, "0"]), Value::Array(_)));
 }

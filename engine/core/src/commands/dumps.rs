@@ -48,9 +48,9 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
     let expires_at = parse_expiry(call.args[2], is_absolute, call.view.now())?;
-    let bytes_max = call.view.value_bytes_max();
+    let (bytes_max, budget) = (call.view.value_bytes_max(), call.view.request_bytes_max());
     let charge = |bytes| call.view.charge(DECODING_WORK_PER_BYTE * bytes);
-    let value = rdb::restore_metered(call.args[3], bytes_max, charge)?
+    let value = rdb::restore_metered(call.args[3], bytes_max, budget, charge)?
         .map_err(|error| Failure::text(format!("ERR {error}")))?;
     match (offset, value) {
         (None, value) => rdb::store_value(call.view, call.key, &value, expires_at)?,

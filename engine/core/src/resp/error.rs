@@ -9,9 +9,12 @@ pub enum ProtocolError {
     /// The number of arguments is not a number, or exceeds the limit.
     #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
-    /// The length of an argument is not a number, negative, or exceeds the limit.
+    /// The length of an argument is not a number, or negative.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
+    /// The length of an argument exceeds the limit.
+    #[error("Protocol error: invalid bulk length (max_value, request_memory)")]
+    TooBigBulk,
     /// An argument header starts with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", Printable(*.0))]
     ExpectedBulk(u8),
@@ -28,7 +31,7 @@ pub enum ProtocolError {
     #[error("Protocol error: too big inline request")]
     TooBigInline,
     /// The total size of the arguments exceeds the limit.
-    #[error("Protocol error: too big request")]
+    #[error("Protocol error: too big request (input_limit)")]
     TooBigRequest,
     /// The quotes of an inline command do not match.
     #[error("Protocol error: unbalanced quotes in request")]

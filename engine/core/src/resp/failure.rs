@@ -115,7 +115,7 @@ fn write_store_error(error: &Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
         }
         Error::ValueTooLarge { .. } => {
-            f.write_str("ERR string exceeds maximum allowed size (max_value)")
+            f.write_str("ERR string exceeds maximum allowed size (max_value, request_memory)")
         }
         Error::DiskFull => write!(f, "DISKFULL {error}"),
         // Use the Redis error code, so that clients recognize it.

@@ -48,7 +48,7 @@ pub(super) fn redis_settings(
         ("maxmemory-policy", settings.eviction.name().to_owned()),
         ("notify-keyspace-events", settings.keyspace_events.to_string()),
         ("port", listen.map_or(0, |address| address.port()).to_string()),
-        ("proto-max-bulk-len", settings.max_value.to_string()),
+        ("proto-max-bulk-len", settings.value_bytes_max().to_string()),
         ("protected-mode", yes_no(settings.is_protected)),
         ("requirepass", masked(&settings.password)),
         ("save", String::new()),

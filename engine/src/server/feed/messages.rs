@@ -16,14 +16,16 @@ use crate::server::session::Session;
 use crate::server::state::ServerState;
 use crate::telemetry::counters::Counters;
 
-/// The shared frames may hold this many maximum-size messages, however low `waiting_limit` is.
+/// The shared frames may hold this many large messages, however low `waiting_limit` is.
 const SHARED_MESSAGE_COUNT_MIN: usize = 4;
+const LARGE_MESSAGE_BYTES: usize = 16 << 20;
 
 pub(super) fn fanout_limits(state: &ServerState) -> Limits {
     let settings = &state.base.settings;
+    let message_bytes = settings.max_value.min(LARGE_MESSAGE_BYTES);
     Limits {
         backlog_bytes: settings.output_limit,
-        shared_bytes: settings.waiting_limit.max(SHARED_MESSAGE_COUNT_MIN * settings.max_value),
+        shared_bytes: settings.waiting_limit.max(SHARED_MESSAGE_COUNT_MIN * message_bytes),
     }
 }
 

@@ -498,7 +498,7 @@ impl Session {
     }
 
     fn limits(&self, state: &ServerState) -> Limits {
-        let bulk_bytes_max = state.settings.max_value.max(KEY_BYTES_MAX);
+        let bulk_bytes_max = state.settings.value_bytes_max().max(KEY_BYTES_MAX);
         let limits = Limits::new(bulk_bytes_max, state.settings.input_limit);
         if self.client.is_authenticated { limits } else { limits.unauthenticated() }
     }

@@ -34,6 +34,8 @@ use crate::server::state::ServerState;
 const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 /// Memory charged for a queued request in addition to its arguments.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
+/// Stands for a script that is not cached, in a transaction.
+const UNKNOWN_SCRIPT: &[u8] = b"return {err = 'NOSCRIPT No matching script. Please use EVAL.'}";
 
 /// Requests that are fed back to the parser, such as merged ones that were declined. Each starts
 /// when the previous one has been answered.
@@ -68,7 +70,9 @@ impl Session {
         if matches!(command.run, Run::EvalSha) {
             let script = match state.scripts.find(&state.shared.scripts, args[1]) {
                 Ok(script) => script,
-                Err(failure) => return self.reject(state, &failure),
+                Err(failure) if self.client.multi.is_none() => return self.reject(state, &failure),
+                // As in Valkey, the request is queued, and only it fails.
+                Err(_) => UNKNOWN_SCRIPT.into(),
             };
             let name: &[u8] = if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
             let eval = resolve(name, || None).expect("the command is in the table");

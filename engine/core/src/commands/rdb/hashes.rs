@@ -72,7 +72,7 @@ impl<R: BufRead> Decoder<R> {
     /// Returns the maximum number of fields. While it is read, even a short field takes about 100
     /// bytes.
     fn field_count_max(&self) -> u64 {
-        (self.string_bytes_max / 16).max(1_024)
+        (self.string_bytes_max / 16).min(self.element_bytes_left as u64 / 128).max(1_024)
     }
 
     /// Reads an unpacked hash. One that is too long is still consumed, to reach the next key.

@@ -32,6 +32,7 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 use gridkv_cluster::WallTime;
 
 use self::writer::{type_byte, write_value};
+use crate::account::RequestLimits;
 use crate::coroutine::{checkpoint, paced};
 use crate::root::Kind;
 use crate::types::hash::Fields;
@@ -45,8 +46,6 @@ pub use self::writer::Writer;
 const DUMP_VERSION: u16 = 9;
 /// The version of a stream's payload, which is that of Redis 7.2.
 const STREAM_VERSION: u16 = 11;
-/// The decoded elements of a payload may take this many times the limit of a value.
-const EXPANSION_MAX: usize = 16;
 /// The factor by which each attempt to decode a payload may decompress more than the previous one.
 const ALLOWANCE_GROWTH: usize = 4;
 /// The first version of Valkey's own numbering. Valkey 8 and earlier use the numbers of Redis.
@@ -465,7 +464,7 @@ pub enum RestoreError {
     #[error("Bad data format")]
     Malformed,
     /// The value exceeds the size limit.
-    #[error("string exceeds maximum allowed size (max_value)")]
+    #[error("string exceeds maximum allowed size (max_value, request_memory)")]
     TooLong,
     /// A value of an unsupported type, identified by its name, such as `array`.
     #[error("Bad data format: unsupported type {0}")]
@@ -474,22 +473,26 @@ pub enum RestoreError {
 
 /// Decodes a `DUMP` payload. A string, a hash or an element may have at most `bytes_max` bytes.
 pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> {
-    let Ok(result) = restore_metered(payload, bytes_max, |_| Ok::<(), Infallible>(()));
+    let Ok(result) = restore_metered(payload, bytes_max, RequestLimits::DEFAULT.bytes, |_| {
+        Ok::<(), Infallible>(())
+    });
     result
 }
 
-/// Like [`restore`]. A short payload can decompress to a large value, so decoding is attempted with
-/// growing limits. Before each attempt, `charge` receives the bytes known so far, and may stop it.
+/// Like [`restore`], with `total_max` bytes for all elements. A short payload can decompress to a large
+/// value, so decoding is attempted with growing limits. Before each attempt, `charge` receives the
+/// bytes known so far, and may stop it.
 pub(crate) fn restore_metered<E>(
     payload: &[u8],
     bytes_max: usize,
+    total_max: usize,
     mut charge: impl FnMut(usize) -> Result<(), E>,
 ) -> Result<Result<Value, RestoreError>, E> {
-    let (mut allowance, total_max) = (payload.len(), bytes_max.saturating_mul(EXPANSION_MAX));
+    let mut allowance = payload.len();
     loop {
         charge(allowance)?;
         allowance = allowance.saturating_mul(ALLOWANCE_GROWTH).min(total_max);
-        match decode_payload(payload, bytes_max, allowance).transpose() {
+        match decode_payload(payload, (bytes_max, total_max), allowance).transpose() {
             None if allowance < total_max => {}
             result => return Ok(result.unwrap_or(Err(RestoreError::TooLong))),
         }
@@ -499,7 +502,7 @@ pub(crate) fn restore_metered<E>(
 /// Returns `None` if the compressed strings expand to more than `allowance` bytes.
 fn decode_payload(
     payload: &[u8],
-    bytes_max: usize,
+    (bytes_max, total_max): (usize, usize),
     allowance: usize,
 ) -> Result<Option<Value>, RestoreError> {
     let (body, checksum) = payload.split_last_chunk::<8>().ok_or(RestoreError::Corrupt)?;
@@ -510,7 +513,7 @@ fn decode_payload(
     }
     let mut input = Decoder::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
-    input.element_bytes_left = bytes_max.saturating_mul(EXPANSION_MAX);
+    input.element_bytes_left = total_max;
     input.decompressed_bytes_left = allowance as u64;
     let result = input.byte().and_then(|mut kind| {
         if kind == OPCODE_METADATA && dialect == Dialect::Redis {
@@ -588,7 +591,7 @@ mod tests {
                 charges.push(bytes);
                 Ok::<(), ()>(())
             };
-            (restore_metered(&payload, 250, charge).unwrap().map(drop), charges)
+            (restore_metered(&payload, 250, 4_000, charge).unwrap().map(drop), charges)
         };
         assert_eq!(restored(1), (Ok(()), vec![30, 120]));
         assert_eq!(restored(60), (Err(RestoreError::TooLong), vec![1_092]));

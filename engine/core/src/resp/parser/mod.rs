@@ -267,7 +267,7 @@ impl Cursor {
             usize::try_from(number).map_err(|_| invalid)?
         };
         if len > limits.bulk_bytes_max {
-            return Err(invalid);
+            return Err(ProtocolError::TooBigBulk);
         }
         if limits.authentication == Authentication::Pending && len > UNAUTHENTICATED_BULK_BYTES_MAX
         {

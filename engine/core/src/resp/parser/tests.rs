@@ -81,7 +81,7 @@ fn protocol_errors_match_redis() {
         ("*1\rx", "invalid multibulk length"),
         ("*1048577\r\n", "invalid multibulk length"),
         ("*1\r\n$-1\r\n", "invalid bulk length"),
-        ("*1\r\n$536870913\r\n", "invalid bulk length"),
+        ("*1\r\n$536870913\r\n", "invalid bulk length (max_value, request_memory)"),
         ("*1\r\nfoo", "expected '$', got 'f'"),
         ("*1\r\n\0", "expected '$', got '\\x00'"),
         ("*1\r\n\r\n", "expected '$', got '\\x0d'"),
@@ -128,7 +128,7 @@ fn limits_are_inclusive() {
     assert_eq!(encode(&["0123", "0123", "01"]).len(), 32);
     for (arguments, error) in [
         (&["a", "b", "c"][..], ProtocolError::InvalidMultibulkLength),
-        (&["GET", "key_5"], ProtocolError::InvalidBulkLength),
+        (&["GET", "key_5"], ProtocolError::TooBigBulk),
     ] {
         assert_eq!(parse_all(&encode(arguments), &limits).1, Some(error));
     }
@@ -146,7 +146,7 @@ fn unauthenticated_requests_have_stricter_limits() {
         ("*11\r\n", "Protocol error: unauthenticated multibulk length"),
         ("*1\r\n$16385\r\n", "Protocol error: unauthenticated bulk length"),
         ("*1048577\r\n", "Protocol error: invalid multibulk length"),
-        ("*1\r\n$536870913\r\n", "Protocol error: invalid bulk length"),
+        ("*1\r\n$536870913\r\n", "Protocol error: invalid bulk length (max_value, request_memory)"),
     ] {
         assert_eq!(error_message(stream.as_bytes(), &limits), text, "{stream:?}");
     }
@@ -158,7 +158,7 @@ fn unaddressable_lengths_are_always_refused() {
     let limits = Limits::new(usize::MAX, usize::MAX);
     for length in ["2147483647", "9223372036854775807"] {
         let text = error_message(format!("*1\r\n${length}\r\n").as_bytes(), &limits);
-        assert_eq!(text, "Protocol error: too big request");
+        assert_eq!(text, "Protocol error: too big request (input_limit)");
     }
 }
 

@@ -250,7 +250,7 @@ impl View {
 
     /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
     pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize> {
-        let max_bytes = self.value_bytes_max;
+        let max_bytes = self.value_bytes_max();
         self.rewrite(key, |value, _| {
             let bytes = value.len() + suffix.len();
             if bytes > max_bytes {
@@ -339,7 +339,7 @@ impl View {
     }
 
     pub(crate) fn value_bytes_max(&self) -> usize {
-        self.value_bytes_max
+        self.value_bytes_max.min(self.budget.limits().get().value_bytes_max())
     }
 
     pub(crate) const fn budget(&self) -> &WorkBudget {

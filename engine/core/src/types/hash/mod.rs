@@ -22,6 +22,8 @@ use crate::types::btree::open::{replace_collection, update_collection, with_coll
 
 /// The size up to which a hash stays a single value.
 const SMALL_HASH_BYTES: usize = 8 << 10;
+/// A hash that is written as a whole has pages above this size.
+const RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Edits of one hash, in any order. If several apply to one field, the last one wins.
 pub(crate) type Edits<'a> = SmallVec<[Edit<'a>; 4]>;
@@ -239,7 +241,7 @@ pub(crate) fn write_hash(
     expires_at: Option<WallTime>,
 ) -> Result<bool> {
     let fields = Fields::new(value);
-    if value.len() > view.value_bytes_max() {
+    if value.len() > view.value_bytes_max().min(RECORD_BYTES_MAX) {
         let replaces = view.contains(key)?;
         return write_large_hash(view, key, fields, expires_at).map(|()| replaces);
     }

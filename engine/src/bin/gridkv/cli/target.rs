@@ -204,8 +204,9 @@ impl Pipeline {
     fn flush_large(&mut self) -> Result<(), String> {
         let key = self.pending[0].key.clone();
         let Err(problem) = self.flush_batch() else { return Ok(()) };
-        let is_size_error =
-            problem.contains("invalid bulk length") || problem.contains("max_value");
+        let is_size_error = ["invalid bulk length", "max_value", "too big request"]
+            .iter()
+            .any(|it| problem.contains(it));
         if !is_size_error && !self.replies.is_empty() {
             return Err(problem);
         }
@@ -240,7 +241,7 @@ impl Pipeline {
                     requests.extend_from_slice(&self.requests[range]);
                     request.end = requests.len();
                     retries.push(request);
-                } else if text.contains("(max_value)") {
+                } else if text.contains("exceeds maximum allowed size") {
                     self.oversized_keys.push((self.database, request.key));
                 } else {
                     let name = request.key.escape_ascii();

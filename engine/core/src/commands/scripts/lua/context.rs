@@ -191,12 +191,12 @@ impl Context {
         Ok(())
     }
 
+    pub(super) fn memory_bytes_max(&self) -> usize {
+        self.pace.borrow().budget.limits().get().bytes
+    }
+
     /// Like [`Context::check`], for a function that is about to use a result buffer of `len` bytes.
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
-        if len > self.pace.borrow().budget.limits().get().bytes {
-            Err(self.abort(MEMORY_EXCEEDED))
-        } else {
-            self.check()
-        }
+        if len > self.memory_bytes_max() { Err(self.abort(MEMORY_EXCEEDED)) } else { self.check() }
     }
 }

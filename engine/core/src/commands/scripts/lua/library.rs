@@ -55,6 +55,9 @@ fn load_string(call: &Call<'_>, globals: &Table) -> Result<mlua::MultiValue> {
     let name = if call.get(2).is_some() { call.string(2)? } else { text.clone() };
     let name: Vec<u8> =
         name.as_bytes().iter().copied().take_while(|it| *it != 0).take(256).collect();
+    if let Err(message) = source::check_len(&text.as_bytes(), call.context.memory_bytes_max()) {
+        return (Value::Nil, message).into_lua_multi(call.lua);
+    }
     match source::compile(call.lua, &text.as_bytes(), &String::from_utf8_lossy(&name), globals) {
         Ok(function) => function.into_lua_multi(call.lua),
         Err(error) => (Value::Nil, error_message(&error)).into_lua_multi(call.lua),

@@ -198,13 +198,14 @@ fn with_lua<T>(
     result
 }
 
-/// Checks that a script compiles. This typically takes 25 ms for a script of the maximum size.
+/// Checks that a script compiles.
 ///
 /// # Errors
 ///
-/// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
+/// Returns the error reply for an invalid shebang, a syntax error, or a script that is too long.
 pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
+    source::check_len(source, budget.limits().get().bytes).map_err(Failure::limit)?;
     with_lua(budget, None, |interpreter| interpreter.compile(source).map(drop))
 }
 
@@ -217,7 +218,7 @@ pub(super) fn run(
     reply: &mut Reply<'_>,
 ) -> Result {
     let (flags, source) = split_shebang(script)?;
-    source::check_len(source).map_err(Failure::limit)?;
+    source::check_len(source, scope.budget().limits().get().bytes).map_err(Failure::limit)?;
     let (budget, link) = (scope.budget().clone(), scope.view.task_link().cloned());
     let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =

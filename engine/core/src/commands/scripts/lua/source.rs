@@ -13,32 +13,33 @@ use crate::exec::text;
 use crate::resp::failure::Failure;
 use crate::shard::Role;
 
-/// Maximum script length, in bytes. Compiling such a script typically takes 25 ms, and cannot be
-/// interrupted.
-pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
+/// A script of this length is accepted with any memory budget.
+const SCRIPT_BYTES_MIN: usize = 256 << 10;
 
 /// The size of the compiler's stack is a base, plus four times the highest measured use for each
 /// byte of source. Only the pages that are used become resident.
 const STACK_BYTES_MIN: usize = 4 << 20;
 const STACK_BYTES_PER_BYTE: usize = 1 << 10;
 
-/// Returns the message for a source that is too long.
-pub(super) fn check_len(source: &[u8]) -> Result<(), String> {
-    if source.len() > SCRIPT_BYTES_MAX {
-        return Err(format!("the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes"));
+/// Returns the message for a source whose compiler stack would exceed a budget of `memory_bytes`.
+/// Compiling cannot be interrupted, and typically takes 100 ms for each MiB.
+pub(super) fn check_len(source: &[u8], memory_bytes: usize) -> Result<(), String> {
+    let bytes_max = (memory_bytes / STACK_BYTES_PER_BYTE).max(SCRIPT_BYTES_MIN);
+    if source.len() > bytes_max {
+        return Err(format!("the script exceeds the limit of {bytes_max} bytes (request_memory)"));
     }
     Ok(())
 }
 
 /// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the
-/// interpreter does not verify it, so it could read and write the memory of the process.
+/// interpreter does not verify it, so it could read and write the memory of the process. The
+/// source must have passed [`check_len`].
 pub(super) fn compile(
     lua: &Lua,
     source: &[u8],
     name: &str,
     globals: &Table,
 ) -> mlua::Result<Function> {
-    check_len(source).map_err(Error::runtime)?;
     let source = strip_luau_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
     // Optimized code is faster only in an environment whose built-in functions are those of Luau.
@@ -161,7 +162,7 @@ mod tests {
             deeper + usize::from(black_box(&frame)[0])
         }
         assert_eq!(
-            on_compiler_stack(SCRIPT_BYTES_MAX, || Ok(use_stack(64 << 10))).unwrap(),
+            on_compiler_stack(SCRIPT_BYTES_MIN, || Ok(use_stack(64 << 10))).unwrap(),
             64 << 10
         );
     }

@@ -20,8 +20,8 @@ use crate::resp::client::{Element, ReadOutcome};
 use crate::resp::header::parse_integer;
 use crate::resp::{Protocol, Reply};
 
-/// Largest depth of nested tables in the result of a script.
-const DEPTH_MAX: usize = 32;
+/// Largest depth of nested tables in the result of a script. It bounds the recursion and ends cycles.
+const DEPTH_MAX: usize = 500;
 /// An upper bound for the framing of one reply element, in bytes.
 const FRAMING_BYTES: usize = 16;
 /// The number of elements that are converted between two checks of the time limit.
