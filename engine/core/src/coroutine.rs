@@ -17,6 +17,9 @@ const SPARE_COUNT_MAX: usize = 32;
 /// [`checkpoint`] pauses once in this many calls.
 const CHECKPOINT_INTERVAL: u32 = 256;
 const LONG_VALUE_BYTES: usize = 8 << 10;
+const COPY_STEP_BYTES: usize = 1 << 20;
+/// An upper bound on what a reply adds to an element.
+const FRAMING_BYTES: usize = 64;
 
 thread_local! {
     /// Set only while this thread runs on the stack of the coroutine that owns the yielder.
@@ -111,6 +114,22 @@ pub(crate) fn paced<I: IntoIterator>(items: I) -> impl Iterator<Item = I::Item> 
     items.into_iter().inspect(|_| checkpoint())
 }
 
+/// Makes room for about `len` more bytes. A large buffer is copied to its new memory in steps.
+#[inline]
+pub(crate) fn reserve(buffer: &mut Vec<u8>, len: usize) {
+    #[cold]
+    fn grow(buffer: &mut Vec<u8>, len: usize) {
+        let old = std::mem::replace(buffer, Vec::with_capacity(2 * (buffer.len() + len)));
+        for chunk in old.chunks(COPY_STEP_BYTES) {
+            buffer.extend_from_slice(chunk);
+            pause();
+        }
+    }
+    if buffer.len() > COPY_STEP_BYTES && buffer.capacity() - buffer.len() < len + FRAMING_BYTES {
+        grow(buffer, len);
+    }
+}
+
 /// A stable sort with a [`checkpoint`] in each comparison.
 pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     items.sort_by(|a, b| {
@@ -124,6 +143,19 @@ mod tests {
     use std::rc::Rc;
 
     use super::*;
+
+    #[test]
+    fn large_buffer_grows_in_steps() {
+        let mut growth = Coroutine::new(|| {
+            let mut buffer = vec![7; 3 * COPY_STEP_BYTES];
+            reserve(&mut buffer, 1);
+            buffer
+        })
+        .unwrap();
+        assert!((0..3).all(|_| growth.resume().is_none()));
+        let buffer = growth.resume().unwrap();
+        assert!(buffer == vec![7; 3 * COPY_STEP_BYTES] && buffer.capacity() > buffer.len());
+    }
 
     #[test]
     fn coroutines_interleave_and_free_their_variables() {

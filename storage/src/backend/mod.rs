@@ -36,9 +36,8 @@ use std::time::Duration;
 
 use ambassador::delegatable_trait;
 use bytes::Bytes;
-use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Slot, Timestamp, Token, TokenKey, Version, WallTime};
 
 pub use self::error::{Error, ReadError};
 pub use self::eviction::Eviction;
@@ -275,6 +274,15 @@ pub trait Records {
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         apply_admitted(self, mutations, now);
     }
+
+    /// Lets several calls of [`Records::apply_all`] apply the batch that was just admitted, or returns
+    /// false. Until [`Records::end_batch`], other writes get [`Error::Busy`], and a crash undoes all.
+    fn begin_batch(&mut self) -> bool {
+        false
+    }
+
+    /// Ends the batch for which [`Records::begin_batch`] returned true.
+    fn end_batch(&mut self) {}
 
     /// Prefetches the memory that lookups of `tokens` will access: first all index buckets, then
     /// all records. This is only a hint, and works best with 8 to 32 tokens per call.

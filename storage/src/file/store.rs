@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gridkv_cluster::Timestamp;
 use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
 use super::format::record_bytes;
 use super::index::{KeyId, RecordMeta};
@@ -18,12 +17,11 @@ use super::reads::{Purpose, ReadRequest};
 use super::replication::ScanItem;
 use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
-use crate::backend::Revocable;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
-    RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Stats, Step, Ticket,
-    Tombstones, apply_admitted,
+    RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Revocable, Stats, Step,
+    Ticket, Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
@@ -178,6 +176,14 @@ impl<D: Disk> Records for FileStorage<D> {
         apply_admitted(self, mutations, now);
         self.log.set_in_batch(false);
         self.memory_bytes_max = saved_limit;
+    }
+
+    fn begin_batch(&mut self) -> bool {
+        self.log.open_batch()
+    }
+
+    fn end_batch(&mut self) {
+        self.log.close_batch();
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {

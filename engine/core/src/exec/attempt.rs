@@ -16,17 +16,18 @@
 //!   plain writes of the slot. Only an eviction or a flush can then cause another execution.
 
 use gridkv_cluster::leader::slots;
+use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
 use super::task::{Step, Task};
-use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
-use crate::shard::view::task_reads::{Exchange, Read, Usage};
-use crate::shard::{Key, Role, Shards, View};
-
 use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
 use crate::reply_to::PartOutcome;
 use crate::root::Id;
+use crate::shard::view::stepped_batch::SteppedBatch;
+use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
+use crate::shard::view::task_reads::{Exchange, Read, Usage};
+use crate::shard::{Key, Role, Shards, View};
 
 /// Work that owns its arguments. It appends its reply, if any, to the buffer.
 pub(crate) type Detached = Box<dyn FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome>;
@@ -54,6 +55,8 @@ struct Suspended {
     /// `None` until it can start.
     execution: Option<Execution>,
     has_restarted: bool,
+    may_commit_in_steps: bool,
+    batch: Option<SteppedBatch>,
 }
 
 /// The outcome of a request, and its reply.
@@ -76,8 +79,19 @@ impl Attempt {
         Self((view.store().missing.needs_task || has_missed_page).then(Box::default))
     }
 
+    /// Lets the next step start a [`SteppedBatch`]. The caller must then keep its invariants while
+    /// [`Attempt::is_committing`].
+    pub(crate) fn allow_commit_in_steps(&mut self, is_allowed: bool) {
+        self.0.iter_mut().for_each(|it| it.may_commit_in_steps = is_allowed);
+    }
+
+    /// Returns true if some, but not all, of its writes are applied.
+    pub(crate) fn is_committing(&self) -> bool {
+        self.0.as_ref().and_then(|it| it.batch.as_ref()).is_some_and(|it| !it.is_complete())
+    }
+
     /// Runs the request on the shard of `token`, or its next step. The last step applies the writes
-    /// and appends the reply to `out`. After an error, nothing has changed.
+    /// and appends the reply to `out`. After an error, nothing has changed unless it is committing.
     ///
     /// A leader may have to execute its batch again. A task's result is then reused.
     #[inline]
@@ -135,7 +149,11 @@ impl Suspended {
             },
         };
         let saved_now = std::mem::replace(&mut view.store().shard.now, execution.now);
-        let is_valid = execution.advance(view, self.has_restarted);
+        let is_valid = if self.batch.is_some() {
+            Ok(true)
+        } else {
+            execution.advance(view, self.has_restarted)
+        };
         view.store().shard.now = saved_now;
         if !is_valid? {
             gridkv_cluster::probe!(true, "a task starts over");
@@ -144,16 +162,18 @@ impl Suspended {
         }
         let output = execution.output.as_mut().expect("the task has completed");
         let output = output.as_mut().map_err(|error| error.clone())?;
-        let (part, reply) = &output.result;
-        if *part != PartOutcome::Failed {
-            commit_task(view, output)?;
+        let part = output.result.0;
+        if part != PartOutcome::Failed && self.batch.is_none() {
+            self.batch = commit_task(view, output, self.may_commit_in_steps)?;
+        }
+        if let Some(batch) = &mut self.batch {
+            batch.step(view, &mut output.writes)?;
         }
         gridkv_cluster::probe!(true, "a task completes");
-        let part = *part;
         if out.is_empty() && !view.is_in_batch() {
             *out = std::mem::take(&mut output.result.1);
         } else {
-            out.extend_from_slice(reply);
+            out.extend_from_slice(&output.result.1);
         }
         Ok(part)
     }
@@ -277,21 +297,34 @@ impl Execution {
     }
 }
 
-/// Makes the writes of a task those of the running call. After an error, nothing has changed.
-fn commit_task<T>(view: &mut View, Output { writes, absent, .. }: &Output<T>) -> Result<()> {
+/// Makes the writes of a task those of the running call, or returns the batch that applies them.
+/// After an error, nothing has changed.
+fn commit_task<T>(
+    view: &mut View,
+    Output { writes, absent, .. }: &Output<T>,
+    in_steps: bool,
+) -> Result<Option<SteppedBatch>> {
     view.budget().add(writes.len() * WorkBudget::REQUEST);
     if view.is_in_batch() {
         view.batch.absent.extend_from_slice(absent);
-        return writes.iter().try_for_each(|it| {
+        writes.iter().try_for_each(|it| {
             let mutation = it.mutation(Version::ZERO);
             view.with_role(it.role, |view| view.write_in_batch(it.token, mutation)).map(drop)
-        });
+        })?;
+        return Ok(None);
     }
-    if view.store().shard.has_log {
+    let store = view.store();
+    if store.shard.has_log() {
         // Some stores must read from disk to know whether a key exists.
-        try_map_all(writes, |it| view.contains(Key { bytes: &it.key, token: it.token }))?;
+        try_map_all(writes, |it| store.contains(Key { bytes: &it.key, token: it.token }))?;
     }
-    let mutations = view.store().shard.assign_versions(writes);
-    let role = Role::of_all(writes.iter().map(|it| it.role));
-    view.store().commit(&mutations, role)
+    let mutations = store.shard.assign_versions(writes);
+    store.admit(&mutations, Role::of_all(writes.iter().map(|it| it.role)))?;
+    // The keyspace events of a request follow from the writes of its last step.
+    let in_steps = in_steps && writes.last().is_some_and(|it| !is_hidden(&it.key));
+    let batch = in_steps.then(|| SteppedBatch::begin(view, writes, &mutations)).flatten();
+    if batch.is_none() {
+        view.store().apply_all(&mutations);
+    }
+    Ok(batch)
 }

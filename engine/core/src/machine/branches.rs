@@ -309,7 +309,7 @@ impl Core {
     }
 
     /// Starts all work that may be admitted.
-    fn admit_waiters(&mut self) {
+    pub(super) fn admit_waiters(&mut self) {
         while let Some(work) = self.locks.admit() {
             match work {
                 Waiter::Keys(id) | Waiter::AllKeys(id) => self.lock_branch(id),

@@ -52,7 +52,7 @@ fn try_recover(disks: &[SimulatedDisk; 2], mut tick_count: usize) -> io::Result<
 }
 
 /// Crashes, also at each step of the recovery, and returns the replies to `lines`.
-fn after_crash(disks: &[SimulatedDisk; 2], lines: &[&str]) -> Vec<String> {
+pub(super) fn after_crash(disks: &[SimulatedDisk; 2], lines: &[&str]) -> Vec<String> {
     let mut pair = (0..).find_map(|tick_count| try_recover(disks, tick_count).ok()).unwrap();
     pair.send_all(lines);
     pair.run_until_idle();

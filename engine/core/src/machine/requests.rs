@@ -416,7 +416,17 @@ impl Core {
             }
             (QueuedWork::Request(request, mut attempt), None) => {
                 let mut out = Vec::new();
+                // Work on all keys bypasses the key's queue, so it waits for such a commit as for a lock.
+                let was_committing = attempt.is_committing();
+                attempt.allow_commit_in_steps(
+                    self.replication.is_none() && !self.locks.is_admission_closed(),
+                );
                 let result = request.run_queued(&mut self.shards, &mut attempt, &mut out);
+                match (was_committing, attempt.is_committing()) {
+                    (false, true) => self.locks.admit_running(),
+                    (true, false) => self.locks.leave(),
+                    _ => {}
+                }
                 let shard = self.shards.by_token(request.token);
                 let done = Completed { result, hold: shard.store().take_hold() };
                 if shard.store().must_retry() {
@@ -427,6 +437,9 @@ impl Core {
                         self.outputs.push_back(CoreOutput::ReplyPart(slot, done.result, out));
                     }
                     reply_to => self.reply_when_durable(reply_to, &done, &out),
+                }
+                if was_committing {
+                    self.admit_waiters();
                 }
             }
             (QueuedWork::Job(job, attempt), error) if error.is_some() || !job.is_wanted() => {

@@ -2,7 +2,7 @@
 
 use gridkv_storage::disk::SimulatedDisk;
 
-use super::recovery_tests::{disks, pair_on};
+use super::recovery_tests::{after_crash, disks, pair_on};
 use super::tests::Pair;
 
 fn probe_count(name: &str) -> u64 {
@@ -55,4 +55,51 @@ fn chain_of_undeclared_keys_runs_once() {
     pair.exec(&["EVAL local\tk=0;for\ti=1,200\tdo\tk=redis.call('get',k)end;return\tk 0"]);
     pair.run_until_replied();
     assert_eq!((&*pair.replies[200], probe_count("a transaction starts over")), ("*1 $3 200", 0));
+}
+
+/// Sends a request, and runs the cores until its commit has paused.
+fn pair_within_commit(disks: &[SimulatedDisk; 2], send: impl FnOnce(&mut Pair)) -> Pair {
+    let mut pair = pair_on(disks);
+    pair.send("SET b{b} old");
+    pair.run_until_idle();
+    for core in &mut pair.cores {
+        core.shards.views().for_each(|view| view.set_step_work(8 << 10));
+    }
+    probe_count("");
+    send(&mut pair);
+    let has_paused = (0..400).any(|id| {
+        pair.run_iteration(id % 2);
+        probe_count("a commit pauses") > 0
+    });
+    assert!(has_paused);
+    pair
+}
+
+#[test]
+fn stepped_command_is_isolated_from_exclusive_scripts() {
+    let disks = disks();
+    let push = format!("RPUSH b{}", format!(" {}", "v".repeat(3_000)).repeat(100));
+    let mut pair = pair_within_commit(&disks, |pair| pair.send(&push));
+    pair.exec(&["EVAL redis.call('dbsize')return\tredis.call('llen','b') 0"]);
+    pair.send_all(&["GET b{b}", "SET b{b} new"]);
+    pair.run_until_idle();
+    assert_eq!(pair.replies[1..], [":100", "*1 :100", "$3 old", "+OK"]);
+}
+
+#[test]
+fn stepped_transaction_is_atomic_across_a_crash() {
+    let sets = (0..20).flat_map(|it| ["a", "b"].map(|tag| format!("SET {{{tag}}}{it} v")));
+    let sets: Vec<_> = sets.collect();
+    let sets: Vec<_> = sets.iter().map(String::as_str).collect();
+    let reads = ["GET {a}0", "GET {a}19", "GET {b}0", "GET {b}19"];
+    for iteration_count in 0.. {
+        let disks = disks();
+        let mut pair = pair_within_commit(&disks, |pair| pair.exec(&sets));
+        (0..iteration_count).for_each(|id| _ = pair.run_iteration(id % 2));
+        let replies = after_crash(&disks, &reads);
+        assert!(replies.iter().all(|it| *it == replies[0]), "{replies:?}");
+        if !pair.replies[1].is_empty() {
+            return assert_eq!(replies[0], "$1 v");
+        }
+    }
 }

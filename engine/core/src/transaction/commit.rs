@@ -11,6 +11,7 @@ use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
 use crate::root::Id;
 use crate::shard::sequencer::{Decision, ShardIds};
+use crate::shard::view::stepped_batch::{SteppedBatch, write_work};
 use crate::shard::view::write_set::KeyWrite;
 use crate::shard::{Key, Role, Shard, Shards, Store};
 
@@ -38,6 +39,8 @@ pub(crate) struct Commit {
     pub(crate) has_holds: bool,
     /// The pages of new collections that remain to be written, once they have been set apart.
     new_pages: Option<Vec<KeyWrite>>,
+    /// The shards that are applying their writes in steps.
+    batches: Vec<(u16, SteppedBatch)>,
 }
 
 impl Commit {
@@ -80,8 +83,12 @@ impl Commit {
         }
         if self.done_count == 0 {
             self.write_new_pages(shards)?;
-            self.done_count = self.admit_and_apply(shards)?;
+            (self.done_count, self.batches) = self.admit_and_apply(shards)?;
             self.decision = None;
+        }
+        while let Some((index, batch)) = self.batches.last_mut() {
+            batch.step(shards.by_index(*index), &mut self.writes)?;
+            self.batches.pop();
         }
         // Without a log, a crash cannot expose a partial commit, so a large one is spread over
         // several event loop iterations.
@@ -125,8 +132,8 @@ impl Commit {
         marked.map(|it| it.marker_write(&self.marked, self.decision.as_deref())).collect()
     }
 
-    /// Writes the pages of large new collections in steps, because a log takes the other writes in one
-    /// step. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
+    /// Writes the pages of large new collections in steps, during which the shard accepts other
+    /// writes. Nothing refers to the pages until then. The sweep waits for the lock of their root, and
     /// deletes them if the commit fails.
     fn write_new_pages(&mut self, shards: &mut Shards) -> Result<()> {
         if self.new_pages.is_none()
@@ -188,21 +195,28 @@ impl Commit {
     }
 
     /// Admits the writes, and applies them if they must be applied together or fit into this
-    /// iteration. Returns the number applied.
-    fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize> {
+    /// iteration. Returns their number, and the batches that apply them in steps.
+    fn admit_and_apply(&self, shards: &mut Shards) -> Result<(usize, Vec<(u16, SteppedBatch)>)> {
         let markers = self.markers(shards);
         let by_shard = self.admit(shards, &markers)?;
         if !shards.have_logs() && writes_per_iteration(&self.writes) < self.writes.len() {
-            return Ok(0);
+            return Ok((0, Vec::new()));
         }
-        for (store, mutations) in shards.stores().zip(&by_shard) {
-            match self.decision.as_ref().filter(|_| self.marked.contains(&store.shard.index())) {
-                Some(decision) => store.apply_marked(decision.serial, mutations),
-                None => store.apply_all(mutations),
+        let mut batches = Vec::new();
+        for (view, mutations) in shards.views().zip(&by_shard) {
+            let index = view.store().shard.index();
+            let is_marked = self.marked.contains(&index);
+            let (marker, writes) = mutations.split_at(usize::from(is_marked));
+            let batch = SteppedBatch::begin(view, &self.writes, writes);
+            let mutations = if batch.is_some() { marker } else { mutations };
+            batches.extend(batch.map(|it| (index, it)));
+            match self.decision.as_ref().filter(|_| is_marked) {
+                Some(decision) => view.store().apply_marked(decision.serial, mutations),
+                None => view.store().apply_all(mutations),
             }
         }
         shards.budget().add(self.writes.iter().map(cost).sum());
-        Ok(self.writes.len())
+        Ok((self.writes.len(), batches))
     }
 }
 
@@ -212,7 +226,7 @@ fn exists(shards: &mut Shards, write: &KeyWrite) -> Result<bool> {
 }
 
 fn cost(write: &KeyWrite) -> usize {
-    WorkBudget::REQUEST + write.value.as_ref().map_or(0, Vec::len)
+    write_work(write.value.as_deref())
 }
 
 /// Returns the number of writes to apply in one event loop iteration, which is at least one.

@@ -41,8 +41,7 @@ use super::log::{Append, AppendError, FileMeta, FileState, OldestSegments, Prior
 use super::purge::Purge;
 use super::recovery::scan;
 use super::{FileStorage, is_expired};
-use crate::backend::LogPosition;
-use crate::backend::Revocable;
+use crate::backend::{LogPosition, Revocable};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
 /// Bytes per read, unless a single commit is longer.
@@ -327,7 +326,9 @@ impl<D: Disk> FileStorage<D> {
             tombstone_bytes += retained - file.compacted_bytes();
             // An oversized segment would otherwise keep its dead data until more is written.
             let is_complete = file.state == FileState::Sealed
-                || (file.state == FileState::Active && u64::from(file.data_end) > segment_bytes);
+                || (file.state == FileState::Active
+                    && !self.log.is_batch_open()
+                    && u64::from(file.data_end) > segment_bytes);
             if !is_complete || !self.can_copy(number, retained) {
                 continue;
             }

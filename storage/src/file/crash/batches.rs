@@ -33,6 +33,13 @@ impl Simulation {
             admitted = self.store.admit(&mutations, self.now);
         }
         match admitted {
+            Ok(()) if self.rng.bool() && self.store.begin_batch() => {
+                for part in mutations.chunks(2) {
+                    self.store.apply_all(part, self.now);
+                    self.tick();
+                }
+                self.store.end_batch();
+            }
             Ok(()) => self.store.apply_all(&mutations, self.now),
             Err(error) => return self.on_rejected(error),
         }

@@ -21,7 +21,7 @@ impl<D: Disk> Wal<D> {
             let is_compaction = priority == Priority::Compaction;
             return Err(if is_compaction { AppendError::Busy } else { AppendError::Unwritable });
         }
-        if priority != Priority::Compaction && self.is_sync_overdue() {
+        if self.batch.is_open || (priority != Priority::Compaction && self.is_sync_overdue()) {
             return Err(AppendError::Busy);
         }
         if priority.adds_data() {
@@ -57,8 +57,24 @@ impl<D: Disk> Wal<D> {
 
     /// Sets whether the following records belong to an admitted batch.
     pub(in crate::file) fn set_in_batch(&mut self, is_in_batch: bool) {
-        assert_ne!(self.is_in_batch, is_in_batch, "batches cannot be nested");
-        self.is_in_batch = is_in_batch;
+        assert_ne!(self.batch.is_appending, is_in_batch, "batches cannot be nested");
+        self.batch.is_appending = is_in_batch;
+    }
+
+    /// Lets the admitted batch span several ticks. Returns false if earlier records would have to wait
+    /// for it, which is the case only if it is small.
+    pub(in crate::file) fn open_batch(&mut self) -> bool {
+        assert!(!self.batch.is_open, "batches cannot be nested");
+        self.batch.is_open = self.open_commit.is_none();
+        self.batch.is_open
+    }
+
+    pub(in crate::file) const fn close_batch(&mut self) {
+        self.batch.is_open = false;
+    }
+
+    pub(in crate::file) const fn is_batch_open(&self) -> bool {
+        self.batch.is_open
     }
 
     /// Returns true if a record fits into the active segment, and leaves the reserve.
@@ -135,6 +151,7 @@ impl<D: Disk> Wal<D> {
         let can_accept = has_space
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit_bytes != Some(0)
+            && !self.batch.is_open
             && !self.is_sync_overdue();
         // After a failure, waiting clients must retry so that they receive the error.
         self.has_failed || self.is_blocked() || can_accept

@@ -80,7 +80,7 @@ impl<D: Disk> Wal<D> {
         self.on_writable();
         match in_flight {
             InFlight::Commit { commit, is_durable, started_at } => {
-                self.is_batch_partly_written = commit.is_continued;
+                self.batch.is_partly_written = commit.is_continued;
                 if !commit.is_continued {
                     self.written = commit.position;
                     let end = size_u32(commit.offset + commit.bytes.len());

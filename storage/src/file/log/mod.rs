@@ -96,6 +96,17 @@ struct ActiveSegment {
     toc: TocBuilder,
 }
 
+/// The progress of atomic batches.
+#[derive(Default)]
+struct BatchState {
+    /// True while a batch is appended. Its space was admitted as a whole.
+    is_appending: bool,
+    /// True while a batch spans several ticks. No other record is appended, and the open commit waits.
+    is_open: bool,
+    /// True if some, but not all, commits of the next position are written.
+    is_partly_written: bool,
+}
+
 /// The purpose of an in-flight operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -168,6 +179,10 @@ pub(super) struct RecoveredWal {
 }
 
 impl RecoveredWal {
+    fn largest_file_bytes(&self) -> Option<usize> {
+        self.files.iter().flatten().map(|file| file.bytes as usize).max()
+    }
+
     fn free_files(&self) -> Vec<FileId> {
         let numbered = (0..).map(FileId).zip(&self.files);
         let is_free = |file: &Option<FileMeta>| file.is_some_and(|it| it.state == FileState::Free);
@@ -210,8 +225,6 @@ pub(super) struct Wal<D> {
     /// Position of the last commit that was opened.
     position: LogPosition,
     written: LogPosition,
-    /// True if some, but not all, commits of the position after `written` are written.
-    is_batch_partly_written: bool,
     durable: LogPosition,
     /// End of the durable part of the WAL.
     durable_end: LogLocation,
@@ -231,8 +244,7 @@ pub(super) struct Wal<D> {
     /// The floor in the header being written, and in the last durable header.
     pending_floor: Version,
     durable_floor: Version,
-    /// True while an atomic batch is appended. Its space was admitted as a whole.
-    is_in_batch: bool,
+    batch: BatchState,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
     totals: FileTotals,
@@ -287,9 +299,8 @@ impl<D: Disk> Wal<D> {
         recovered: RecoveredWal,
         token_key_id: u64,
     ) -> Self {
-        let free = recovered.free_files();
+        let (free, largest) = (recovered.free_files(), recovered.largest_file_bytes());
         let RecoveredWal { files, segment_max, version_max, floor } = recovered;
-        let largest = files.iter().flatten().map(|file| file.bytes as usize).max();
         Self {
             disk,
             segment_bytes,
@@ -312,7 +323,6 @@ impl<D: Disk> Wal<D> {
             sealing: VecDeque::new(),
             position: LogPosition(0),
             written: LogPosition(0),
-            is_batch_partly_written: false,
             durable: LogPosition(0),
             durable_end: LogLocation::default(),
             written_end: LogLocation::default(),
@@ -325,7 +335,7 @@ impl<D: Disk> Wal<D> {
             prior_end: None,
             pending_floor: Version::ZERO,
             durable_floor: Version::ZERO,
-            is_in_batch: false,
+            batch: BatchState::default(),
             full_until: None,
             totals: FileTotals::default(),
             cannot_resume: false,
@@ -393,7 +403,7 @@ impl<D: Disk> Wal<D> {
             Some(_) => record_bytes_max(payload),
             None => record_bytes(payload),
         };
-        if self.is_in_batch {
+        if self.batch.is_appending {
             self.continue_batch(bytes);
         } else {
             self.admit(bytes, append.priority)?;
@@ -533,14 +543,18 @@ impl<D: Disk> Wal<D> {
             return Err(AppendError::Failed);
         }
         match &self.active {
+            _ if self.batch.is_open => Err(AppendError::Busy),
             Some(active) if active.toc.count() == 0 => Ok(()),
             _ => self.roll(priority, 0),
         }
     }
 
-    /// Closes the WAL to appends and starts sealing the last segment.
+    /// Closes the WAL to appends and starts sealing the last segment, unless recovery must truncate it.
     pub(super) fn close(&mut self) {
         self.is_closed = true;
+        if self.batch.is_open {
+            return;
+        }
         self.close_commit();
         if let Some(active) = self.active.take() {
             if active.toc.count() == 0 {

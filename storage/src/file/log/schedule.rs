@@ -79,7 +79,9 @@ impl<D: Disk> Wal<D> {
         if !self.queue.is_empty() {
             return true;
         }
-        let Some(open) = &self.open_commit else { return false };
+        let Some(open) = self.open_commit.as_ref().filter(|_| !self.batch.is_open) else {
+            return false;
+        };
         self.sync_target >= open.position
             || (open.bytes.len() >= COMMIT_BYTES_LAZY && !self.is_short())
             || self.is_flush_due()
@@ -87,7 +89,7 @@ impl<D: Disk> Wal<D> {
 
     /// Returns true if written records must be made durable as soon as possible.
     pub(super) fn should_sync(&self) -> bool {
-        self.sync_target > self.durable
+        self.sync_target > self.durable && !self.unsynced.is_empty()
     }
 
     /// Returns true if written records must be synced before more is written. Under heavy load

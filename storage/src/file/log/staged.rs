@@ -40,7 +40,7 @@ impl<D: Disk> Wal<D> {
             return None;
         }
         // A record outside the in-memory commits has been written and is waiting for a sync.
-        let written = LogPosition(self.written.0 + u64::from(self.is_batch_partly_written));
+        let written = LogPosition(self.written.0 + u64::from(self.batch.is_partly_written));
         Some(self.find_commit(location).map_or(written, |commit| commit.position))
     }
 

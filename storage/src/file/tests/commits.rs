@@ -260,8 +260,12 @@ fn large_batch() -> Model {
     (0..12).map(|number| (key(number), vec![1; 110_000])).collect()
 }
 
-/// Applies a batch, waiting like a client. Its versions start at `first`.
-fn apply_batch(fx: &mut Fixture, batch: &Model, first: u64) -> Result<(), Error> {
+/// Admits a batch, waiting like a client. Its versions start at `first`.
+fn admit_batch<'b>(
+    fx: &mut Fixture,
+    batch: &'b Model,
+    first: u64,
+) -> Result<Vec<(Token, Mutation<'b>)>, Error> {
     let mutations = batch.iter().zip(first..).map(|((key, value), number)| {
         (contract::token_of(key), Mutation::new(key, Some(value), contract::version(number)))
     });
@@ -269,8 +273,35 @@ fn apply_batch(fx: &mut Fixture, batch: &Model, first: u64) -> Result<(), Error>
     loop {
         match fx.store.admit(&mutations, START) {
             Err(error @ Error::Busy(_)) => fx.wait_if_busy(error),
-            admitted => return admitted.map(|()| fx.store.apply_all(&mutations, START)),
+            admitted => return admitted.map(|()| mutations),
         }
+    }
+}
+
+fn apply_batch(fx: &mut Fixture, batch: &Model, first: u64) -> Result<(), Error> {
+    admit_batch(fx, batch, first).map(|mutations| fx.store.apply_all(&mutations, START))
+}
+
+#[test]
+fn open_batch_delays_writes_and_durability() {
+    for is_ended in [false, true] {
+        let ((mut fx, disk), batch) = (Fixture::new(1), large_batch());
+        let mutations = admit_batch(&mut fx, &batch, 100).unwrap();
+        assert!(fx.store.begin_batch());
+        for part in mutations.chunks(4) {
+            fx.store.apply_all(part, START);
+            fx.store.request_commit();
+            (0..100).for_each(|_| fx.tick());
+            assert!(fx.store.durable() < fx.store.appended());
+        }
+        assert!(matches!(fx.store.roll(), Err(Error::Busy(_))));
+        let Err(Error::Busy(ticket)) = fx.write(b"other", None, None) else { panic!("it waits") };
+        if is_ended {
+            fx.store.end_batch();
+            fx.wait_for(ticket).unwrap();
+        }
+        fx.store.close();
+        fx.crash(&disk).assert_contents(&if is_ended { batch.clone() } else { Model::new() });
     }
 }
 
@@ -323,10 +354,12 @@ fn oversized_records_survive_compaction_and_restarts() {
 #[test]
 fn idle_store_deletes_a_dead_oversized_segment() {
     let (mut fx, disk) = Fixture::new(1);
+    // The first segment stays, so the oversized one is freed last.
+    (0..12).for_each(|number| fx.set(&key(number), &[7; 4_000]));
     fx.set(b"key", &vec![7; 20 * SEGMENT_BYTES as usize]);
     fx.delete(b"key");
     fx.run_until_idle(&disk);
-    assert!(fx.stats().disk_bytes <= 4 * u64::from(SEGMENT_BYTES), "{:?}", fx.stats());
+    assert!(fx.stats().disk_bytes <= 6 * u64::from(SEGMENT_BYTES), "{:?}", fx.stats());
 }
 
 #[test]

@@ -61,7 +61,10 @@ impl Quota {
 
     #[inline]
     pub(super) fn write(&mut self, reply: &mut Reply<'_>, element: &[u8]) -> Result {
-        self.charge(element).map(|()| reply.bulk(element))
+        self.charge(element)?;
+        crate::coroutine::reserve(reply.buffer(), element.len());
+        reply.bulk(element);
+        Ok(())
     }
 }
 

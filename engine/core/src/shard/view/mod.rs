@@ -13,6 +13,7 @@ mod once;
 mod options;
 pub(crate) mod pages;
 mod records;
+pub(crate) mod stepped_batch;
 pub(crate) mod suspension;
 pub(crate) mod task_reads;
 pub mod write_set;

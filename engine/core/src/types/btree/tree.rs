@@ -137,7 +137,7 @@ impl Collection<'_> {
             let max_bytes = self.value_bytes_max;
             return Err(Error::ValueTooLarge { bytes: bytes.len(), max_bytes });
         }
-        crate::coroutine::checkpoint_for(bytes);
+        self.source.charge(bytes.len())?;
         let frame = self.pager.allocate(self.source)?;
         self.pager[frame].0.reserve(bytes.len() + size_of::<u32>());
         self.pager[frame].0.extend_from_slice(bytes);
