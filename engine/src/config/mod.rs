@@ -291,6 +291,7 @@ impl Config {
     }
 
     /// Returns the maximum size of a value that a client may send.
+    #[cfg(feature = "node")]
     pub(crate) fn value_bytes_max(&self) -> usize {
         self.max_value.min(self.request_limits().value_bytes_max())
     }

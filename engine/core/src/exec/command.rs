@@ -112,7 +112,7 @@ pub enum KeyOp {
     Set,
 }
 
-/// A row of the [`table`].
+/// A row of the command table.
 #[derive(Clone, Copy)]
 pub struct Command {
     /// The name in lowercase.

@@ -1,5 +1,5 @@
-//! The data types, independent of any client protocol. [`List`], [`Set`], [`SortedSet`] and
-//! [`Stream`] are typed views of a [`Collection`]; a [`HyperLogLog`] is a string.
+//! The data types, independent of any client protocol. `List`, `Set`, `SortedSet` and
+//! `Stream` are typed views of a [`Collection`]; a `HyperLogLog` is a string.
 //!
 //! Any method of a view that returns a `Result` can fail with [`Error::Busy`] if a page is on disk,
 //! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.

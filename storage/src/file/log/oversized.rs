@@ -68,7 +68,8 @@ impl<D: Disk> Wal<D> {
         let file_bytes = self.file_bytes_for(bytes).next_multiple_of(SEGMENT_BYTES_MIN);
         let fits = |file: &FileId| self.fits_file(self.file(*file), bytes);
         let (spare, free) = (self.spare.filter(fits), self.free.iter().position(fits));
-        let existing = spare.or(free.map(|at| self.free[at])).map(|file| capacity(self.file(file)));
+        let existing =
+            spare.or_else(|| free.map(|at| self.free[at])).map(|file| capacity(self.file(file)));
         // These terms bound the growth of the shares of compaction and of deletions.
         let size = existing.unwrap_or(file_bytes as u64);
         let growth = size.saturating_sub(self.totals.oversized_bytes) + size / 16;

@@ -125,7 +125,7 @@ impl Replica {
         }
         self.run_count += 1;
         let (version, value) =
-            self.effects.writes.clone().or(self.record.clone()).unwrap_or_default();
+            self.effects.writes.clone().or_else(|| self.record.clone()).unwrap_or_default();
         if version > Version::ZERO && !version.is_from_leader() {
             self.effects.witnesses.push((TOKEN, KEY.into()));
         }

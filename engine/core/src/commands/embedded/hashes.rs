@@ -14,7 +14,7 @@ pub type FieldMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The hash stored under one key. See [`View::hash`].
 ///
-/// All methods fail with [`Error::WrongType`] if the key holds a string, and otherwise with the
+/// All methods fail with `Error::WrongType` if the key holds a string, and otherwise with the
 /// errors of [`View::get`] or [`View::set`]. An absent key is treated as an empty hash.
 #[derive(Debug)]
 pub struct ShardHash<'a> {
@@ -62,8 +62,8 @@ impl<'a> ShardHash<'a> {
     }
 
     /// Adds `delta` to the decimal integer in a field and returns the sum. The field keeps its
-    /// expiry, and an absent field counts as 0. Can also fail with [`Error::NotAnInteger`] or
-    /// [`Error::Overflow`].
+    /// expiry, and an absent field counts as 0. Can also fail with `Error::NotAnInteger` or
+    /// `Error::Overflow`.
     pub fn increment(self, field: &[u8], delta: i64) -> Result<i64> {
         let key = self.view.checked_key(self.key)?;
         increment_field(self.view, key, field, delta)

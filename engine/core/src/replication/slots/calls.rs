@@ -201,7 +201,7 @@ impl SlotRequest {
         match Task::new(view, isolation, |view| work(view, &mut Vec::new())) {
             Ok(task) => {
                 self.remote =
-                    Some(Box::new(RemoteTask { task, reads: Vec::new(), is_paused: false }))
+                    Some(Box::new(RemoteTask { task, reads: Vec::new(), is_paused: false }));
             }
             Err(error) => self.local_result = Some(Err(Box::new(error))),
         }

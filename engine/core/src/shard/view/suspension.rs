@@ -13,7 +13,7 @@ use crate::coroutine;
 use crate::error::{Error, Result};
 use crate::shard::{DRIFT_MAX, Key, Store};
 
-/// The time slice of an attempt and of a step, in the units of [`WorkBudget`]: about 500 pages.
+/// The time slice of an attempt and of a step, in the units of the work budget: about 500 pages.
 pub(crate) const STEP_WORK: usize = 4 << 20;
 /// The approximate work of a request in a transaction, or of one key of a request.
 pub(crate) const PART_WORK: usize = 1 << 10;
@@ -133,7 +133,7 @@ impl View {
         }
     }
 
-    /// Sets the time slice, in the units of [`WorkBudget`]. Tests lower it, so that small requests
+    /// Sets the time slice, in the units of the work budget. Tests lower it, so that small requests
     /// are suspended too.
     #[doc(hidden)]
     pub fn set_step_work(&mut self, work: usize) {
@@ -218,7 +218,7 @@ impl View {
         Ok(())
     }
 
-    /// Runs `work` on the store that owns `token`. See [`Query`].
+    /// Runs `work` on the store that owns `token`. See [`Query`](super::task_reads::Query).
     pub(crate) fn query<T: Send + 'static>(
         &mut self,
         token: Token,
