@@ -44,12 +44,12 @@ pub(super) enum Merged {
 /// Returns whether a request is a multi-key read or write that runs as a transaction.
 #[inline]
 pub(super) fn is_isolated(state: &ServerState, command: &Command, args: &[&[u8]]) -> bool {
-    // A cache must hold all writes of a transaction.
+    // A transaction waits as a whole, and a cache must hold all its writes.
     let fits = || {
         let bytes = args.iter().map(|it| name_of(it).len() + RECORD_OVERHEAD_BYTES).sum::<usize>();
         let shard_count = u64::from(state.core.shards.layout().shard_count);
         let shard_bytes = state.settings.max_memory.map_or(u64::MAX, |it| it / shard_count);
-        bytes as u64 <= shard_bytes / 2
+        bytes as u64 <= shard_bytes.min(state.settings.waiting_limit as u64) / 2
     };
     matches!(command.run, Run::PerKey(_))
         && (2 + command.keys.step..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&args.len())
