@@ -224,7 +224,10 @@ impl<D: Disk> Wal<D> {
         let size = size_u32(bytes);
         self.files[vacant] = Some(FileMeta::new(FileState::Preparing, SegmentId(0), size));
         self.is_preparing = true;
-        let op = Op::Create { file, bytes: bytes as u64, write_zeros: bytes <= self.segment_bytes };
+        // Zeros speed up later syncs, but a large write would have to wait for many of them.
+        let is_awaited = self.oversized.requested_bytes.is_some()
+            || self.waiting_record_bytes.is_some_and(|it| it > FIRST_FILE_BYTES);
+        let op = Op::Create { file, bytes: bytes as u64, write_zeros: !is_awaited };
         self.submit(Purpose::Create(file), op);
     }
 

@@ -5,8 +5,8 @@
 //!                    \___________________________________\__ the disk is full: refuse
 //! ```
 //!
-//! Recovery, compaction and snapshots treat such a segment like any other. Its file is not filled
-//! with zeros, because it is written once, and is deleted when it is free.
+//! Recovery, compaction and snapshots treat such a segment like any other. Its file is deleted
+//! when it is free.
 //!
 //! # Invariants
 //!
