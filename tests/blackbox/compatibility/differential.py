@@ -5,6 +5,7 @@ shrunk to the fewest commands and arguments and printed, and the script exits wi
 
 Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
+With --tiny-cache, the larger collections do not fit into memory, so their commands have to wait for the disk.
 
 Scripts are compared in three ways. The fixed scripts in engine/core/src/commands/scripts/lua/cases.txt run first; --record writes
 Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
@@ -21,10 +22,14 @@ import sys
 import time
 
 import collection_cases
-from harness import REPOSITORY, UNTUNED, Cluster, Error, failed, until
+from harness import REPOSITORY, UNTUNED, Cluster, Error, expect, failed, until
 
 SCRIPT_CASES = REPOSITORY / "engine/core/src/commands/scripts/lua/cases.txt"
 TAG = "{tag}"
+# The shards divide the smallest cache among themselves. Syncs would only make the run slower.
+TINY_CACHE = dict(storage="file", cache="1MiB", shards=64, segment="1MiB", durability="none")
+# Replaces FLUSHALL there, which syncs the log of every shard.
+DELETE_ALL = ["EVAL", "for _, key in ipairs(redis.call('keys', '*')) do redis.call('del', key) end", "0"]
 KEYS = ["a", "b", "c", "{a}d", ""]
 # The values that replace each lower-case placeholder in FORMS.
 WORDS = {
@@ -317,15 +322,16 @@ def as_script(words, protocol, is_cluster=False):
 class Store:
     """A connection to one of the two servers."""
 
-    def __init__(self, server, database, is_cluster=False):
+    def __init__(self, server, database, is_cluster=False, clear=("FLUSHALL",)):
         self.client, self.database, self.is_cluster = server.connect(exact=True), str(database), is_cluster
+        self.clear = clear
 
     def run(self, case, protocol):
         """Runs a case. `protocol` is the connection's RESP version. With a second digit, scripts send the commands
         and use that version."""
         case = [as_script(words, protocol[1], self.is_cluster) for words in case] if protocol[1:] else case
         # Each blocking command ends a pipeline.
-        batches = [[["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"], ["SELECT", self.database]]]
+        batches = [[["RESET"], ["HELLO", protocol[0]], self.clear, ["SELECT", self.database]]]
         for words in case:
             batches[-1].append(words)
             batches += [[]] if re.match("B[LRZ]|XREAD", words[0]) else []
@@ -434,10 +440,12 @@ def compare_fixed_scripts(servers, records, counts):
 
 
 def start(cluster, options):
-    node = cluster.start(**UNTUNED | (dict(cores=1, pinned="false") if options.cluster else {}))[-1]
+    flags = UNTUNED | (dict(cores=1, pinned="false") if options.cluster else {})
+    node = cluster.start(**flags | (TINY_CACHE if options.tiny_cache else {}))[-1]
     until(lambda: not any(map(failed, node.client.pipeline([["INCR", TAG], ["DBSIZE"]]))), "all slots to be served")
     valkey = cluster.valkey("--save", "", "--hz", 500, "--proto-max-bulk-len", "16mb")
-    return [Store(node, options.database, options.cluster), Store(valkey, options.database)]
+    clear = dict(clear=DELETE_ALL) if options.tiny_cache else {}
+    return [Store(node, options.database, options.cluster, **clear), Store(valkey, options.database)]
 
 
 def main():
@@ -449,14 +457,17 @@ def main():
     parser.add_argument("--cluster", action="store_true")
     parser.add_argument("--storage", default="memory")
     parser.add_argument("--database", type=int, default=0)
+    parser.add_argument("--tiny-cache", action="store_true", help="`file` with 16 KiB of cache per shard")
     options = parser.parse_args()
+    if options.tiny_cache and (options.cluster or options.database):
+        parser.error("--tiny-cache needs database 0 of a standalone node")
     if options.database:
         FORMS.extend(["MOVE key (0|1|16)", "COPY key key DB 1 [REPLACE]"])
     counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with Cluster(options.binary, 3 if options.cluster else 1, options.storage) as cluster:
         servers = start(cluster, options)
-        if not options.cluster:
+        if not (options.cluster or options.tiny_cache):
             compare_fixed_scripts(servers, options.record, counts)
         end = time.monotonic() + options.seconds
         cases = draw_cases(options.seed, options.cluster and not options.database)
@@ -471,6 +482,10 @@ def main():
                 shown = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
                 print(f"HELLO {protocol[0]}", *map(shlex.join, shown), sep="\n")
                 sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, Valkey {theirs!r}")
+        if options.tiny_cache:
+            read_count = int(cluster.nodes[0].metric("wal_reads_total"))
+            expect(read_count > 0, "no record was read from disk")
+            counts["reads from disk"] = read_count
     for what, count in counts.most_common():
         print(f"{count:>10}  {what}")
 
