@@ -19,6 +19,7 @@ use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, 
 const FIXED_COUNT: u64 = 48;
 const STANDALONE_COUNT: u64 = 250;
 const SCHEDULE_COUNT: u64 = 501;
+const BACKLOG_COUNT: u64 = 6;
 /// A node with a fast clock creates a collection through another leader, just before a flush.
 const FAST_ORIGIN_SEED: u64 = 0x252;
 
@@ -116,6 +117,17 @@ fn slot_survives_adversarial_schedules() {
 fn cache_survives_adversarial_schedules() {
     let (report, count) = run_all(crate::schedules::run, crate::schedules::cache::SEEDS.take(40));
     crate::schedules::assert_coverage(&report, count);
+}
+
+#[test]
+#[ignore = "slow"]
+fn backlog_survives_adversarial_schedules() {
+    use crate::schedules::backlog::{FIRST_SEED, PERIOD};
+    let seeds = (0..BACKLOG_COUNT).map(|it| FIRST_SEED + it * PERIOD);
+    let (report, count) = run_all(crate::schedules::run, seeds);
+    for name in ["checked: scripts", "probe: anti-entropy completes a leader"] {
+        assert!(report.sum(name) >= count, "too few of {name}:\n{report}");
+    }
 }
 
 #[test]

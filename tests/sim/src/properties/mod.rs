@@ -28,6 +28,7 @@ pub mod rejected_repairs_are_retried;
 pub mod removals_preserve_a_majority;
 pub mod replicas_converge_after_healing;
 pub mod replicas_keep_acknowledged_writes;
+pub mod requests_finish_once_faults_stop;
 pub mod scans_return_every_stable_key;
 mod tap;
 pub mod tombstones_are_collected;

@@ -20,8 +20,8 @@ use gridkv_storage::disk::{Faults, SimulatedDisk};
 use gridkv_storage::file::FileStorage;
 use gridkv_storage::{Durability, MemoryStorage, Storage};
 
-use super::cache;
 use super::workload::Workload;
+use super::{backlog, cache};
 use crate::options::{Backend, Options};
 use crate::workloads::collections;
 use crate::workloads::history::wall_at;
@@ -93,12 +93,11 @@ impl Cluster {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, "cluster");
         let count = if rng.u8(..4) == 0 { 5 } else { 3 };
+        let workload = Workload::new(seed);
+        let has_disks =
+            (rng.u8(..3) == 0 && workload.cache.is_none()) || workload.backlog.is_some();
         let options = Options {
-            backend: if rng.u8(..3) == 0 && !cache::SEEDS.contains(&seed) {
-                Backend::File
-            } else {
-                Backend::Memory
-            },
+            backend: if has_disks { Backend::File } else { Backend::Memory },
             durability: Durability::Commit,
             drift_max: DRIFT_MAX,
             section_slots: 16_384,
@@ -108,7 +107,7 @@ impl Cluster {
         let first = Topology::bootstrap(7, TOKEN_SECRET, count as u8, member(0, 1));
         let mut cluster = Self {
             now: Instant::ZERO + Duration::from_secs(1),
-            workload: Workload::new(seed),
+            workload,
             options,
             nodes: (0..=count).map(|_| Node { store: 1, ..Node::default() }).collect(),
             topologies: Vec::new(),
@@ -140,6 +139,10 @@ impl Cluster {
         &self.topologies.last().expect("the cluster has a topology").0
     }
 
+    fn members(&self) -> Vec<usize> {
+        self.topology().members.iter().map(|it| usize::from(it.node().0) - 1).collect()
+    }
+
     fn install(&mut self, topology: Topology) {
         let placement = Arc::new(Placement::new(&topology));
         self.topologies.push((Arc::new(topology), placement));
@@ -153,7 +156,7 @@ impl Cluster {
     }
 
     /// Passes an event to a running node, and executes its effects.
-    fn drive(&mut self, node: usize, event: impl FnOnce(&mut Core, Now, &mut Workload)) {
+    pub(super) fn drive(&mut self, node: usize, event: impl FnOnce(&mut Core, Now, &mut Workload)) {
         let now = Now::new(self.now, wall_at(self.now) + self.nodes[node].clock_lead);
         let Some(core) = &mut self.nodes[node].core else { return };
         core.set_now(now);
@@ -285,16 +288,12 @@ impl Cluster {
             store::options(store::Shard { index: 0, count: 1, has_local_key: false }, seed);
         let store: Box<dyn Storage> = if self.options.backend == Backend::File {
             let disk = host.disk.get_or_insert_with(|| SimulatedDisk::new(seed, Faults::NONE));
-            Box::new(
-                FileStorage::open(
-                    disk.clone(),
-                    store::setup(1 << 20, Durability::Commit),
-                    &options,
-                    wall_at(self.now),
-                )
-                .expect("the store opens")
-                .0,
-            )
+            let mut setup = store::setup(1 << 20, Durability::Commit);
+            if self.workload.backlog.is_some() {
+                setup.segment_bytes = backlog::SEGMENT_BYTES;
+            }
+            let opened = FileStorage::open(disk.clone(), setup, &options, wall_at(self.now));
+            Box::new(opened.expect("the store opens").0)
         } else {
             Box::new(MemoryStorage::new(&options))
         };
@@ -353,8 +352,7 @@ impl Cluster {
         loop {
             self.run_until(self.now + Duration::from_secs(1), |_| false);
             let mut unsettled = Vec::new();
-            for member in self.topology().members.clone() {
-                let node = usize::from(member.node().0) - 1;
+            for node in self.members() {
                 for (_, store) in self.nodes[node].core.iter_mut().flat_map(Core::stores_mut) {
                     let (stats, is_over) =
                         (store.stats(), store.charged_bytes() > Some(cache::limit(node)));
@@ -379,7 +377,7 @@ impl Cluster {
         for _ in 0..50 {
             let count = self.workload.queue.consumer_count();
             self.run_until(self.now + Duration::from_secs(3), |_| false);
-            let node = usize::from(self.topology().members[0].node().0) - 1;
+            let node = self.members()[0];
             if count > 0
                 && count == self.workload.queue.consumer_count()
                 && self.has_member_with_consumers()
@@ -397,10 +395,7 @@ impl Cluster {
     }
 
     fn has_member_with_consumers(&self) -> bool {
-        self.topology()
-            .members
-            .iter()
-            .any(|it| self.workload.queue.has_consumers(usize::from(it.node().0) - 1))
+        self.members().into_iter().any(|node| self.workload.queue.has_consumers(node))
     }
 
     pub(super) fn use_collection(&mut self, node: usize) {
@@ -427,8 +422,7 @@ impl Cluster {
         let end = self.now + timeout;
         self.drops_repairs = false;
         loop {
-            let members: Vec<_> =
-                self.topology().members.iter().map(|it| usize::from(it.node().0) - 1).collect();
+            let members = self.members();
             self.call_collection(members[0], |_| Call::Delete);
             self.run_until(self.now + Duration::from_secs(1), |_| false);
             let mut count = 0;
@@ -559,11 +553,34 @@ impl Cluster {
         self.run_until(end, |_| false);
     }
 
-    fn run_until(&mut self, end: Instant, is_done: impl Fn(&Self) -> bool) {
+    pub(super) fn run_until(&mut self, end: Instant, is_done: impl Fn(&Self) -> bool) {
         while self.now < end && !is_done(self) {
             (0..self.nodes.len()).for_each(|node| self.learn_topology(node));
             self.step_up_to(Duration::from_millis(100));
         }
+    }
+
+    /// Runs `phase` on a network that loses no message.
+    pub(super) fn without_loss(&mut self, phase: impl FnOnce(&mut Self)) {
+        let saved = (self.loss_permille, self.miss_percent, self.drops_repairs);
+        (self.loss_permille, self.miss_percent, self.drops_repairs) = (0, 0, false);
+        phase(self);
+        (self.loss_permille, self.miss_percent, self.drops_repairs) = saved;
+    }
+
+    /// Lets membership changes complete, and restarts all members. Returns them once they can write.
+    pub(super) fn restart_members(&mut self, timeout: Duration) -> Vec<usize> {
+        let is_stable = |it: &Self| {
+            let topology = it.topology();
+            topology.migrating_count() == 0
+                && topology.recovering.is_empty()
+                && topology.leaving.is_empty()
+        };
+        self.run_until(self.now + timeout, is_stable);
+        assert!(is_stable(self), "a membership change never completes");
+        self.members().into_iter().for_each(|node| self.restart(node));
+        self.run_until(self.now + 3 * DRIFT_MAX, |_| false);
+        self.members()
     }
 
     /// Ends all faults. Every request must then complete, and all keys must become readable.

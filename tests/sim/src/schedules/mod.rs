@@ -4,8 +4,10 @@
 //! at the worst moment. Here the cores run alone. The schedule decides the topology, and delays or
 //! drops single messages, so a short run has dozens of overlapping terms.
 //!
-//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict.
+//! The 2^32 seeds from 0x100000000 on run a cache, whose replicas evict. One in a thousand of the
+//! others also runs scripts on a large slot of a numbered database.
 
+pub(crate) mod backlog;
 pub(crate) mod cache;
 mod cluster;
 mod queue;
@@ -82,8 +84,14 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
     if has_queue {
         actions[0].0 = Cluster::use_queue;
     }
+    let has_backlog = cluster.workload.backlog.is_some();
+    if has_backlog {
+        actions.insert(0, (Cluster::use_backlog, 40));
+        cluster.add_backlog();
+    }
+    let required_count = REQUIRED_ACTION_COUNT + usize::from(has_backlog);
     for (index, (_, permille)) in actions.iter_mut().enumerate() {
-        let is_enabled = index < REQUIRED_ACTION_COUNT || rng.u8(..3) > 0;
+        let is_enabled = index < required_count || rng.u8(..3) > 0;
         *permille = if is_enabled { rng.u32(*permille / 4..=*permille) } else { 0 };
     }
     for _ in 0..STEP_COUNT {
@@ -101,6 +109,9 @@ fn simulate(seed: u64, rng: &mut Rng) -> RunSummary {
         assert_eq!(cluster.workload.bank.damaged_count, 0, "a collection is damaged");
         report.add("checked: calls on a collection", cluster.workload.bank.intact_count);
         cluster.reclaim_pages(RECOVERY_TIMEOUT);
+    }
+    if has_backlog {
+        cluster.finish_backlog();
     }
     if has_queue {
         cluster.drain_queue();

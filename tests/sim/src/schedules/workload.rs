@@ -9,6 +9,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Outcome;
 
+use super::backlog::{self, Backlog};
 use super::cache::{self, Cache};
 use super::queue::{self, Queue};
 use crate::report::Report;
@@ -66,6 +67,7 @@ pub(super) struct Workload {
     pub(super) bank: Bank,
     pub(super) queue: Queue,
     pub(super) cache: Option<Cache>,
+    pub(super) backlog: Option<Backlog>,
     /// The index of the first of the final reads.
     final_reads: Option<usize>,
 }
@@ -81,6 +83,7 @@ impl Workload {
             bank: Bank::new(seed),
             queue: Queue::new(seed),
             cache: Cache::new(seed),
+            backlog: Backlog::new(seed).filter(|_| !cache::SEEDS.contains(&seed)),
             final_reads: None,
             ignores_results: false,
         }
@@ -159,6 +162,7 @@ impl Workload {
 
     pub(super) fn abandon(&mut self, node: usize) {
         self.queue.abandon(node);
+        self.backlog.iter_mut().for_each(|it| it.abandon(node));
         let pending =
             self.operations.iter_mut().filter(|it| it.node == node && it.state == State::Pending);
         pending.for_each(|it| it.state = State::Unknown);
@@ -170,6 +174,9 @@ impl Workload {
         }
         if let Some(cache) = self.cache.as_mut().filter(|_| cache::TAGS.contains(&tag)) {
             return cache.complete(now, tag, completion);
+        }
+        if let Some(backlog) = self.backlog.as_mut().filter(|_| backlog::TAGS.contains(&tag)) {
+            return backlog.complete(tag, completion);
         }
         if tag >= FIRST_TAG {
             return self.bank.complete(now, tag, completion);
@@ -196,6 +203,7 @@ impl Workload {
     }
 
     pub(super) fn check(&self, report: &mut Report) {
+        self.backlog.iter().for_each(|it| it.check(report));
         self.bank.audits.iter().for_each(|audit| self.bank.check(audit));
         report.add("checked: audits", self.bank.audits.len() as u64);
         for (id, operation) in self.operations.iter().enumerate() {
