@@ -28,7 +28,7 @@ SUITES = [
     Suite("full", "backlog", "job queues with a backlog, a cold cache and a new leader", "apps/backlog.py",
           ["--patient --jobs 5000"], NODE),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
-          ["--seconds 120 --seed 1"], [VALKEY]),
+          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
@@ -38,7 +38,7 @@ SUITES = [
           ["--jobs 3"], FAULTS, exclusive=True),
     Suite("nightly", "differential-random", "new seeds, also on disk and on a cluster", "compatibility/differential.py",
           [f"--seconds 180 {setup}" for setup in
-           ("", "--storage file", "--storage lsm", "--database 1", "--cluster", "--cluster --database 1")], [VALKEY]),
+           ("", "--storage file", "--storage lsm", "--tiny-cache", "--database 1", "--cluster", "--cluster --database 1")], [VALKEY]),
     Suite("nightly", "apps-long", "the apps with more jobs, and on Valkey as a control", "apps",
           ["--jobs 200", "--setups valkey"], [*APPS, VALKEY]),
     Suite("nightly", "import", "`gridkv import` of Valkey's dump and append-only files", "compatibility/import_files.py",
