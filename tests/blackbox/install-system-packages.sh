@@ -15,7 +15,7 @@ command -v micromamba >/dev/null || { echo "$0: micromamba is not in PATH" >&2; 
 
 # Client libraries, and the servers that the tests compare with or connect through.
 debian=(golang-github-gomodule-redigo-dev golang-go php-cli php-redis python3-venv ruby ruby-redis ruby-sidekiq)
-debian+=(haproxy redis-server redis-tools)
+debian+=(haproxy php-illuminate-queue php-illuminate-redis redis-server redis-tools)
 # Fault injection.
 debian+=(e2fsprogs iproute2 libfaketime mount util-linux)
 conda=(actionlint=1.7.12 typos=1.47.0 valkey-server=9.1)

@@ -20,13 +20,14 @@ VALKEY, MOUNT = "valkey-server 9.1", "the right to mount file systems"
 FAULTS = ["libfaketime", "mkfs.ext4", "fsfreeze", "loop devices", MOUNT]
 NODE = ["node", "npm", install_node]
 APPS = [*NODE, "Sidekiq", "haproxy"]
+BACKLOG = [*NODE, "Sidekiq", "phpredis", "Laravel's queue"]
 
 SUITES = [
     Suite("full", "guarantees", "each promise of GUARANTEES.md, in its first variant", "guarantees",
           ["--quick --jobs 3"], FAULTS),
     Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
-    Suite("full", "backlog", "job queues with a backlog, a cold cache and a new leader", "apps/backlog.py",
-          ["--patient --jobs 5000"], NODE),
+    Suite("full", "backlog", "the same libraries and Laravel with a backlog, a cold cache and a new leader", "apps/backlog",
+          ["--setups node --patient", "--setups kill --patient --padding 0"], BACKLOG),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
           ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
@@ -41,6 +42,8 @@ SUITES = [
            ("", "--storage file", "--storage lsm", "--tiny-cache", "--database 1", "--cluster", "--cluster --database 1")], [VALKEY]),
     Suite("nightly", "apps-long", "the apps with more jobs, and on Valkey as a control", "apps",
           ["--jobs 200", "--setups valkey"], [*APPS, VALKEY]),
+    Suite("nightly", "backlog-delayed", "BullMQ's backlog with the default timeouts and 2 ms links", "apps/backlog",
+          ["--libraries bullmq --setups restart kill --delay 2"], [*NODE, "nsenter"], isolated=True, exclusive=True),
     Suite("nightly", "import", "`gridkv import` of Valkey's dump and append-only files", "compatibility/import_files.py",
           needs=[VALKEY]),
     Suite("nightly", "restore", "the restore of a cluster, with and without a plan", "operations/restore.py",

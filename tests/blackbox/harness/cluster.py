@@ -15,6 +15,7 @@ from pathlib import Path
 
 from .checks import DEADLINE, expect, expect_none, until
 from .client import failed
+from .links import DelayedLinks
 from .paths import BUILD, PYTHON, REPOSITORY
 from .servers import LOCAL, PATIENT, Node, Process, Server
 
@@ -115,6 +116,14 @@ class Cluster(contextlib.ExitStack):
             for line in f"addr add {host}/24 dev eth0", "link set eth0 up", "link set lo up":
                 self.ip(line, host)
         return list(self.prefixes)
+
+    def delay_links(self, seconds):
+        """Delays the packets between hosts by this much in each direction. Those of the clients are not delayed."""
+        links = self.enter_context(DelayedLinks(seconds))
+        for host, prefix in self.prefixes.items():
+            self.ip(f"link set {links.add_device(host)} netns {prefix[-1]} name delayed mtu 65000 up")
+            for peer in self.prefixes.keys() - {host}:
+                self.ip(f"route add {peer} dev delayed src {host}", host)
 
     @contextlib.contextmanager
     def partition(self, victim):

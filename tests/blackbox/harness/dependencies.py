@@ -16,6 +16,7 @@ PROBES = {
     "phpredis": "php --ri redis",
     "redis-rb": "ruby -rredis -e0",
     "Sidekiq": "ruby -rsidekiq -e0",
+    "Laravel's queue": """php -r 'require "Illuminate/Queue/autoload.php"; require "Illuminate/Redis/autoload.php";'""",
     "redigo": "test -d /usr/share/gocode/src/github.com/gomodule/redigo",
     "the right to mount file systems": "unshare --mount mount -t tmpfs tmpfs /tmp",
     "the right to create network namespaces": "unshare --net true",
