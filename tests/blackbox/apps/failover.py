@@ -11,9 +11,12 @@ Each host is a network namespace. The victim is the leader of the queues' slot, 
 Each producer adds up to 10 jobs per second, of which every second one is due in an hour. A job is lost if it was
 acknowledged, never ran, and is not queued at the end. A pause is the longest time between two jobs, which is at least
 0.1 s for adding and 0.2 s for running. A worker that exits is restarted. The exit status is 1 if a job was lost.
+
+With --backlog, each queue starts with that many jobs, which take 0.1 s each and must not be lost either.
 """
 
 import argparse
+import os
 import sys
 import time
 
@@ -45,10 +48,14 @@ def start_valkey(cluster, hosts, _):
 class Library:
     """The producer and the worker of one library."""
 
-    def __init__(self, cluster, name, entries):
-        self.name, self.directory, self.exit_count = name, cluster.directory, 0
+    def __init__(self, cluster, name, entries, backlog):
+        self.name, self.directory, self.exit_count, self.backlog = name, cluster.directory, 0, range(-backlog, 0)
         path, addresses = BLACKBOX / "apps/programs" / CLIENTS[name], [entry.endpoint for entry in entries]
-        self.start = lambda role: cluster.program(f"{name}-{role}", path, role, *addresses)
+        environment = os.environ | dict(BACKLOG=str(backlog))
+        self.start = lambda role: cluster.program(f"{name}-{role}", path, role, *addresses, env=environment)
+        self.start("fill").expect_success()
+
+    def run(self):
         self.producer, self.worker = self.start("add"), self.start("work")
 
     def events(self, kind):
@@ -65,12 +72,14 @@ class Library:
         self.supervise()
         return sum(at > start for _, at in self.events("ran")) >= 25
 
-    def report(self, fault, start):
+    def stop(self):
         self.producer.kill()
         self.worker.kill()
+
+    def report(self, fault, start):
         self.start("list").expect_success()
         added, ran, stored = map(self.events, ("added", "ran", "stored"))
-        lost = dict(added).keys() - dict(ran + stored).keys()
+        lost = {*self.backlog, *dict(added)} - dict(ran + stored).keys()
         pause = lambda events: max(b - a for (_, a), (_, b) in zip(events, events[1:]) if b > start)
         errors, repeats = added[-1][0] + 1 - len(added), len(ran) - len(dict(ran))
         print(
@@ -87,7 +96,9 @@ def count_lost(cluster, fault, options):
         until(lambda: all([library.has_run_since(end - 5) for library in libraries]) and time.time() > end, "jobs to run")
 
     servers, entries = (start_valkey if options.valkey else start_gridkv)(cluster, cluster.create_hosts(), options)
-    libraries = [Library(cluster, name, entries) for name in CLIENTS]
+    libraries = [Library(cluster, name, entries, options.backlog) for name in CLIENTS]
+    for library in libraries:
+        library.run()
     wait(10)
     start, victim = time.time(), servers[0].host
     if fault == "partition":
@@ -103,6 +114,9 @@ def count_lost(cluster, fault, options):
             server.start()
     # Sentinel needs up to 20 seconds to demote a primary that has returned.
     wait(30 if fault == "partition" else 10)
+    # Listing the backlog of one library would pause the other.
+    for library in libraries:
+        library.stop()
     return sum(library.report(fault, start) for library in libraries)
 
 
@@ -114,6 +128,7 @@ def main():
     routes = ["survivor", "haproxy", "sentinel"]
     parser.add_argument("--through", choices=routes, default=routes[0], help="how the clients reach GridKV")
     parser.add_argument("--rounds", type=int, default=1)
+    parser.add_argument("--backlog", type=int, default=0, metavar="JOBS")
     options = parser.parse_args()
     lost = 0
     for fault in options.faults * options.rounds:

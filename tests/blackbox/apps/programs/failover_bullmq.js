@@ -1,4 +1,4 @@
-// The BullMQ clients of failover.py: failover_bullmq.js add|work|list ADDRESS...
+// The BullMQ clients of failover.py: failover_bullmq.js fill|add|work|list ADDRESS...
 // Several addresses are those of Sentinels. If FAILOVER_DETECTOR is set, the client follows their events.
 const { appendFileSync } = require('node:fs');
 const { setTimeout } = require('node:timers/promises');
@@ -11,9 +11,20 @@ const options = { connection: { db: 1, ...(sentinels.length > 1 ? discovery : se
 const record = (kind, i) => appendFileSync(`bullmq.${kind}`, `${i} ${Date.now() / 1000}\n`);
 const report = error => console.error(new Date(), error.message);
 
+// The jobs of the backlog have negative numbers.
+async function run({ data: { i } }) {
+  if (i < 0) await setTimeout(100);
+  record('ran', i);
+}
+
 (async () => {
-  if (role === 'work') return new Worker('jobs', async job => record('ran', job.data.i), options).on('error', report);
+  if (role === 'work') return new Worker('jobs', run, options).on('error', report);
   const queue = new Queue('jobs', options).on('error', report);
+  if (role === 'fill') {
+    const jobs = Array.from({ length: process.env.BACKLOG }, (_, n) => ({ name: 'job', data: { i: -1 - n } }));
+    while (jobs.length) await queue.addBulk(jobs.splice(0, 1000));
+    process.exit(0);
+  }
   if (role === 'list') {
     for (const job of await queue.getJobs(['waiting', 'active', 'delayed'])) record('stored', job.data.i);
     process.exit(0);
