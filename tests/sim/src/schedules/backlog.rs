@@ -208,7 +208,7 @@ impl Cluster {
         self.without_loss(|cluster| {
             for script in [Script::RunBatch, Script::Audit] {
                 let members = cluster.restart_members(FINISH_TIMEOUT);
-                let chosen = cluster.backlog().rng.choose_multiple(members.into_iter(), 2);
+                let chosen = cluster.backlog().rng.choose_multiple(members, 2);
                 cluster.finish_scripts(&chosen, script);
             }
         });
