@@ -141,6 +141,7 @@ impl<H: Host> SlotDriver<'_, H> {
             self.state.leader =
                 Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
             self.send_round(false);
+            self.on_head_transfer(self.state.head.buffer().len());
         }
         Ok(true)
     }
@@ -191,6 +192,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Proposes the opening batch (C2).
     pub(super) fn open_term(&mut self, mut packed: &[u8]) -> Result<(), RecordError> {
+        self.on_head_transfer(packed.len());
         let HeadState { accepted, is_open, mut batch, .. } =
             HeadState::unpack(&mut packed).expect("the head was validated");
         let ballot = Ballot { term: self.leader().term, sequence: 0 };
@@ -271,7 +273,7 @@ impl<H: Host> SlotDriver<'_, H> {
         while let Some(index) = self.work.groups.iter().position(|it| it.is_extended) {
             self.decline(index, reason);
         }
-        self.work.busy_until = Instant::ZERO;
+        self.state.busy_until = Instant::ZERO;
     }
 
     /// Ends the term, and declines all groups.

@@ -41,7 +41,9 @@ impl<H: Host> SlotDriver<'_, H> {
     fn deadline(&self) -> Option<Instant> {
         let origin = &self.work.origin;
         let since = origin.requests.front().map(Request::arrived_at).or(origin.sync_requested_at)?;
-        Some(since.max(origin.progress_at) + self.node.config.request_timeout)
+        let bytes = origin.requests.front().map_or(0, Request::memory_bytes);
+        let transfer = Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
+        Some(since.max(origin.progress_at) + self.node.config.request_timeout + transfer)
     }
 
     /// Sends the next group, unless a response is awaited.
@@ -167,14 +169,15 @@ impl<H: Host> SlotDriver<'_, H> {
             self.finish_sync(Ok(()));
         }
         let queued_count = self.work.origin.requests.len();
-        let mut needs_release = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
+        let has_large_receipt = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
+        let mut is_reserved = false;
         let (mut results, mut repeated) = (results.iter(), Vec::new());
         for _ in 0..count {
             let request = self.work.origin.requests.pop_front().expect("the group is queued");
             let result = results.next();
             // The client's next plain write must be newer.
             let _ = result.map(|it| self.observe(it.version.timestamp));
-            repeated.extend(self.host.complete(request, from, result, &mut needs_release));
+            repeated.extend(self.host.complete(request, from, result, &mut is_reserved));
         }
         let origin = &mut self.work.origin;
         repeated.into_iter().rev().for_each(|request| origin.requests.push_front(request));
@@ -188,7 +191,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             _ => self.reset_route(),
         }
-        if needs_release && self.work.origin.requests.is_empty() {
+        if has_large_receipt || (is_reserved && self.work.origin.requests.is_empty()) {
             self.request_sync();
         }
     }

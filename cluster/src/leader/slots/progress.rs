@@ -14,29 +14,40 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The time allowed for each unit of [`Attempt::pending_work`], which is
 /// written twice on each replica.
 const NANOS_PER_UNIT: u64 = 100;
+/// An election with smaller heads reports no progress.
+const LARGE_HEAD_BYTES: usize = 256 << 10;
 /// Bounds the pause if a leader fails with a very large batch.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 impl<H: Host> SlotDriver<'_, H> {
-    /// Records that the leader has done a step, and is about to replicate this much `work`.
+    /// Records that the leader or candidate has done a step, and is about to exchange this much `work`.
+    /// The allowance also covers the next rounds, because replicas apply a batch after their vote.
     pub(super) fn on_progress(&mut self, work: usize) {
         let work = work.max(self.work.first_attempt().map_or(0, Attempt::pending_work));
         let patience = Duration::from_nanos(work as u64 * NANOS_PER_UNIT).min(PATIENCE_MAX);
         let is_long = patience > REPORT_INTERVAL;
-        self.work.busy_until = self.now.at + if is_long { patience } else { Duration::ZERO };
+        let until = self.now.at + if is_long { patience } else { Duration::ZERO };
+        self.state.busy_until = self.state.busy_until.max(until);
         self.report_progress(if is_long { Duration::ZERO } else { REPORT_INTERVAL });
+    }
+
+    /// Allows for the time that a large head takes to reach a candidate or its replicas.
+    pub(super) fn on_head_transfer(&mut self, bytes: usize) {
+        if bytes >= LARGE_HEAD_BYTES {
+            self.on_progress(H::batch_work(0, bytes));
+        }
     }
 
     /// Repeats the reports while a large batch is replicated, for groups that have arrived since.
     pub(super) fn repeat_progress(&mut self) {
-        if self.now.at < self.work.busy_until {
+        if self.now.at < self.state.busy_until {
             self.report_progress(REPORT_INTERVAL);
         }
     }
 
     /// Reports to the origins that have heard nothing for `interval`.
     fn report_progress(&mut self, interval: Duration) {
-        let patience = self.work.busy_until.saturating_since(self.now.at);
+        let patience = self.state.busy_until.saturating_since(self.now.at);
         for index in 0..self.work.groups.len() {
             if self.now.at < self.work.groups[index].reported_at + interval {
                 continue;
@@ -63,7 +74,14 @@ impl<H: Host> SlotDriver<'_, H> {
         let (group, batch) = (&self.work.groups[index], self.state.head.batch());
         let has_receipt =
             batch.receipts.iter().any(|it| it.origin == group.origin && it.id >= group.id);
-        if !has_receipt && !self.is_expired(group, batch.time) && deadline > group.deadline {
+        // A candidate may lack the receipt that a group without commands asks for.
+        let is_known =
+            group.command_count > 0 || self.state.leader.as_ref().is_some_and(|it| it.is_serving);
+        if is_known
+            && !has_receipt
+            && !self.is_expired(group, batch.time)
+            && deadline > group.deadline
+        {
             let group = &mut self.work.groups[index];
             (group.deadline, group.is_extended) = (deadline, true);
         }

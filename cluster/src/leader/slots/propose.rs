@@ -166,7 +166,11 @@ impl<H: Host> SlotDriver<'_, H> {
         let Scratch { history, receipts, records, .. } = scratch;
         let mutations = writes.mutations();
         pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
-        self.on_progress(H::batch_work(mutations.len(), records.len()));
+        // This extends deadlines, so it precedes the receipts.
+        let results =
+            self.work.groups.iter().take(self.work.executed_count).map(|it| it.results.len());
+        let receipt_bytes = self.state.head.batch().receipts.bytes().len() + results.sum::<usize>();
+        self.on_progress(H::batch_work(mutations.len(), records.len() + receipt_bytes));
         self.pack_history(history);
         self.pack_receipts(time, receipts);
         if writes.is_consumer() && mutations.iter().any(|(_, it)| it.value.is_some()) {

@@ -133,6 +133,8 @@ pub(super) struct SlotState<R: Request> {
     pub(super) hint: Hint,
     /// True after a store has rejected a batch. Commands then run alone, to isolate the cause.
     pub(super) is_short_of_space: bool,
+    /// Until when this node counts as making progress, although it sends no response.
+    pub(super) busy_until: Instant,
     pub(super) work: Option<Box<SlotRequests<R>>>,
 }
 
@@ -149,6 +151,7 @@ impl<R: Request> Default for SlotState<R> {
             abandoned: Ballot::default(),
             hint: Hint::default(),
             is_short_of_space: false,
+            busy_until: Instant::ZERO,
             work: None,
         }
     }
@@ -188,8 +191,7 @@ pub(super) struct SlotRequests<R: Request> {
     pub(super) reservation: Option<(u64, Instant)>,
     /// True if deletions that find nothing must write tombstones in the next batch.
     pub(super) needs_tombstones: bool,
-    /// Until when the leader counts as making progress, although it sends no response.
-    pub(super) busy_until: Instant,
+
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
     pub(super) disk: DiskWait,
@@ -207,7 +209,7 @@ impl<R: Request> Default for SlotRequests<R> {
             committed: None,
             reservation: None,
             needs_tombstones: false,
-            busy_until: Instant::ZERO,
+
             has_lost_election: false,
             is_runnable: false,
             disk: DiskWait::default(),
@@ -362,7 +364,7 @@ impl<R: Request> SlotRequests<R> {
     #[inline]
     pub(super) fn reset(&mut self) {
         (self.needs_tombstones, self.has_lost_election) = (false, false);
-        (self.busy_until, self.origin.progress_at) = (Instant::ZERO, Instant::ZERO);
+        self.origin.progress_at = Instant::ZERO;
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();

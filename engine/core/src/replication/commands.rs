@@ -2,7 +2,7 @@
 //!
 //! | the request | becomes |
 //! |---|---|
-//! | writes an untagged key without reading it | a plain write at the client's consistency level |
+//! | writes up to 8 MiB to an untagged key without reading it | a plain write at the client's consistency level |
 //! | only reads | a plain read at the client's consistency level |
 //! | does anything else, or is `linearizable` | a command for the leader of its slot |
 //!
@@ -26,6 +26,9 @@ use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::failure::Failure;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::{DryRun, Effect};
+
+/// The size of the largest plain write, in bytes.
+const PLAIN_WRITE_BYTES_MAX: usize = 8 << 20;
 
 /// Hits and misses of the reads that this core has coordinated or led since the last reset. The
 /// stores cannot count them, because they see only replica reads.
@@ -108,12 +111,14 @@ impl Replication {
         if level != Level::Linearizable && request.access() == Access::Read {
             path = Path::Read;
         } else if level != Level::Linearizable && request.may_be_blind() {
-            let is_tagged = shards.token_key().is_tagged(key);
+            // Only a leader reports its progress, so a plain write of a very large value would time out.
+            let is_long = level != Level::One && request.memory_bytes() > PLAIN_WRITE_BYTES_MAX;
+            let is_plain = !is_long && !shards.token_key().is_tagged(key);
             let version = self.coordinator.clock_mut().peek(now.wall);
             match request.dry_run(shards, DryRun::without_record(version)) {
                 Effect::None => return self.finish(request, Ok(Version::ZERO)),
                 Effect::NeedsRecord => {}
-                Effect::Write(draft) if !is_tagged => {
+                Effect::Write(draft) if is_plain => {
                     (path, kind) = (Path::Write, OpKind::Write(draft));
                 }
                 Effect::Write(_) => {

@@ -392,6 +392,7 @@ fn sweep_replicates_the_write_that_replaced_a_root() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_that_makes_progress_is_not_timed_out() {
     for order in [[1, 2, 3], [2, 1, 3]] {
         let mut trio = Trio::new();

@@ -10,9 +10,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::acl::User;
+use gridkv_core::commands::acl::User;
 use gridkv_core::commands::{databases, slot_transaction, table};
-use gridkv_core::transaction::{Args, Transaction};
+use gridkv_core::exec::transaction::{Args, Transaction};
 
 use super::cluster::Cluster;
 use crate::properties::requests_finish_once_faults_stop::{self, Request};

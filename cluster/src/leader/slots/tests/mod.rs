@@ -182,6 +182,16 @@ fn f4_working_leader_outlasts_the_timeout() {
 }
 
 #[test]
+fn f4_replicas_get_time_to_apply_batches() {
+    let mut trio = Trio::led();
+    trio.wait(10, |_| true);
+    trio.store(0, &"v".repeat(8 << 20));
+    trio.submit(0, Op::Append).deliver(|_| true);
+    trio.submit(2, Op::Get).wait(600, |it| !matches!(it.message(), Message::Confirm { .. }));
+    assert_eq!((trio.results(0).len(), trio.count(|it| matches!(it, Message::Prepare(_)))), (1, 0));
+}
+
+#[test]
 fn m1_recovering_replica_does_not_vote() {
     let mut trio = Trio::new();
     trio.members[1].replica_state = ReplicaState::Recovering;
