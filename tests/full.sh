@@ -56,7 +56,9 @@ step "Rust tests"
 SEEDS=5000 FUZZ_SCALE=40 PROPTEST_CASES=1000 "${cargo_test[@]}" -- --include-ignored
 
 step "integration tests without io_uring"
-tests/without_io_uring.py "${cargo_test[@]}" --test={cluster,disk,embedding,leaks,serving,wake_ups} -- --include-ignored
+tests/without_io_uring.py "${cargo_test[@]}" --test={disk,embedding,leaks,serving,wake_ups} -- --include-ignored
+# The nightly run repeats the slow ones too.
+tests/without_io_uring.py "${cargo_test[@]}" --test=cluster
 
 step "examples"
 # They were built with the tests, and check their own results. tokio_service never exits.

@@ -36,6 +36,9 @@ jobs:
             run: |
               rustup toolchain install nightly --profile minimal --component miri,rust-src
               cargo xtask miri
+          - name: clusters without io_uring
+            tier: full
+            run: as-root tests/without_io_uring.py cargo test --workspace --config .cargo/full.toml --test cluster -- --include-ignored
           - name: soak
             tier: full
             run: as-root cargo xtask soak --minutes 120

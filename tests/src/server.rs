@@ -133,6 +133,23 @@ pub struct ServerProcess {
     pub admin: SocketAddr,
 }
 
+impl Drop for ServerProcess {
+    /// A failing test may have seen only a closed connection, so this shows why a server has exited.
+    fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Ok(Some(status)) = self.child.0.try_wait()
+        {
+            self.read_log();
+            let last = self.lines[self.lines.len().saturating_sub(20)..].join("\n");
+            let _ = writeln!(
+                std::io::stderr(),
+                "the server at {} ended with {status}:\n{last}",
+                self.address
+            );
+        }
+    }
+}
+
 impl ServerProcess {
     /// Starts a node on free ports with the given additional arguments, and waits until it is
     /// ready.

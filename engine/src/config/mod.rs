@@ -290,12 +290,6 @@ impl Config {
         RequestLimits { bytes, script_time: self.script_timeout }
     }
 
-    /// Returns the maximum size of a value that a client may send.
-    #[cfg(feature = "node")]
-    pub(crate) fn value_bytes_max(&self) -> usize {
-        self.max_value.min(self.request_limits().value_bytes_max())
-    }
-
     /// Records the backend's retention and applies its defaults. A cache needs a memory limit.
     pub(crate) fn set_retention(&mut self, retention: Retention) -> Result<(), OpenError> {
         self.retention = retention;

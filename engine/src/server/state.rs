@@ -289,3 +289,10 @@ impl ServerState {
         }
     }
 }
+
+impl crate::config::Config {
+    /// Returns the maximum size of a value that a client may send.
+    pub(super) fn value_bytes_max(&self) -> usize {
+        self.max_value.min(self.request_limits().value_bytes_max())
+    }
+}

@@ -21,7 +21,7 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::account::WorkBudget;
+use crate::account::{ChargeGuard, WorkBudget};
 use crate::coroutine::Coroutine;
 use crate::error::{Error, Result};
 use crate::pubsub::changed::Write;
@@ -57,8 +57,9 @@ pub(crate) struct Task<T> {
     work: usize,
     /// The number of times that it may still pause within its current time slice.
     pauses_left: usize,
-    _count: Option<Rc<()>>,
+    count: Option<Rc<()>>,
     permit: Option<Rc<()>>,
+    write_bytes: ChargeGuard,
 }
 
 impl<T> Drop for Task<T> {
@@ -70,7 +71,9 @@ impl<T> Drop for Task<T> {
 impl<T: 'static> Task<T> {
     /// Returns true if another task may start on `shard`.
     pub(crate) fn can_start(view: &View) -> bool {
+        // A task can write much in its first step, before it needs a permit.
         Rc::strong_count(&view.tasks.task_count) <= TASK_COUNT_MAX
+            && view.tasks.write_bytes.bytes() <= view.request_bytes_max()
     }
 
     /// Prepares to run `work`, at the time of `shard`. Fails if no stack can be allocated.
@@ -91,8 +94,9 @@ impl<T: 'static> Task<T> {
             recorded: RefCell::default(),
             work: 0,
             pauses_left: 0,
-            _count: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
+            count: is_counted.then(|| Rc::clone(&view.tasks.task_count)),
             permit: (!is_counted).then(Rc::default),
+            write_bytes: view.tasks.write_bytes.charge(0),
         })
     }
 
@@ -140,6 +144,9 @@ impl<T: 'static> Task<T> {
             None => elapsed.min(Duration::from_nanos(STEP_WORK as u64)),
         };
         self.link.cpu_time.update(|total| total + cpu_time);
+        if self.count.is_some() {
+            self.write_bytes.resize(self.link.write_bytes.get());
+        }
         step
     }
 

@@ -4,6 +4,7 @@ use gridkv_storage::disk::SimulatedDisk;
 
 use super::recovery_tests::{after_crash, disks, pair_on};
 use super::tests::Pair;
+use crate::account::RequestLimits;
 
 fn probe_count(name: &str) -> u64 {
     gridkv_cluster::probe::take().into_iter().find(|it| it.0 == name).map_or(0, |it| it.1)
@@ -102,4 +103,22 @@ fn stepped_transaction_is_atomic_across_a_crash() {
             return assert_eq!(replies[0], "$1 v");
         }
     }
+}
+
+#[test]
+fn tasks_wait_while_others_hold_much_memory() {
+    let mut pair = Pair::new(None);
+    for core in &mut pair.cores {
+        core.budget().limits().set(RequestLimits { bytes: 8 << 20, ..RequestLimits::DEFAULT });
+    }
+    let script = "EVAL for\ti=1,6\tdo\tredis.call('setrange',KEYS[1]..i,999999,'v')end 1";
+    (0..20).for_each(|it| pair.exec(&[&format!("{script} {{b}}{it}:")]));
+    let mut bytes_max = 0;
+    for id in 0..400 {
+        pair.run_iteration(id % 2);
+        let views = pair.cores.iter_mut().flat_map(|it| it.shards.views());
+        bytes_max = bytes_max.max(views.map(|it| it.tasks.write_bytes.bytes()).sum());
+    }
+    assert!((1..=32 << 20).contains(&bytes_max), "{bytes_max}");
+    assert_eq!(pair.replies, ["*1 $-1"; 20]);
 }

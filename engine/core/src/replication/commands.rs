@@ -27,8 +27,8 @@ use crate::resp::failure::Failure;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::{DryRun, Effect};
 
-/// The size of the largest plain write, in bytes.
-const PLAIN_WRITE_BYTES_MAX: usize = 8 << 20;
+/// The size of the largest value of a plain request, in bytes.
+pub(super) const PLAIN_BYTES_MAX: usize = 8 << 20;
 
 /// Hits and misses of the reads that this core has coordinated or led since the last reset. The
 /// stores cannot count them, because they see only replica reads.
@@ -112,7 +112,7 @@ impl Replication {
             path = Path::Read;
         } else if level != Level::Linearizable && request.may_be_blind() {
             // Only a leader reports its progress, so a plain write of a very large value would time out.
-            let is_long = level != Level::One && request.memory_bytes() > PLAIN_WRITE_BYTES_MAX;
+            let is_long = level != Level::One && request.memory_bytes() > PLAIN_BYTES_MAX;
             let is_plain = !is_long && !shards.token_key().is_tagged(key);
             let version = self.coordinator.clock_mut().peek(now.wall);
             match request.dry_run(shards, DryRun::without_record(version)) {
@@ -180,7 +180,7 @@ impl Replication {
         op
     }
 
-    fn start_at_leader(
+    pub(super) fn start_at_leader(
         &mut self,
         now: Now,
         request: ReplicatedRequest,

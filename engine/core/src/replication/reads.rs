@@ -8,7 +8,7 @@ use gridkv_cluster::{Mutation, NodeId, Now, ValueType, probe};
 
 use super::Replication;
 use super::client_order::Path;
-use super::commands::CoordinatedRequest;
+use super::commands::{CoordinatedRequest, PLAIN_BYTES_MAX};
 use super::request::ReplicatedRequest;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::DryRun;
@@ -36,6 +36,16 @@ impl Replication {
         let token = request.token();
         shards.shard(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
+        if let OpKind::Verify { record: Some(record), .. } = &kind
+            && record.len() > RECORD_BYTES_MAX
+            && level == Level::Quorum
+            && (record.len() > PLAIN_BYTES_MAX
+                || self.coordinator.op_bytes() > self.config.op_bytes_max / 4)
+        {
+            // The leader needs no copy of the record for each request, and reports its progress.
+            self.coordinator.stats_mut().started += 1;
+            return self.start_at_leader(now, request, Path::Read, None);
+        }
         if let OpKind::Verify { pending, record: archive, .. } = &mut kind
             && let record =
                 archive.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"))

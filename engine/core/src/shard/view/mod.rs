@@ -32,7 +32,7 @@ pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
 use self::suspension::{Copies, STEP_WORK, TimeSlice};
 use self::write_set::WriteSet;
 use super::{Key, Role, Shard, ShardOptions, Store};
-use crate::account::WorkBudget;
+use crate::account::{Account, WorkBudget};
 use crate::error::{Error, Result};
 use crate::pubsub::changed::ChangedKeys;
 use crate::wait::Completed;
@@ -65,6 +65,8 @@ pub(crate) struct TaskPool {
     /// Each task holds a reference to the first. A long one also holds the second, its *permit*.
     pub(crate) task_count: Rc<()>,
     pub(crate) long_count: Rc<()>,
+    /// The bytes of their large write sets.
+    pub(crate) write_bytes: Account,
     #[expect(clippy::vec_box, reason = "the boxes move into coroutines")]
     pub(crate) spare: Vec<Box<View>>,
 }

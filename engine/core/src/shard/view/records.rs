@@ -18,6 +18,8 @@ use crate::shard::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 /// The largest scratch buffer that a view keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
+/// A longer value counts as this long. It would otherwise end all pipelining, long after its deletion.
+const LONGEST_VALUE_BYTES_MAX: usize = 16 << 20;
 /// A scratch buffer up to this size is kept as it is.
 const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 
@@ -144,7 +146,7 @@ impl View {
     #[inline]
     pub(crate) fn on_long_value(&self, len: usize) {
         if len > SMALL_VALUE_BYTES {
-            self.longest_value.fetch_max(len, Ordering::Relaxed);
+            self.longest_value.fetch_max(len.min(LONGEST_VALUE_BYTES_MAX), Ordering::Relaxed);
         }
     }
 

@@ -103,6 +103,8 @@ pub(crate) struct Link {
     pub(crate) exchange: RefCell<Exchange>,
     /// The work that the task has charged with its last pause.
     pub(crate) work: Cell<usize>,
+    /// The size of its write set, once that is large.
+    pub(crate) write_bytes: Cell<usize>,
     /// The CPU time of the completed steps.
     pub(crate) cpu_time: Cell<Duration>,
     /// True if the result is no longer wanted. All further reads fail.

@@ -374,6 +374,7 @@ impl View {
 
         let check = |bytes| self.check_transaction_bytes(bytes);
         let staged = writes.write(token, mutation, self.role, check);
+        self.task_link().into_iter().for_each(|it| it.write_bytes.set(writes.bytes));
         self.resume_write_set(writes);
         staged
     }
