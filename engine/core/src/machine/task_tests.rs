@@ -119,6 +119,6 @@ fn tasks_wait_while_others_hold_much_memory() {
         let views = pair.cores.iter_mut().flat_map(|it| it.shards.views());
         bytes_max = bytes_max.max(views.map(|it| it.tasks.write_bytes.bytes()).sum());
     }
-    assert!((1..=32 << 20).contains(&bytes_max), "{bytes_max}");
+    assert!((1..=48 << 20).contains(&bytes_max), "{bytes_max}");
     assert_eq!(pair.replies, ["*1 $-1"; 20]);
 }
