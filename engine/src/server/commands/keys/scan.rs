@@ -206,11 +206,10 @@ pub(crate) async fn db_size(call: TaskCall) -> Result {
     let key_count = if call.client.database != Database::ZERO || is_one_slot {
         count_keys(&call, scope).await?
     } else if handle.is_replicated() {
-        // A large count is estimated as a share, so that the results of all masters add up.
-        match (scope, replicated::key_count(handle).await?) {
-            (None, total) => total,
-            (Some(scope), total) if total > CHEAP_COUNT_MAX => scope.share(total),
-            (scope, _) => count_keys(&call, scope).await?,
+        // The estimate includes replicas that lag. As a share, the results of all masters add up.
+        match replicated::key_count(handle).await? {
+            ..=CHEAP_COUNT_MAX => count_keys(&call, scope).await?,
+            total => scope.map_or(total, |it| it.share(total)),
         }
     } else {
         let mut shards = census::current(handle).await?;
