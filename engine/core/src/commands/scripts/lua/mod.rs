@@ -63,8 +63,8 @@ const IDLE_COUNT_MAX: usize = 32;
 
 thread_local! {
     /// The idle interpreters of this core.
-#[expect(clippy::vec_box, reason = "each script moves one out and back")]
-static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
+    #[expect(clippy::vec_box, reason = "each script moves one out and back")]
+    static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A Lua interpreter, with the scripts that it has compiled.
@@ -225,7 +225,7 @@ pub(super) fn run(
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result = with_lua(&budget, link.as_ref(), |interpreter| {
         let function = interpreter.compile(source)?;
-        let Interpreter { runner, context, .. } = interpreter;
+        let Interpreter { lua, runner, context, memory_bytes_max, .. } = interpreter;
 
         let write = |stack: &mut Stack| {
             let result = stack.top();
@@ -234,6 +234,11 @@ pub(super) fn run(
         let raised = HOST.set(&mut commands, || runner.call(&function, [&names, arguments], write));
         let Some(error) = raised? else { return Ok(Ok(())) };
         let line = runner.take_error_line()?;
+        // The error handler needs a little memory too.
+        let is_full = lua.used_memory() > *memory_bytes_max / 2;
+        if is_full && error.as_string().is_some_and(|it| *it == "error in error handling") {
+            return Ok(Err(Failure::limit(MEMORY_EXCEEDED)));
+        }
         // If the script runs again, its error message would waste a digest of the source.
         if context.is_suspended() {
             Ok(Ok(()))

@@ -210,6 +210,20 @@ fn argument_tables_keep_nothing_between_scripts() {
     assert_eq!(eval(&mut shard, probe, 3), "$6|k0k1k2|");
 }
 
+/// With some of these budgets, no memory is left for the error handler.
+#[test]
+#[ignore = "slow"]
+fn lack_of_memory_always_names_the_budget() {
+    let mut shard = shard(Duration::ZERO);
+    let script = "local t = {} while true do t[#t + 1] = string.format('%s', #t) end";
+    for bytes in (16..64).map(|it| it << 16) {
+        shard.budget().limits().set(RequestLimits { bytes, script_time: Duration::from_secs(1) });
+        let expected =
+            format!("-OOM the request needs more than {bytes} bytes of memory (request_memory)|");
+        assert_eq!(eval(&mut shard, script, 0), expected);
+    }
+}
+
 #[test]
 fn reply_beyond_the_memory_limit_aborts() {
     let script = "local t = {} for i = 1, 40 do \
