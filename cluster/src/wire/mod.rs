@@ -63,8 +63,8 @@ pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
 /// The first version in which members understand a database 0 that is placed as one slot.
 pub const VERSION_SINGLE_DATABASE: u16 = 23;
-/// The first version in which a leader extends deadlines, lists keys in a transaction, and stops
-/// scripts on request.
+/// The first version in which a leader extends deadlines, lists keys in a transaction, stops scripts
+/// on request, and detaches the pages of a long range.
 pub const VERSION_LONG_REQUESTS: u16 = 24;
 
 /// A decoding error with a description of the malformed input.

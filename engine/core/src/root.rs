@@ -1,13 +1,14 @@
 //! The root record of a collection, its owner record, and the keys of its pages.
 //!
 //! ```text
-//!  root    | kind, 1 | paging | length, 1 | metadata | parts present, 1 | parts | padding |
+//!  root    | kind, 1 | paging | length, 1 | metadata | present, 1 | detached | parts | padding |
 //!  paging  | ID, 12 | creation, 8 | page count, 4 | bytes, 8 | trunk, 12 | length, 1 | free pages |
 //!  part    | entry count, 4 | length, 2 | top node |
 //!  owner   | page count, 4 | length, 4 | key of the root | padding |
 //! ```
 //!
-//! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`]. The hidden
+//! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`], and the link
+//! `detached` if `present` has [`DETACHED`]. Its other bits stand for the parts. The hidden
 //! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
 
 use std::ops::Range;
@@ -15,6 +16,9 @@ use std::ops::Range;
 use gridkv_cluster::model::token::hidden::{self, OWNER, OWNER_BYTES_UNIT, PAGED};
 use gridkv_cluster::{Mutation, Slot, Timestamp, Token, ValueType, WallTime};
 use gridkv_storage::Record;
+
+/// The bit that announces the link to the detached pages of a root.
+pub(crate) const DETACHED: u8 = 0x80;
 
 /// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,6 +168,11 @@ pub(crate) fn meta_range(root: &[u8]) -> Option<Range<usize>> {
     let counted = |at: usize| Some(at + 1..at + 1 + usize::from(*root.get(at)?));
     let at = if root.first()? & PAGED == 0 { 1 } else { counted(1 + Paging::BYTES)?.end };
     counted(at).filter(|meta| meta.end <= root.len())
+}
+
+/// Returns true if a root has [detached](crate::types::btree::detached) pages.
+pub(crate) fn has_detached(root: &[u8]) -> bool {
+    meta_range(root).and_then(|meta| root.get(meta.end)).is_some_and(|it| it & DETACHED != 0)
 }
 
 /// The record through which pages are found after their root is gone.

@@ -6,6 +6,22 @@ use gridkv_tests::wait_for;
 
 #[test]
 #[ignore = "slow"]
+fn new_leader_frees_trimmed_pages() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let mut client = cluster.members[0].connect();
+    fill(&mut client, "RPUSH l", 0..4_000, 500);
+    client.cmd_ok("LTRIM l 3990 -1");
+    cluster.members.iter_mut().for_each(|member| member.kill());
+    cluster.start_all();
+    cluster.wait_until_healthy();
+    for member in &mut cluster.members {
+        wait_for("the pages are deleted", || member.metric("gridkv_payload_bytes") < 100_000);
+    }
+    assert_members(&mut cluster.members[1].connect(), "LRANGE l 0 -1", 3_990..4_000, 500);
+}
+
+#[test]
+#[ignore = "slow"]
 fn pages_survive_failovers_and_a_join() {
     let mut cluster = Cluster::start_ready(3, &Spec::file());
     let keys = ["a", "b", "c", "d"];

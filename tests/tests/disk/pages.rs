@@ -40,6 +40,13 @@ fn check_kills(storage: &str) {
     assert!(count >= 1_020, "{count}");
     assert_eq!(client.cmd_text(&format!("ZRANK z {}", element(999, 1_000))), "999");
     assert_members(&mut client, "ZRANGE z 0 -1", 0..count, 1_000);
+    assert_eq!(client.cmd_text("ZREMRANGEBYRANK z 10 -1"), (count - 10).to_string());
+    kill(program);
+
+    let (program, mut client) = start(&data, storage);
+    wait_for("the detached pages are deleted", || program.metric("gridkv_payload_bytes") < 200_000);
+    assert_members(&mut client, "ZRANGE z 0 -1", 0..10, 1_000);
+    fill(&mut client, "ZADD z", 10..1_000, 1_000);
     assert_eq!(client.cmd_text("DEL z"), "1");
     kill(program);
 

@@ -39,6 +39,22 @@ fn pages_follow_their_key_and_are_reclaimed() {
     }
 }
 
+/// The store is full, and the sweep keeps the key's expiry.
+#[test]
+fn trimmed_pages_are_freed_in_the_background() {
+    let node = Node::start_with(SHAPES[0], &[("max_memory", "8MiB")]);
+    let (mut client, hidden_count) =
+        (node.connect(), || node.blocking().stats().unwrap().hidden_count);
+    fill(&mut client, "RPUSH l", 0..3_500, 400);
+    client.cmd("PEXPIREAT l 9000000000000");
+    let full_count = hidden_count();
+    client.cmd_ok("CONFIG SET maxmemory 1048576");
+    client.cmd_ok("LTRIM l 3400 -11");
+    wait_for("the pages are deleted", || hidden_count() < full_count / 10);
+    assert_members(&mut client, "LRANGE l 0 -1", 3_400..3_490, 400);
+    assert_eq!(client.cmd_text("PEXPIRETIME l"), "9000000000000");
+}
+
 #[test]
 fn full_store_refuses_pushes_and_allows_pops() {
     let node = Node::start_with(SHAPES[0], &[("max_memory", "2MiB")]);

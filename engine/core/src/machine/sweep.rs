@@ -1,4 +1,5 @@
-//! Reclaims the pages of deleted, replaced, expired and evicted collections in the background.
+//! Reclaims the pages of deleted, replaced, expired and evicted collections in the background,
+//! and those that a long removal has detached.
 //!
 //! ```text
 //!   Discover (after a restart) --+                   +--> in use, or gone

@@ -11,7 +11,7 @@ use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Token, ValueType};
 use gridkv_storage::{Record, StoreEvent};
 
-use crate::root::{Id, Owner, Paging};
+use crate::root::{Id, Owner, Paging, has_detached};
 
 #[derive(Default)]
 struct Entry {
@@ -45,6 +45,9 @@ impl State {
         let (id, bytes) = *live;
         if let Some(paging) = root.and_then(Paging::of).filter(|it| it.id == id) {
             live.1 = paging.bytes;
+            if root.is_some_and(|it| has_detached(it.value)) {
+                self.suspect(id);
+            }
         } else {
             self.live.remove(&token);
             self.suspect(id);
@@ -128,7 +131,7 @@ impl Owners {
         self.state.borrow().orphan_bytes
     }
 
-    /// Returns an ID that may have lost its root. The caller must eventually resolve it.
+    /// Returns an ID that may have lost its root, or has detached pages. The caller must eventually resolve it.
     pub(crate) fn pop_suspect(&self) -> Option<Id> {
         self.state.borrow_mut().suspects.pop_front()
     }

@@ -45,6 +45,14 @@ fn checksum(list: &Collection<'_>) -> u64 {
 
 fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Error> {
     let mut sum = checksum(list);
+    if list.len(0) > 6 && rng.u8(..4) == 0 {
+        let first = rng.u64(..list.len(0) - 4);
+        list.visit(0, first..first + 5, Direction::Forward, |_, value| {
+            sum ^= xxh3_64(value);
+            true
+        })?;
+        list.remove_range(0, first..first + 5)?;
+    }
     for _ in 0..if list.exists() { 2 } else { 6 } {
         let rank = rng.u64(..=list.len(0));
         let is_full = rng.u64(..20) < list.len(0);

@@ -133,7 +133,7 @@ impl View {
             batch: batch::BatchAccess::default(),
             role: Role::Producer,
             hash_tag: None,
-            slice: TimeSlice { work_left: usize::MAX, step_work: STEP_WORK },
+            slice: TimeSlice::new(STEP_WORK),
             tasks: TaskPool::default(),
             token_key,
             range,

@@ -23,9 +23,17 @@ pub(crate) struct TimeSlice {
     /// The work that the call may still do inline. `usize::MAX` is never reached.
     pub(crate) work_left: usize,
     pub(crate) step_work: usize,
+    /// The work that a removal may spend on freeing pages, before it detaches them instead.
+    pub(crate) freeing_work: usize,
+    /// False while a replica may be too old to read a root with detached pages.
+    pub(crate) may_detach: bool,
 }
 
 impl TimeSlice {
+    pub(super) const fn new(step_work: usize) -> Self {
+        Self { work_left: usize::MAX, step_work, freeing_work: step_work / 2, may_detach: true }
+    }
+
     /// A call that exceeds the slice fails with [`Error::Busy`].
     #[inline(always)]
     pub(crate) const fn start(&mut self) {
@@ -101,6 +109,7 @@ impl View {
                 Box::new(Self::with_source(source, self.options(), ShardRange::new(0, 1), budget))
             }
         };
+        view.slice = TimeSlice { work_left: usize::MAX, step_work: STEP_WORK, ..self.slice };
         view.rng = self.rng.fork();
         view.budget.reset();
         view.open_write_set();
@@ -137,7 +146,7 @@ impl View {
     /// are suspended too.
     #[doc(hidden)]
     pub fn set_step_work(&mut self, work: usize) {
-        self.slice.step_work = work.max(1);
+        (self.slice.step_work, self.slice.freeing_work) = (work.max(1), work / 2);
     }
 
     /// Ends an inline attempt, which must be repeated as a task.

@@ -19,6 +19,7 @@
 //! - Pages exist only while their owner record does. Deleting a collection deletes only the root,
 //!   and the sweep later finds the pages through the owner.
 
+pub(crate) mod detached;
 pub(super) mod node;
 pub mod open;
 pub(crate) mod orphans;
@@ -48,7 +49,8 @@ pub const TREE_COUNT: usize = 3;
 
 /// A larger head or tail is moved into the tree. An empty one is refilled to two thirds of this.
 const END_BYTES: usize = 768;
-/// A collection with more pages than this is emptied by leaving them to the sweep.
+/// A collection with more pages than this is emptied by leaving them to the sweep. A removal that
+/// detaches pages frees this many itself, which outweighs the nodes that it adds.
 const EAGER_PAGE_COUNT_MAX: u32 = 16;
 /// The number of consecutive entries, and of keys, whose pages a long command requests together.
 const PRELOAD_ENTRY_COUNT: u64 = 4_096;
@@ -208,8 +210,8 @@ impl Collection<'_> {
         self.insert_entry(tree, &[], value)
     }
 
-    /// Removes the entries with these ranks. The cost is linear in their number, unless they are
-    /// all entries of the collection.
+    /// Removes the entries with these ranks. The cost is linear in their number up to about 256
+    /// pages, and logarithmic above that. The pages are then freed in the background.
     pub fn remove_range(&mut self, tree: usize, range: Range<u64>) -> Result<()> {
         let len = self.len(tree);
         let range = within(&range, 0, len);
@@ -217,13 +219,13 @@ impl Collection<'_> {
         if count == 0 {
             return Ok(());
         }
-        if self.pager.paging.page_count > EAGER_PAGE_COUNT_MAX
-            && count == (0..TREE_COUNT).map(|tree| self.len(tree)).sum::<u64>()
-        {
+        let total = (0..TREE_COUNT).map(|tree| self.len(tree)).sum::<u64>();
+        if self.pager.paging.page_count > EAGER_PAGE_COUNT_MAX && count == total {
             self.pager.clear_trees();
             return Ok(());
         }
-        let may_wait = count > 1 && self.is_paged() && self.source.may_wait();
+        let detaches = count > 1 && self.must_detach(count, total);
+        let may_wait = count > 1 && !detaches && self.is_paged() && self.source.may_wait();
         let mut preloaded_count = 0_u64;
         let end = if range.start == 0 { HEAD } else { TAIL };
         let needs_refill = (range.start == 0 || range.end == len) && self.size(end) < count;
@@ -238,8 +240,13 @@ impl Collection<'_> {
                 )?;
             }
             self.seek_rank(tree, range.start)?;
-            let removed = self.remove_entries(count)?;
+            let detached = if detaches { self.detach_subtrees(count)? } else { None };
+            let removed = detached.map_or_else(|| self.remove_entries(count), Ok)?;
             (count, preloaded_count) = (count - removed, preloaded_count.saturating_sub(removed));
+        }
+        if detaches {
+            let page_count = self.source.inline_page_count().min(EAGER_PAGE_COUNT_MAX.into());
+            self.free_detached(page_count as usize)?;
         }
         if needs_refill && self.uses_ends(tree) { self.refill(end) } else { Ok(()) }
     }

@@ -58,6 +58,10 @@ impl PageSource for View {
         Self::quota(self)
     }
 
+    fn inline_page_count(&self) -> u64 {
+        if self.slice.may_detach { (self.slice.freeing_work / PAGE_WORK) as u64 } else { u64::MAX }
+    }
+
     fn may_wait(&self) -> bool {
         self.task().is_some_and(|it| it.may_wait)
     }

@@ -1,12 +1,14 @@
-//! Finds and deletes *orphans*: the pages of a collection whose root no longer refers to them.
+//! Finds and deletes *orphans*: the pages of a collection whose root no longer refers to them,
+//! or has [detached](super::detached) them.
 
 use gridkv_cluster::model::token::hidden::is_owner;
 use gridkv_cluster::{Token, Version};
 use gridkv_storage::{Record, Step, StoreEvent};
 
+use super::open::update_collection;
 use crate::error::Result;
-use crate::root::{Id, Owner, Paging};
-use crate::shard::{Key, Store, View};
+use crate::root::{Id, Kind, Owner, Paging, has_detached, key_expiry};
+use crate::shard::{Key, Role, Store, View};
 
 /// The number of pages that one step deletes.
 const STEP_PAGE_COUNT: u32 = 256;
@@ -56,10 +58,14 @@ fn peek_store<'a>(store: &'a mut Store, key: &[u8]) -> Result<Option<Record<'a>>
 pub(crate) fn try_resolve(store: &mut Store, id: Id) -> Result<bool> {
     let key = store.shard.owners.root_key(id);
     let token = store.shard.token_key.token(&key);
-    let root = match peek_store(store, &key)?.and_then(Paging::of).filter(|it| it.id == id) {
+    let root = peek_store(store, &key)?;
+    let is_tidy = root.is_some_and(|it| !has_detached(it.value));
+    let root = match root.and_then(Paging::of).filter(|it| it.id == id) {
         // The owner record is damaged.
         _ if token.slot() != Token(id.token).slot() => None,
-        Some(paging) if paging.created_at > store.shard.flushed_at => Some((token, paging.bytes)),
+        Some(paging) if is_tidy && paging.created_at > store.shard.flushed_at => {
+            Some((token, paging.bytes))
+        }
         None if peek_store(store, &id.owner_key())?.is_none() => None,
         _ => return Ok(false),
     };
@@ -67,7 +73,7 @@ pub(crate) fn try_resolve(store: &mut Store, id: Id) -> Result<bool> {
     Ok(true)
 }
 
-/// Deletes some pages of `id`, and finally its owner, unless they are in use.
+/// Deletes some pages of `id`, and finally its owner. Of a live collection, frees detached pages.
 ///
 /// This must run as a write of `key`. It then waits for a transaction that has copied the root,
 /// and in a cluster its batch includes the write that replaced the root (R2).
@@ -78,8 +84,19 @@ pub(crate) fn delete_orphans(
     at: Cursor,
 ) -> Result<Deletion> {
     let owner_key = id.owner_key();
-    if view.peek(key)?.and_then(Paging::of).is_some_and(|it| it.id == id) {
-        return Ok(Deletion::Unnecessary);
+    if let Some(root) = view.peek(key)?.filter(|it| Paging::of(*it).is_some_and(|it| it.id == id)) {
+        let Some(kind) = Kind::of(root.value).filter(|_| has_detached(root.value)) else {
+            return Ok(Deletion::Unnecessary);
+        };
+        let expires_at = key_expiry(root.value, root.expires_at);
+        let is_complete = view.with_role(Role::Consumer, |view| {
+            update_collection(view, key, kind, |collection| {
+                collection.expires_at = expires_at;
+                collection.free_detached(STEP_PAGE_COUNT as usize)
+            })
+        })?;
+        gridkv_cluster::probe!(true, "the sweep frees detached pages");
+        return Ok(if is_complete { Deletion::Complete } else { Deletion::Partial(at) });
     }
     let owner = view.peek(view.key(&owner_key))?;
     let owner = owner.and_then(|it| Some((Owner::decode(it.value)?, it.version)));

@@ -19,7 +19,7 @@ use super::node::{Node, intact, short};
 use crate::account::Quota;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
-use crate::root::{Kind, Link, PageKey, Paging, take};
+use crate::root::{DETACHED, Kind, Link, PageKey, Paging, take};
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
 pub(super) const HEAD: usize = TREE_COUNT;
@@ -53,6 +53,11 @@ pub(crate) trait PageSource {
     /// Returns an unused memory budget of the command.
     fn quota(&self) -> Quota {
         Quota::new(usize::MAX)
+    }
+
+    /// Returns the number of pages that a removal may free itself, instead of detaching them.
+    fn inline_page_count(&self) -> u64 {
+        u64::MAX
     }
 
     /// Accounts for work other than reading a small page, in approximate nanoseconds.
@@ -120,6 +125,8 @@ pub(crate) struct Pager {
     /// The page count of the stored root, which is 0 unless it has an ID.
     pub(crate) stored_page_count: u32,
     free: Vec<u8>,
+    /// The top of the [detached](super::detached) pages.
+    pub(super) detached: Option<Link>,
     pub(super) meta: Vec<u8>,
     /// The number of entries in each part.
     pub(super) sizes: [u32; PART_COUNT],
@@ -166,7 +173,7 @@ impl Pager {
         self.close();
         self.frames[..PART_COUNT].iter_mut().for_each(|frame| frame.node.0.clear());
         self.free.clear();
-        (self.paging, self.stored_page_count, self.sizes) = Default::default();
+        (self.paging, self.stored_page_count, self.sizes, self.detached) = Default::default();
         self.is_changed = true;
     }
 
@@ -199,6 +206,9 @@ impl Pager {
             self.meta.extend_from_slice(root.split_off(..usize::from(len))?);
         }
         let [present] = take(root)?;
+        if present & DETACHED != 0 {
+            self.detached = Some(Link::decode(root.split_off(..Link::BYTES)?)?);
+        }
         for part in (0..PART_COUNT).filter(|part| present >> part & 1 == 1) {
             self.sizes[part] = u32::from_le_bytes(take(root)?);
             let len = u16::from_le_bytes(take(root)?);
@@ -222,6 +232,10 @@ impl Pager {
         out.extend_from_slice(&self.meta);
         let present_at = out.len();
         out.push(0);
+        if let Some(link) = self.detached {
+            out[present_at] = DETACHED;
+            out.extend_from_slice(&link.encode());
+        }
         for part in (0..PART_COUNT).filter(|part| self.sizes[*part] > 0) {
             out[present_at] |= 1 << part;
             out.extend_from_slice(&self.sizes[part].to_le_bytes());

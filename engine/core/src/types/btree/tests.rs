@@ -21,6 +21,7 @@ struct Store {
     written_bytes: usize,
     page_write_count: usize,
     page_count: u32,
+    inline_page_count: Option<u64>,
 }
 
 impl PageSource for Store {
@@ -41,6 +42,10 @@ impl PageSource for Store {
         let keys = self.deferred.take().unwrap_or_default();
         self.wait_count += usize::from(!keys.is_empty());
         self.cold.retain(|key| !keys.contains(key));
+    }
+
+    fn inline_page_count(&self) -> u64 {
+        self.inline_page_count.unwrap_or(u64::MAX)
     }
 
     fn may_wait(&self) -> bool {
@@ -191,6 +196,43 @@ fn tree_matches_its_model() {
 }
 
 #[test]
+fn detached_pages_are_all_freed_and_reused() {
+    for (seed, kind) in (0..6).zip([Kind::List, Kind::Set, Kind::Stream].into_iter().cycle()) {
+        let (rng, rarity) = (&mut Rng::with_seed(seed), [1, 8][seed as usize / 3]);
+        let mut store = Store { inline_page_count: Some(seed % 2 * 16), ..Store::default() };
+        let mut model = Entries::new();
+        for _ in 0..12 {
+            let fill = |it: &mut Collection<'_>| {
+                (0..600).try_for_each(|_| add(it, &mut model, rng, rarity).map(drop))
+            };
+            store.run(kind, fill).unwrap();
+            let count = rng.usize(1..model.len() * 3 / 4);
+            let (first, bytes) = (random_rank(rng, model.len() - count), store.bytes());
+            model.drain(first..first + count);
+            store.run(kind, |it| it.remove_range(0, first as u64..(first + count) as u64)).unwrap();
+            assert!(seed % 2 == 0 || store.bytes() <= bytes, "a removal needs no space");
+            store.run(kind, |it| it.free_detached(rng.usize(..40))).unwrap();
+            assert!(store.entries(kind).unwrap() == model, "seed {seed}");
+            assert_eq!(store.run(kind, |it| it.verify()), Ok(()), "seed {seed}");
+        }
+        while !store.run(kind, |it| it.free_detached(50)).unwrap() {}
+        assert_eq!(store.run(kind, |it| it.verify()), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn long_removal_reads_few_pages() {
+    let mut store = Store { inline_page_count: Some(16), ..large_set() };
+    let page_count = store.pages.len();
+    store.cold = store.pages.keys().copied().collect();
+    store.run(Kind::Set, |it| it.remove_range(0, 100..29_900)).unwrap();
+    assert!(page_count > 300 && page_count - store.cold.len() < 40, "{}", store.cold.len());
+    store.wait_count = 0;
+    while !store.run(Kind::Set, |it| it.free_detached(100)).unwrap() {}
+    assert!(store.pages.len() < 25 && store.wait_count < 25, "{}", store.wait_count);
+}
+
+#[test]
 fn queue_reuses_pages_and_rarely_writes_them() {
     let mut store = Store::default();
     for _ in 0..3 {
@@ -261,6 +303,9 @@ fn damaged_records_cause_no_panic() {
         let intact = Store::filled(kind, rng);
         for _ in 0..500 {
             let (mut store, mut model) = intact.clone();
+            store.inline_page_count = Some(0);
+            model.drain(100..200);
+            store.run(kind, |it| it.remove_range(0, 100..200)).unwrap();
             for record in store.pages.values_mut().chain(&mut store.root) {
                 let at = rng.usize(..record.len()) >> rng.u8(..6);
                 record[at] ^= [0, 0, 1 << rng.u8(..8), rng.u8(..)][rng.usize(..4)];
@@ -268,6 +313,7 @@ fn damaged_records_cause_no_panic() {
             for _ in 0..20 {
                 let _ = store.run(kind, |it| add(it, &mut model, rng, 4));
                 let _ = store.run(kind, |it| remove(it, &mut model, rng));
+                let _ = store.run(kind, |it| it.free_detached(2));
             }
             let _ = (store.entries(kind), store.run(kind, |it| it.verify()));
         }

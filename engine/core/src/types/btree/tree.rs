@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::root::Link;
 
 /// A larger node is split.
-const NODE_BYTES: usize = 2_048;
+pub(super) const NODE_BYTES: usize = 2_048;
 /// A larger inner node does not stay in the root, which every change rewrites.
 const INNER_TOP_BYTES: usize = 512;
 /// Longer keys and values get overflow pages.
@@ -165,16 +165,23 @@ impl Collection<'_> {
 
     /// Replaces cells with those of [`NEW`].
     #[inline]
-    fn put_new(&mut self, frame: usize, range: Range<usize>) -> Result<()> {
+    pub(super) fn put_new(&mut self, frame: usize, range: Range<usize>) -> Result<()> {
         let [node, new] = self.pager.pair([frame, NEW])?;
         node.splice(range, new.all())
     }
 
     /// Replaces `count` cells at the position of the last search with those of [`NEW`].
+    #[inline(always)]
     pub(super) fn edit(&mut self, count: usize) -> Result<()> {
+        self.edit_cells(count, count as u64)
+    }
+
+    /// Like [`Collection::edit`], for cells that stand for `entry_count` entries. If the path ends at
+    /// an inner node, [`NEW`] must be empty.
+    pub(super) fn edit_cells(&mut self, count: usize, entry_count: u64) -> Result<()> {
         let (mut frame, index) = self.position();
         let (part, added) = (self.pager.path[0].0, self.pager[NEW].count());
-        let resize = |size: u32| (u64::from(size) + added as u64).wrapping_sub(count as u64);
+        let resize = |size: u32| (u64::from(size) + added as u64).wrapping_sub(entry_count);
         self.put_new(frame, index..index + count)?;
         self.pager.sizes[part] = intact(resize(self.pager.sizes[part]).try_into().ok())?;
         self.pager.is_changed = true;
@@ -206,7 +213,7 @@ impl Collection<'_> {
     }
 
     /// Sets [`NEW`] to a cell for a child, with the key of another cell or with an empty key.
-    fn new_child(&mut self, key_of: Option<(usize, usize)>, child: Link) -> Result<()> {
+    pub(super) fn new_child(&mut self, key_of: Option<(usize, usize)>, child: Link) -> Result<()> {
         let value = Field { bytes: &child.encode(), overflow: None };
         let [node, new] = self.pager.pair([key_of.unwrap_or_default().0, NEW])?;
         let cell = key_of.map(|(_, index)| node.cell(index)).transpose()?;

@@ -6,7 +6,7 @@ use super::node::{Cell, intact};
 use super::pager::{PageSource, Pager};
 use super::{Collection, TREE_COUNT};
 use crate::error::Result;
-use crate::root::{Kind, PageKey};
+use crate::root::{Kind, Link, PageKey};
 
 #[derive(Default)]
 struct Verification {
@@ -48,10 +48,37 @@ impl Collection<'_> {
                 self.verify_node(part, self.size(part), &mut state)?;
             }
         }
+        self.verify_detached(&mut state)?;
         self.pager.visit_free(self.source, |number| state.pages.insert(number))?;
         let paging = self.pager.paging;
         let is_complete = state.pages.len() == paging.page_count as usize;
         intact((is_complete && state.bytes == paging.bytes).then_some(()))
+    }
+
+    fn verify_detached(&mut self, state: &mut Verification) -> Result<()> {
+        let (mut nodes, first_unused) =
+            (Vec::from_iter(self.pager.detached), self.pager.next_frame());
+        while let Some(link) = nodes.pop() {
+            let frame = self.claim_page(link, state)?;
+            for index in 0..self.pager[frame].count() {
+                let node = &self.pager[frame];
+                nodes.extend((node.level() > 0).then(|| node.child(index)).transpose()?);
+                let Cell { key, value } = node.cell(index)?;
+                for link in [key.overflow, value.overflow].into_iter().flatten() {
+                    self.claim_page(link, state)?;
+                }
+            }
+            self.pager.release_from(first_unused);
+        }
+        Ok(())
+    }
+
+    /// Loads and counts a page that no other link may refer to.
+    fn claim_page(&mut self, link: Link, state: &mut Verification) -> Result<usize> {
+        intact(state.pages.insert(link.number).then_some(()))?;
+        let frame = self.pager.load(self.source, link)?;
+        state.bytes += self.pager[frame].0.len() as u64;
+        Ok(frame)
     }
 
     fn verify_node(&mut self, frame: usize, size: u64, state: &mut Verification) -> Result<()> {
@@ -62,9 +89,7 @@ impl Collection<'_> {
             let Cell { key, value } = self.pager[frame].cell(index)?;
             let child = is_inner.then(|| self.pager[frame].child(index)).transpose()?;
             for link in [key.overflow, value.overflow, child].into_iter().flatten() {
-                intact(state.pages.insert(link.number).then_some(()))?;
-                let page = self.pager.load(self.source, link)?;
-                state.bytes += self.pager[page].0.len() as u64;
+                self.claim_page(link, state)?;
             }
             let is_ordered = self.kind != Kind::List && (index > 0 || !is_inner);
             let (key, _) = self.entry((frame, index))?;
