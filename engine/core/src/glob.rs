@@ -1,5 +1,12 @@
 //! Redis glob patterns: `*`, `?`, `[a-z]`, `[^a]`, and `\` as the escape character.
 
+use std::ops::Bound;
+
+/// The bytes that end the literal prefix of a pattern.
+const SPECIAL: [u8; 4] = *b"*?[\\";
+/// The number of patterns between two attempts to skip some, which cost a search each.
+const SKIP_INTERVAL: usize = 16;
+
 /// Returns true if `text` matches `pattern`. Takes `O(pattern.len() * text.len())` time, because a
 /// mismatch backtracks only to the last `*`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
@@ -39,6 +46,35 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps_left: &mut u64) -> Opti
     let star_count = pattern[pattern_at..].iter().take_while(|byte| **byte == b'*').count();
     *steps_left = steps_left.checked_sub(star_count as u64)?;
     Some(pattern_at + star_count == pattern.len())
+}
+
+/// Returns the sorted patterns that `seek` lists from a bound on, without most of those whose literal
+/// prefix rules out `text`. Of these, `O(text.len())` are returned.
+pub(crate) fn candidates<'p, T, I: Iterator<Item = (&'p Vec<u8>, T)>>(
+    text: &[u8],
+    seek: impl Fn(Bound<&[u8]>) -> I,
+) -> impl Iterator<Item = (&'p Vec<u8>, T)> {
+    let (mut rest, mut count) = (seek(Bound::Unbounded), 0_usize);
+    std::iter::from_fn(move || {
+        let (pattern, value) = rest.next()?;
+        count += 1;
+        if count.is_multiple_of(SKIP_INTERVAL)
+            && let Some(bound) = skip(pattern, text)
+        {
+            rest = seek(Bound::Included(&bound));
+        }
+        Some((pattern, value))
+    })
+}
+
+/// Returns a bound such that no pattern from `pattern` up to the bound matches `text`, if one is known.
+fn skip(pattern: &[u8], text: &[u8]) -> Option<Vec<u8>> {
+    let is_viable = |at: usize, byte: u8| SPECIAL.contains(&byte) || text.get(at) == Some(&byte);
+    let at = (0..pattern.len())
+        .find(|at| SPECIAL.contains(&pattern[*at]) || !is_viable(*at, pattern[*at]))?;
+    let above = pattern[at].checked_add(1).filter(|_| !is_viable(at, pattern[at]))?;
+    let next = (above..u8::MAX).find(|byte| is_viable(at, *byte)).unwrap_or(u8::MAX);
+    Some([&pattern[..at], &[next]].concat())
 }
 
 /// Matches one byte against the element at `pattern_at`. Returns the start of the next element, and whether
@@ -122,6 +158,34 @@ mod tests {
         ];
         for (pattern, text) in mismatching {
             assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
+        }
+    }
+
+    #[test]
+    fn candidates_are_few_and_include_all_matches() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut word = |bytes: &[u8]| -> Vec<u8> {
+            (0..rng.u8(..7)).map(|_| bytes[rng.usize(..bytes.len())]).collect()
+        };
+        let numbered = (0..50_000).map(|number| format!("user:{number}:*").into_bytes());
+        let mut patterns: std::collections::BTreeSet<_> = numbered.collect();
+        let found = |patterns: &std::collections::BTreeSet<Vec<u8>>, text: &[u8]| -> Vec<Vec<u8>> {
+            let seek = |from: Bound<&[u8]>| {
+                patterns.range::<[u8], _>((from, Bound::Unbounded)).map(|it| (it, ()))
+            };
+            candidates(text, seek).map(|it| it.0.clone()).collect()
+        };
+        let few = found(&patterns, b"user:31415:name");
+        assert!(few.len() < 300 && few.contains(&b"user:31415:*".to_vec()), "{}", few.len());
+        patterns = (0..5_000).map(|_| word(b"\0)+ab\xff*?[]\\")).collect();
+        for text in (0..200).map(|_| word(b"\0)+ab\xff*\\")) {
+            let is_match = |pattern: &&Vec<u8>| matches(pattern, &text);
+            assert!(
+                found(&patterns, &text)
+                    .iter()
+                    .filter(is_match)
+                    .eq(patterns.iter().filter(is_match))
+            );
         }
     }
 

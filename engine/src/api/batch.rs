@@ -21,9 +21,6 @@ use crate::runtime::mailbox::Message;
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 
-/// More keys than this are read separately, as by `MGET`.
-const ATOMIC_KEY_COUNT_MAX: usize = 32_767;
-
 enum Operation {
     Get,
     Set(Vec<u8>),
@@ -119,7 +116,7 @@ impl Handle {
         let keys: Vec<Vec<u8>> = keys.into_iter().map(|key| key.as_ref().to_vec()).collect();
         if self.is_replicated()
             && self.level() != Level::One
-            && (2..=ATOMIC_KEY_COUNT_MAX).contains(&keys.len())
+            && keys.len() > 1
             && keys
                 .windows(2)
                 .all(|pair| self.token_of(&pair[0]).slot() == self.token_of(&pair[1]).slot())

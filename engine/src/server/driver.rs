@@ -148,8 +148,8 @@ impl Driver for ServerCore {
                             .truncate(server.publish_attached(state, reply_position, &reply).len());
                         server.deliver_chunks(state, reply_position, vec![reply]);
                     }
-                    CoreOutput::Declined(reply_position, declined) => {
-                        server.on_declined(state, reply_position, &declined);
+                    CoreOutput::Remainder(reply_position, rest) => {
+                        server.on_remainder(state, reply_position, rest);
                     }
                     CoreOutput::HoldResolved(connection) => {
                         server.on_hold_resolved(connection.into());

@@ -338,7 +338,8 @@ impl Server {
 
     /// Drops the replies of a detached session, and the session itself once it has no work left.
     fn flush_detached(&mut self, state: &mut ServerState, mut session: Box<Session>) {
-        if !session.has_accepted_work() {
+        let is_done = !session.has_accepted_work();
+        if is_done && !state.feed.unsubscribe_some(session.client.id) {
             if let Some(path) = &mut session.return_path {
                 path.reclaim(state.port());
             }
@@ -346,7 +347,7 @@ impl Server {
         }
         let had_output = session.replies.has_output();
         session.replies.discard_output();
-        if had_output || session.private_bytes() < session.charged_bytes {
+        if is_done || had_output || session.private_bytes() < session.charged_bytes {
             self.make_ready(&mut session);
         }
         self.put_back(session);
@@ -481,16 +482,16 @@ impl Server {
         self.resume_if_idle(state, id);
     }
 
-    /// Reruns reads that could not run as one transaction.
-    pub(crate) fn on_declined(
+    /// Returns merged requests that have not run to their session. They also run without one.
+    pub(crate) fn on_remainder(
         &mut self,
         state: &mut ServerState,
-        reply_position: ReplyPosition,
-        declined: &Transaction,
+        first: ReplyPosition,
+        rest: Box<Transaction>,
     ) {
-        let id = reply_position.connection.into();
-        let Some(session) = self.session_mut(id) else { return };
-        session.on_declined(state, reply_position.sequence, declined);
+        let id = first.connection.into();
+        let Some(session) = self.session_mut(id) else { return state.core.begin(*rest, first) };
+        session.on_remainder(first, rest);
         self.serve(state, id);
     }
 

@@ -24,6 +24,23 @@ fn start() -> Cluster {
 
 #[test]
 #[ignore = "slow"]
+fn revocation_ends_an_unread_mget() {
+    let mut cluster =
+        Cluster::start_ready(1, &Spec::memory().with("--output-limit 1MiB --replicas 1"));
+    let mut admin = cluster.members[0].connect();
+    admin.cmd_ok(CREATE);
+    admin.call_ok(&["SET", "padding", &"p".repeat(100_000)]);
+    let mut client = log_in(&mut cluster.members[0]);
+    // The reply is larger than the output limit, so the node pauses before the last key.
+    client.send_raw(&encode_line(&format!("MGET {}secret", "padding ".repeat(1_000))));
+    wait_for("the reply begins", || !client.has_no_input());
+    check_replies(&mut admin, "ACL SETUSER old resetkeys ~padding => OK; SET secret later => OK");
+    let (reply, _) = client.read_to_end();
+    assert!(reply.ends_with(b"NOPERM No permissions to access a key\r\n"), "{}", reply.len());
+}
+
+#[test]
+#[ignore = "slow"]
 fn resumed_member_serves_no_deleted_user() {
     let mut cluster = start();
     let mut admin = cluster.members[0].connect();

@@ -29,7 +29,7 @@ fn malformed_request_gets_an_error_and_close() {
     let too_large = "invalid bulk length (max_value, request_memory)";
     let cases: Vec<(Vec<u8>, &str)> = vec![
         (b"*abc\r\n".to_vec(), "invalid multibulk length"),
-        (b"*1048577\r\n".to_vec(), "invalid multibulk length"),
+        (b"*16777217\r\n".to_vec(), "invalid multibulk length (request_memory)"),
         (b"*2147483648\r\n".to_vec(), "invalid multibulk length"),
         (b"*99999999999999999999\r\n".to_vec(), "invalid multibulk length"),
         (b"*1\r\n:5\r\n".to_vec(), "expected '$', got ':'"),

@@ -97,18 +97,22 @@ fn indirect_access_is_denied_and_logged() {
 
 #[test]
 #[ignore = "slow"]
-fn revocation_ends_an_unread_mget() {
-    let node = start(&[]);
+fn revocation_applies_to_unread_merged_requests() {
+    let node = start(&["--output-limit", "1MiB"]);
     let (mut admin, mut client) = (node.connect(), node.connect());
     admin.cmd_ok(CREATE);
-    admin.call_ok(&["SET", "padding", &"p".repeat(100_000)]);
+    admin.call_ok(&["SET", "padding", &"p".repeat(1_000_000)]);
     client.cmd_ok("AUTH app a");
-    // The reply is larger than the output limit, so the node pauses before the last key.
-    client.send_raw(&encode_line(&format!("MGET {}secret", "padding ".repeat(4_000))));
-    gridkv_tests::wait_for("the reply begins", || !client.has_no_input());
-    check_replies(&mut admin, "ACL SETUSER app resetkeys ~padding => OK; SET secret later => OK");
-    let (reply, _) = client.read_to_end();
-    assert!(reply.ends_with(b"NOPERM No permissions to access a key\r\n"), "{}", reply.len());
+    // The replies are larger than the output limit, so the node pauses before the last request.
+    let padding = encode_line("MGET padding padding {a} {b}").repeat(50);
+    client.send_raw(&[padding, encode_line("MGET secret padding")].concat());
+    gridkv_tests::wait_for("the replies begin", || !client.has_no_input());
+    check_replies(
+        &mut admin,
+        "ACL SETUSER app resetkeys ~padding ~{?} => OK; SET secret later => OK",
+    );
+    (0..50).for_each(|_| assert!(client.reply_bytes().len() > 2_000_000));
+    assert!(client.reply_bytes().starts_with(b"-NOPERM "));
 }
 
 #[test]

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use gridkv_tests::client::{Client, ReadEnd, bulk, encode, items, numbered_keys, ok, simple};
+use gridkv_tests::client::{
+    Client, ReadEnd, bulk, encode, items, numbered_keys, ok, simple, variadic,
+};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::ServerProcess;
 use gridkv_tests::stall::{Pace, retry_on_stall};
@@ -25,15 +27,13 @@ fn unread_gigabytes_cost_little_memory() {
     for number in 0..6 {
         let mut client = program.connect();
         assert_eq!(client.cmd("PING"), simple("PONG"), "the client is registered");
-        let mut args = vec!["MGET"];
-        args.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
-        // Half of the clients request one reply of 4 GB, and the others a thousand replies of 4 MB.
-        let bytes: Vec<u8> = if number % 2 == 0 {
-            encode(&args)
+        // Half of the clients request replies of 32 MB, which are merged, and the others of 4 MB.
+        let requests = if number % 2 == 0 {
+            encode(&variadic("MGET", &keys)).repeat(125)
         } else {
-            args[1..].iter().flat_map(|key| encode(&["GET", key])).collect()
+            keys.iter().flat_map(|key| encode(&["GET", key])).collect::<Vec<_>>().repeat(125)
         };
-        client.send_raw(&bytes);
+        client.send_raw(&requests);
         non_readers.push(client);
     }
     let mut peak = 0;
@@ -41,8 +41,8 @@ fn unread_gigabytes_cost_little_memory() {
         other.call_ok(&["SET", "other", &number.to_string()]);
         peak = peak.max(program.resident_bytes().saturating_sub(before));
     }
-    // Each client may hold the output limit, plus the same amount in transit between the cores.
-    assert!(peak < 6 * 2 * (64 << 20), "{} MiB more", peak >> 20);
+    // Each client may hold the output limit, plus the copies of one reply in transit between the cores.
+    assert!(peak < 6 * 3 * (64 << 20), "{} MiB more", peak >> 20);
     // The clients stay connected, so one that starts reading later still gets its replies.
     assert_eq!(info(&mut other, "connected_clients"), 7);
     let mut late = non_readers.swap_remove(0);

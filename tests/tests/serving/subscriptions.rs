@@ -2,7 +2,9 @@
 
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::{check_events, check_replies};
-use gridkv_tests::client::{Client, ReadEnd, bulk, simple, text, variadic};
+use gridkv_tests::client::{
+    Client, ReadEnd, bulk, error_text, numbered_keys, simple, text, variadic,
+};
 use gridkv_tests::data::{on_disk, temp_path};
 use gridkv_tests::node::{Node, SHAPES, Shape, with};
 use gridkv_tests::{assert_contains, wait_for};
@@ -76,20 +78,46 @@ fn subscriber_is_restricted_until_it_unsubscribes() {
     node.stop();
 }
 
+/// There are more names than one step adds or removes.
 #[test]
-fn subscriptions_have_limits() {
-    let node = start_with_events(SHAPES[0]);
-    let mut client = node.connect();
-    // Each change is matched against all patterns of a client, so their number is limited.
-    let mut heavy = node.connect();
-    heavy.cmd("HELLO 3");
-    for number in 0..1_024 {
-        let _ = heavy.cmd(&format!("PSUBSCRIBE __keyspace@0__:{number}*"));
+fn subscriptions_are_limited_only_by_memory() {
+    const COUNT: usize = 2_000;
+    let node = Node::start_with(SHAPES[1], &[("request_memory", "2MiB")]);
+    let (mut client, patterns) = (node.connect(), (0..COUNT).map(|it| format!("user:{it}:*")));
+    let subscribe = variadic("PSUBSCRIBE", patterns);
+    let counts = |client: &mut Client| -> Vec<usize> {
+        (0..COUNT).map(|_| next_message(client)[2].parse().unwrap()).collect()
+    };
+    for exit in ["PUNSUBSCRIBE", "RESET", "QUIT"] {
+        let mut subscriber = node.connect();
+        subscriber.send(&subscribe);
+        assert!(counts(&mut subscriber).into_iter().eq(1..=COUNT));
+        assert_eq!(client.cmd_text("PUBLISH user:1234:name x"), "1");
+        assert_eq!(next_message(&mut subscriber)[1], "user:1234:*");
+        subscriber.send(&[exit]);
+        match exit {
+            "PUNSUBSCRIBE" => assert!(counts(&mut subscriber).into_iter().eq((0..COUNT).rev())),
+            "RESET" => assert_eq!(subscriber.reply(), simple("RESET")),
+            _ => {
+                drop(subscriber);
+                wait_for("the patterns are gone", || client.cmd_text("PUBSUB NUMPAT") == "0");
+            }
+        }
+        assert_eq!(client.cmd_text("PUBSUB NUMPAT"), "0");
     }
-    assert!(heavy.cmd_error("PSUBSCRIBE more*").contains("1024"));
+    client.send(&variadic("SUBSCRIBE", numbered_keys(10 * COUNT)));
+    let refusal =
+        std::iter::repeat_with(|| client.reply()).find(|it| matches!(it, Value::Error(_)));
+    assert!(error_text(&refusal.unwrap()).contains("(request_memory)"));
+    assert_eq!(elements(&client.cmd("PING")), ["pong", ""]);
+}
+
+#[test]
+fn subscription_cannot_be_queued() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
     client.cmd("MULTI");
-    assert!(client.cmd_error("SUBSCRIBE __keyevent@0__:set").contains("not allowed"));
-    node.stop();
+    assert!(client.cmd_error("SUBSCRIBE news").contains("not allowed"));
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::checks::{check_limits_abort, check_watch_of_expiring_field};
-use gridkv_tests::client::{bulk, encode, error_text, items, ok, simple, text, variadic};
+use gridkv_tests::client::{
+    bulk, encode, error_text, items, numbered_keys, ok, simple, text, variadic,
+};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::wait_for;
@@ -295,21 +297,62 @@ fn flush_never_splits_a_transaction() {
     }
 }
 
-/// The read is too large to be isolated and is executed again, while the parser is in the middle of
+/// The replies of merged reads are too large to be sent together, and the parser is in the middle of
 /// the next request.
 #[test]
-fn declined_read_leaves_later_input_intact() {
-    let node = Node::on_two_cores();
-    let (mut client, keys, value) = (node.connect(), node.key_per_shard(), "v".repeat(5 << 20));
+fn remainder_of_merged_reads_keeps_its_place() {
+    let node = Node::start_with(SHAPES[1], &[("output_limit", "1MiB")]);
+    let (mut client, keys, value) = (node.connect(), node.key_per_shard(), "v".repeat(1 << 20));
     let (first, last) = (&keys[0], &keys[keys.len() - 1]);
     client.call_ok(&["MSET", first, &value, last, &value]);
-    let next = encode(&["ECHO", "next"]);
+    let (read, next) = (encode(&["MGET", first, last]), encode(&["ECHO", "next"]));
     for split_at in [2, 9, 16] {
-        client.send_raw(&[&encode(&["MGET", first, last]), &next[..split_at]].concat());
-        assert!(client.reply() == Value::Array(vec![bulk(&value); 2]), "cut at {split_at}");
+        client.send_raw(&[&read.repeat(3), &encode(&["MGET"]), &read, &next[..split_at]].concat());
+        let is_complete = |reply| reply == Value::Array(vec![bulk(&value); 2]);
+        assert!((0..3).all(|_| is_complete(client.reply())), "cut at {split_at}");
+        assert!(
+            error_text(&client.reply()).contains("wrong number") && is_complete(client.reply())
+        );
         client.send_raw(&next[split_at..]);
         assert_eq!(client.reply(), bulk("next"));
     }
+}
+
+/// The second of three merged requests exceeds the budget.
+#[test]
+fn merged_requests_fail_separately() {
+    let node = Node::start_with(SHAPES[1], &[("request_memory", "2MiB")]);
+    let (mut client, keys) = (node.connect(), node.key_per_shard());
+    let (first, last) = (&keys[0], &keys[keys.len() - 1]);
+    let large: Vec<_> = (0..8).map(|number| format!("large:{number}")).collect();
+    client.set_each(&large, &"v".repeat(500_000));
+    let lines = [
+        format!("MSET {first} 1 {last} 2"),
+        format!("MGET {}", large.join(" ")),
+        format!("DEL {first} {last}"),
+    ];
+    let replies = client.pipeline(lines);
+    assert!(error_text(&replies[1]).starts_with("OOM "));
+    assert_eq!((&replies[0], &replies[2]), (&ok(), &Value::Integer(2)));
+}
+
+/// Two clients overwrite the same keys, each with its own value.
+#[test]
+#[ignore = "slow"]
+fn very_long_mset_is_atomic() {
+    let (node, keys) = (Node::on_two_cores(), numbered_keys(40_000));
+    let write_and_read = |value: &str| {
+        let (mut client, pairs) = (node.connect(), keys.iter().flat_map(|key| [&**key, value]));
+        let (write, read) = (variadic("MSET", pairs), variadic("MGET", &keys));
+        for _ in 0..4 {
+            client.call_ok(&write);
+            let values = client.call(&read);
+            assert!(items(&values).windows(2).all(|pair| pair[0] == pair[1]));
+        }
+    };
+    std::thread::scope(|scope| {
+        ["a", "b"].map(|it| scope.spawn(move || write_and_read(it))).map(|it| it.join().unwrap())
+    });
 }
 
 #[test]

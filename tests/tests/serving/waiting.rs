@@ -75,7 +75,9 @@ fn writes_waiting_for_disk_stay_bounded() {
 fn large_request_waits_in_pieces() {
     for shape in SHAPES {
         let control = Control::default();
-        let node = Node::open(control.install(with(builder(shape), "waiting_limit", "4MiB")));
+        // An `MSET` runs key by key only if it is too large for a cache.
+        let cache = with(with(builder(shape), "max_memory", "100MiB"), "eviction", "lru");
+        let node = Node::open(control.install(with(cache, "waiting_limit", "4MiB")));
         let cores = node.engine().core_count() as u64;
         let (mut client, mut observer) = (node.connect(), node.connect());
         let value = "v".repeat(1 << 20);

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::table::lookup;
 use crate::KEY_BYTES_MAX;
 use crate::error::Error;
-use crate::exec::{Command, Run, integer, is_keyword};
+use crate::exec::{Command, Flag, Run, integer, is_keyword};
 use crate::resp::failure::{Failure, Result};
 
 const ANCHOR: &[u8] = hidden::PREFIX;
@@ -34,17 +34,13 @@ pub fn parse_database(arg: &[u8]) -> Result<Database> {
     Database::new(integer(arg)?).ok_or_else(|| Failure::text("ERR DB index is out of range"))
 }
 
-/// Returns the position of the request that `GRIDKV WITH` and `GRIDKV ONCE` wrap, and its command.
-fn innermost<'c>(mut command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c Command)> {
-    let mut start = 0;
-    if matches!(command.run, Run::WithLevel) {
-        (start, command) = (3, lookup(args.get(3..)?)?);
+/// Returns the position of the request that `GRIDKV ONCE` wraps, or else 0, and its command.
+fn innermost<'c>(command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c Command)> {
+    if !matches!(command.run, Run::Once) {
+        return Some((0, command));
     }
-    if matches!(command.run, Run::Once) {
-        start += if is_keyword(args.get(start + 3)?, "seq") { 5 } else { 3 };
-        command = lookup(args.get(start..)?)?;
-    }
-    Some((start, command))
+    let start = if is_keyword(args.get(3)?, "seq") { 5 } else { 3 };
+    Some((start, lookup(args.get(start..)?)?))
 }
 
 /// Replaces the names in a request by stored keys, which it writes to `buffer`.
@@ -90,7 +86,8 @@ fn qualify_all<'a>(
     if command.key_positions(request).any(|at| is_reserved(request[at])) {
         return Err(Error::ReservedKey.into());
     }
-    let options = request.get(3..).filter(|_| command.name == "copy").unwrap_or_default();
+    let options =
+        request.get(3..).filter(|_| command.has(Flag::CrossesDatabases)).unwrap_or_default();
     let option = options.windows(2).rfind(|pair| is_keyword(pair[0], "DB"));
     let target = option.and_then(|pair| parse_database(pair[1]).ok()).unwrap_or(database);
     if (database, target) == (Database::ZERO, Database::ZERO) {

@@ -126,9 +126,15 @@ pub struct Command {
     /// The flags, as listed by `COMMAND INFO`.
     pub flags: &'static [Flag],
     /// One bit for each of `flags`.
-    pub(crate) flag_bits: u32,
+    pub(crate) flag_bits: u64,
     /// The kinds of writes that it may make.
     pub effects: Effects,
+    /// The name of its main keyspace event, which is empty if it has none.
+    pub(crate) event: &'static str,
+    /// Where it has options that change its events.
+    pub(crate) options: Options,
+    /// The ACL categories that it has instead of that of its group, if any.
+    pub(crate) categories: &'static [&'static str],
     /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
     pub group: &'static str,
     /// The Redis or Valkey version that introduced the command.
@@ -137,6 +143,18 @@ pub struct Command {
     pub summary: &'static str,
     /// Where and how it runs.
     pub run: Run,
+}
+
+/// The location of options among the arguments after the last key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Options {
+    None,
+    All,
+    AfterValue,
+    BeforeFields,
+    BeforeScores,
+    /// There are none, but the command acts as if it had `EX`.
+    ImpliedExpiry,
 }
 
 /// The properties of a command.
@@ -181,6 +199,23 @@ pub enum Flag {
     RepeatsAtRandom,
     /// Its reply repeats a field that is named several times.
     RepeatsFields,
+    /// It removes all subscriptions of the connection.
+    Resets,
+    /// It watches keys for the next transaction.
+    Watches,
+    /// It changes the connection's database.
+    Selects,
+    /// Its target key may be in another database.
+    CrossesDatabases,
+    /// It adds a script to the cache.
+    LoadsScript,
+    /// It removes scripts from the cache.
+    FlushesScripts,
+    /// It decides whether the client caches the reply to the next request.
+    SetsCaching,
+    /// Its ACL category is `@slow`, although it is fast.
+    ListedAsSlow,
+
     /// It has subcommands, but also runs on its own.
     Subcommands,
 }

@@ -6,34 +6,12 @@
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
 
-use super::{Command, Flag, is_keyword};
+use super::{Command, Flag, Options, is_keyword};
 use crate::pubsub::changed::{ChangedKeys, Write};
 use crate::pubsub::events::Event;
 use crate::pubsub::published;
 use crate::reply_to::PartOutcome;
 use crate::shard::View;
-
-/// The events that are not named after their commands. An empty name means no event.
-const NAMES: &[(&str, &[&str])] = &[
-    ("", &["xack", "xautoclaim", "xclaim", "xreadgroup"]),
-    ("copy_to", &["copy"]),
-    ("expire", &["expireat", "getex", "pexpire", "pexpireat"]),
-    ("hdel", &["hgetdel"]),
-    ("hexpire", &["hexpireat", "hgetex", "hpexpire", "hpexpireat"]),
-    ("hset", &["hmset", "hsetex", "hsetnx"]),
-    ("incrby", &["decr", "decrby", "incr", "increx"]),
-    ("lpop", &["blmpop", "blpop", "lmpop"]),
-    ("lpush", &["lpushx"]),
-    ("pfadd", &["pfmerge"]),
-    ("rpop", &["brpop"]),
-    ("rpush", &["rpushx"]),
-    ("set", &["bitop", "getset", "mset", "msetex", "msetnx", "psetex", "setex", "setnx"]),
-    ("setbit", &["bitfield"]),
-    ("sortstore", &["sort"]),
-    ("zincr", &["zincrby"]),
-    ("zpopmax", &["bzpopmax"]),
-    ("zpopmin", &["bzmpop", "bzpopmin", "zmpop"]),
-];
 
 /// An event, an option, and the event that a request with this option has instead.
 const VARIANTS: &[(&str, &str, &str)] = &[
@@ -132,21 +110,21 @@ fn options<'a>(command: &Command, args: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
     let rest = args.get(last_key + 1..).unwrap_or_default();
     let until =
         |is_end: fn(&[u8]) -> bool| &rest[..rest.iter().take_while(|it| !is_end(it)).count()];
-    match command.name {
-        "getex" => rest,
-        "zadd" => until(|it| {
+    match command.options {
+        Options::None => &[],
+        Options::All => rest,
+        Options::AfterValue => rest.get(1..).unwrap_or_default(),
+        Options::BeforeFields => until(|it| is_keyword(it, "FIELDS")),
+        Options::BeforeScores => until(|it| {
             !["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|name| is_keyword(it, name))
         }),
-        "hgetex" | "hsetex" => until(|it| is_keyword(it, "FIELDS")),
-        "set" | "msetex" => rest.get(1..).unwrap_or_default(),
-        name if name.ends_with("mpop") => rest,
-        _ => &[],
+        Options::ImpliedExpiry => &[b"EX"],
     }
 }
 
 /// Returns the class and the name of the main event of a request with these options.
 fn main_event(command: &Command, has: impl Fn(&str) -> bool) -> (u8, &'static str) {
-    let name = NAMES.iter().find(|it| it.1.contains(&command.name)).map_or(command.name, |it| it.0);
+    let name = command.event;
     let name = VARIANTS.iter().find(|it| it.0 == name && has(it.1)).map_or(name, |it| it.2);
     let class = match name {
         "expire" | "persist" => b'g',
@@ -187,8 +165,8 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
             }
         }
         _ => {
-            let sets_expiry = matches!(command.name, "setex" | "psetex")
-                || (name.ends_with("set") && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has));
+            let sets_expiry =
+                name.ends_with("set") && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has);
             // Only the removal of the last element has an event before that of the deletion.
             let removes_elements = !matches!(class, b'g' | b'$') && !name.ends_with("store");
             for Write { key, is_deletion } in writes {

@@ -23,4 +23,4 @@ pub use self::command::{
     Command, Flag, KeyCall, KeyOp, KeySearch, KeySpec, REDIS_VERSION, ReplySink, Run, integer,
     is_keyword, text,
 };
-pub(crate) use self::command::{option_positions, parse_number};
+pub(crate) use self::command::{Options, option_positions, parse_number};

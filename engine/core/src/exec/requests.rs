@@ -13,6 +13,7 @@ use super::{Command, Flag};
 use crate::error::Result;
 use crate::reply_to::PartOutcome;
 use crate::resp::{Protocol, Reply};
+use crate::shard::view::write_set::SMALL_TRANSACTION_BYTES;
 use crate::shard::{Shards, View};
 
 /// Merged requests share their locks and the time for expiry. Those that have not run after this
@@ -77,12 +78,19 @@ pub(crate) fn run_requests<'w, A: AsRef<[&'w [u8]]>>(
             (Grouping::Multi(_), Some(reason)) => return Err(reason),
             _ if number == count => break,
             (Grouping::Merged, _) if has_scripts && is_late(scope.view) => break,
+            (Grouping::Merged, _) if is_large(scope, out) => break,
             (Grouping::Merged, _) => boundaries.push(out.len()),
             (Grouping::Multi(_), None) => {}
         }
         scope.view.charge_since(spent)?;
     }
     Ok(boundaries)
+}
+
+/// Returns true if no further request may be merged, because its client has to read first, or the
+/// commit would be large.
+fn is_large(scope: &TxnScope<'_>, replies: &[u8]) -> bool {
+    replies.len() + scope.published.len() + scope.view.write_set_bytes() > SMALL_TRANSACTION_BYTES
 }
 
 pub(crate) fn is_late(view: &View) -> bool {

@@ -300,7 +300,8 @@ fn run_per_key(
         return Ok(());
     }
     let (parts, start_len, mut match_count) = (args[1..].chunks(command.keys.step), out.len(), 0);
-    if scope.script.is_some() && parts.len() > 1 && !matches!(op, KeyOp::Set) {
+    let may_lack_copies = scope.script.is_some() || scope.view.task_link().is_some();
+    if may_lack_copies && parts.len() > 1 && !matches!(op, KeyOp::Set) {
         let usage = command.usage(args.len());
         scope.view.read_ahead_keys(parts.clone().map(|part| (part[0], usage)))?;
     }

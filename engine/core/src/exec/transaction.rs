@@ -52,10 +52,8 @@ pub struct Transaction {
     pub inner_keys: Vec<Vec<u8>>,
     /// The protocol of the replies.
     pub protocol: Protocol,
-    /// Set if the caller can also serve the requests, or the keys of a read, one at a time. The
-    /// transaction is then declined if its values or replies exceed this many bytes, or if it
-    /// fails without writing.
-    pub fallback_bytes: Option<usize>,
+    /// True if merged requests have failed together, and now run one at a time.
+    pub(crate) is_serial: bool,
 }
 
 /// A watched key, with its state at the time of `WATCH`.
@@ -138,7 +136,7 @@ impl Transaction {
             is_multi,
             permissions: self.permissions.clone(),
             protocol: self.protocol,
-            fallback_bytes: self.fallback_bytes,
+            is_serial: self.is_serial,
             ..Self::default()
         }
     }
@@ -148,8 +146,19 @@ impl Transaction {
         let mut rest = self.empty_like(false);
         for (index, request) in self.requests.iter().enumerate().skip(count) {
             rest.push(request.command, request.original, &self.args(index));
+            rest.requests[index - count].reply.clone_from(&request.reply);
         }
         rest
+    }
+
+    /// Returns the number of leading requests that an execution attempts.
+    pub(crate) fn attempted_count(&self) -> usize {
+        if self.is_serial { 1 } else { self.request_count() }
+    }
+
+    /// Returns true if an execution attempts several requests that have separate replies.
+    pub(crate) fn is_merged(&self) -> bool {
+        !self.is_multi && self.attempted_count() > 1
     }
 
     /// Returns true if a request may use keys that are not among its arguments.
@@ -240,7 +249,7 @@ impl Transaction {
 
     /// Like [`Transaction::keys`], with what is needed of each record.
     pub(crate) fn reads(&self) -> impl Iterator<Item = (&[u8], Usage)> {
-        let unreplied = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
+        let unreplied = (0..self.attempted_count()).filter(|index| self.reply(*index).is_none());
         let used = unreplied.flat_map(|index| {
             let (command, args) = (self.command(index), self.args(index));
             let usage = command.usage(args.len());
@@ -253,7 +262,7 @@ impl Transaction {
     /// Runs the requests on the open write set of `shard`. Fails like [`run_requests`].
     pub(crate) fn run(&self, view: &mut View, reach: Reach<'_>) -> Result<Replies> {
         let scope = &mut TxnScope::new(view, reach).with_permissions(self.permissions.as_deref());
-        let requests = (0..self.request_count()).map(|index| match self.reply(index) {
+        let requests = (0..self.attempted_count()).map(|index| match self.reply(index) {
             Some(reply) => Request::Replied(reply),
             None => Request::Run(self.command(index), self.args(index)),
         });

@@ -20,7 +20,6 @@ pub mod write_order;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use gridkv_cluster::{Instant, Now, Timestamp};
 use gridkv_storage::Storage;
@@ -70,8 +69,9 @@ pub enum CoreOutput {
     ReplyPart(ReplyPosition, PartOutcome, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplyPosition, Vec<u8>),
-    /// Retry these requests individually. See [`Transaction::fallback_bytes`].
-    Declined(ReplyPosition, Arc<Transaction>),
+    /// Pass these merged requests, which have not run, to [`Core::begin`] once their client has room
+    /// for more replies.
+    Remainder(ReplyPosition, Box<Transaction>),
     /// Check the held replies of this connection again. See [`Core::hold_connection`].
     HoldResolved(u64),
     /// Send a message to a peer, or notify the membership protocol.

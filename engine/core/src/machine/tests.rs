@@ -2,6 +2,7 @@
 //! covered in `tests/sim/src/standalone`.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::Level;

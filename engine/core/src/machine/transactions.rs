@@ -122,10 +122,7 @@ impl Core {
         transaction: &Transaction,
     ) -> Option<Completed<Result<Replies, Error>>> {
         self.try_run_on_keys(transaction.keys(), transaction.access(), |shard, _, reach| {
-            let replies = transaction.run(shard, reach)?;
-            let bytes = replies.out.len().max(shard.write_set_bytes());
-            let fits = transaction.fallback_bytes.is_none_or(|max| bytes <= max);
-            if fits { Ok(replies) } else { Err(Error::Busy) }
+            transaction.run(shard, reach)
         })
     }
 
@@ -207,9 +204,8 @@ impl Core {
         (!matches!(result, Err(Error::Busy))).then_some(Completed { result, hold })
     }
 
-    /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
-    /// Unless it is a `MULTI`, each request has its own reply, in consecutive slots. Slow scripts
-    /// are then committed in several parts, and the last part may be declined.
+    /// Starts a client's transaction. A [`CoreOutput::Reply`] follows. Unless it is a `MULTI`, each
+    /// request has its own reply, in consecutive slots, or is returned in a [`CoreOutput::Remainder`].
     pub fn begin(&mut self, transaction: Transaction, reply_position: ReplyPosition) {
         let mut member = self.member(transaction, ReplyTarget::Client(reply_position));
         member.tokens = self.group_tokens(&member.transaction);
@@ -469,11 +465,11 @@ impl Core {
             ReplyTarget::Client(first) => first,
         };
         let transaction = member.transaction;
-        let reply_count = if transaction.is_multi() { 1 } else { transaction.request_count() };
+
         let slot =
             |index: usize| ReplyPosition { sequence: first.sequence + index as u64, ..first };
         let reply = |index, bytes| CoreOutput::Reply(slot(index), bytes);
-        match result {
+        let done_count = match result {
             Ok(Replies { mut out, boundaries }) => {
                 let mut start = 0;
                 for (index, &end) in boundaries.iter().enumerate() {
@@ -482,19 +478,25 @@ impl Core {
                 }
                 // The published messages of all requests are attached to the last reply.
                 out.drain(..start);
-                let done_count = boundaries.len() + 1;
-                self.outputs.push_back(reply(done_count - 1, out));
-                if done_count < reply_count {
-                    self.begin(transaction.skip(done_count), slot(done_count));
-                }
+                self.outputs.push_back(reply(boundaries.len(), out));
+                boundaries.len() + 1
             }
-            Err(_) if can_repeat && transaction.fallback_bytes.is_some() => {
-                self.outputs.push_back(CoreOutput::Declined(first, transaction));
+            Err(_) if can_repeat && transaction.is_merged() => {
+                gridkv_cluster::probe!(true, "merged requests run one at a time");
+                let mut serial = transaction.skip(0);
+                serial.is_serial = true;
+                return self.begin(serial, first);
             }
             Err(failure) => {
                 let error = error_reply(&failure, transaction.is_multi());
-                self.outputs.extend((0..reply_count).map(|index| reply(index, error.clone())));
+                let count = if transaction.is_merged() { transaction.request_count() } else { 1 };
+                self.outputs.extend((0..count).map(|index| reply(index, error.clone())));
+                count
             }
+        };
+        if !transaction.is_multi() && done_count < transaction.request_count() {
+            let rest = Box::new(transaction.skip(done_count));
+            self.outputs.push_back(CoreOutput::Remainder(slot(done_count), rest));
         }
     }
 

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
@@ -350,7 +351,9 @@ impl Directory {
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
         let mut steps = MATCH_STEPS_MAX;
         if kind == TopicKind::Channel {
-            for (pattern, subscribers) in &table.topics[TopicKind::Pattern as usize] {
+            let patterns = &table.topics[TopicKind::Pattern as usize];
+            let seek = |from: Bound<&[u8]>| patterns.range::<[u8], _>((from, Bound::Unbounded));
+            for (pattern, subscribers) in glob::candidates(name, seek) {
                 let is_match = glob::matches_within(pattern, name, &mut steps);
                 audience.count += if is_match == Some(true) { subscribers.count } else { 0 };
                 if is_match != Some(false) {

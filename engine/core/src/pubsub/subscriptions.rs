@@ -1,10 +1,11 @@
 //! The subscriptions of one core's clients, and the cost of matching their patterns.
 //!
-//! Every message is compared with every pattern. So that no client can slow the core down that way,
-//! comparisons are counted per client and per user, and a subscriber that exceeds its budget is
-//! disconnected.
+//! A message is compared with the patterns that its channel could match, judging by their literal
+//! prefixes. So that no client can slow the core down that way, comparisons are counted per client
+//! and per user, and a subscriber that exceeds its budget is disconnected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,12 +24,8 @@ pub(super) const KEYSPACE: &[u8] = b"__keyspace@";
 /// The prefix of the channels that report the keys of one event.
 pub(super) const KEYEVENT: &[u8] = b"__keyevent@";
 
-/// Maximum number of patterns per client. `USER_PATTERN_COUNT_MAX` applies per restricted user and
-/// core.
-const PATTERN_COUNT_MAX: usize = 1_024;
-const USER_PATTERN_COUNT_MAX: usize = 16 * PATTERN_COUNT_MAX;
-/// Maximum number of channels per client, because all of them are unsubscribed in one step.
-const CHANNEL_COUNT_MAX: usize = 100_000;
+/// The number of subscriptions of a kind that one step removes.
+const STEP_NAME_COUNT: usize = 256;
 /// A name is stored for its client, its core and the node.
 const NAME_COPY_COUNT: usize = 3;
 
@@ -129,11 +126,6 @@ fn may_match_events(kind: TopicKind, name: &[u8]) -> bool {
 impl UserTotals {
     /// Checks that the user may add a pattern.
     fn check(&self) -> Result<(), Failure> {
-        if self.pattern_count >= USER_PATTERN_COUNT_MAX {
-            return Err(Failure::text(format!(
-                "ERR a user may subscribe to at most {USER_PATTERN_COUNT_MAX} patterns"
-            )));
-        }
         if self.work > USER_WORK_MAX {
             let text = "ERR the subscriptions of this user take too long: try again in a second";
             return Err(Failure::text(text));
@@ -165,14 +157,7 @@ impl<C: Copy> Subscriptions<C> {
         name: &[u8],
     ) -> Result<(), Failure> {
         check_channel(name)?;
-        let (count_max, noun) = match kind {
-            TopicKind::Pattern => (PATTERN_COUNT_MAX, "patterns"),
-            _ => (CHANNEL_COUNT_MAX, "channels"),
-        };
-        if self.counts(requester.client)[kind as usize] >= count_max {
-            let text = format!("ERR a client may subscribe to at most {count_max} {noun}");
-            return Err(Failure::Text(text));
-        }
+
         let user = requester.user.filter(|_| kind == TopicKind::Pattern);
         user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
     }
@@ -254,11 +239,13 @@ impl<C: Copy> Subscriptions<C> {
         self.prune(client);
     }
 
-    /// Removes all subscriptions of a client.
-    pub fn unsubscribe_all(&mut self, client: u64) {
+    /// Removes a bounded number of a client's subscriptions. Returns true if more remain.
+    pub fn unsubscribe_some(&mut self, client: u64) -> bool {
         for kind in KINDS {
-            self.names(client, kind).iter().for_each(|name| self.unsubscribe(client, kind, name));
+            let names = self.first_names(client, kind);
+            names.iter().for_each(|name| self.unsubscribe(client, kind, name));
         }
+        self.subscribers.contains_key(&client)
     }
 
     /// Removes a client from the indexes for which it has no name left.
@@ -309,10 +296,11 @@ impl<C: Copy> Subscriptions<C> {
         }
     }
 
-    /// Returns the sorted names of a client's subscriptions of one kind.
-    pub fn names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
+    /// Returns the names of as many of a client's subscriptions of one kind as one step removes.
+    pub fn first_names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
         let subscriber = self.subscribers.get(&client);
-        subscriber.iter().flat_map(|it| &it.names[kind as usize]).cloned().collect()
+        let names = subscriber.iter().flat_map(|it| &it.names[kind as usize]);
+        names.take(STEP_NAME_COUNT).cloned().collect()
     }
 
     /// Returns true if `is_allowed` accepts every subscription of a client.
@@ -401,7 +389,11 @@ impl<C: Copy> Subscriber<C> {
             return Recipient { connection: self.connection, matches: None, steps: 0 };
         }
         let mut steps_left = MESSAGE_WORK_MAX + free_steps;
-        let compared = self.names[TopicKind::Pattern as usize].iter().try_for_each(|pattern| {
+        let patterns = &self.names[TopicKind::Pattern as usize];
+        let seek = |from: Bound<&[u8]>| {
+            patterns.range::<[u8], _>((from, Bound::Unbounded)).map(|it| (it, ()))
+        };
+        let compared = glob::candidates(channel, seek).try_for_each(|(pattern, ())| {
             if glob::matches_within(pattern, channel, &mut steps_left)? {
                 matches.push(Some(&pattern[..]));
             }

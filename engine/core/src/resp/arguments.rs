@@ -66,6 +66,11 @@ impl Arguments {
         self.spans.iter().map(move |&span| self.resolve(span, input))
     }
 
+    /// Removes the first `count` arguments. Panics if there are fewer.
+    pub fn remove_first(&mut self, count: usize) {
+        self.spans.drain(..count);
+    }
+
     #[inline]
     fn resolve<'a>(&'a self, span: Span, input: &'a [u8]) -> &'a [u8] {
         let Span { offset, len } = span;

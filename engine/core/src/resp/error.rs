@@ -6,9 +6,12 @@ use std::fmt;
 /// send `ERR ` followed by this message, and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// The number of arguments is not a number, or exceeds the limit.
+    /// The number of arguments is not a 32-bit number.
     #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
+    /// The number of arguments exceeds the limit.
+    #[error("Protocol error: invalid multibulk length (request_memory)")]
+    TooManyArguments,
     /// The length of an argument is not a number, or negative.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,

@@ -41,7 +41,7 @@ impl Limits {
     pub const fn new(bulk_bytes_max: usize, request_bytes_max: usize) -> Self {
         Self {
             inline_bytes_max: 64 * 1024,
-            multibulk_count_max: 1024 * 1024,
+            multibulk_count_max: i32::MAX as usize,
             bulk_bytes_max,
             request_bytes_max,
             authentication: Authentication::Done,

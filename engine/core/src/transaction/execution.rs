@@ -371,7 +371,7 @@ impl Execution {
                 }
             }
             shard.check_transaction_bytes(self.found_bytes)?;
-            self.check_size(self.found_bytes)?;
+
             shard.budget().add(PART_WORK);
             // Requesting a record is cheap, whereas each further step waits for the disk again.
             let may_pause = waiting_count == 0 || waiting_count >= READ_COUNT_MIN;
@@ -430,7 +430,8 @@ impl Execution {
         let reach = if self.reachable.is_empty() { Reach::None } else { Reach::Node };
         let closure = self.job.as_mut().and_then(|job| job.detach());
         let run = move |view: &mut View| {
-            if is_large {
+            // Merged requests read ahead one by one, because only the first is certain to run.
+            if is_large && !transactions.iter().any(|it| it.is_merged()) {
                 view.read_ahead_keys(reads(&transactions))?;
             }
             let Some(closure) = closure else {
@@ -493,9 +494,6 @@ impl Execution {
         shards: &Shards,
     ) -> Result<(), Failure> {
         self.replies = result?;
-        self.check_size(self.replies.iter().map(|it| it.out.len()).sum())?;
-        // Requests that can run individually must not add up to a large commit.
-        self.check_size(writes.iter().map(|it| it.value.as_ref().map_or(0, Vec::len)).sum())?;
 
         // A shard that was only read is marked too, or a crash could keep a write without its cause.
         let is_marked = shards.have_logs() && !writes.is_empty() && self.used_shards.len() > 1;
@@ -528,12 +526,6 @@ impl Execution {
             let decide = || shards.sequencer().decide(&commit.marked);
             commit.decision = Some(Arc::clone(decision.get_or_insert_with(decide)));
         }
-    }
-
-    fn check_size(&self, bytes: usize) -> Result<(), Failure> {
-        let fits =
-            self.transactions.iter().filter_map(|it| it.fallback_bytes).all(|max| bytes <= max);
-        if fits { Ok(()) } else { Err(Failure::limit("the merged requests are too large")) }
     }
 }
 

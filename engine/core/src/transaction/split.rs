@@ -32,7 +32,7 @@ use crate::commands::multi_key::move_target;
 use crate::commands::slot_transaction::routing_key;
 use crate::exec::effects::Effects;
 use crate::exec::transaction::{Args, Transaction};
-use crate::exec::{Command, Flag, KeyOp, Run, is_keyword, parse_number, text};
+use crate::exec::{Command, Flag, KeyOp, KeySearch, Run, is_keyword, parse_number, text};
 use crate::pubsub::published;
 use crate::replies::Gather;
 use crate::reply_to::PartOutcome;
@@ -64,15 +64,18 @@ const SKIPPED: &str = "EXECABORT not run because an earlier part of the transact
 /// Fails with `CROSSSLOT` if the request has to be atomic and uses several slots.
 pub fn check_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> Result<(), Failure> {
     let spans = || spans_slots(token_key, command, args);
-    match command.name {
-        _ if !matches!(command.run, Run::MultiKey(_)) => Ok(()),
-        "move" if move_target(args[1], args[2]).is_ok() => Err(Failure::CrossDatabase),
-        "copy" if spans() && Database::of(args[1]) != Database::of(args[2]) => {
-            Err(Failure::CrossDatabase)
-        }
-        _ if spans() && independent_keys(command, args).is_none() => Err(Failure::CrossSlot),
-        _ => Ok(()),
+    let crosses_databases = || match *args {
+        [_, key, database] if command.keys.last == 1 => move_target(key, database).is_ok(),
+        _ => spans() && Database::of(args[1]) != Database::of(args[2]),
+    };
+    if command.has(Flag::CrossesDatabases) && crosses_databases() {
+        return Err(Failure::CrossDatabase);
     }
+    let is_atomic = || independent_keys(command, args).is_none();
+    if matches!(command.run, Run::MultiKey(_)) && spans() && is_atomic() {
+        return Err(Failure::CrossSlot);
+    }
+    Ok(())
 }
 
 fn spans_slots(token_key: &TokenKey, command: &Command, args: &[&[u8]]) -> bool {
@@ -85,7 +88,8 @@ fn independent_keys(command: &Command, args: &[&[u8]]) -> Option<Range<usize>> {
     if matches!(command.run, Run::PerKey(_)) {
         return (args.len() - 1).is_multiple_of(command.keys.step).then_some(1..args.len());
     }
-    let count = parse_number::<u32>(args[1]).filter(|_| command.name == "msetex")?;
+    let has_counted_pairs = command.keys.search == KeySearch::Counted(1) && command.keys.step == 2;
+    let count = parse_number::<u32>(args[1]).filter(|_| has_counted_pairs)?;
     let end = 2 + 2 * count as usize;
     let options = args.get(end..)?;
     let is_expiry =

@@ -223,7 +223,7 @@ pub(super) fn describe_client(
         seconds(client.connected_at),
         seconds(client.active_at),
         client.database.index(),
-        client.last_command,
+        client.last_command.map_or("NULL", |it| it.name),
         client.user.name,
         client.redirect_id(),
         if client.protocol == Protocol::Resp3 { 3 } else { 2 },

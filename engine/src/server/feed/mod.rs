@@ -78,9 +78,14 @@ impl Feed {
         self.fanout.subscriptions.unsubscribe(client, kind, name);
     }
 
+    /// Removes a bounded number of a client's subscriptions. Returns true if more remain.
+    pub(crate) fn unsubscribe_some(&mut self, client: u64) -> bool {
+        self.fanout.subscriptions.unsubscribe_some(client)
+    }
+
     /// Removes a client's subscriptions and disables its tracking.
     pub(crate) fn reset(&mut self, client: u64) {
-        self.fanout.subscriptions.unsubscribe_all(client);
+        while self.unsubscribe_some(client) {}
         self.disable_tracking(client);
     }
 

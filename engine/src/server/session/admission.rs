@@ -2,14 +2,17 @@
 
 use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
+use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::acl::denied::Denial;
 use gridkv_core::commands::databases::{anchor_in_zero, qualify};
+use gridkv_core::commands::table::resolve;
 use gridkv_core::commands::unsupported::data_type_of;
 use gridkv_core::exec::transaction::Args;
 use gridkv_core::exec::{Command, Flag, Run, text};
 use gridkv_core::resp::failure::Failure;
 
-use super::{Pause, Session, pubsub};
+use super::{ParsedRequest, Pause, Session, pubsub};
+use crate::server::commands::parse_level;
 use crate::server::state::ServerState;
 
 /// Maximum number of arguments of an administrative command, which runs in one step.
@@ -17,6 +20,21 @@ const ARGUMENT_COUNT_MAX: usize = 10_000;
 
 /// How much of an unknown command's name, and of its arguments, is quoted. The same as in Redis.
 const PREVIEW_BYTES_MAX: usize = 128;
+
+/// The number of arguments before the request that `GRIDKV WITH level` wraps.
+const PREFIX_COUNT: usize = 3;
+
+/// Returns the level of `GRIDKV WITH` and the wrapped command, which is `None` if it is unknown.
+pub(super) fn parse_with_level(
+    args: &[&[u8]],
+) -> Result<(Level, Option<&'static Command>), Failure> {
+    let level = parse_level(args[2])?;
+    let command = resolve(args[PREFIX_COUNT], || args.get(PREFIX_COUNT + 1).copied());
+    if command.is_some_and(|it| it.has(Flag::Immediate) || matches!(it.run, Run::WithLevel)) {
+        return Err(Failure::text("ERR this command cannot be used with GRIDKV WITH"));
+    }
+    Ok((level, command))
+}
 
 impl ServerState {
     /// Returns true if a starting member must learn the current users and scripts before `command`.
@@ -55,13 +73,30 @@ impl ServerState {
 }
 
 impl Session {
-    /// Returns the database whose prefix the keys in the current input lack.
-    #[inline]
-    pub(super) fn input_database(&self) -> Database {
-        if self.is_replaying { Database::ZERO } else { self.client.next_database() }
+    /// Replaces `GRIDKV WITH` by the request that it wraps, and returns the level. A request that is going
+    /// to be rejected stays as it is.
+    #[cold]
+    pub(super) fn unwrap_level(
+        &self,
+        state: &ServerState,
+        parsed: &mut ParsedRequest,
+        request: &[u8],
+    ) -> Option<Level> {
+        let (outer, args) = (parsed.command?, parsed.arguments.iter(request).collect::<Args<'_>>());
+        let is_allowed = self.client.multi.is_none()
+            && self.precheck(outer, args.len()).is_none()
+            && self.client.user.check(outer, &args).is_ok();
+        let (level, command) = is_allowed.then(|| parse_with_level(&args))?.ok()?;
+        if let Some(key) = command.and_then(|it| args.get(PREFIX_COUNT + it.keys.first)) {
+            parsed.token = self.token_of(state, key);
+        }
+        drop(args);
+        parsed.command = command;
+        parsed.arguments.remove_first(PREFIX_COUNT);
+        Some(level)
     }
 
-    /// Replaces the names in a request by stored keys, unless it is replayed and already has them.
+    /// Replaces the names in a request by stored keys.
     #[inline]
     pub(super) fn qualify<'a>(
         &self,
@@ -70,11 +105,9 @@ impl Session {
         args: &mut Args<'a>,
         keys: &'a mut Vec<u8>,
     ) -> Result<(), Failure> {
-        if !self.is_replaying {
-            qualify(self.client.next_database(), command, args, keys)?;
-            if state.token_key().database_zero() == DatabaseZero::Single {
-                anchor_in_zero(command, args);
-            }
+        qualify(self.client.next_database(), command, args, keys)?;
+        if state.token_key().database_zero() == DatabaseZero::Single {
+            anchor_in_zero(command, args);
         }
         Ok(())
     }
@@ -82,7 +115,7 @@ impl Session {
     /// Returns the token of a key in the current input.
     #[inline]
     pub(super) fn token_of(&self, state: &ServerState, name: &[u8]) -> Token {
-        match self.input_database() {
+        match self.client.next_database() {
             Database::ZERO => state.token_key().token(name),
             database => state.token_key().token(&database.key(name)),
         }
@@ -103,7 +136,7 @@ impl Session {
             && let Err(denial) = self.client.user.check(command, arguments)
         {
             self.deny(state, denial);
-        } else if !self.is_replaying
+        } else if self.outer_level.is_none()
             && let Some(moved) = self.client.redirect(&state.node, (command, token), arguments)
         {
             self.reject(state, &moved);
@@ -141,13 +174,15 @@ impl Session {
     }
 
     /// Returns true if all earlier requests must complete first. Tasks and transactions reach other
-    /// cores by separate paths and could otherwise overtake them.
+    /// cores by separate paths and could otherwise overtake them, as could a request that `has_level` of
+    /// its own.
     #[inline]
     pub(super) fn must_await_all(
         &self,
         state: &ServerState,
         command: Option<&Command>,
         args: &[&[u8]],
+        has_level: bool,
     ) -> bool {
         let may_overtake = |command: &Command| {
             (command.may_overtake()
@@ -155,7 +190,7 @@ impl Session {
                 && !(state.is_replicated() && self.can_pipeline(state, command, args)))
                 || super::merged::is_isolated(state, command, args)
         };
-        self.replies.waiting_count() > 0 && (self.is_replaying || command.is_some_and(may_overtake))
+        self.replies.waiting_count() > 0 && (has_level || command.is_some_and(may_overtake))
     }
 
     pub(super) fn reject_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
@@ -184,7 +219,7 @@ impl Session {
 
     /// Replies with an error, and marks an open transaction as aborted.
     pub(super) fn reject(&mut self, state: &mut ServerState, failure: &Failure) {
-        self.flush_before_error(state);
+        self.flush_merged(state);
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {
             multi.is_aborted = true;

@@ -58,7 +58,7 @@ pub(crate) struct ClientProfile {
     pub(crate) no_touch: bool,
     pub(crate) connected_at: Instant,
     pub(crate) active_at: Instant,
-    pub(crate) last_command: &'static str,
+    pub(crate) last_command: Option<&'static Command>,
     /// True once it has sent a command on keys or channels.
     pub(crate) has_used_data: bool,
     /// True if the connection must be closed once its replies are sent.
@@ -146,7 +146,7 @@ impl Client {
             no_touch: false,
             connected_at: now,
             active_at: now,
-            last_command: "NULL",
+            last_command: None,
             has_used_data: false,
             wants_close: false,
             is_blocked: false,
@@ -157,8 +157,8 @@ impl Client {
     }
 
     #[inline]
-    pub(super) fn record_command(&mut self, command: &Command, args: &[&[u8]]) {
-        self.last_command = command.name;
+    pub(super) fn record_command(&mut self, command: &'static Command, args: &[&[u8]]) {
+        self.last_command = Some(command);
         if !self.has_used_data {
             self.has_used_data =
                 command.has_channels() || command.key_positions(args).next().is_some();

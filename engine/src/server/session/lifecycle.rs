@@ -12,7 +12,7 @@ impl Session {
     /// Stops starting new requests. A multi-step request in progress completes first.
     pub(in crate::server) fn begin_close(&mut self) {
         self.client.wants_close = true;
-        if self.phase == Phase::Serving && self.replay.is_none() && self.incremental.is_none() {
+        if self.phase == Phase::Serving && self.incremental.is_none() {
             self.phase = Phase::Closing;
         }
     }
@@ -22,7 +22,7 @@ impl Session {
         Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
         self.parser = Parser::new();
         if !self.is_within_write() {
-            (self.incremental, self.replay) = (None, None);
+            self.incremental = None;
         }
         self.phase = Phase::Closing;
     }
@@ -53,6 +53,11 @@ impl Session {
         self.incremental.as_ref().is_some_and(|it| it.has_shared_reply())
     }
 
+    /// Returns true if a request that has its reply slot has yet to be started in full.
+    pub(super) fn has_started_work(&self) -> bool {
+        self.is_within_write() || self.remainder.is_some()
+    }
+
     /// Returns true if the session has work to start as replies arrive, even without input.
     #[inline]
     pub(in crate::server) const fn has_background_work(&self) -> bool {
@@ -62,16 +67,16 @@ impl Session {
     /// Returns true if requests remain that must run although the connection is closed. As in Redis,
     /// these include the complete requests in the input, unless the server has dropped the client.
     pub(in crate::server) fn has_accepted_work(&self) -> bool {
-        let has_input = self.is_paused && (!self.input.is_empty() || self.replay.is_some());
+        let has_input = self.is_paused && !self.input.is_empty();
         let may_serve = self.phase == Phase::Serving && self.client.is_authenticated;
-        self.has_background_work() || self.is_within_write() || (has_input && may_serve)
+        self.has_background_work() || self.has_started_work() || (has_input && may_serve)
     }
 
     /// Returns true if no request is running and all output has been sent.
     pub(in crate::server) fn is_drained(&self) -> bool {
         let is_running =
             self.incremental.is_some() || self.blocked.is_some() || self.held.is_some();
-        !is_running && self.replay.is_none() && self.replies.is_drained()
+        !is_running && self.replies.is_drained()
     }
 
     /// Returns the time since which the client has neither read nor sent anything. Sending counts
@@ -103,12 +108,12 @@ impl Session {
 
     /// Returns the memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let replay_bytes = self.replay.as_ref().map_or(0, |replay| replay.bytes.len());
+        let remainder_bytes = self.remainder.as_ref().map_or(0, |it| it.0.memory_bytes());
         let output_bytes =
             self.replies.memory_bytes() + self.deferred_pushes.private_bytes() + self.sending_bytes;
         size_of::<Self>()
             + self.input.memory_bytes()
-            + replay_bytes
+            + remainder_bytes
             + output_bytes
             + self.split_bytes()
     }

@@ -8,7 +8,7 @@
 //! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
 //!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
 //!   If all clients together leave too much unread, those above their share pause earlier.
-//! - A single reply above `request_memory` too closes the connection. `MGET` counts as one reply per key.
+//! - A single reply above `request_memory` too closes the connection.
 //! - A connection's requests are served in steps of bounded work ([`WorkBudget`]).
 //! - A malformed request closes the connection, after an error that gives the reason.
 
@@ -16,6 +16,7 @@ mod admission;
 mod blocked;
 mod client;
 mod deferred;
+
 mod lifecycle;
 mod merged;
 mod once;
@@ -31,10 +32,11 @@ mod transaction;
 
 use std::time::Instant;
 
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::table::resolve;
-use gridkv_core::exec::{Command, Flag, KeySearch};
+use gridkv_core::exec::{Command, Flag, KeySearch, Run};
 use gridkv_core::machine::affinity::Affinity;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::ReplyQueue;
@@ -50,7 +52,7 @@ use smallvec::SmallVec;
 
 use self::merged::Merged;
 use self::run::IncrementalCommand;
-use self::transaction::Replay;
+
 use crate::runtime::sockets::tls::TlsConnection;
 use crate::server::connection::input::Input;
 use crate::server::connection::return_path::SocketPath;
@@ -60,8 +62,8 @@ use crate::telemetry::requests::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ClientProfile, ReplyMode};
 
-/// Maximum arguments of an atomic command. Longer `MSET`, `MGET` and `DEL` requests run key by key.
-const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
+/// The share of `request_memory` that an argument takes, apart from its bytes.
+const ARGUMENT_BYTES: usize = 64;
 
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
 const BATCH_COUNT_MAX: usize = 32;
@@ -206,10 +208,11 @@ pub(crate) struct Session {
     pub(super) corked_until: Option<u64>,
     parser: Parser,
     incremental: Option<Box<IncrementalCommand>>,
-    /// Requests to serve before further input, and a flag set while one of them is being served.
-    replay: Option<Replay>,
-    is_replaying: bool,
-    merged: Merged,
+    /// The client's own level, while a request of `GRIDKV WITH` starts.
+    outer_level: Option<Level>,
+    /// Requests that are being merged, and those that the core has returned.
+    merged: Option<Merged>,
+    remainder: Option<Merged>,
     blocked: Option<Box<super::blocked_state::Blocked>>,
     split: Option<Box<RunningSplit>>,
     /// The data writes that announcements must follow, and the log position of the latest local one.
@@ -267,9 +270,9 @@ impl Session {
             awaited_hold: None,
             parser: Parser::new(),
             incremental: None,
-            replay: None,
-            is_replaying: false,
-            merged: Merged::Empty,
+            outer_level: None,
+            merged: None,
+            remainder: None,
             blocked: None,
             split: None,
             writes: DataWrites::default(),
@@ -289,57 +292,27 @@ impl Session {
             self.release_held(state);
             self.advance_split(state);
         }
-        let (consumed, pause) = self.advance_input(state, input);
+        let (consumed, pause) = self.serve(state, input);
+        self.flush_merged(state);
         if self.has_background_work() && state.core.budget().is_spent() {
             return (consumed, Pause::Yield);
         }
         (consumed, if state.awaits_users && self.split.is_some() { Pause::Blocked } else { pause })
     }
 
-    #[inline]
-    fn advance_input(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
-        let mut consumed = 0;
-        loop {
-            // Replayed requests come before newer input.
-            if let Some(mut replay) = self.replay.take() {
-                self.is_replaying = true;
-                let level = std::mem::replace(&mut self.client.consistency, replay.level);
-                let (served_bytes, pause) = self.serve(state, &replay.bytes[replay.offset..]);
-                self.client.consistency = level;
-                self.is_replaying = false;
-                replay.offset += served_bytes;
-                // The last one may be declined and rerun, and no push may precede its reply.
-                if replay.offset < replay.bytes.len() || self.barrier.is_some() {
-                    self.replay = Some(replay);
-                    let pause = if self.barrier.is_some() { Pause::AwaitsReplies } else { pause };
-                    return (consumed, pause);
-                }
-                self.end_request();
-            }
-            let (served_bytes, pause) = self.serve(state, &input[consumed..]);
-            self.flush_merged(state);
-            consumed += served_bytes;
-            if self.replay.is_none() {
-                return (consumed, pause);
-            }
-        }
-    }
-
     /// Parses and executes batches of requests from `input`. Returns the same as `advance`.
     fn serve(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
-            if self.replay.is_some() {
-                return (consumed, Pause::Yield);
-            }
             // A command that changes users ends its batch.
             if (self.phase != Phase::Serving || !self.refresh_user(state))
-                && !self.is_within_write()
+                && !self.has_started_work()
             {
                 return (input.len(), Pause::NeedsInput);
             }
             // With no input left, avoid pausing the socket, which costs two ring operations.
             if consumed == input.len()
+                && self.remainder.is_none()
                 && (self.barrier.is_some() || self.replies.waiting_count() >= self.window)
             {
                 return (consumed, Pause::NeedsInput);
@@ -347,6 +320,10 @@ impl Session {
             if let Some(pause) = self.pause_reason(state) {
                 self.parser = Parser::new();
                 return (consumed, pause);
+            }
+            if let Some(remainder) = self.remainder.take() {
+                self.resume_remainder(state, remainder);
+                continue;
             }
             if let Some(incremental) = &self.incremental {
                 let (command, key) = incremental.next(&input[consumed..]);
@@ -385,10 +362,7 @@ impl Session {
             match stop {
                 ParseEnd::BatchFull => {}
                 ParseEnd::Incomplete => return (consumed, Pause::NeedsInput),
-                // Merged requests may be declined, and must be retried before the connection closes.
-                ParseEnd::Failed(_) if matches!(self.merged, Merged::Pending(..)) => {
-                    self.flush_merged(state);
-                }
+
                 ParseEnd::Failed(failure) => {
                     state.counters.protocol_errors += 1;
                     self.fail_connection(&failure);
@@ -405,10 +379,16 @@ impl Session {
             return None;
         }
         let waiting_count = self.replies.waiting_count();
-        let must_wait = self.barrier.is_some()
-            || (self.awaits_all && waiting_count > 0)
-            || (self.is_moving && !self.is_replaying && self.incremental.is_none());
-        if must_wait || self.is_full(state) {
+        let must_wait = if self.remainder.is_some() {
+            // The outstanding replies are its own.
+            self.unread_bytes() >= state.settings.output_limit
+        } else {
+            self.barrier.is_some()
+                || (self.awaits_all && waiting_count > 0)
+                || (self.is_moving && self.incremental.is_none())
+                || self.is_full(state)
+        };
+        if must_wait {
             return Some(if self.client.is_blocked {
                 Pause::NeedsInput
             } else {
@@ -499,7 +479,11 @@ impl Session {
 
     fn limits(&self, state: &ServerState) -> Limits {
         let bulk_bytes_max = state.settings.value_bytes_max().max(KEY_BYTES_MAX);
-        let limits = Limits::new(bulk_bytes_max, state.settings.input_limit);
+        let limits = Limits {
+            multibulk_count_max: (state.settings.request_limits().bytes / ARGUMENT_BYTES)
+                .max(1 << 20),
+            ..Limits::new(bulk_bytes_max, state.settings.input_limit)
+        };
         if self.client.is_authenticated { limits } else { limits.unauthenticated() }
     }
 
@@ -531,10 +515,12 @@ impl Session {
             if self.pause_reason(state).is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
+            let request = &input[parsed.start..parsed.end];
+            let is_wrapper = parsed.command.is_some_and(|it| matches!(it.run, Run::WithLevel));
+            let level = is_wrapper.then(|| self.unwrap_level(state, parsed, request)).flatten();
             if let Some(pause) = self.backpressure(state, parsed) {
                 return Some(EarlyStop::Pause(parsed.start, pause));
             }
-            let request = &input[parsed.start..parsed.end];
             let mut keys = Vec::new();
             let mut arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
             let qualified = parsed
@@ -542,7 +528,7 @@ impl Session {
                 .map_or(Ok(()), |it| self.qualify(state, it, &mut arguments, &mut keys));
             let valid = parsed.command.filter(|_| qualified.is_ok());
             self.awaits_all = !self.merge_or_flush(state, valid, &arguments)
-                && self.must_await_all(state, parsed.command, &arguments);
+                && self.must_await_all(state, parsed.command, &arguments, level.is_some());
             if self.awaits_all || self.barrier.is_some() {
                 return Some(EarlyStop::Recheck(parsed.start));
             }
@@ -558,25 +544,8 @@ impl Session {
                 self.end_request();
                 continue;
             };
-            self.client.record_command(command, &arguments);
-            let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
-            let routed = (command, parsed.token);
-            match qualified {
-                Ok(()) => self.check_and_admit(state, routed, &arguments, request.len()),
-                Err(failure) => self.reject(state, &failure),
-            }
-            let reply_bytes = self.replies.len().saturating_sub(bytes_before);
-            let has_failed = state.counters.errors.total > errors_before;
-            state.recorder.requests.end(request.len(), reply_bytes, has_failed);
-            let sizes = RequestSizes { request_bytes: request.len(), reply_bytes };
-            state.log_if_large(sizes, &arguments, &self.client);
-            if command.keys.first > 0
-                && command.keys.search != KeySearch::Streams
-                && let Some(key) = arguments.get(command.keys.first)
-            {
-                let bytes = reply_bytes.max(request.len());
-                state.recorder.requests.hot_keys.record(parsed.token, key, bytes);
-            }
+            self.outer_level = level.map(|it| std::mem::replace(&mut self.client.consistency, it));
+            self.start(state, (command, parsed.token), &arguments, qualified, request.len());
             if let Some(incremental) = &mut self.incremental {
                 // The request stays at the front of the input until it is complete.
                 drop(arguments);
@@ -589,13 +558,45 @@ impl Session {
         None
     }
 
+    /// Starts a request of `request_bytes` unless its keys are not `qualified`, and records it.
+    #[inline(always)]
+    fn start(
+        &mut self,
+        state: &mut ServerState,
+        (command, token): (&'static Command, Token),
+        arguments: &[&[u8]],
+        qualified: Result<(), Failure>,
+        request_bytes: usize,
+    ) {
+        self.client.record_command(command, arguments);
+        let (bytes_before, errors_before) = (self.replies.len(), state.counters.errors.total);
+        match qualified {
+            Ok(()) => self.check_and_admit(state, (command, token), arguments, request_bytes),
+            Err(failure) => self.reject(state, &failure),
+        }
+        let reply_bytes = self.replies.len().saturating_sub(bytes_before);
+        let has_failed = state.counters.errors.total > errors_before;
+        state.recorder.requests.end(request_bytes, reply_bytes, has_failed);
+        state.log_if_large(RequestSizes { request_bytes, reply_bytes }, arguments, &self.client);
+        if command.keys.first > 0
+            && command.keys.search != KeySearch::Streams
+            && let Some(key) = arguments.get(command.keys.first)
+        {
+            state.recorder.requests.hot_keys.record(token, key, reply_bytes.max(request_bytes));
+        }
+    }
+
     /// Returns the reason why the core cannot take this request now.
     #[inline]
-    fn backpressure(&self, state: &ServerState, parsed: &ParsedRequest) -> Option<Pause> {
+    fn backpressure(&self, state: &mut ServerState, parsed: &ParsedRequest) -> Option<Pause> {
         if state.core.budget().is_spent() {
             return Some(Pause::Yield);
         }
         let command = parsed.command?;
+        let resets = command.has(Flag::Resets) && command.accepts_arity(parsed.arguments.len());
+        if resets && state.feed.unsubscribe_some(self.client.id) {
+            return Some(Pause::Yield);
+        }
         state.admission_pause(command, parsed.token).or_else(|| {
             let is_congested = state.routing.router.is_congested();
             (is_congested && self.is_throttled(state, command)).then_some(Pause::Blocked)
@@ -604,20 +605,16 @@ impl Session {
 
     /// Called when all parts of a request have started.
     fn end_request(&mut self) {
-        if matches!(self.merged, Merged::Declined) {
-            self.merged = Merged::Empty;
-        }
-        // To the client, all replayed requests are one request.
-        if self.is_replaying || self.replay.is_some() {
-            return;
+        if let Some(level) = self.outer_level.take() {
+            self.client.consistency = level;
         }
         if !self.deferred_pushes.is_empty() {
             self.deferred_pushes.release(&mut self.replies);
         }
         if let Some(tracking) = &mut self.client.tracking {
             // `CLIENT CACHING` applies to the next request, or to all requests of a transaction.
-            tracking.has_caching_override &=
-                self.client.multi.is_some() || self.client.profile.last_command == "client|caching";
+            tracking.has_caching_override &= self.client.multi.is_some()
+                || self.client.profile.last_command.is_some_and(|it| it.has(Flag::SetsCaching));
         }
         match self.client.reply_mode {
             ReplyMode::SkipNext => self.client.reply_mode = ReplyMode::Skip,

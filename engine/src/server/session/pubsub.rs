@@ -35,16 +35,16 @@ pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
 
 impl Session {
     /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`,
-    /// `SSUBSCRIBE channel [channel ...]`
+    /// `SSUBSCRIBE channel [channel ...]`, for some of the names. Returns false if one has failed.
     pub(super) fn subscribe(
         &mut self,
         state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
-        args: &[&[u8]],
-    ) {
+        names: &[&[u8]],
+    ) -> bool {
         let mut replies = Vec::new();
-        let result = args[1..].iter().try_for_each(|name| {
+        let result = names.iter().try_for_each(|name| {
             Feed::subscribe(state, &self.client, self.connection, kind, name)?;
             self.confirm_subscription(state, command, kind, Some(name), &mut replies);
             Ok(())
@@ -53,29 +53,28 @@ impl Session {
         // know of the subscriptions.
         let directory = &state.node.pubsub.directory;
         if directory.confirmed_version() < directory.interest_version() {
-            let reply_position = self.defer_reply(state, Gather::One, 1, args);
+            let reply_position = self.defer_reply(state, Gather::One, 1, names);
             state.when_confirmed(Box::new(move |host: &mut ServerCore| {
                 host.server.deliver_chunks(&mut host.state, reply_position, Vec::new());
             }));
         }
         self.replies.buffer().extend(replies);
-        if let Err(failure) = result {
-            self.reject(state, &failure);
-        }
+        result.inspect_err(|failure| self.reject(state, failure)).is_ok()
     }
 
-    /// `UNSUBSCRIBE [channel ...]` and its variants. Without arguments, removes all subscriptions
-    /// of that kind.
+    /// `UNSUBSCRIBE [channel ...]` and its variants, for some of the names. Without any, removes
+    /// subscriptions of that kind, and returns false if more remain.
     pub(super) fn unsubscribe(
         &mut self,
         state: &mut ServerState,
         command: &Command,
         kind: TopicKind,
-        args: &[&[u8]],
-    ) {
-        let names = match args {
-            [_] => state.feed.fanout.subscriptions.names(self.client.id, kind),
-            _ => args[1..].iter().map(|name| name.to_vec()).collect(),
+        names: &[&[u8]],
+    ) -> bool {
+        let removes_all = names.is_empty();
+        let names = match names {
+            [] => state.feed.fanout.subscriptions.first_names(self.client.id, kind),
+            _ => names.iter().map(|name| name.to_vec()).collect(),
         };
         let mut replies = Vec::new();
         if names.is_empty() {
@@ -86,6 +85,7 @@ impl Session {
             self.confirm_subscription(state, command, kind, Some(&name), &mut replies);
         }
         self.replies.buffer().extend(replies);
+        !removes_all || self.client.subscription_counts[kind as usize] == 0
     }
 
     /// Writes the confirmation of a subscription change, with the number of subscriptions. It is
@@ -141,7 +141,7 @@ impl Session {
     }
 
     const fn is_within_reply(&self) -> bool {
-        self.incremental.is_some() || self.replay.is_some()
+        self.incremental.is_some()
     }
 
     pub(crate) fn shared_backlog(&self) -> Option<SharedBacklog> {
@@ -173,16 +173,16 @@ impl Session {
     ) {
         let (command, id) = (header.command, self.client.id);
         let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
-        // The caching mode requested for a replayed request is unknown.
+
         let mut is_cached = match tracking.mode {
             Mode::Broadcast => false,
             Mode::Reads => true,
-            Mode::OptIn => tracking.has_caching_override || self.is_replaying,
-            Mode::OptOut => !tracking.has_caching_override || self.is_replaying,
+            Mode::OptIn => tracking.has_caching_override,
+            Mode::OptOut => !tracking.has_caching_override,
         };
         let once = matches!(command.run, Run::Once).then(|| self.parse_once(state, args));
         let mut track_reads = |command: &Command, args: &[&[u8]]| {
-            is_cached |= command.name == "client|caching" && tracking.mode == Mode::OptIn;
+            is_cached |= command.has(Flag::SetsCaching) && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
                 command.key_args(args).iter().for_each(|key| state.feed.trackers.on_read(id, key));
             }

@@ -12,7 +12,7 @@
 use gridkv_cluster::model::endpoint::Endpoint;
 use gridkv_cluster::model::token::database::{Database, DatabaseZero};
 use gridkv_cluster::{Slot, Token};
-use gridkv_core::exec::Command;
+use gridkv_core::exec::{Command, Flag};
 use gridkv_core::resp::failure::Failure;
 
 use super::client::{Client, ReplyMode};
@@ -59,7 +59,7 @@ impl Client {
         let slot = Slot::for_key(keys.first().filter(|key| Database::ZERO.contains(key))?);
         let port = self.core_port.as_ref().filter(|port| !port.serves(slot.first()))?;
         let is_transactional =
-            self.multi.is_some() || command.name == "watch" || !self.watches.is_empty();
+            self.multi.is_some() || command.has(Flag::Watches) || !self.watches.is_empty();
         let was_redirected = self.moved_slots.as_ref().is_some_and(|it| it.contains(slot.first()));
         if (is_transactional && !was_redirected)
             || matches!(self.reply_mode, ReplyMode::Off | ReplyMode::Skip)

@@ -20,7 +20,8 @@ use gridkv_core::wait::{Completed, DurablePoint};
 use smallvec::SmallVec;
 
 use super::{
-    BATCH_COUNT_MAX, COLLECTION_READ_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, merged,
+    BATCH_COUNT_MAX, COLLECTION_READ_COUNT_MAX, STEP_BYTES_MAX, STEP_KEYS_MAX, Session, admission,
+    merged,
 };
 use crate::api::handle::Handle;
 use crate::runtime::executor::{Priority, sleep};
@@ -36,7 +37,7 @@ const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 /// The delay stops growing after this many failures.
 const WRONG_PASSWORD_COUNT_MAX: u32 = 20;
 
-/// A command with very many or very large keys that runs incrementally. The request stays at the
+/// A command with very many channels, or very many or very large keys, that runs incrementally. The request stays at the
 /// front of its connection's input until the command completes.
 pub(super) struct IncrementalCommand {
     command: &'static Command,
@@ -50,15 +51,20 @@ pub(super) struct IncrementalCommand {
 }
 
 impl IncrementalCommand {
-    /// Returns the command and the next key. `input` must start with the request.
+    /// Returns the command and the next key, if it has keys. `input` must start with the request.
     pub(super) fn next<'i>(&'i self, input: &'i [u8]) -> (&'static Command, &'i [u8]) {
-        (self.command, self.request.get(self.next, input))
+        (self.command, self.request.get(self.next.min(self.request.len() - 1), input))
     }
 
     /// Returns whether all keys share a single reply, whose slot is already reserved.
     pub(super) fn has_shared_reply(&self) -> bool {
         self.sequence.is_some()
     }
+}
+
+/// Returns the maximum number of arguments that one step of a command processes.
+fn step_count(command: &Command) -> usize {
+    STEP_KEYS_MAX * command.keys.step.max(1)
 }
 
 impl Session {
@@ -96,10 +102,15 @@ impl Session {
             Run::PerKey(operation) => self.run_per_key(state, command, operation, args),
             Run::Container | Run::Session | Run::Task => self.run_handler(state, command, args),
             Run::Exec => self.exec(state),
-            Run::WithLevel => self.run_with_level(state, args),
+            Run::WithLevel => {
+                let failure = admission::parse_with_level(args)
+                    .expect_err("a valid request has been unwrapped");
+                self.reject(state, &failure);
+            }
             Run::Once => self.run_once(state, args),
-            Run::Subscribe(kind) => self.subscribe(state, command, kind, args),
-            Run::Unsubscribe(kind) => self.unsubscribe(state, command, kind, args),
+            Run::Subscribe(_) | Run::Unsubscribe(_) => {
+                self.run_in_steps(state, command, args, None)
+            }
             Run::Publish(kind) => self.publish_in_order(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),
             Run::MultiKey(_) if command.has(Flag::Blocking) => {
@@ -381,7 +392,7 @@ impl Session {
         }
     }
 
-    /// Runs a multi-key command: immediately if it has few keys, otherwise incrementally.
+    /// Runs a multi-key command: as a transaction if possible, and otherwise key by key.
     fn run_per_key(
         &mut self,
         state: &mut ServerState,
@@ -389,12 +400,8 @@ impl Session {
         operation: KeyOp,
         args: &[&[u8]],
     ) {
-        let is_isolated = merged::is_isolated(state, command, args);
-        if is_isolated && command.has(Flag::Write) {
+        if merged::is_isolated(state, command, args) {
             return self.run_or_merge(state, command, command, args);
-        }
-        if is_isolated && self.read_isolated(state, command, args) {
-            return;
         }
         let key_count = command.key_indexes(args.len()).count();
         if matches!(operation, KeyOp::Set) && args.len().is_multiple_of(2) {
@@ -422,13 +429,21 @@ impl Session {
                 Some(self.defer_reply(state, gather, parts, &args[1..]).sequence)
             }
         };
-        let mut next = 1;
-        if key_count <= STEP_KEYS_MAX {
-            next += self.process_keys(state, command, &args[1..], sequence);
-            if next == args.len() {
-                return;
-            }
-        }
+        self.run_in_steps(state, command, args, sequence);
+    }
+
+    /// Runs the first step of a command, and makes it incremental unless that completes it.
+    fn run_in_steps(
+        &mut self,
+        state: &mut ServerState,
+        command: &'static Command,
+        args: &[&[u8]],
+        sequence: Option<u64>,
+    ) {
+        let rest = &args[1..];
+        let step = &rest[..rest.len().min(step_count(command))];
+        let Some(count) = self.run_step(state, command, step, rest.len(), sequence) else { return };
+        let next = 1 + count;
         // `execute` fills these in from the parsed request.
         let (request, len) = (Arguments::new(), 0);
         self.incremental =
@@ -445,11 +460,12 @@ impl Session {
         let mut incremental = self.incremental.take()?;
         let IncrementalCommand { command, next, sequence, len, .. } = *incremental;
         let remaining = incremental.request.len() - next;
-        let count = remaining.min(STEP_KEYS_MAX * command.keys.step);
+        let count = remaining.min(step_count(command));
         let mut args: Vec<&[u8]> =
             (next..next + count).map(|index| incremental.request.get(index, input)).collect();
-        let (database, step) = (self.input_database(), command.keys.step);
-        let names = args.iter().step_by(step).take_while(|_| database != Database::ZERO);
+        let (database, step) = (self.client.next_database(), command.keys.step.max(1));
+        let has_prefix = database != Database::ZERO && command.keys.first > 0;
+        let names = args.iter().step_by(step).take_while(|_| has_prefix);
         let keys: Vec<_> = names.map(|name| database.key(name)).collect();
         args.iter_mut().step_by(step).zip(&keys).for_each(|(arg, key)| *arg = key);
         // A client can delay the rest of an `MGET` for any time by not reading its reply.
@@ -461,16 +477,35 @@ impl Session {
             self.fail_connection(&denial.failure(&self.client.user));
             return Some(len);
         }
-        let processed = self.process_keys(state, command, &args, sequence);
+        let processed = self.run_step(state, command, &args, remaining, sequence);
         if command.has(Flag::Write) {
             state.report_progress();
         }
-        if processed == remaining {
-            return Some(len);
-        }
+        let Some(processed) = processed else { return Some(len) };
         incremental.next += processed;
         self.incremental = Some(incremental);
         None
+    }
+
+    /// Processes some of `args`, which are the first of the `remaining` arguments of a command.
+    /// Returns how many, or `None` if the command is complete.
+    fn run_step(
+        &mut self,
+        state: &mut ServerState,
+        command: &'static Command,
+        args: &[&[u8]],
+        remaining: usize,
+        sequence: Option<u64>,
+    ) -> Option<usize> {
+        let count = match command.run {
+            Run::Subscribe(kind) => {
+                self.subscribe(state, command, kind, args).then_some(args.len())?
+            }
+            Run::Unsubscribe(kind) if self.unsubscribe(state, command, kind, args) => args.len(),
+            Run::Unsubscribe(_) => return Some(0),
+            _ => self.process_keys(state, command, args, sequence),
+        };
+        (count < remaining).then_some(count)
     }
 
     /// Processes keys, each with its value if it has one, on this core or on the cores that own

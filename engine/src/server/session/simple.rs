@@ -12,7 +12,6 @@ use gridkv_core::exec::{Command, ReplySink};
 use gridkv_core::reply_to::PartOutcome;
 use gridkv_core::wait::Completed;
 
-use super::merged::Merged;
 use super::{ReplyMode, Session};
 use crate::server::state::{RequestSizes, ServerState};
 
@@ -108,7 +107,7 @@ impl Session {
     }
 
     fn count_small(&mut self, state: &mut ServerState, command: &'static Command, count: u32) {
-        self.client.last_command = command.name;
+        self.client.last_command = Some(command);
         self.client.has_used_data = true;
         self.affinity.record_local(count as usize);
         state.counters.commands += u64::from(count);
@@ -127,12 +126,11 @@ impl Session {
             && client.reply_mode == ReplyMode::On
             && !client.is_subscribed()
             && !client.wants_close
-            && !self.is_replaying
             && !self.awaits_all
             && self.held.is_none()
             && !state.core.has_parked()
             && !self.parser.is_within_request()
-            && matches!(self.merged, Merged::Empty)
+            && self.merged.is_none()
             && state.client_pause.is_none()
             && !state.node.pubsub.directory.wants_events()
             && !state.is_full()

@@ -99,10 +99,7 @@ impl Session {
         state: &ServerState,
         part: &mut Transaction,
     ) -> Result<(), Failure> {
-        let removed = || Failure::text("NOPERM the user of this connection was removed");
-        self.client.user = state.shared.users.refresh(&self.client.user).ok_or_else(removed)?;
-        part.permissions = self.permissions();
-        self.recheck_permissions(state, part);
+        self.reauthorize(state, part)?;
         // Only a transaction has a place for the error of a denied request.
         match part.reply(0).filter(|_| !part.is_multi()) {
             Some(error) => Err(Failure::text(text(error[1..].trim_ascii_end()))),

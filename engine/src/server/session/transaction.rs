@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
-use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::listing;
 use gridkv_core::commands::table::{index_of, resolve};
@@ -17,16 +15,16 @@ use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::pubsub::published;
 use gridkv_core::reply_to::PartOutcome;
+use gridkv_core::resp::Reply;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::split::check_slots;
 use gridkv_core::wait::{Completed, DurablePoint};
 
 use super::Session;
 use super::slot_transaction::leader_key;
+use crate::server::commands::Handler;
 use crate::server::commands::scope::slot_scope;
 use crate::server::commands::transactions::may_be_queued;
-use crate::server::commands::{Handler, parse_level};
 use crate::server::state::ServerState;
 
 /// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
@@ -36,24 +34,6 @@ const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 /// Stands for a script that is not cached, in a transaction.
 const UNKNOWN_SCRIPT: &[u8] = b"return {err = 'NOSCRIPT No matching script. Please use EVAL.'}";
-
-/// Requests that are fed back to the parser, such as merged ones that were declined. Each starts
-/// when the previous one has been answered.
-pub(super) struct Replay {
-    /// The requests, encoded as a client would send them.
-    pub(super) bytes: Vec<u8>,
-    pub(super) offset: usize,
-    pub(super) level: Level,
-    /// Accounts for the memory of the requests.
-    _charge: ChargeGuard,
-}
-
-impl Replay {
-    pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
-        let charge = state.client_memory.total.charge(bytes.len());
-        Self { bytes, offset: 0, level, _charge: charge }
-    }
-}
 
 impl Session {
     /// Queues a request in the open transaction, or starts it. A script digest is replaced by the
@@ -92,36 +72,6 @@ impl Session {
         }
     }
 
-    /// `GRIDKV WITH level command ...`
-    pub(super) fn run_with_level(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let level = match parse_level(args[2]) {
-            Ok(level) => level,
-            Err(failure) => return self.reject(state, &failure),
-        };
-        let command = resolve(args[3], || args.get(4).copied());
-        if command.is_some_and(|it| it.has(Flag::Immediate) || matches!(it.run, Run::WithLevel)) {
-            let text = "ERR this command cannot be used with GRIDKV WITH";
-            return self.reject(state, &Failure::text(text));
-        }
-        // A replayed command cannot wait. These are linearizable at any level.
-        if let Some(command) = command.filter(|it| it.has(Flag::Blocking)) {
-            let (header, args) = (self.header(command, Token::MIN), &args[3..]);
-            if let Some(failure) = self.precheck(command, args.len()) {
-                return self.reject(state, &failure);
-            }
-            return match self.client.user.check(command, args) {
-                Err(denial) => self.deny(state, denial),
-                Ok(()) if self.client.tracking.is_some() => {
-                    self.admit_tracked(state, header, args, 0);
-                }
-                Ok(()) => self.run(state, header, args),
-            };
-        }
-        let mut bytes = Vec::new();
-        encode_command(&mut bytes, &args[3..]);
-        self.replay = Some(Replay::new(state, bytes, level));
-    }
-
     /// Adds a request to the open `MULTI` transaction, within the memory budget.
     fn enqueue(
         &mut self,
@@ -130,7 +80,7 @@ impl Session {
         original: &'static Command,
         args: &[&[u8]],
     ) {
-        if command.name == "watch" {
+        if command.has(Flag::Watches) {
             // This error does not abort the transaction.
             return self.reply(|reply| reply.error("ERR WATCH inside MULTI is not allowed"));
         }
@@ -144,7 +94,7 @@ impl Session {
         {
             return self.reject(state, &failure);
         }
-        if command.name == "script|load" {
+        if command.has(Flag::LoadsScript) {
             // Load the script now, because the digest in a later queued request is resolved at
             // queue time.
             state.scripts.add(&state.shared.scripts, args[2]);
@@ -165,7 +115,7 @@ impl Session {
             } else {
                 multi.transaction.push(command, original, args);
             }
-            if command.name == "select" {
+            if command.has(Flag::Selects) {
                 multi.database = parse_database(args[1]).unwrap_or(multi.database);
             }
         }
@@ -196,7 +146,7 @@ impl Session {
         // Keyless requests run before the watched keys are checked.
         let mut commands =
             (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
-        let is_admin = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
+        let is_admin = |it: &Command| it.has(Flag::Admin) || it.has(Flag::FlushesScripts);
         if !multi.transaction.watches.is_empty()
             && (multi.database != self.client.database || commands.any(is_admin))
         {
@@ -208,6 +158,19 @@ impl Session {
             self.recheck_permissions(state, &mut multi.transaction);
         }
         self.run_transaction(state, multi.transaction);
+    }
+
+    /// Applies the current permissions of the client's user. Fails if that user has been removed.
+    pub(super) fn reauthorize(
+        &mut self,
+        state: &ServerState,
+        transaction: &mut Transaction,
+    ) -> Result<(), Failure> {
+        let removed = || Failure::text("NOPERM the user of this connection was removed");
+        self.client.user = state.shared.users.refresh(&self.client.user).ok_or_else(removed)?;
+        transaction.permissions = self.permissions();
+        self.recheck_permissions(state, transaction);
+        Ok(())
     }
 
     /// Rejects the queued requests for which the client's user has since lost permission.

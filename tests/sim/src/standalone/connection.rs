@@ -102,8 +102,8 @@ impl Connection {
         replies
     }
 
-    /// Sends a multi-key command. Returns `None` if it is declined.
-    pub(super) async fn atomic(&self, line: &str, declined_above: Option<usize>) -> Option<Value> {
+    /// Sends a multi-key command.
+    pub(super) async fn atomic(&self, line: &str) -> Value {
         let parsed = self.parse(line);
         let (command, args) = (parsed.command, parsed.args());
         self.send(|node, slot, out| {
@@ -111,22 +111,17 @@ impl Connection {
                 AtomicRequest { command, args: &args, protocol: PROTOCOL, permissions: None };
             let done = node.core(self.core).try_run_atomic(request, out);
             if done.is_none() {
-                let mut transaction = Transaction::single(command, &args);
-                transaction.fallback_bytes = declined_above;
-                node.core(self.core).begin(transaction, slot);
+                node.core(self.core).begin(Transaction::single(command, &args), slot);
             }
             Some(done?.hold)
         });
-        let reply = self.receive().await.pop();
-        assert_eq!(reply.is_none(), std::mem::take(&mut self.node().socket(self.id).is_declined));
-        self.node().report.add("declined reads", reply.is_none().into());
-        reply
+        self.receive().await.pop().expect("the request has a reply")
     }
 
-    /// Sends scripts as one transaction. Returns no replies for those that are declined.
-    pub(super) async fn merged(&self, lines: &[String], declined_above: usize) -> Vec<Value> {
+    /// Sends scripts as one transaction.
+    pub(super) async fn merged(&self, lines: &[String]) -> Vec<Value> {
         let (mut transaction, mut first) = (Transaction::default(), None);
-        transaction.fallback_bytes = Some(declined_above);
+
         for parsed in lines.iter().map(|line| self.parse(line)) {
             transaction.push(parsed.command, parsed.command, &parsed.args());
             self.send(|_, slot, _| {
@@ -135,10 +130,7 @@ impl Connection {
             });
         }
         self.node().core(self.core).begin(transaction, first.expect("there are scripts"));
-        let replies = self.receive().await;
-        let is_declined = std::mem::take(&mut self.node().socket(self.id).is_declined);
-        assert_eq!(replies.len() < lines.len(), is_declined);
-        replies
+        self.receive().await
     }
 
     /// Sends `MULTI`, the given commands, and `EXEC`.

@@ -86,7 +86,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "crashes in recovery",
         "stopped cores",
         "clock jumps",
-        "declined reads",
+        "remainders of merged requests",
         "aborts by WATCH",
         "evictions",
         "shared reads",

@@ -91,7 +91,6 @@ pub(super) struct Socket {
     pub(super) replies: ReplyQueue<(), ()>,
     /// Set from the time [`CoreOutput::HoldResolved`] is requested until it arrives.
     pub(super) is_held: bool,
-    pub(super) is_declined: bool,
 }
 
 pub(super) struct Node {
@@ -329,11 +328,9 @@ impl Node {
                 CoreOutput::Reply(slot, reply) => {
                     self.socket(slot.connection).replies.deliver_chunks(slot.sequence, vec![reply]);
                 }
-                CoreOutput::Declined(slot, declined) => {
-                    self.socket(slot.connection).is_declined = true;
-                    for sequence in (slot.sequence..).take(declined.request_count()) {
-                        self.socket(slot.connection).replies.deliver_chunks(sequence, Vec::new());
-                    }
+                CoreOutput::Remainder(slot, rest) => {
+                    self.report.add("remainders of merged requests", 1);
+                    self.core(id).begin(*rest, slot);
                 }
                 CoreOutput::HoldResolved(connection) => self.socket(connection).is_held = false,
                 CoreOutput::Replication(_) => unreachable!("the node is standalone"),

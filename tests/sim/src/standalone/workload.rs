@@ -165,20 +165,16 @@ impl Connection {
         }
     }
 
-    async fn command(&self, line: String) -> Value {
-        self.atomic(&line, None).await.expect("only reads with a bound are declined")
-    }
-
     async fn append(&self, keys: &[String]) {
         let number = self.begin(keys, Action::Append);
         let reply = match self.random(4) {
             3 => {
                 let (declared, all) = (&keys[self.random(keys.len())], keys.join(" "));
-                self.command(format!("EVAL {APPEND_UNDECLARED} 1 {declared} {number}, {all}")).await
+                self.atomic(&format!("EVAL {APPEND_UNDECLARED} 1 {declared} {number}, {all}")).await
             }
             0 => {
                 let line = format!("EVAL {APPEND_ALL} {} {} {number},", keys.len(), keys.join(" "));
-                self.command(line).await
+                self.atomic(&line).await
             }
             kind => {
                 let mut lines = line_per_key(keys, |key| format!("APPEND {key} {number},"));
@@ -192,7 +188,7 @@ impl Connection {
         self.complete_write(number, &reply);
     }
 
-    /// Appends through pipelined scripts. The server repeats declined ones, so they must have no effect.
+    /// Appends through pipelined scripts.
     async fn append_merged(&self, keys: &[String]) {
         let group_count = self.node().options.group_count;
         let groups = [keys, &group(self.random(group_count)), keys];
@@ -202,11 +198,9 @@ impl Connection {
             lines.push(format!("EVAL {APPEND_UNDECLARED} 1 {} {number}, {all}", keys[0]));
             numbers.push(number);
         }
-        let replies = self.merged(&lines, self.random(2_000)).await;
-        let declined = Value::Error("DECLINED".into());
-        for (index, number) in numbers.into_iter().enumerate() {
-            self.complete_write(number, replies.get(index).unwrap_or(&declined));
-        }
+        let replies = self.merged(&lines).await;
+        assert_eq!(replies.len(), numbers.len(), "each script has a reply");
+        numbers.into_iter().zip(&replies).for_each(|(number, it)| self.complete_write(number, it));
     }
 
     async fn append_expiring(&self, keys: &[String]) {
@@ -228,7 +222,7 @@ impl Connection {
             let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
             watches.push(watch);
         }
-        let reply = self.command(format!("MGET {}", keys.join(" "))).await;
+        let reply = self.atomic(&format!("MGET {}", keys.join(" "))).await;
         let Some(lists) = parse_lists(&reply) else { return };
         assert_eq!(watches.len(), lists.len());
         // `WATCH` does not detect a key that is created and then deleted again.
@@ -289,14 +283,12 @@ impl Connection {
     async fn read(&self, keys: &[String]) {
         let (number, all) = (self.begin(keys, Action::Read(Vec::new())), keys.join(" "));
         let reply = match self.random(4) {
-            3 => self.atomic(&format!("EVAL_RO {READ_UNDECLARED} 0 {all}"), None).await,
-            0 => self.atomic(&format!("MGET {all}"), Some(self.random(1_000))).await,
-            1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
-            _ => Some(self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await),
+            3 => self.atomic(&format!("EVAL_RO {READ_UNDECLARED} 0 {all}")).await,
+            0 => self.atomic(&format!("MGET {all}")).await,
+            1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len())).await,
+            _ => self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await,
         };
-        if let Some(reply) = reply {
-            self.complete_read(number, &reply);
-        }
+        self.complete_read(number, &reply);
     }
 
     /// Reads keys as a thread outside the cores does.
@@ -353,9 +345,9 @@ impl Connection {
         let mut keys = ["left", "right"].map(str::to_owned);
         keys.rotate_left(self.random(2));
         let number = self.begin(&keys, Action::Rename);
-        self.complete_write(number, &self.command(format!("RENAME {}", keys.join(" "))).await);
+        self.complete_write(number, &self.atomic(&format!("RENAME {}", keys.join(" "))).await);
         let number = self.begin(&keys, Action::Read(Vec::new()));
-        if let Value::Integer(count) = self.command("EXISTS left right".to_owned()).await {
+        if let Value::Integer(count) = self.atomic("EXISTS left right").await {
             self.node().history.complete_read(number, Action::Count(count));
         }
     }

@@ -95,7 +95,7 @@ impl CommandRules {
     /// Returns true for a `SELECT` that a rule such as `+select|3` allows.
     fn allows_select(&self, command: &Command, args: &[&[u8]]) -> bool {
         let mut numbers = self.rules.iter().filter_map(|rule| rule.strip_prefix("+select|"));
-        command.name == "select" && numbers.any(|it| args.get(1) == Some(&it.as_bytes()))
+        command.has(Flag::Selects) && numbers.any(|it| args.get(1) == Some(&it.as_bytes()))
     }
 
     /// Allows or denies the command or `@category` called `name`.
@@ -113,7 +113,7 @@ impl CommandRules {
         }
         for command in selected {
             self.allowed[index_of(command)] = is_allowed;
-            if command.name == "select" {
+            if command.has(Flag::Selects) {
                 self.rules.retain(|rule| !rule.starts_with("+select|"));
             }
         }
@@ -143,41 +143,35 @@ pub fn matching_commands(name: &str) -> Vec<&'static Command> {
 /// Returns the ACL categories of a command: those of Redis, plus `@server` and `@cluster`, which
 /// Redis does not have.
 pub fn categories(command: &Command) -> Vec<&'static str> {
-    // SET is fast in GridKV, but `+@fast` must not grant it.
-    let is_fast = command.has(Flag::Fast) && command.name != "set";
+    let is_fast = command.has(Flag::Fast) && !command.has(Flag::ListedAsSlow);
     let speed = if is_fast { "@fast" } else { "@slow" };
     // A container only describes its subcommands.
     if matches!(command.run, Run::Container) {
         return if command.group == "stream" { vec!["@stream", speed] } else { vec![speed] };
     }
-    let container = command.name.split('|').next().unwrap_or_default();
-    let mut categories = vec![match (command.group, container) {
-        (_, "command" | "wait" | "waitaof" | "asking" | "readonly" | "readwrite") => "@connection",
-        (_, "flushall" | "flushdb" | "dbsize") | ("generic", _) => "@keyspace",
-        ("string", _) => "@string",
-        ("hash", _) => "@hash",
-        ("list", _) => "@list",
-        ("set", _) => "@set",
-        ("sorted-set", _) => "@sortedset",
-        ("stream", _) => "@stream",
-        ("hyperloglog", _) => "@hyperloglog",
-        ("bitmap", _) => "@bitmap",
-        ("connection", _) => "@connection",
-        ("pubsub", _) => "@pubsub",
-        ("transactions", _) => "@transaction",
-        ("scripting", _) => "@scripting",
-        ("cluster", _) => "@cluster",
+    let of_group = [match command.group {
+        "generic" => "@keyspace",
+        "string" => "@string",
+        "hash" => "@hash",
+        "list" => "@list",
+        "set" => "@set",
+        "sorted-set" => "@sortedset",
+        "stream" => "@stream",
+        "hyperloglog" => "@hyperloglog",
+        "bitmap" => "@bitmap",
+        "connection" => "@connection",
+        "pubsub" => "@pubsub",
+        "transactions" => "@transaction",
+        "scripting" => "@scripting",
+        "cluster" => "@cluster",
         _ => "@server",
     }];
-    if matches!(container, "sort" | "sort_ro") {
-        categories = vec!["@set", "@sortedset", "@list", "@dangerous"];
+    let mut categories =
+        if command.categories.is_empty() { &of_group } else { command.categories }.to_vec();
+    if command.has(Flag::Admin) {
+        categories.extend(["@admin", "@dangerous"]);
     }
-    let is_admin = command.has(Flag::Admin) || container == "lastsave";
-    categories.extend(is_admin.then_some("@admin"));
-    let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&container);
-    categories.extend((is_admin || is_dangerous).then_some("@dangerous"));
-    let is_blocking = command.has(Flag::Blocking) || ["wait", "waitaof"].contains(&container);
-    categories.extend(is_blocking.then_some("@blocking"));
+    categories.extend(command.has(Flag::Blocking).then_some("@blocking"));
     // Whether a script reads or writes depends on the commands that it calls.
     if !command.is_script() {
         categories.extend(command.has(Flag::Write).then_some("@write"));

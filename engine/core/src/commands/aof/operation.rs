@@ -14,7 +14,7 @@ use super::canonical::{Args, canonicalize};
 use crate::commands::rdb::{RestoreError, restore};
 use crate::commands::table::lookup;
 use crate::commands::unsupported::{data_type_of, is_module_command};
-use crate::exec::{Command, Flag, is_keyword, option_positions, parse_number, text};
+use crate::exec::{Command, Flag, KeySearch, is_keyword, option_positions, parse_number, text};
 
 /// The effect of a command. Keys are identified by argument position.
 pub(super) enum Operation {
@@ -117,7 +117,7 @@ impl Operation {
             option_positions(&args, 2, name)
                 .any(|at| args.get(at + 1).is_some_and(|it| it.contains(&b'*')))
         };
-        if command.name == "sort" && (has_pattern("BY") || has_pattern("GET")) {
+        if command.keys.search == KeySearch::Store && (has_pattern("BY") || has_pattern("GET")) {
             return Some(Self::WriteInexact(keys.into_iter().skip(1).collect()));
         }
         if command.is_script() {

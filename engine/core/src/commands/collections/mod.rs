@@ -25,7 +25,7 @@ use gridkv_cluster::model::token::database::name_of;
 pub(crate) use crate::account::Quota;
 use crate::coroutine::{checkpoint, paced, sort_by};
 use crate::exec::scope::TxnScope;
-use crate::exec::{Command, integer, is_keyword, parse_number, text};
+use crate::exec::{Command, KeySearch, integer, is_keyword, parse_number, text};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::shard::{Key, View};
@@ -150,10 +150,11 @@ fn parse_timeout(arg: &[u8], now: WallTime) -> Result<u64> {
 
 /// Checks the syntax of a blocking pop or move, and returns its timeout in milliseconds.
 pub(crate) fn check_blocking_pop(command: &Command, args: &[&[u8]], now: WallTime) -> Result<u64> {
-    let timeout = match command.name {
-        "blmpop" => parse_multi_pop(&args[2..], lists::ENDS).map(|_| args[1]),
-        "bzmpop" => parse_multi_pop(&args[2..], sorted_sets::ENDS).map(|_| args[1]),
-        "blmove" => parse_end(args[3], lists::ENDS)
+    let ends = if command.group == "list" { lists::ENDS } else { sorted_sets::ENDS };
+    let timeout = match (command.keys.search, command.keys.last, args.len()) {
+        (KeySearch::Counted(_), ..) => parse_multi_pop(&args[2..], ends).map(|_| args[1]),
+        // Two keys, their ends, and the timeout.
+        (_, 2, 6) => parse_end(args[3], lists::ENDS)
             .and_then(|_| parse_end(args[4], lists::ENDS))
             .map(|_| args[5]),
         _ => Ok(args[args.len() - 1]),

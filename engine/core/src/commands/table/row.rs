@@ -1,6 +1,7 @@
 //! The notation for rows of the command table. Columns: name, arity, flags, group, first Redis
 //! version, execution, summary.
 
+pub(super) use crate::exec::Options;
 use crate::exec::effects::Effects;
 pub(super) use crate::exec::key_use::{
     ADDS, APPENDS, CHANGES, COMBINES, COPIES, DELETES, MERGES, MOVES, READS, READS_METADATA,
@@ -39,6 +40,19 @@ pub(super) const SECRET_CONNECTION: Flags =
     &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
 pub(super) const SECRET_WRITE: Flags = &[Flag::Write, Flag::NoScript, Flag::Secret];
 pub(super) const SECRET_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Secret];
+
+/// ACL categories that do not follow from the group and the flags of a command.
+pub(super) mod categories {
+    type Names = &'static [&'static str];
+
+    pub(crate) const ADMIN: Names = &["@server", "@admin", "@dangerous"];
+    pub(crate) const CONNECTION: Names = &["@connection"];
+    pub(crate) const CONNECTION_BLOCKING: Names = &["@connection", "@blocking"];
+    pub(crate) const DANGEROUS_KEYSPACE: Names = &["@keyspace", "@dangerous"];
+    pub(crate) const DANGEROUS_SERVER: Names = &["@server", "@dangerous"];
+    pub(crate) const KEYSPACE: Names = &["@keyspace"];
+    pub(crate) const SORTS: Names = &["@set", "@sortedset", "@list", "@dangerous"];
+}
 
 pub(super) const NO_KEYS: KeySpec = range(0, 0, 0);
 pub(super) const ONE_KEY: KeySpec = range(1, 1, 1);
@@ -96,6 +110,9 @@ pub(super) const fn command(
         flags,
         flag_bits,
         effects,
+        event: name,
+        options: Options::None,
+        categories: &[],
         group,
         since,
         summary,
@@ -112,6 +129,21 @@ impl Command {
     /// Adds a flag that clients do not see.
     pub(super) const fn with_flag(self, flag: Flag) -> Self {
         Self { flag_bits: self.flag_bits | 1 << flag as u32, ..self }
+    }
+
+    /// Names the keyspace event, unless it is named after the command.
+    pub(super) const fn with_event(self, event: &'static str) -> Self {
+        Self { event, ..self }
+    }
+
+    /// Locates the options that change the keyspace events.
+    pub(super) const fn with_options(self, options: Options) -> Self {
+        Self { options, ..self }
+    }
+
+    /// Replaces the ACL category of the group.
+    pub(super) const fn with_categories(self, categories: &'static [&'static str]) -> Self {
+        Self { categories, ..self }
     }
 
     /// Adds one key whose access depends on the arguments.

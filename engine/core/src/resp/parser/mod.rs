@@ -238,10 +238,13 @@ impl Cursor {
         let Some(number) = self.read_header(input, limits, invalid, too_big)? else {
             return Ok(None);
         };
-        let count = usize::try_from(parse_integer(number).ok_or(invalid)?.max(0));
-        let count = count.ok().filter(|&it| it <= limits.multibulk_count_max).ok_or(invalid)?;
+        let count = i32::try_from(parse_integer(number).ok_or(invalid)?.max(0));
+        let count = count.map_err(|_| invalid)?.cast_unsigned() as usize;
         if limits.authentication == Authentication::Pending && count > UNAUTHENTICATED_COUNT_MAX {
             return Err(ProtocolError::UnauthenticatedMultibulkLength);
+        }
+        if count > limits.multibulk_count_max {
+            return Err(ProtocolError::TooManyArguments);
         }
         Ok(Some(count))
     }

@@ -79,7 +79,7 @@ fn protocol_errors_match_redis() {
     for (stream, text) in [
         ("*x\r\n", "invalid multibulk length"),
         ("*1\rx", "invalid multibulk length"),
-        ("*1048577\r\n", "invalid multibulk length"),
+        ("*2147483648\r\n", "invalid multibulk length"),
         ("*1\r\n$-1\r\n", "invalid bulk length"),
         ("*1\r\n$536870913\r\n", "invalid bulk length (max_value, request_memory)"),
         ("*1\r\nfoo", "expected '$', got 'f'"),
@@ -127,7 +127,7 @@ fn limits_are_inclusive() {
     assert_eq!(parse_all(&encode(&["GET", "keys"]), &limits).1, None);
     assert_eq!(encode(&["0123", "0123", "01"]).len(), 32);
     for (arguments, error) in [
-        (&["a", "b", "c"][..], ProtocolError::InvalidMultibulkLength),
+        (&["a", "b", "c"][..], ProtocolError::TooManyArguments),
         (&["GET", "key_5"], ProtocolError::TooBigBulk),
     ] {
         assert_eq!(parse_all(&encode(arguments), &limits).1, Some(error));
@@ -145,7 +145,7 @@ fn unauthenticated_requests_have_stricter_limits() {
     for (stream, text) in [
         ("*11\r\n", "Protocol error: unauthenticated multibulk length"),
         ("*1\r\n$16385\r\n", "Protocol error: unauthenticated bulk length"),
-        ("*1048577\r\n", "Protocol error: invalid multibulk length"),
+        ("*2147483648\r\n", "Protocol error: invalid multibulk length"),
         ("*1\r\n$536870913\r\n", "Protocol error: invalid bulk length (max_value, request_memory)"),
     ] {
         assert_eq!(error_message(stream.as_bytes(), &limits), text, "{stream:?}");

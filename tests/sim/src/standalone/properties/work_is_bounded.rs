@@ -32,15 +32,15 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
             "MULTI" | "scripts" => {
                 let read = if kind == "MULTI" { "GET" } else { READ_BY_SCRIPT };
                 let lines: Vec<String> = keys().map(|key| format!("{read} {key}")).collect();
-                Some(client.exec(&lines, Vec::new()).await)
+                client.exec(&lines, Vec::new()).await
             }
             "MGET" => {
-                client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" ")), None).await
+                client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" "))).await
             }
             _ => return client.scan_keys().await,
         };
         let values = (0..options.filler_count).map(|it| Value::Bulk(filler_value(it).into()));
-        assert!(reply == Some(Value::Array(values.collect())), "{kind} returned wrong values");
+        assert!(reply == Value::Array(values.collect()), "{kind} returned wrong values");
     });
     let node = &mut *node.borrow_mut();
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
