@@ -52,7 +52,7 @@
 //!
 //! The `embedded` feature builds the single-process store, in 72 crates. `node` adds the Redis
 //! protocol, the admin port and clustering. GridKV runs on Linux, and io_uring requires 6.1. Keys
-//! can be up to 64 KiB, and values up to 512 MiB by default.
+//! can be up to 256 KiB, and values up to 512 MiB by default.
 //!
 //! | operation (in memory, on two virtual CPUs) | latency | compared with (us) |
 //! |---|---|---|

@@ -2,8 +2,9 @@
 
 use futures_lite::future::zip;
 use gridkv::{End, EntryId, Error, Handle};
+use gridkv_core::resp::Value;
 
-use crate::client::{Client, encode_line, error_text, numbered_keys, variadic};
+use crate::client::{Client, encode_line, error_text, numbered_keys, text, variadic};
 use crate::{assert_contains, wait_for};
 
 /// Checks that `WATCH` notices the expiry of a hash field, although the hash keeps its version.
@@ -229,11 +230,18 @@ pub fn write_oversized(client: &mut Client) {
     let sets: Vec<_> = keys.iter().map(|key| ["SETRANGE", key, "0", &value]).collect();
     client.exec(&sets.iter().map(|it| &it[..]).collect::<Vec<_>>());
     client.call_ok(&["SET", "string", &value.repeat(12)]);
+    assert_eq!(client.call(&["RPUSH", &longest_key(), &value, &value]), Value::Integer(2));
     check_oversized(client);
 }
 
 /// Checks the data of [`write_oversized`].
 pub fn check_oversized(client: &mut Client) {
-    check_replies(client, "DBSIZE => 26; LLEN list => 12; STRLEN string => 1200000");
+    check_replies(client, "DBSIZE => 27; LLEN list => 12; STRLEN string => 1200000");
     assert_eq!(client.cmd_text("LINDEX list 11").len(), 100_000);
+    assert!(client.scan("MATCH kk*") == [longest_key()]);
+    assert_eq!(text(&client.call(&["LINDEX", &longest_key(), "1"])).len(), 100_000);
+}
+
+fn longest_key() -> String {
+    "k".repeat(gridkv_core::KEY_BYTES_MAX)
 }

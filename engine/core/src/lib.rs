@@ -58,4 +58,4 @@ pub mod wait;
 pub use self::coroutine::IS_IN_CLOSURE;
 
 /// Maximum key length, in bytes.
-pub const KEY_BYTES_MAX: usize = 64 << 10;
+pub const KEY_BYTES_MAX: usize = 256 << 10;

@@ -11,6 +11,7 @@ use event_listener::EventListener;
 use futures_lite::Stream;
 use gridkv_core::account::ENTRY_BYTES;
 use gridkv_core::error::Error;
+use gridkv_core::pubsub::CHANNEL_BYTES_MAX;
 use gridkv_core::pubsub::directory::{Listener, Subscriber};
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::pubsub::{Topic, TopicKind};
@@ -91,9 +92,9 @@ impl Listener for Inbox {
     }
 }
 
-const fn check_name(name: &[u8]) -> Result<(), Error> {
-    if name.len() > KEY_BYTES_MAX {
-        Err(Error::KeyTooLarge { bytes: name.len(), max_bytes: KEY_BYTES_MAX })
+const fn check_name(name: &[u8], max_bytes: usize) -> Result<(), Error> {
+    if name.len() > max_bytes {
+        Err(Error::KeyTooLarge { bytes: name.len(), max_bytes })
     } else {
         Ok(())
     }
@@ -133,7 +134,7 @@ impl Handle {
         payload: impl Into<Vec<u8>>,
     ) -> Result<usize, Error> {
         let (channel, payload) = (channel.as_ref().to_vec(), payload.into());
-        check_name(&channel)?;
+        check_name(&channel, CHANNEL_BYTES_MAX)?;
         let max_bytes = self.node().config.max_value;
         if payload.len() > max_bytes {
             return Err(Error::ValueTooLarge { bytes: payload.len(), max_bytes });
@@ -182,7 +183,10 @@ impl Handle {
 
     /// Registers a subscription and waits until it is confirmed.
     pub(super) async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
-        check_name(&topic.name)?;
+        check_name(
+            &topic.name,
+            if topic.kind == TopicKind::Key { KEY_BYTES_MAX } else { CHANNEL_BYTES_MAX },
+        )?;
         let bytes_max = self.node().config.output_limit;
         let inbox = Arc::new(Inbox { topic, bytes_max, queue: Mutex::default() });
         self.node().pubsub.directory.add(&inbox.topic, Subscriber::Listener(inbox.clone()));

@@ -45,7 +45,7 @@ fn range_returns_live_keys_in_order(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         let soon = START + Duration::from_secs(1);
-        let longest = vec![b'z'; 1 << 16];
+        let longest = vec![b'z'; 1 << 18];
         let mut live = vec![Vec::new(), vec![0xff], vec![0xff; 3], vec![b'k'; 60_000], longest];
         for key in &live {
             apply(&mut *store, &set(key, b"v", 1), START);
@@ -142,8 +142,8 @@ fn longest_keys_are_in_order(open: Open<'_>) {
         key
     };
     let mut keys: Vec<_> =
-        (0..60).map(|number| key(number, (1 << 16) - number as usize % 3)).collect();
-    keys.extend([vec![b'p'; 9], vec![b'q'; 9], vec![b'p'; (1 << 16) - 9]]);
+        (0..60).map(|number| key(number, (1 << 18) - number as usize % 3)).collect();
+    keys.extend([vec![b'p'; 9], vec![b'q'; 9], vec![b'p'; (1 << 18) - 9]]);
     for key in &keys {
         apply(&mut *store, &set(key, b"v", 1), START);
     }

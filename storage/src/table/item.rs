@@ -6,7 +6,7 @@
 //!    lengths  31..16 node   15..9 key_len   8..0 value_len; all ones = tombstone
 //!
 //!  long header, 20 bytes
-//!    word     39 is_indirect   38..23 node   22..6 key_len   5..3 type   2  has_expiry   1  1   0  1
+//!    word     41 is_indirect   40..25 node   24..6 key_len   5..3 type   2  has_expiry   1  1   0  1
 //!    lengths  31..0  value_len; all ones = tombstone
 //!    timestamp, 8 bytes
 //!
@@ -36,7 +36,7 @@ use crate::arena::VALUE_ALIGNMENT;
 use crate::backend::Patch;
 
 /// Maximum key length of an item, in bytes.
-pub(crate) const KEY_LEN_MAX: usize = 1 << 16;
+pub(crate) const KEY_LEN_MAX: usize = 1 << 18;
 /// Maximum value length of an item, in bytes.
 pub(crate) const VALUE_LEN_MAX: usize = (1 << 30) - 2;
 
@@ -56,7 +56,7 @@ const SHORT_KEY_BITS: u32 = 7;
 const SHORT_VALUE_BITS: u32 = 9;
 const SHORT_NODE_SHIFT: u32 = SHORT_KEY_BITS + SHORT_VALUE_BITS;
 const SHORT_TOMBSTONE: u32 = (1 << SHORT_VALUE_BITS) - 1;
-const LONG_KEY_BITS: u32 = 17;
+const LONG_KEY_BITS: u32 = 19;
 const LONG_NODE_SHIFT: u32 = FLAG_BITS + LONG_KEY_BITS;
 const LONG_IS_INDIRECT: u64 = 1 << (LONG_NODE_SHIFT + u16::BITS);
 const LONG_TOMBSTONE: u32 = u32::MAX;

@@ -46,6 +46,6 @@ fn oversized_key_within_a_command_is_refused() {
         ["GRIDKV ONCE a INCR", "GRIDKV WITH one GET", "EVAL return(redis.call('get',KEYS[1])) 1"]
     {
         let refusal = client.cmd_error(&format!("{front} {key}"));
-        assert!(refusal.contains("longer than the 65536 allowed"), "{front}: {refusal}");
+        assert!(refusal.contains("longer than the 262144 allowed"), "{front}: {refusal}");
     }
 }

@@ -106,13 +106,13 @@ fn noise_never_stops_the_node() {
 #[test]
 fn oversized_argument_is_refused_by_its_header() {
     let node = Node::start_with(SHAPES[1], &[("max_value", "1MiB")]);
-    let key_error = "-ERR key of 65537 bytes is longer than the 65536 allowed\r\n";
+    let key_error = "-ERR key of 262145 bytes is longer than the 262144 allowed\r\n";
     for header in [
-        "*2\r\n$3\r\nGET\r\n$65537\r\n",
-        "*3\r\n$3\r\nset\r\n$65537\r\n",
-        "*3\r\n$6\r\nRENAME\r\n$1\r\na\r\n$65537\r\n",
-        "*4\r\n$3\r\nDEL\r\n$1\r\na\r\n$1\r\nb\r\n$65537\r\n",
-        "*5\r\n$4\r\nMSET\r\n$1\r\na\r\n$1\r\nb\r\n$65537\r\n",
+        "*2\r\n$3\r\nGET\r\n$262145\r\n",
+        "*3\r\n$3\r\nset\r\n$262145\r\n",
+        "*3\r\n$6\r\nRENAME\r\n$1\r\na\r\n$262145\r\n",
+        "*4\r\n$3\r\nDEL\r\n$1\r\na\r\n$1\r\nb\r\n$262145\r\n",
+        "*5\r\n$4\r\nMSET\r\n$1\r\na\r\n$1\r\nb\r\n$262145\r\n",
     ] {
         // Only the header is sent, so the reply cannot have waited for the rest.
         assert_eq!(reply_before_close(node.connect(), header.as_bytes()), key_error, "{header:?}");
@@ -123,7 +123,7 @@ fn oversized_argument_is_refused_by_its_header() {
 
     // The longest allowed key is accepted.
     let mut client = node.connect();
-    let (key, value) = ("k".repeat(65_536), "v".repeat(1 << 20));
+    let (key, value) = ("k".repeat(262_144), "v".repeat(1 << 20));
     client.call_ok(&["SET", &key, &value]);
     assert_eq!(client.call(&["GET", &key]), bulk(&value));
     assert_eq!(client.call(&["STRLEN", &key]), Value::Integer(1 << 20));

@@ -41,13 +41,16 @@ pub mod waiters;
 
 pub use gridkv_cluster::wire::pubsub::{Entry, PeerMessage, Topic, TopicKind};
 
-use crate::KEY_BYTES_MAX;
+
 use crate::resp::failure::Failure;
+
+/// Maximum length of a channel name or pattern, in bytes. Each core may compare it many times.
+pub const CHANNEL_BYTES_MAX: usize = 64 << 10;
 
 /// Checks the length of a channel name or pattern.
 pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
-    if name.len() > KEY_BYTES_MAX {
-        let text = format!("the channel name exceeds the limit of {KEY_BYTES_MAX} bytes");
+    if name.len() > CHANNEL_BYTES_MAX {
+        let text = format!("the channel name exceeds the limit of {CHANNEL_BYTES_MAX} bytes");
         return Err(Failure::limit(text));
     }
     Ok(())

@@ -434,7 +434,7 @@ pub(crate) fn append_record(
 ) {
     assert!(commit.len().is_multiple_of(GRANULE_BYTES));
     let start = commit.len();
-    let key_len = u32::try_from(mutation.key.len()).expect("a key has at most 64 KiB");
+    let key_len = u32::try_from(mutation.key.len()).expect("a key has at most 256 KiB");
     let archive_bytes = size_u32(encoded_bytes(payload_bytes(mutation)));
     let has_origin = header.kind.shadows_older() && header.origin != segment;
     let origin_flag = if has_origin { HAS_ORIGIN } else { 0 };

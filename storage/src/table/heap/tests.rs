@@ -83,7 +83,7 @@ proptest! {
             (option::of(len()), option::of(0..1_u64 << 48), any::<(u64, u16)>()), 1..8),
         key_len in len(), stamp in 0..STAMP_COUNT,
     ) {
-        let (key, bytes) = (vec![3; key_len.min(1 << 16)], vec![5; 70_000]);
+        let (key, bytes) = (vec![3; key_len], vec![5; 70_000]);
         let mut heap = Heap::new();
         let mut slot = heap.insert(&mutation(&key, None, None)).with_stamp(stamp);
         for (len, expires, (timestamp, node)) in &writes {
