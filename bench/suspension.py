@@ -23,6 +23,7 @@ for _, name in ipairs(names) do redis.call('hdel', KEYS[2], name) redis.call('zr
 PROMOTE = """local due = redis.call('zrangebyscore', KEYS[1], '-inf', '+inf')
 for i = 1, #due, 100 do redis.call('rpush', KEYS[2], unpack(due, i, math.min(i + 99, #due))) end
 return redis.call('zremrangebyrank', KEYS[1], 0, #due - 1)"""
+VISIT = "for i = 1, ARGV[2] do redis.call('get', ARGV[1] .. i) end"
 CHAIN = "local key = 'chain:0' for i = 1, 3000 do key = redis.call('get', key) end return key"
 # These hash tags are in different halves of the slots.
 A, B = "{a}", "{b}"
@@ -92,6 +93,13 @@ def scripts(directory, binary):
                     node.client.must("EVAL", CLEAN_UP, 2, A, B, count)
                     costs.append(f"{(node.cpu_seconds() - before) * 1e3:.0f}")
                 print(f"| {cores} cores, {state} | {' | '.join(costs)} |", flush=True)
+            # Each undeclared key of the other core costs a visit, as would each command that is sent there.
+            costs = []
+            for count in 100, 1_000, 10_000:
+                before = node.cpu_seconds()
+                node.client.must("EVAL", VISIT, 1, A, B, count)
+                costs.append(f"{(node.cpu_seconds() - before) * 1e3:.0f}")
+            print(f"| {cores} cores, one visit per member | {' | '.join(costs)} |", flush=True)
 
 
 def overload(directory, binary):
