@@ -46,3 +46,6 @@ pub enum PartOutcome {
     /// retried.
     Wait,
 }
+
+/// A reply of this many bytes is moved between cores and queues, because a copy would stall the core.
+pub const LONG_REPLY_BYTES: usize = 1 << 20;

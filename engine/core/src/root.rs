@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Integers are little-endian. `paging` is present if the kind has the bit [`PAGED`], and the link
-//! `detached` if `present` has [`DETACHED`]. Its other bits stand for the parts. The hidden
+//! `detached` if `present` has `DETACHED`. Its other bits stand for the parts. The hidden
 //! name of a page is `p`, the ID and the page number. That of the owner is `o` and the ID.
 
 use std::ops::Range;

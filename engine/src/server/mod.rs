@@ -40,7 +40,7 @@ use gridkv_cluster::Token;
 use gridkv_core::account::UnreadReplies;
 use gridkv_core::exec::transaction::Transaction;
 use gridkv_core::machine::core_forwarding::ReplyBatch;
-use gridkv_core::reply_to::{PartOutcome, ReplyPosition};
+use gridkv_core::reply_to::{LONG_REPLY_BYTES, PartOutcome, ReplyPosition};
 use gridkv_net::ring::{ConnectionId, DataRing, Event};
 use gridkv_storage::ReceivePool;
 
@@ -419,9 +419,17 @@ impl Server {
         let mut session = self.take_session(reply_position.connection.into());
         let (mut next, mut longest_bytes) = (Some((reply_position, part, bytes)), 0);
         while let Some((ReplyPosition { connection, sequence }, part, bytes)) = next {
-            deliver_part(state, session.as_deref_mut(), sequence, part, &bytes);
             longest_bytes = longest_bytes.max(bytes.len());
-            state.core.recycle_reply(bytes);
+            let is_long = part == PartOutcome::Reply && bytes.len() >= LONG_REPLY_BYTES;
+            match session.as_deref_mut() {
+                Some(session) if is_long && sequence < blocked_state::FIRST_PART => {
+                    session.deliver_long(state, sequence, bytes);
+                }
+                session => {
+                    deliver_part(state, session, sequence, part, &bytes);
+                    state.core.recycle_reply(bytes);
+                }
+            }
             next = state.core.poll_reply_part(connection);
         }
         if let Some(session) = session {

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, error_text, numbered_keys, ok, report_field};
+use gridkv_tests::client::{
+    Client, bulk, encode, error_text, items, numbered_keys, ok, report_field, variadic,
+};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::http_get;
 use gridkv_tests::stall::{Stall, retry_on_stall};
@@ -175,6 +177,26 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
         |it: &Value| matches!(it, Value::Error(text) if text.starts_with(b"EXECABORT "));
     assert!(replies[19_999..].iter().all(is_skipped));
     assert_eq!(node.connect().cmd("GET count"), Value::Null);
+}
+
+/// The first request fills the link to the other core, and its long reply has to reopen it.
+#[test]
+#[ignore = "slow"]
+fn long_reply_from_another_core_resumes_the_pipeline() {
+    let node = Node::on_two_cores();
+    let (mut client, element) = (node.connect(), "e".repeat(1 << 20));
+    for key in node.key_per_shard() {
+        let fields = (0..8).flat_map(|number| [number.to_string(), element.clone()]);
+        client.call(&variadic(&format!("HSET {key}"), fields));
+        let absent = "a".repeat(1 << 20);
+        let names = (0..8).map(|it| it.to_string()).chain(std::iter::repeat_n(absent, 33));
+        let read = encode(&variadic(&format!("HMGET {key}"), names));
+        let mut other = node.connect();
+        client.send_raw(&[read, encode(&["HLEN", &key])].concat());
+        assert_eq!(other.cmd_text(&format!("HLEN {key}")), "8");
+        assert!(items(&client.reply())[..8].iter().all(|it| *it == bulk(&element)));
+        assert_eq!(client.reply_text(), "8");
+    }
 }
 
 #[test]

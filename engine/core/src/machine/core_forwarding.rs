@@ -133,8 +133,8 @@ pub(crate) struct ForwardedRequest<'a> {
 
 /// A reply in a [`ReplyBatch`].
 pub struct ForwardedReply<'a> {
-    from: usize,
-    id: u64,
+    pub(super) from: usize,
+    pub(super) id: u64,
     /// The outcome of the request.
     pub part: PartOutcome,
     /// The encoded reply or the text of an error.
@@ -282,6 +282,12 @@ impl CoreLinks {
         self.finish_reply(core, id, part, bytes.len());
     }
 
+    /// Sends a reply without copying it into a batch.
+    pub(crate) fn send_long_reply(&mut self, core: usize, id: u64, bytes: Vec<u8>) {
+        self.links[core].paths.retain(|(number, _)| *number != id);
+        self.send_txn_message(core, TxnMessage::LongReply(self.local_core, id, bytes));
+    }
+
     /// Sends a transaction message to another core.
     pub(crate) fn send_txn_message(&mut self, core: usize, message: TxnMessage) {
         assert_ne!(core, self.local_core);
@@ -333,12 +339,11 @@ impl CoreLinks {
         buffers.shared.push(value);
     }
 
-    /// Completes the request that a reply belongs to, and returns its reply slot.
+    /// Completes a request that `core` has answered, and returns its reply slot.
     #[inline]
-    pub(crate) fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplyPosition {
-        let link = &mut self.links[reply.from];
-        let index =
-            usize::try_from(reply.id - link.first_id).expect("the request index fits into usize");
+    pub(crate) fn complete_request(&mut self, core: usize, id: u64) -> ReplyPosition {
+        let link = &mut self.links[core];
+        let index = usize::try_from(id - link.first_id).expect("the request index fits into usize");
         let Outstanding { reply_position, request_bytes, has_path } =
             link.outstanding[index].take().expect("a request gets only one reply");
         link.outstanding_bytes -= request_bytes as usize;

@@ -248,12 +248,8 @@ impl Core {
         let result = event(self.replication.as_mut()?, &mut self.shards);
         while let Some(completed) = self.replication.as_mut()?.poll_completed() {
             match completed {
-                CompletedRequest::Client { reply_to: ReplyTo::Client(slot), part, bytes } => {
-                    self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes));
-                }
                 CompletedRequest::Client { reply_to, part, bytes } => {
-                    self.send_reply(reply_to, part, &bytes);
-                    self.recycle_reply(bytes);
+                    self.move_reply(reply_to, part, bytes);
                 }
                 CompletedRequest::Job { job, result } => self.complete_job(job, result),
             }

@@ -20,7 +20,7 @@ use crate::exec::job::{Access, Job};
 use crate::exec::request::{Request, RequestHeader};
 use crate::exec::{Command, Flag, ReplySink, events};
 use crate::replication::QueuedRequest;
-use crate::reply_to::{PartOutcome, ReplyPosition, ReplyTo};
+use crate::reply_to::{LONG_REPLY_BYTES, PartOutcome, ReplyPosition, ReplyTo};
 use crate::resp::Reply;
 use crate::resp::failure::Failure;
 use crate::shard::{Key, Shard, Shards, View};
@@ -345,7 +345,7 @@ impl Core {
     /// Returns the destination of a reply from another core. Call this once for each reply.
     #[inline]
     pub fn match_reply(&mut self, reply: &ForwardedReply<'_>) -> ReplyPosition {
-        self.links.match_reply(reply)
+        self.links.complete_request(reply.from, reply.id)
     }
 
     /// Takes a batch that has been handled completely, to reuse its memory.
@@ -432,11 +432,9 @@ impl Core {
                 if shard.store().must_retry() {
                     return Some(QueuedWork::Request(request, attempt));
                 }
-                match request.reply_to {
-                    ReplyTo::Client(slot) if done.hold.is_none() => {
-                        self.outputs.push_back(CoreOutput::ReplyPart(slot, done.result, out));
-                    }
-                    reply_to => self.reply_when_durable(reply_to, &done, &out),
+                match done.hold {
+                    None => self.move_reply(request.reply_to, done.result, out),
+                    Some(_) => self.reply_when_durable(request.reply_to, &done, &out),
                 }
                 if was_committing {
                     self.admit_waiters();
@@ -557,6 +555,24 @@ impl Core {
                 self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.send_reply(core, id, part, bytes),
+        }
+    }
+
+    /// Like [`Core::send_reply`], without a copy if that matters.
+    pub(super) fn move_reply(&mut self, reply_to: ReplyTo, part: PartOutcome, bytes: Vec<u8>) {
+        match reply_to {
+            ReplyTo::Client(slot) => {
+                self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes));
+            }
+            ReplyTo::Core { core, id }
+                if part == PartOutcome::Reply && bytes.len() >= LONG_REPLY_BYTES =>
+            {
+                self.links.send_long_reply(core, id, bytes);
+            }
+            ReplyTo::Core { core, id } => {
+                self.links.send_reply(core, id, part, &bytes);
+                self.recycle_reply(bytes);
+            }
         }
     }
 

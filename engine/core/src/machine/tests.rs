@@ -167,7 +167,7 @@ impl Pair {
         let count = batches.len();
         for mail in batches {
             match mail {
-                Mail::Transactions(steps) => self.cores[1 - id].on_transaction_batch(steps),
+                Mail::Transactions(steps) => _ = self.cores[1 - id].on_transaction_batch(steps),
                 Mail::Requests(mut batch) => self.cores[1 - id].serve_batch(&mut batch),
                 Mail::Replies(batch) => {
                     for reply in batch.iter() {

@@ -23,7 +23,7 @@ use crate::exec::job::{Access, Job};
 use crate::exec::scope::{PermissionCheck, Reach, TxnScope, run_request};
 use crate::exec::transaction::{Replies, Transaction};
 use crate::pubsub::published;
-use crate::reply_to::ReplyPosition;
+use crate::reply_to::{PartOutcome, ReplyPosition};
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::resp::reply::encode_error;
@@ -340,10 +340,12 @@ impl Core {
     }
 
     /// Handles transaction messages from another core. They release locks, so the driver must never
-    /// postpone them.
-    pub fn on_transaction_batch(&mut self, batch: TransactionBatch) {
+    /// postpone them. Returns true if a link has gained [capacity](Core::has_capacity_for).
+    pub fn on_transaction_batch(&mut self, batch: TransactionBatch) -> bool {
+        let has_replies = batch.0.iter().any(|it| matches!(it, TxnMessage::LongReply(..)));
         batch.0.into_iter().for_each(|message| self.send(self.id, message));
         self.advance_transactions();
+        has_replies
     }
 
     /// Sends a transaction message to `core`, or handles it immediately if that is this core.
@@ -356,6 +358,10 @@ impl Core {
                 None => self.on_visit(execution),
             },
             TxnMessage::Prepare(id, commit, from) => self.branches.on_prepare(id, commit, from),
+            TxnMessage::LongReply(from, id, bytes) => {
+                let position = self.links.complete_request(from, id);
+                self.outputs.push_back(CoreOutput::ReplyPart(position, PartOutcome::Reply, bytes));
+            }
             // The next iteration does the work.
             TxnMessage::Wake => {}
 

@@ -41,7 +41,6 @@ pub mod waiters;
 
 pub use gridkv_cluster::wire::pubsub::{Entry, PeerMessage, Topic, TopicKind};
 
-
 use crate::resp::failure::Failure;
 
 /// Maximum length of a channel name or pattern, in bytes. Each core may compare it many times.

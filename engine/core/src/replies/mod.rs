@@ -321,6 +321,17 @@ impl<B: Clone, H: Copy + PartialEq> ReplyQueue<B, H> {
         Some((context, len))
     }
 
+    /// Completes a reply of one part, without copying its bytes.
+    pub fn deliver_owned(&mut self, sequence: u64, bytes: Vec<u8>) -> Option<CompletedReply<B>> {
+        let (index, len) = (self.slot_index(sequence), bytes.len());
+        let context = match &self.slots[index] {
+            QueuedReply::Waiting(it) if it.is_verbatim() => it.context.clone(),
+            _ => return self.gather_part(index, PartOutcome::Reply, &bytes),
+        };
+        self.fill(index, QueuedReply::Ready(bytes, HoldMarks::default()), len);
+        Some((context, len))
+    }
+
     fn gather_part(
         &mut self,
         index: usize,

@@ -70,6 +70,8 @@ pub(crate) enum TxnMessage {
     Commit(BranchId, Commit),
     /// Tells the client's core that one core's writes are durable or have failed.
     Report(Report),
+    /// The long reply of a core to the forwarded request with this number.
+    LongReply(usize, u64, Vec<u8>),
     /// The [sequencer](crate::shard::sequencer) has news for a shard of this core.
     Wake,
 }

@@ -527,7 +527,11 @@ impl<D: Driver> EventLoop<'_, D> {
             Message::Mail(Mail::Replies(batch)) => {
                 self.driver.handle(DriverEvent::Replies(batch));
             }
-            Message::Mail(Mail::Transactions(steps)) => state.core.on_transaction_batch(steps),
+            Message::Mail(Mail::Transactions(steps)) => {
+                if state.core.on_transaction_batch(steps) {
+                    self.driver.handle(DriverEvent::SpaceFreed);
+                }
+            }
             Message::Metrics(call) => {
                 let mut stats = state.metrics();
                 self.driver.add_metrics(&mut stats);

@@ -85,6 +85,22 @@ impl Session {
         }
     }
 
+    /// Delivers a reply that may have published messages attached, without copying it.
+    pub(in crate::server) fn deliver_long(
+        &mut self,
+        state: &mut ServerState,
+        sequence: u64,
+        mut bytes: Vec<u8>,
+    ) {
+        bytes.truncate(self.publish_attached(state, &bytes).len());
+        state.counters.errors.count_reply(&bytes);
+        self.reclaim_path(state, sequence);
+        self.adjust_window(bytes.len());
+        if let Some(completed) = self.replies.deliver_owned(sequence, bytes) {
+            self.complete(state, sequence, completed);
+        }
+    }
+
     /// Takes back the return path if it was lent for the reply `sequence`. Returns how many bytes the
     /// other core has sent and when, unless there were none.
     #[inline]

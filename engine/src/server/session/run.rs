@@ -109,7 +109,7 @@ impl Session {
             }
             Run::Once => self.run_once(state, args),
             Run::Subscribe(_) | Run::Unsubscribe(_) => {
-                self.run_in_steps(state, command, args, None)
+                self.run_in_steps(state, command, args, None);
             }
             Run::Publish(kind) => self.publish_in_order(state, kind, args),
             Run::EvalSha => unreachable!("a digest is replaced by its script before it runs"),

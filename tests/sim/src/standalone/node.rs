@@ -289,7 +289,7 @@ impl Node {
         match envelope {
             Envelope::Job(job) => core.start_job(job),
             Envelope::Stopped => core.on_core_stopped(from),
-            Envelope::Mail(Mail::Transactions(steps)) => core.on_transaction_batch(steps),
+            Envelope::Mail(Mail::Transactions(steps)) => _ = core.on_transaction_batch(steps),
             Envelope::Mail(Mail::Requests(mut batch)) => {
                 core.serve_batch(&mut batch);
                 if batch.remaining() > 0 {

@@ -280,7 +280,7 @@ impl Core {
                 }
                 self.machine.recycle(Mail::Replies(batch));
             }
-            Mail::Transactions(steps) => self.machine.on_transaction_batch(steps),
+            Mail::Transactions(steps) => _ = self.machine.on_transaction_batch(steps),
         }
         self.run_machine_iteration(now);
     }
