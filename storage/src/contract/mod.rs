@@ -608,7 +608,7 @@ fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
 
 fn oversized_record_is_rejected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
-    let largest = vec![1; 1 << 16];
+    let largest = vec![1; 256 << 10];
     assert_eq!(apply(&mut *store, &set(&largest, b"v", 1), START), INSERTED);
     assert_eq!(value_of(&mut *store, &largest, START).as_deref(), Some(&b"v"[..]));
     let key = vec![1; largest.len() + 1];
