@@ -11,6 +11,8 @@ use crate::wire::codec::List;
 
 /// An idle head keeps a buffer of up to this many bytes.
 const IDLE_BYTES_MAX: usize = 256;
+/// A batch with more records gets a sorted index.
+const SCANNED_COUNT_MAX: usize = 64;
 
 /// An owned [`HeadState`], with an index of the keys in its open batch.
 #[derive(Debug, Default)]
@@ -27,6 +29,8 @@ pub struct Head {
     records_start: usize,
     /// The token and version of each record.
     index: SmallVec<[(Token, Version); 1]>,
+    /// The same in the order of the tokens, or nothing for a small batch.
+    sorted: Box<[(Token, Version)]>,
     unsettled_since: Option<Instant>,
 }
 
@@ -76,10 +80,14 @@ impl Head {
     }
 
     /// Returns the version that the open batch writes to `token`, or [`Version::ZERO`]. Takes time
-    /// linear in the number of its records.
+    /// logarithmic in the number of its records.
     #[inline]
     pub fn pending_version(&self, token: Token) -> Version {
-        let entry = self.index.iter().find(|(it, _)| *it == token);
+        let entry = if self.sorted.is_empty() {
+            self.index.iter().find(|(it, _)| *it == token)
+        } else {
+            self.sorted.binary_search_by_key(&token, |it| it.0).ok().map(|at| &self.sorted[at])
+        };
         entry.map_or(Version::ZERO, |(_, version)| *version)
     }
 
@@ -116,6 +124,9 @@ impl Head {
         for (token, record) in records {
             self.index.push((*token, record.version));
         }
+        self.sorted =
+            if records.len() > SCANNED_COUNT_MAX { self.index[..].into() } else { Box::default() };
+        self.sorted.sort_unstable_by_key(|it| it.0);
     }
 
     /// Drops the records of the open batch, which is committed and has been applied.
@@ -125,6 +136,7 @@ impl Head {
         self.unsettled_since = None;
         self.bytes.truncate(self.records_start);
         self.index.clear();
+        self.sorted = Box::default();
     }
 
     /// Returns true if the head holds memory that [`Head::trim`] will eventually free.

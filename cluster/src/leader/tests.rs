@@ -179,6 +179,18 @@ fn head_drops_committed_records_and_expired_receipts() {
     );
 }
 
+#[test]
+fn head_finds_the_versions_of_a_large_batch() {
+    let version = |number| Version { timestamp: Timestamp(number), ..VERSION };
+    let record = |number| (Token(number), Mutation { version: version(number), ..RECORD });
+    let mut head = Head::default();
+    head.install(at(1), &open_state(), &Vec::from_iter((1..1_000).rev().map(record)));
+    assert!((1..1_000).all(|it| head.pending_version(Token(it)) == version(it)));
+    assert_eq!(head.pending_version(Token(1_000)), Version::ZERO);
+    head.commit();
+    assert_eq!(head.pending_version(Token(1)), Version::ZERO);
+}
+
 /// Rule G1.
 #[test]
 fn opening_batch_does_not_settle_a_head() {

@@ -51,7 +51,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);
-            } else {
+            } else if index > 0 || !self.resume_task(&mut execution) {
                 self.execute_remote(index, &mut execution, reply);
             }
             let group = &self.work.groups[index];
@@ -107,6 +107,19 @@ impl<H: Host> SlotDriver<'_, H> {
             let ran = self.host.run_local(&mut self.work.origin.requests[position], step);
             self.end_command(index, execution, ran);
         }
+    }
+
+    /// Runs a step of the first forwarded command without decoding it. Returns true if it has to wait.
+    fn resume_task(&mut self, execution: &mut Execution) -> bool {
+        let group = &self.work.groups[0];
+        let must_wait = group.command_count > 0
+            && group.attempt.is_suspended()
+            && (self.start_command(execution, true))
+                .is_some_and(|step| self.host.resume(&mut self.work.groups[0].attempt, step));
+        if must_wait {
+            self.end_command(0, execution, Ran::Waiting);
+        }
+        must_wait
     }
 
     fn execute_remote(&mut self, index: usize, execution: &mut Execution, reply: &mut Vec<u8>) {

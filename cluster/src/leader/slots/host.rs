@@ -114,6 +114,10 @@ pub trait Host: Store {
     /// Runs a request of this core, which keeps its result.
     fn run_local(&mut self, request: &mut Self::Request, step: Step) -> Ran;
 
+    /// Runs the next step of a suspended forwarded command, if that needs no arguments. Returns true if
+    /// the command has to wait. Otherwise [`Host::run_remote`] follows.
+    fn resume(&mut self, attempt: &mut <Self::Request as Request>::Attempt, step: Step) -> bool;
+
     /// Runs a forwarded command, given the commands of its group. The result borrows `reply`.
     fn run_remote<'a, 'r>(
         &mut self,

@@ -67,6 +67,8 @@ struct Execution {
     output: Option<Result<Output<Answer>>>,
     /// The records that were read, except for current pages, with their versions if they had values.
     reads: Vec<(Read, Option<Version>)>,
+    /// The position among the used keys of the first that was not current.
+    fetch_start: usize,
     pending_work: usize,
     now: WallTime,
     flushed_at: Timestamp,
@@ -88,6 +90,15 @@ impl Attempt {
     /// Returns true if some, but not all, of its writes are applied.
     pub(crate) fn is_committing(&self) -> bool {
         self.0.as_ref().and_then(|it| it.batch.as_ref()).is_some_and(|it| !it.is_complete())
+    }
+
+    /// Runs the next step of a task that has started, which needs no arguments. Returns true if the
+    /// request has to wait. Otherwise [`Attempt::run`] must follow.
+    ///
+    /// A request with many arguments takes many steps, so it must not be decoded for each.
+    #[inline]
+    pub(crate) fn resume(&mut self, shards: &mut Shards, token: Token) -> bool {
+        self.0.as_mut().is_some_and(|it| it.resume(shards.by_token(token)))
     }
 
     /// Runs the request on the shard of `token`, or its next step. The last step applies the writes
@@ -132,6 +143,21 @@ impl slots::Attempt for Attempt {
 
 impl Suspended {
     #[cold]
+    fn resume(&mut self, view: &mut View) -> bool {
+        let Some(execution) = &mut self.execution else { return false };
+        let is_strict = self.has_restarted;
+        execution.output.is_none()
+            && match execution.at_its_time(view, |it, view| it.compute(view, is_strict)) {
+                Err(Error::Busy) => true,
+                Err(error) => {
+                    execution.output = Some(Err(error));
+                    false
+                }
+                Ok(_) => false,
+            }
+    }
+
+    #[cold]
     fn run(
         &mut self,
         shards: &mut Shards,
@@ -148,14 +174,8 @@ impl Suspended {
                 None => return Ok(work.run_inline(shards, out)),
             },
         };
-        let saved_now = std::mem::replace(&mut view.store().shard.now, execution.now);
-        let is_valid = if self.batch.is_some() {
-            Ok(true)
-        } else {
-            execution.advance(view, self.has_restarted)
-        };
-        view.store().shard.now = saved_now;
-        if !is_valid? {
+        let advance = |it: &mut Execution, view: &mut View| it.advance(view, self.has_restarted);
+        if self.batch.is_none() && !execution.at_its_time(view, advance)? {
             gridkv_cluster::probe!(true, "a task starts over");
             (self.execution, self.has_restarted) = (None, true);
             return Err(view.store().pause());
@@ -189,12 +209,41 @@ impl Execution {
             (part, reply)
         })?;
         let (now, flushed_at) = (view.now(), view.flushed_at());
-        Ok(Self { task, output: None, reads: Vec::new(), pending_work: 0, now, flushed_at })
+        Ok(Self {
+            task,
+            output: None,
+            reads: Vec::new(),
+            fetch_start: 0,
+            pending_work: 0,
+            now,
+            flushed_at,
+        })
+    }
+
+    /// Runs `work` with the time against which the task evaluates expiry.
+    fn at_its_time<T>(
+        &mut self,
+        view: &mut View,
+        work: impl FnOnce(&mut Self, &mut View) -> T,
+    ) -> T {
+        let saved_now = std::mem::replace(&mut view.store().shard.now, self.now);
+        let result = work(self, view);
+        view.store().shard.now = saved_now;
+        result
     }
 
     /// Runs a step. Returns true if the result can be committed, and false if the task must start
     /// over. Fails with [`Error::Busy`] until then.
     fn advance(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
+        if !self.compute(view, is_strict)? {
+            return Ok(false);
+        }
+        self.fetch_used_keys(view)?;
+        self.is_unchanged(view)
+    }
+
+    /// Like [`Execution::advance`], without the final validation.
+    fn compute(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
         // A task on one key notices at once that its root is gone.
         let has_changed = !view.is_in_batch() && !self.is_unchanged(view)?;
         if has_changed || self.flushed_at != view.flushed_at() {
@@ -225,8 +274,7 @@ impl Execution {
                 return Err(view.store().pause());
             }
         }
-        self.fetch_used_keys(view)?;
-        self.is_unchanged(view)
+        Ok(true)
     }
 
     /// Serves the requests of the task. All missing records are requested together.
@@ -279,10 +327,11 @@ impl Execution {
     }
 
     /// Has a leader fetch the keys that were read or written, unless they are current (C6).
-    fn fetch_used_keys(&self, view: &mut View) -> Result<()> {
+    fn fetch_used_keys(&mut self, view: &mut View) -> Result<()> {
         let writes = self.output.iter().flatten().flat_map(|it| &it.writes);
         let keys = self.reads.iter().map(|(read, _)| read.key());
-        view.batch.request_all(keys.chain(writes.map(|it| Key { bytes: &it.key, token: it.token })))
+        let keys = keys.chain(writes.map(|it| Key { bytes: &it.key, token: it.token }));
+        view.batch.request_all(keys, &mut self.fetch_start)
     }
 
     /// Returns true if no record that was read has changed. For a leader, this counts as reading

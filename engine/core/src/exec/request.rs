@@ -128,6 +128,9 @@ impl Request {
         out: &mut Vec<u8>,
     ) -> PartOutcome {
         let Self { command, token, protocol, .. } = *self;
+        if attempt.resume(shards, token) {
+            return PartOutcome::Wait;
+        }
         self.with_args(|args| {
             KeyRequest { command, token, args, protocol }.run(shards, attempt, out)
         })

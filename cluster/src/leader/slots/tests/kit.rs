@@ -41,7 +41,7 @@ pub(super) struct Client {
 }
 
 impl Request for Client {
-    type Attempt = ();
+    type Attempt = bool;
 
     fn arrived_at(&self) -> Instant {
         self.arrived_at
@@ -55,14 +55,14 @@ impl Request for Client {
         1
     }
 
-    fn attempt(&self) -> &() {
-        &()
+    fn attempt(&self) -> &bool {
+        &false
     }
 }
 
-impl Attempt for () {
+impl Attempt for bool {
     fn is_suspended(&self) -> bool {
-        false
+        *self
     }
 
     fn has_restarted(&self) -> bool {
@@ -108,6 +108,8 @@ pub(super) struct Replica {
     pub(super) results: Vec<Result<String, Failure>>,
     /// The number of commands that have run to their end here.
     pub(super) run_count: usize,
+    /// The number of times that a forwarded command was decoded.
+    pub(super) decoded_count: usize,
     has_hold: bool,
     is_waiting: bool,
     current: Current,
@@ -249,16 +251,21 @@ impl Host for Replica {
         self.run(client.op, step, &mut client.reply)
     }
 
+    fn resume(&mut self, _: &mut bool, _: Step) -> bool {
+        self.steps_left > 0
+    }
+
     fn run_remote<'a, 'r>(
         &mut self,
         (command, commands): (Command<'a>, &'a [u8]),
-        (): &mut (),
+        is_suspended: &mut bool,
         step: Step,
         reply: &'r mut Vec<u8>,
     ) -> (Ran, CommandResult<'r>) {
         let Command::Client { args, .. } = command else { panic!("no closure is forwarded") };
         let number = args.iter().next().unwrap().resolve(commands).unwrap()[0];
         let ran = self.run([Op::Get, Op::Append, Op::SlowAppend][usize::from(number)], step, reply);
+        (*is_suspended, self.decoded_count) = (self.steps_left > 0, self.decoded_count + 1);
         (ran, CommandResult { version: step.version, outcome: CommandOutcome::Reply(reply) })
     }
 

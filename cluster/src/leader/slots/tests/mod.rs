@@ -182,6 +182,14 @@ fn f4_working_leader_outlasts_the_timeout() {
 }
 
 #[test]
+fn long_command_is_not_decoded_for_each_step() {
+    let mut trio = Trio::led();
+    trio.members[0].host.steps_left = 30;
+    trio.submit(1, Op::SlowAppend).wait(400, |_| true);
+    assert_eq!((trio.results(1), trio.members[0].host.decoded_count), (ok(&["xx"]), 2));
+}
+
+#[test]
 fn f4_replicas_get_time_to_apply_batches() {
     let mut trio = Trio::led();
     trio.wait(10, |_| true);

@@ -66,6 +66,11 @@ impl SlotHost<'_> {
         ran
     }
 
+    pub(super) fn resume_remote(&mut self, attempt: &mut Attempt, step: Step) -> bool {
+        let token = self.slot.first();
+        self.run_command(step, attempt, |shards, it| it.resume(shards, token)).0 == Ran::Waiting
+    }
+
     pub(super) fn execute_remote<'a, 'r>(
         &mut self,
         (command, commands): (Command<'a>, &'a [u8]),

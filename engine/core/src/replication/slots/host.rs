@@ -170,6 +170,10 @@ impl Host for SlotHost<'_> {
         self.execute_local(request, step)
     }
 
+    fn resume(&mut self, attempt: &mut Attempt, step: Step) -> bool {
+        self.resume_remote(attempt, step)
+    }
+
     fn run_remote<'a, 'r>(
         &mut self,
         command: (Command<'a>, &'a [u8]),

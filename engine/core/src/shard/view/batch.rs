@@ -12,6 +12,7 @@ use gridkv_storage::{Accepted, Record};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+use super::suspension::PART_WORK;
 use super::task_reads::Usage;
 use super::write_set::WriteSet;
 use super::{Overlay, View};
@@ -90,10 +91,20 @@ impl BatchAccess {
     }
 
     /// Requests those of `keys` that are not current. Fails with [`Error::Busy`] if there are any.
-    pub(crate) fn request_all<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<()> {
+    /// The search begins at `start`, which it updates, so that repeated calls take linear time in total.
+    pub(crate) fn request_all<'k>(
+        &mut self,
+        keys: impl Iterator<Item = Key<'k>> + Clone,
+        start: &mut usize,
+    ) -> Result<()> {
         if !matches!(self.current, Current::All) {
-            for key in keys {
-                if !self.is_current(key.token) {
+            let (keys, mut first) = (keys.enumerate(), None);
+            for (at, key) in keys.clone().skip(*start).chain(keys.take(*start)) {
+                if first.is_some_and(|first| at < first || self.missing.len() >= MISSING_BYTES_MAX)
+                {
+                    break;
+                } else if !self.is_current(key.token) {
+                    *start = *first.get_or_insert(at);
                     self.request(key);
                 }
             }
@@ -170,6 +181,8 @@ impl View {
         }
         let mut result = Ok(());
         for (key, usage) in keys {
+            // Unlike a task, an inline attempt would go through all keys again after each round.
+            self.charge_work(PART_WORK / 4)?;
             let (key, is_read) = (self.key(key), usage != Usage::Version);
             match self.batch.check(key, is_read) {
                 Err(Error::Busy) => result = Err(Error::Busy),
