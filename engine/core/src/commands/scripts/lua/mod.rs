@@ -231,7 +231,8 @@ pub(super) fn run(
             let result = stack.top();
             ReplyWriter { stack, reply, context }.write(result, 0)
         };
-        let raised = HOST.set(&mut commands, || runner.call(&function, [&names, arguments], write));
+        let raised =
+            HOST.set(&mut commands, || runner.call(&function, context, [&names, arguments], write));
         let Some(error) = raised? else { return Ok(Ok(())) };
         let line = runner.take_error_line()?;
         // The error handler needs a little memory too.

@@ -4,6 +4,7 @@
 use mlua::{Function, Lua, Result, Table, Value};
 use scoped_tls_hkt::scoped_thread_local;
 
+use super::context::Context;
 use super::stack::{self, Position, Stack};
 
 const GLOBALS: Position = 1;
@@ -40,23 +41,17 @@ impl Runner {
     pub(super) fn call(
         &self,
         script: &Function,
+        context: &Context,
         lists: [&[&[u8]]; 2],
         mut on_result: impl FnMut(&mut Stack) -> Result<()>,
     ) -> Result<Option<Value>> {
         let mut outcome = None;
         let mut body = |stack: &mut Stack| {
             stack.set_read_only(GLOBALS, false);
-            for (name, list) in [c"KEYS", c"ARGV"].into_iter().zip(lists) {
-                let table = stack.push_table(list.len(), 0);
-                for (index, arg) in (1..).zip(list) {
-                    stack.push_string(arg);
-                    stack.set_element(table, index);
-                }
-                stack.set_field(GLOBALS, name);
-            }
+            let pushed = set_arguments(stack, context, lists);
             stack.set_read_only(GLOBALS, true);
-            if stack.call(ERROR_HANDLER) {
-                outcome = Some(on_result(stack));
+            if pushed.is_err() || stack.call(ERROR_HANDLER) {
+                outcome = Some(pushed.and_then(|()| on_result(stack)));
                 stack.truncate(0);
             }
         };
@@ -76,4 +71,20 @@ impl Runner {
         let line = self.error_line.raw_get(1);
         self.error_line.clear().and(line)
     }
+}
+
+/// Sets `KEYS` and `ARGV`. With many arguments, this pauses and fails like the script itself.
+fn set_arguments(stack: &mut Stack, context: &Context, lists: [&[&[u8]]; 2]) -> Result<()> {
+    for (name, list) in [c"KEYS", c"ARGV"].into_iter().zip(lists) {
+        let table = stack.push_table(list.len(), 0);
+        for (index, arg) in (1..).zip(list) {
+            if index % 64 == 0 {
+                context.check()?;
+            }
+            stack.push_string(arg);
+            stack.set_element(table, index);
+        }
+        stack.set_field(GLOBALS, name);
+    }
+    Ok(())
 }

@@ -160,6 +160,13 @@ fn time_limit_holds_within_native_calls() {
     }
 }
 
+#[test]
+fn passing_many_arguments_counts_as_script_time() {
+    let mut shard = shard(Duration::from_micros(100));
+    assert_eq!(eval(&mut shard, "return #KEYS", 7_900), ":7900|");
+    assert_eq!(eval(&mut shard, "return #KEYS", 100_000), TOO_SLOW);
+}
+
 /// The matcher cannot be interrupted within a repeated set.
 #[test]
 fn costly_character_set_is_rejected() {
