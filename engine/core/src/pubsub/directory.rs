@@ -26,9 +26,11 @@ use smallvec::SmallVec;
 use super::waiters::{Interest, Ticket, Waiter, Waiters};
 use crate::glob;
 
-/// Step budget for matching one channel against all patterns: about a millisecond. The remaining
-/// patterns are treated as matching for routing, and their subscribers' cores do the exact check.
+/// Step budget for matching one channel against all patterns: about a millisecond. A pattern that
+/// exceeds it is treated as matching for routing, and its subscribers' cores do the exact check.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
+/// Each pattern may take this many steps in any case, so that ordinary ones are always counted.
+const PATTERN_STEPS: u64 = 512;
 
 /// No more topics are added to an interest update once it reaches this size.
 pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
@@ -349,12 +351,15 @@ impl Directory {
     pub fn audience(&self, kind: TopicKind, name: &[u8]) -> (Audience, u64) {
         let table = self.read();
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
-        let mut steps = MATCH_STEPS_MAX;
+        let mut spent = 0;
         if kind == TopicKind::Channel {
             let patterns = &table.topics[TopicKind::Pattern as usize];
             let seek = |from: Bound<&[u8]>| patterns.range::<[u8], _>((from, Bound::Unbounded));
             for (pattern, subscribers) in glob::candidates(name, seek) {
+                let allowed = MATCH_STEPS_MAX.saturating_sub(spent).max(PATTERN_STEPS);
+                let mut steps = allowed;
                 let is_match = glob::matches_within(pattern, name, &mut steps);
+                spent += allowed - steps;
                 audience.count += if is_match == Some(true) { subscribers.count } else { 0 };
                 if is_match != Some(false) {
                     audience.merge(subscribers);
@@ -370,7 +375,7 @@ impl Directory {
                 audience.add_node(*node);
             }
         }
-        (audience, MATCH_STEPS_MAX - steps)
+        (audience, spent)
     }
 
     /// Returns the number of subscriptions to exactly this topic on this node.

@@ -52,6 +52,16 @@ impl Node {
     }
 }
 
+#[test]
+fn subscribers_are_counted_among_many_patterns() {
+    let directory = Directory::for_cluster();
+    for name in (0..50_000).map(|it| format!("*:{it}:y")).chain(["user:*".to_owned()]) {
+        directory
+            .add(&Topic { kind: TopicKind::Pattern, name: name.into() }, Subscriber::Client(0));
+    }
+    assert_eq!(directory.audience(TopicKind::Channel, b"user:12345678:profile:name").0.count, 1);
+}
+
 /// Two nodes change their subscriptions, restart, declare each other dead and lose messages. They
 /// converge once the faults stop.
 #[test]
