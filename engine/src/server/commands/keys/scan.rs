@@ -16,6 +16,7 @@ use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::STEP_INDEX_SLOTS;
 use gridkv_core::shard::{Shards, View};
+use gridkv_storage::Stats;
 
 use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};
@@ -199,6 +200,9 @@ async fn sample_key(handle: &Handle, scope: Option<&SlotSet>) -> Result<Option<V
     handle.caller().run_retryable(layout.core_of(first), work).await
 }
 
+/// A cluster with at most this many records counts its keys by a scan of a quorum.
+const EXACT_RECORD_COUNT_MAX: u64 = 2_000;
+
 /// `DBSIZE`
 pub(crate) async fn db_size(call: TaskCall) -> Result {
     let (handle, scope) = (&call.handle, slot_scope(&call));
@@ -207,8 +211,11 @@ pub(crate) async fn db_size(call: TaskCall) -> Result {
         count_keys(&call, scope).await?
     } else if handle.is_replicated() {
         // The estimate includes replicas that lag. As a share, the results of all masters add up.
+        let Stats { key_count, hidden_count, tombstone_count, .. } = handle.stats().await?;
+        let is_small = key_count + hidden_count + tombstone_count <= EXACT_RECORD_COUNT_MAX;
         match replicated::key_count(handle).await? {
-            ..=CHEAP_COUNT_MAX => count_keys(&call, scope).await?,
+            ..=EXACT_RECORD_COUNT_MAX if is_small => count_keys(&call, scope).await?,
+            ..=CHEAP_COUNT_MAX if scope.is_some() => count_keys(&call, scope).await?,
             total => scope.map_or(total, |it| it.share(total)),
         }
     } else {
