@@ -3,10 +3,12 @@
 
     bench/suspension.py DIR GRIDKV [PART..]     # a directory on the disk under test; all parts by default
 
-  shared    log syncs and CPU time per transaction on shared keys, 50 clients; Valkey with `appendfsync always`
-  scripts   CPU time of a script over two large collections, on one and two cores, warm and cold
-  overload  errors and elections in a cluster, with 500 connections at pipeline 64
-  large     the duration and the longest event loop iteration of very large requests
+  shared      log syncs and CPU time per transaction on shared keys, 50 clients; Valkey with `appendfsync always`
+  scripts     CPU time of a script over two large collections, on one and two cores, warm and cold
+  overload    errors and elections in a cluster, with 500 connections at pipeline 64
+  large       the duration and the longest event loop iteration of very large requests
+  replicated  the same in a numbered database of three nodes
+  growth      CPU time of requests with 50,000 and 500,000 arguments, on a node and through each of three
 
 All options are the defaults. `valkey-server` and `valkey-benchmark` must be on the path.
 """
@@ -16,7 +18,7 @@ import sys
 import time
 from statistics import median
 
-from harness import UNTUNED, Cluster, encode, failed
+from harness import UNTUNED, Client, Cluster, encode, failed
 
 CLEAN_UP = """local names = redis.call('zrange', KEYS[1], 0, ARGV[1] - 1)
 for _, name in ipairs(names) do redis.call('hdel', KEYS[2], name) redis.call('zrem', KEYS[1], name) end return #names"""
@@ -115,7 +117,11 @@ def overload(directory, binary):
             print(f"{test}: {rate[-1]} per second, {elections:.0f} elections, errors {errors}", flush=True)
 
 
-def large(directory, binary):
+def start(cluster, size):
+    return [cluster.standalone(**UNTUNED).start().ready()] if size == 1 else cluster.start(**UNTUNED | dict(pinned="false"))
+
+
+def large(directory, binary, size=1):
     numbers = lambda count, words=lambda n: (n,): [word for n in range(count) for word in words(n)]
     fill = lambda client: add(client, "ZADD", "z", 800_000, lambda n: (n, f"{n:0160}"))
     queue = lambda client, commands: client.pipeline([("MULTI",), *commands])
@@ -141,18 +147,54 @@ def large(directory, binary):
     }
     print("| | ms | longest iteration, ms |\n|---|---:|---:|")
     for name, (prepare, request) in requests.items():
-        with Cluster(binary, storage="file", parent=directory) as cluster:
-            node = cluster.standalone(**UNTUNED).start().ready()
-            prepare and prepare(node.client)
-            node.client.must("CONFIG", "RESETSTAT")
+        with Cluster(binary, size, "file", parent=directory) as cluster:
+            nodes = start(cluster, size)
+            size == 1 or nodes[0].client.must("SELECT", 1)
+            prepare and prepare(nodes[0].client)
+            for node in nodes:
+                Client(node).must("CONFIG", "RESETSTAT")  # The first connection may be in a transaction.
             started = time.monotonic()
-            reply = node.client(*request)
+            reply = nodes[0].client(*request)
             took = f"{reply}"[:60] if failed(reply) else f"{(time.monotonic() - started) * 1e3:.0f}"
-            longest = re.findall(r"^gridkv_loop_iteration_seconds_max\S* (\S+)", node.http("/metrics")[1], re.M)
+            metrics = "".join(node.http("/metrics")[1] for node in nodes)
+            longest = re.findall(r"^gridkv_loop_iteration_seconds_max\S* (\S+)", metrics, re.M)
             print(f"| {name} | {took} | {max(map(float, longest)) * 1e3:.0f} |", flush=True)
 
 
-PARTS = {part.__name__: part for part in (shared, scripts, overload, large)}
+def replicated(directory, binary):
+    large(directory, binary, 3)
+
+
+def growth(directory, binary):
+    words = lambda count: [str(n) for n in range(count)]
+    requests = {name: lambda count, name=name: [(name, "k", *words(count))] for name in ("RPUSH", "SADD", "HSET", "ZADD", "HMGET")}
+    requests |= {name: lambda count, name=name: [(name, *words(count))] for name in ("MSET", "MGET", "DEL")}
+    requests["MGET after a restart"], requests["DEL after a restart"] = requests["MGET"], requests["DEL"]
+    requests["MULTI"] = lambda count: [("MULTI",), *(("SET", n, n) for n in range(count // 3)), ("EXEC",)]
+    requests["EVAL"] = lambda count: [("EVAL", "for i = 1, #ARGV, 2 do redis.call('set', ARGV[i], i) end", 0, *words(count))]
+    print("| CPU, ms | one node | three nodes, through each |\n|---|---|---|")
+    for name, request in requests.items():
+        costs = []
+        for size, entry in (1, 0), (3, 0), (3, 1), (3, 2):
+            with Cluster(binary, size, "file", parent=directory) as cluster:
+                nodes = start(cluster, size)
+                client, pair = nodes[entry].client, []
+                for count in 50_000, 500_000:
+                    client.must("SELECT", len(pair) + 1)
+                    if "restart" in name:
+                        client.must("MSET", *(word for key in words(count) for word in (key, "v")))
+                        [it.stop() for it in nodes]
+                        [it.ready() for it in [it.start() for it in nodes]]
+                        client = Client(nodes[entry])
+                        client.must("SELECT", len(pair) + 1)
+                    before = sum(it.cpu_seconds() for it in nodes)
+                    reply = client.pipeline(request(count))[-1]
+                    pair.append(reply if failed(reply) else f"{(sum(it.cpu_seconds() for it in nodes) - before) * 1e3:.0f}")
+                costs.append(" to ".join(pair))
+        print(f"| {name} | {costs[0]} | {'; '.join(costs[1:])} |", flush=True)
+
+
+PARTS = {part.__name__: part for part in (shared, scripts, overload, large, replicated, growth)}
 if len(sys.argv) < 3 or not set(sys.argv[3:]) <= set(PARTS):
     sys.exit(__doc__)
 for part in sys.argv[3:] or PARTS:
