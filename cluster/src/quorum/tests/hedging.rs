@@ -19,6 +19,17 @@ fn omitted(version: u64) -> ReplyKind {
 }
 
 #[test]
+fn open_local_batch_prevents_a_speculative_read() {
+    let (mut script, local) = (Script::new(3), record(b"k", b"local", 5));
+    let (now, key) = (script.now(), (ClientId(0), Token::MIN));
+    let speculates = [0, 5, 7].map(|pending| {
+        let pending = record(b"k", b"", pending).version;
+        script.coordinator.speculate(now, key, Level::Quorum, pending, Some(&local)).is_some()
+    });
+    assert_eq!(speculates, [true, true, false]);
+}
+
+#[test]
 fn read_confirms_local_record_with_one_peer() {
     for (pending, expected) in [(0, text("local")), (7, OpResult::InDoubt)] {
         let mut script = Script::new(3);
