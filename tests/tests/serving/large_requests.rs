@@ -179,23 +179,27 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
     assert_eq!(node.connect().cmd("GET count"), Value::Null);
 }
 
-/// The first request fills the link to the other core, and its long reply has to reopen it.
+/// The request fills the link to the other core, and only its long reply can reopen it.
 #[test]
 #[ignore = "slow"]
-fn long_reply_from_another_core_resumes_the_pipeline() {
+fn long_reply_from_another_core_resumes_other_clients() {
     let node = Node::on_two_cores();
-    let (mut client, element) = (node.connect(), "e".repeat(1 << 20));
+    let (mut client, element) = (node.connect(), "e".repeat(1_000));
     for key in node.key_per_shard() {
-        let fields = (0..8).flat_map(|number| [number.to_string(), element.clone()]);
+        let fields = (0..20_000).flat_map(|number| [number.to_string(), element.clone()]);
         client.call(&variadic(&format!("HSET {key}"), fields));
         let absent = "a".repeat(1 << 20);
-        let names = (0..8).map(|it| it.to_string()).chain(std::iter::repeat_n(absent, 33));
-        let read = encode(&variadic(&format!("HMGET {key}"), names));
-        let mut other = node.connect();
-        client.send_raw(&[read, encode(&["HLEN", &key])].concat());
-        assert_eq!(other.cmd_text(&format!("HLEN {key}")), "8");
-        assert!(items(&client.reply())[..8].iter().all(|it| *it == bulk(&element)));
-        assert_eq!(client.reply_text(), "8");
+        let names = (0..20_000).map(|it| it.to_string()).chain(std::iter::repeat_n(absent, 33));
+        let read = variadic(&format!("HMGET {key}"), names);
+        let reply = std::thread::scope(|scope| {
+            let reader = scope.spawn(|| client.call(&read));
+            while !reader.is_finished() {
+                // A lasting connection would move to the core of the key.
+                assert_eq!(node.connect().cmd_text(&format!("EXISTS {{{key}}}other")), "0");
+            }
+            reader.join().unwrap()
+        });
+        assert!(items(&reply)[..20_000].iter().all(|it| *it == bulk(&element)));
     }
 }
 
