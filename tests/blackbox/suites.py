@@ -27,7 +27,7 @@ SUITES = [
           ["--quick --jobs 3"], FAULTS),
     Suite("full", "apps", "job queues and other libraries, on one node and on clusters", "apps", ["--jobs 12"], APPS),
     Suite("full", "backlog", "the same libraries and Laravel with a backlog, a cold cache and a new leader", "apps/backlog",
-          ["--setups node --patient", "--setups kill --patient --padding 0"], BACKLOG),
+          ["--setups node --patient", "--setups kill --patient"], BACKLOG),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
           ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",

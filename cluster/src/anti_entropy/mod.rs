@@ -158,9 +158,9 @@ pub enum AntiEntropyOutput {
         /// The serialized record.
         record: Archive,
     },
-    /// Merge the head in this serialized [record](PeerRequestKind::Heads), and pass a reply with this
-    /// ID to [`AntiEntropy::on_merged`].
-    MergeHead(RequestId, Vec<u8>),
+    /// Merge the head in this peer's serialized [record](PeerRequestKind::Heads), and pass a reply
+    /// with this ID to [`AntiEntropy::on_merged`].
+    MergeHead(RequestId, NodeId, Vec<u8>),
     /// Purge the record with this token if it still has this version. The record was deleted, but
     /// this core's store has lost the tombstone.
     Purge(Token, Version),
@@ -406,7 +406,7 @@ impl AntiEntropy {
             PeerRequest { id: self.request_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
         if pass.is_fetching_heads {
             let heads = records.iter().map_while(Result::ok).map(|(archive, _)| archive.to_vec());
-            self.outputs.extend(heads.map(|it| AntiEntropyOutput::MergeHead(request.id, it)));
+            self.outputs.extend(heads.map(|it| AntiEntropyOutput::MergeHead(request.id, from, it)));
             return;
         }
         let may_skip = self.may_skip_tombstones(versions);

@@ -202,7 +202,7 @@ impl Cluster {
                 let kind = ReplyKind::Written { replaced: false, leadership: Leadership::Unknown };
                 self.local.on_merged(self.now, Reply::new(request.id, kind), None);
             }
-            AntiEntropyOutput::MergeHead(id, _) => self.head_merges.push(id),
+            AntiEntropyOutput::MergeHead(id, ..) => self.head_merges.push(id),
             AntiEntropyOutput::Recovered { .. } => self.has_recovered = true,
             AntiEntropyOutput::Purge(token, version) => {
                 let removed = self.replicas.get_mut(&self.number).unwrap().0.remove(&token);

@@ -3,6 +3,7 @@
 use smallvec::SmallVec;
 
 use super::message::{Ballot, HeadState, LeaderBatch, Term};
+use super::parts::PartList;
 use crate::model::mutation::Mutation;
 use crate::model::time::{Instant, WallTime};
 use crate::model::token::Token;
@@ -31,14 +32,27 @@ pub struct Head {
     index: SmallVec<[(Token, Version); 1]>,
     /// The same in the order of the tokens, or nothing for a small batch.
     sorted: Box<[(Token, Version)]>,
+    /// The parts of the open batch, if it is large.
+    pub(super) parts: Option<Box<PartList>>,
     unsettled_since: Option<Instant>,
 }
 
 impl Head {
-    /// Returns the state to persist or to send.
+    /// Returns the state to send.
     pub fn state(&self) -> HeadState<'_> {
         let Self { promised, accepted, is_open, .. } = *self;
         HeadState { promised, accepted, is_open, batch: self.batch() }
+    }
+
+    /// Returns the state to persist. A large batch counts as closed once it is committed (L3).
+    pub fn stored_state(&self) -> HeadState<'_> {
+        HeadState { is_open: self.is_open && !self.is_applying(), ..self.state() }
+    }
+
+    /// Returns true if the open batch is large, and known to be committed.
+    #[inline]
+    pub fn is_applying(&self) -> bool {
+        self.parts.as_ref().is_some_and(|it| it.is_committed)
     }
 
     /// Returns the latest accepted batch, which has no records once it is committed.
@@ -49,6 +63,7 @@ impl Head {
             time: self.time,
             history: List::new(&self.bytes[..self.receipts_start]),
             receipts: List::new(&self.bytes[self.receipts_start..self.records_start]),
+            parts: self.parts.as_ref().map(|it| it.describe()),
             records: List::new(&self.bytes[self.records_start..]),
         }
     }
@@ -65,10 +80,18 @@ impl Head {
 
     /// Returns the records of the open batch with their tokens.
     pub fn records(&self) -> impl Iterator<Item = (Token, Mutation<'_>)> {
-        self.tokens().zip(self.batch().records.iter())
+        let lists = self.parts.iter();
+        let parts =
+            lists.flat_map(|list| list.parts.iter().flat_map(|it| it.records(list.version)));
+        self.inline_records().chain(parts)
     }
 
-    /// Returns the tokens of the records of the open batch.
+    /// Like [`Head::records`], without those in parts.
+    pub fn inline_records(&self) -> impl Iterator<Item = (Token, Mutation<'_>)> {
+        self.tokens().zip(List::new(&self.bytes[self.records_start..]).iter())
+    }
+
+    /// Returns the tokens of [`Head::inline_records`].
     pub fn tokens(&self) -> impl Iterator<Item = Token> {
         self.index.iter().map(|(token, _)| *token)
     }
@@ -79,10 +102,13 @@ impl Head {
         &self.bytes
     }
 
-    /// Returns the version that the open batch writes to `token`, or [`Version::ZERO`]. Takes time
-    /// logarithmic in the number of its records.
+    /// Returns the version that the open batch writes to `token` (L2), or [`Version::ZERO`]. Takes
+    /// time logarithmic in the number of its records.
     #[inline]
     pub fn pending_version(&self, token: Token) -> Version {
+        if let Some(parts) = &self.parts {
+            return parts.version;
+        }
         let entry = if self.sorted.is_empty() {
             self.index.iter().find(|(it, _)| *it == token)
         } else {
@@ -96,7 +122,7 @@ impl Head {
         self.unsettled_since
     }
 
-    /// Replaces the state. `records` are those of its batch. If that batch
+    /// Replaces the state, except for the parts. `records` are those of its batch. If that batch
     /// [follows](LeaderBatch::follows) the open one, the caller must have applied the open one.
     pub fn install(
         &mut self,

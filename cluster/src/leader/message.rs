@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use super::parts::Parts;
 use crate::model::digest::Digest;
 use crate::model::mutation::Mutation;
 use crate::model::time::WallTime;
@@ -60,12 +61,19 @@ pub struct LeaderBatch<'a> {
     pub history: List<'a, Ballot>,
     /// The receipts of this and earlier batches.
     pub receipts: List<'a, Receipt<'a>>,
+    /// The new records, if the batch is large.
+    pub parts: Option<Parts>,
     /// Records with distinct keys: the new ones, whose versions share one millisecond, and witnesses.
     pub records: Records<'a>,
 }
-packed!(LeaderBatch<'a> { id, time, history, receipts, records });
+packed!(LeaderBatch<'a> { id, time, history, receipts, parts, records });
 
 impl LeaderBatch<'_> {
+    /// Returns true if the batch writes anything.
+    pub const fn has_records(&self) -> bool {
+        !self.records.is_empty() || self.parts.is_some()
+    }
+
     /// Returns true if this batch was computed after the batch `id` had been committed.
     pub fn follows(&self, id: Ballot) -> bool {
         (self.id.covers(id) && self.id != id) || self.history.iter().any(|last| last.covers(id))
@@ -176,6 +184,15 @@ pub enum Argument<'a> {
 packed!(enum Argument<'a> { 0 => Bytes(bytes), 1 => Repeated { start, end }, });
 
 impl<'a> Argument<'a> {
+    /// The size of a packed [`Argument::Bytes`], without the bytes.
+    pub(super) const HEADER_BYTES: usize = 1 + size_of::<u32>();
+
+    /// Packs an [`Argument::Bytes`], without the bytes.
+    pub(super) fn pack_header(bytes: &[u8], out: &mut Vec<u8>) {
+        out.push(0);
+        bytes.len().pack(out);
+    }
+
     /// Returns the argument, or `None` if it refers to bytes beyond the `commands` of its group.
     #[inline]
     pub fn resolve(self, commands: &'a [u8]) -> Option<&'a [u8]> {
@@ -328,13 +345,20 @@ pub enum Message<'a> {
     Done { committed: Ballot, count: usize, results: List<'a, CommandResult<'a>> },
     /// The group did not complete. It is in doubt if it is part of a batch that may yet commit.
     Declined { reason: Decline, is_in_doubt: bool },
-    /// The group is running, or queued behind, a command that takes many steps. A response follows.
+    /// The group or request is waiting for work that takes many steps. A response follows.
     Working,
     /// Clients have read the keys with these tokens, of any slots. There is no response.
     Accessed(List<'a, u64>),
     /// Like `Working`. The group's deadline is now this one (F4), and the leader may be silent for
     /// this much longer than usual.
     Extended { deadline: WallTime, patience_ms: u32 },
+    /// The commands of a group, or the first reply to one, have about this size and must be pulled (L4).
+    Offer { transfer: u64, bytes: u64 },
+    /// Send a piece of an offer, or a part of the batch with this [`Parts::id`].
+    Pull { transfer: u64, index: u32 },
+    /// The response to `Pull`. The last piece of an offer has its packed `Forward` or `Done`. Both
+    /// fields are empty if the sender no longer has the data.
+    Piece { transfer: u64, index: u32, bytes: &'a [u8], message: &'a [u8] },
 }
 packed!(enum Message<'a> {
     0 => Prepare(term),
@@ -357,7 +381,23 @@ packed!(enum Message<'a> {
     17 => Working,
     18 => Accessed(tokens),
     19 => Extended { deadline, patience_ms },
+    20 => Offer { transfer, bytes },
+    21 => Pull { transfer, index },
+    22 => Piece { transfer, index, message, bytes },
 });
+
+impl Message<'_> {
+    /// Returns the term of a leader's or candidate's request.
+    pub const fn term(&self) -> Option<Term> {
+        match *self {
+            Self::Prepare(term)
+            | Self::Confirm { term, .. }
+            | Self::Fetch { term, .. }
+            | Self::Accept { ballot: Ballot { term, .. }, .. } => Some(term),
+            _ => None,
+        }
+    }
+}
 
 packed!(Digest { count, sum });
 packed!(enum Reason {

@@ -49,6 +49,15 @@
 //!   reports that. It declines such a group when its term ends. A core keeps the deadline of a group
 //!   that is in doubt, because the receipt that it asks for is not extended.
 //!
+//! # Large batches
+//!
+//! - **L1.** The records of a large batch are divided into [`Parts`], which each replica fetches and
+//!   stores one at a time. It accepts the batch only when it has all of them.
+//! - **L2.** While such a batch is open, it counts as writing every key of its slot (P2, R3, G3).
+//! - **L3.** A replica records that the batch is committed before it removes a part that it has
+//!   applied. It then applies the others before it votes again, also after a restart.
+//! - **L4.** A long command or reply is sent in pieces. Its message comes with the last one.
+//!
 //! # Membership, garbage collection and snapshots
 //!
 //! - **M1.** During a migration, a quorum is a majority of both replica sets. A recovering replica
@@ -64,6 +73,7 @@
 mod head;
 mod lease;
 mod message;
+mod parts;
 mod route;
 pub mod slots;
 #[cfg(test)]
@@ -75,4 +85,5 @@ pub use self::message::{
     Argument, Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Decline, Group,
     HeadState, LeaderBatch, Message, Receipt, Records, Term, Witnesses,
 };
+pub use self::parts::{PartList, Parts, StoredPart};
 pub use self::route::{Hint, Next, Route, TENURE};

@@ -63,6 +63,7 @@ fn open_state() -> HeadState<'static> {
         time: Timestamp(9),
         history: list([ballot(1, 6)]),
         receipts: list([receipt]),
+        parts: None,
         records: list([RECORD]),
     };
     HeadState { promised: ballot(6, 0).term, accepted: ballot(4, 1), is_open: true, batch }
@@ -114,6 +115,16 @@ fn messages() -> Vec<Message<'static>> {
         Message::Working,
         Message::Accessed(List::new(&[1; 8])),
         Message::Extended { deadline: WallTime::from_millis(7), patience_ms: 8 },
+        Message::Accept {
+            ballot,
+            batch: LeaderBatch {
+                parts: Some(Parts { id: 6, count: 2, largest_bytes: 9, version: VERSION }),
+                ..batch
+            },
+        },
+        Message::Offer { transfer: 6, bytes: 9 },
+        Message::Pull { transfer: 6, index: 1 },
+        Message::Piece { transfer: 6, index: 1, bytes: b"end", message: &[17] },
     ]
 }
 

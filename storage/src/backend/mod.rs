@@ -19,7 +19,9 @@
 
 mod error;
 mod eviction;
+mod head_key;
 mod key_range;
+mod lookup;
 mod observer;
 mod options;
 mod record;
@@ -37,11 +39,13 @@ use std::time::Duration;
 use ambassador::delegatable_trait;
 use bytes::Bytes;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Mutation, Slot, Timestamp, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
 pub use self::error::{Error, ReadError};
 pub use self::eviction::Eviction;
+pub use self::head_key::HeadKey;
 pub use self::key_range::KeyRange;
+pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
 pub use self::record::{Entry, Patch, Record, SHARED_VALUE_BYTES_MIN};
@@ -53,74 +57,6 @@ pub use self::stats::{LogStats, Stats};
 /// Size of the largest [head](Replicable::put_head) that may use the disk space reserved for
 /// deletions, in bytes.
 pub const RESERVED_HEAD_BYTES_MAX: usize = 256 << 10;
-
-/// The result of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lookup<'a> {
-    /// The key has a live value.
-    Found(Record<'a>),
-    /// The key has no value: never written, deleted or expired.
-    Absent,
-    /// The key has a live value on disk; [`Records::load`] reads it.
-    OnDisk,
-    /// It is unknown whether the key has a value until [`Records::load`] reads from disk.
-    Unknown,
-}
-
-/// The last accepted record of a key, including tombstones: the state that replicas compare.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accepted<'a> {
-    /// No record: the key was never written, or its record was purged. See [`Replicable::floor`].
-    Nothing,
-    /// A value as it was accepted. Its expiry may have passed.
-    Value(Record<'a>),
-    /// A tombstone with this version.
-    Deleted(Version),
-    /// The version and expiry of an expired record whose value has been freed.
-    Expired(Version, WallTime),
-    /// A value of this version on disk; [`Records::load`] reads it.
-    OnDisk(Version),
-    /// A disk read is needed to determine the state; [`Records::load`] performs it.
-    Unknown,
-}
-
-impl Accepted<'_> {
-    /// Returns the accepted version, or [`Version::ZERO`] if the key has no record.
-    ///
-    /// # Errors
-    ///
-    /// [`OnDisk`] if the version must be read from disk first.
-    pub const fn version(&self) -> Result<Version, OnDisk> {
-        match self {
-            Self::Nothing => Ok(Version::ZERO),
-            Self::Value(record) => Ok(record.version),
-            Self::Deleted(version) | Self::Expired(version, _) | Self::OnDisk(version) => {
-                Ok(*version)
-            }
-            Self::Unknown => Err(OnDisk),
-        }
-    }
-}
-
-/// Indicates that the requested data must be read from disk first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OnDisk;
-
-impl<'a> Lookup<'a> {
-    /// Returns the record, or `None` if the key has no value.
-    ///
-    /// # Errors
-    ///
-    /// [`OnDisk`] if the record must be read from disk first.
-    #[inline]
-    pub const fn record(self) -> Result<Option<Record<'a>>, OnDisk> {
-        match self {
-            Self::Found(record) => Ok(Some(record)),
-            Self::Absent => Ok(None),
-            Self::OnDisk | Self::Unknown => Err(OnDisk),
-        }
-    }
-}
 
 /// Identifies a pending operation of a store. Unique within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -459,22 +395,38 @@ pub trait Replicable {
         self.floor()
     }
 
-    /// Replaces the *head* of a slot, its opaque consensus state. `None` removes it. Costs one WAL
-    /// append and no disk read. A store without a WAL does nothing.
+    /// Replaces the *head* of a slot, its opaque consensus state, or a part of it. `None` removes it.
+    /// Costs one WAL append and no disk read. A store without a WAL does nothing.
     ///
-    /// The head is durable at [`Log::appended`]. If it is recovered, so is every mutation applied
+    /// The head is durable at [`Log::appended`]. If it is recovered, so is every mutation and head
     /// before it. Heads are local to the store: they are not scanned, counted, cleared, purged or
     /// restored from a snapshot.
     ///
     /// # Errors
     ///
     /// Any [`Error`] except [`Error::OutOfMemory`]; the head is unchanged. On a full disk, a head
-    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion.
-    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error>;
+    /// of up to [`RESERVED_HEAD_BYTES_MAX`] is admitted like a deletion, unless it is a part.
+    fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error>;
 
-    /// Returns the heads that were recovered when the store was opened, in slot order. Later calls
+    /// Checks that the memory suffices for a batch that is admitted in parts and applied later.
+    /// `earlier` is the result for its previous part, or 0. A store without a limit need not check.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Records::admit`], or as [`Records::admit_consumer`] if `is_consumer` is set.
+    fn admit_growth(
+        &mut self,
+        _part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        _is_consumer: bool,
+        _now: WallTime,
+    ) -> Result<i64, Error> {
+        Ok(earlier)
+    }
+
+    /// Returns the heads that were recovered when the store was opened, in key order. Later calls
     /// return none. Unless [`LogStats::lost_count`] is zero, heads may be missing or outdated.
-    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)>;
+    fn take_heads(&mut self) -> Vec<(HeadKey, Vec<u8>)>;
 
     /// Returns the highest version that the store has ever applied, including before a restart.
     fn version_max(&self) -> Version {
@@ -679,14 +631,14 @@ pub mod parts {
     pub use bytes::Bytes;
     pub use gridkv_cluster::anti_entropy::TokenRange;
     pub use gridkv_cluster::{
-        Instant, Mutation, Slot, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
+        Instant, Mutation, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
     };
 
     pub use super::shared::{ReadGate, SharedTable};
     pub use super::{
-        Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-        Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting, Reserve,
-        Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log,
+        Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyRange, Keyspace, Log, LogPosition,
+        LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting,
+        Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log,
         ambassador_impl_Records, ambassador_impl_Replicable,
     };
     // Keeps the trait methods in scope even if the importer shadows the trait names.

@@ -5,7 +5,7 @@
 
 mod hidden;
 mod range;
-mod replication;
+pub(crate) mod replication;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -185,7 +185,7 @@ pub(crate) fn put_head(
     slot: Slot,
     head: Option<&[u8]>,
 ) -> Result<(), Error> {
-    retry(store, |store| match store.put_head(slot, head) {
+    retry(store, |store| match store.put_head(slot.into(), head) {
         Err(Error::Busy(ticket)) => Step::Loading(ticket),
         result => Step::Done(result),
     })

@@ -415,3 +415,17 @@ fn scan_yields_large_values_once(open: Open<'_>) {
     visited.sort_unstable();
     assert_eq!(visited, (0..KEY_COUNT).collect::<Vec<_>>());
 }
+
+/// Checks that the parts of a batch count together towards the memory limit of `store`, which
+/// must have room for 1,000 small records, but not for 1,000,000.
+#[cfg(test)]
+pub(crate) fn check_growth_of_parts(store: &mut dyn Storage) {
+    let mut growth = 0;
+    let failed = (0..1_000_u32).position(|part| {
+        let keys: Vec<_> = (0..1_000).map(|it: u32| (part * 1_000 + it).to_be_bytes()).collect();
+        let write = |key| (token_of(key), Mutation::new(key, Some(b"v"), version(1)));
+        let part: Vec<_> = keys.iter().map(|it| write(it)).collect();
+        store.admit_growth(&part, growth, false, START).map(|it| growth = it).is_err()
+    });
+    assert!(failed.is_some_and(|it| it > 0), "{failed:?}");
+}

@@ -8,8 +8,7 @@ use super::format::record_bytes;
 use super::index::RecordMeta;
 use super::log::{AppendError, Priority, Wal};
 use super::{FileStorage, is_expired};
-use crate::backend::Revocable;
-use crate::backend::{Error, Reserve, Tombstones};
+use crate::backend::{Error, Reserve, Revocable, Tombstones};
 use crate::disk::Disk;
 use crate::memory::check_size;
 
@@ -77,7 +76,7 @@ impl<D: Disk> FileStorage<D> {
                 new_keys.extend(old.is_none().then_some(key_id));
             }
         }
-        self.reserve_memory(&new_keys, now)?;
+        self.reserve_memory(&new_keys, 0, now)?;
         let too_large = Error::TooLarge { key_bytes: 0, value_bytes: bytes };
         let bytes = self.log.batch_bytes(bytes, mutations.len()).ok_or(too_large)?;
         let shrinks = match priority {

@@ -1,6 +1,7 @@
 //! [Heads](crate::Replicable::put_head): the consensus state of each slot, stored as WAL records.
 //!
-//! The key of such a record is the slot number, and its value is the head. A record without a value
+//! The key of such a record is the slot number, followed by the part number unless that is 0. Its
+//! value is the head. A record without a value
 //! removes the head. Heads have no versions and are not in the index: the last record of a slot in
 //! WAL order is the live one, and compaction copies only that one.
 //!
@@ -13,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::{Mutation, Slot, Version};
+use gridkv_cluster::{Mutation, Slot, Token, Version};
 
 use super::FileStorage;
 use super::damage::{Damage, DamagedPart};
@@ -23,12 +24,12 @@ use super::index::Location;
 use super::log::{Append, AppendError, Priority};
 use super::recovery::inventory::{read, read_error};
 use super::recovery::read_ahead::{ByteRange, ReadAhead};
-use crate::backend::{Error, RESERVED_HEAD_BYTES_MAX, Tombstones};
+use crate::backend::{Error, HeadKey, RESERVED_HEAD_BYTES_MAX, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
 
 /// The live record of each slot that has ever had a head.
-pub(super) type HeadIndex = BTreeMap<Slot, HeadMeta>;
+pub(super) type HeadIndex = BTreeMap<HeadKey, HeadMeta>;
 
 /// The location and size of a head's record.
 #[derive(Clone, Copy, Debug)]
@@ -53,24 +54,37 @@ impl HeadMeta {
 }
 
 /// Decodes the key of a head's record.
-pub(super) fn slot_of(key: &[u8]) -> Option<Slot> {
-    Slot::new(u16::from_le_bytes(key.try_into().ok()?))
+pub(super) fn decode_key(key: &[u8]) -> Option<HeadKey> {
+    let (slot, part) = key.split_first_chunk()?;
+    let part = if part.is_empty() { 0 } else { u16::from_le_bytes(part.try_into().ok()?) };
+    Some(HeadKey { part, slot: Slot::new(u16::from_le_bytes(*slot))? })
 }
 
-const fn to_append<'a>(slot: Slot, mutation: &'a Mutation<'a>, priority: Priority) -> Append<'a> {
-    let token = slot.first();
+/// Returns the token that stands for a key in a table of contents.
+pub(super) const fn token_of(key: HeadKey) -> Token {
+    Token(key.slot.first().0 + key.part as u64)
+}
+
+/// The inverse of [`token_of`].
+pub(super) const fn key_of(token: Token) -> HeadKey {
+    HeadKey { part: token.0 as u16, slot: token.slot() }
+}
+
+const fn to_append<'a>(key: HeadKey, mutation: &'a Mutation<'a>, priority: Priority) -> Append<'a> {
+    let token = token_of(key);
     Append { kind: Kind::Head, origin: None, mutation, token, fingerprint: 0, priority }
 }
 
 impl<D: Disk> FileStorage<D> {
-    pub(super) fn append_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
-        let key = slot.number().to_le_bytes();
-        let mutation = Mutation::new(&key, head, Version::ZERO);
+    pub(super) fn append_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
+        let fields = [key.slot.number(), key.part].map(u16::to_le_bytes);
+        let bytes = fields[..=usize::from(key.part > 0)].as_flattened();
+        let mutation = Mutation::new(bytes, head, Version::ZERO);
         check_size(&mutation)?;
-        let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
+        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
         let priority = if is_small { Priority::Deletion } else { Priority::Repair };
-        let location = self.append(&to_append(slot, &mutation, priority))?;
-        self.index_head(slot, &mutation, location);
+        let location = self.append(&to_append(key, &mutation, priority))?;
+        self.index_head(key, &mutation, location);
         Ok(())
     }
 
@@ -80,20 +94,20 @@ impl<D: Disk> FileStorage<D> {
         mutation: &Mutation<'_>,
         from: Location,
     ) -> Result<(), AppendError> {
-        if let Some(slot) = slot_of(mutation.key)
-            && let Some(meta) = self.heads.get(&slot).filter(|meta| meta.location == from)
+        if let Some(key) = decode_key(mutation.key)
+            && let Some(meta) = self.heads.get(&key).filter(|meta| meta.location == from)
         {
-            let to = self.log.append(&to_append(slot, mutation, Priority::Compaction))?;
+            let to = self.log.append(&to_append(key, mutation, Priority::Compaction))?;
             self.compacted_bytes += meta.record_bytes();
-            self.index_head(slot, mutation, to);
+            self.index_head(key, mutation, to);
         }
         Ok(())
     }
 
-    fn index_head(&mut self, slot: Slot, mutation: &Mutation<'_>, location: Location) {
+    fn index_head(&mut self, key: HeadKey, mutation: &Mutation<'_>, location: Location) {
         let meta = HeadMeta { location, payload_bytes: size_u32(payload_bytes(mutation)) };
         self.log.file_mut(location.file).live_bytes += meta.record_bytes();
-        if let Some(previous) = self.heads.insert(slot, meta) {
+        if let Some(previous) = self.heads.insert(key, meta) {
             self.log.file_mut(previous.location.file).live_bytes -= previous.record_bytes();
         } else {
             self.reserve_for_heads();
@@ -103,7 +117,9 @@ impl<D: Disk> FileStorage<D> {
     /// Makes the WAL of a replica reserve space for the heads that its slots may still get.
     pub(super) fn reserve_for_heads(&mut self) {
         let [first, last] = [self.range.first(), self.range.last()].map(|it| it.slot().number());
-        let count = u64::from(last - first + 1).saturating_sub(self.heads.len() as u64);
+        let part_count = self.heads.keys().rev().take_while(|it| it.part > 0).count();
+        let count =
+            u64::from(last - first + 1).saturating_sub((self.heads.len() - part_count) as u64);
         self.log.missing_head_count = (self.tombstones == Tombstones::Keep).then_some(count);
     }
 
@@ -117,7 +133,7 @@ impl<D: Disk> FileStorage<D> {
     /// Reads all heads into memory, blocking the caller. Adds the corrupt ones to `damages`.
     pub(super) fn load_heads(&mut self, damages: &mut Vec<Damage>) -> Result<(), RecoveryError> {
         let mut reads = ReadAhead::new(self.heads.values().map(HeadMeta::blocks));
-        for (slot, meta) in &self.heads {
+        for (key, meta) in &self.heads {
             let ByteRange { file, offset, len } = meta.blocks();
             let segment = self.log.file(file).id;
             let disk = &mut self.log.disk;
@@ -127,14 +143,14 @@ impl<D: Disk> FileStorage<D> {
             };
             let at = meta.location.offset as usize;
             let record = read_record(segment, &blocks[at % BLOCK_BYTES..]).filter(|record| {
-                record.header.kind == Kind::Head && slot_of(record.mutation.key) == Some(*slot)
+                record.header.kind == Kind::Head && decode_key(record.mutation.key) == Some(*key)
             });
             if let Some(record) = record {
-                self.recovered_heads.extend(record.mutation.value.map(|it| (*slot, it.to_vec())));
+                self.recovered_heads.extend(record.mutation.value.map(|it| (*key, it.to_vec())));
             } else {
                 let (file, bytes) = (disk.name(file), record_bytes(meta.payload_bytes as usize));
                 tracing::error!(
-                    directory = %self.directory, file, offset = at, %slot,
+                    directory = %self.directory, file, offset = at, slot = %key.slot,
                     "the consensus state of a slot is damaged"
                 );
                 damages.push(Damage::new(file, Some(segment), at, bytes, DamagedPart::Records));

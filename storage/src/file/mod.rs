@@ -70,7 +70,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
@@ -90,10 +90,9 @@ use self::reads::Reads;
 pub use self::recovery::RecoveryReport;
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
-use crate::backend::Revocable;
 use crate::backend::{
     DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options, Record,
-    RemovalCause, Stats, Storage, StoreEvent, Tombstones,
+    RemovalCause, Revocable, Stats, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid_segment_size};
@@ -138,7 +137,7 @@ pub struct FileStorage<D> {
     index: Index,
     heads: HeadIndex,
     /// The heads found at startup, until they are taken.
-    recovered_heads: Vec<(Slot, Vec<u8>)>,
+    recovered_heads: Vec<(crate::HeadKey, Vec<u8>)>,
     cache: MemoryStorage,
     reads: Reads,
     scan_reads: ScanReads,
@@ -438,11 +437,17 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Trims the cache to free memory for the index entries of new keys.
-    fn reserve_memory(&mut self, key_ids: &[KeyId], now: WallTime) -> Result<(), Error> {
+    fn reserve_memory(
+        &mut self,
+        key_ids: &[KeyId],
+        earlier_count: u64,
+        now: WallTime,
+    ) -> Result<(), Error> {
         let Some(max_bytes) = self.memory_bytes_max else { return Ok(()) };
         let growths = key_ids.iter().map(|key_id| self.index.growth_bytes_max(key_id.position));
         let Some(growth_bytes) = growths.max() else { return Ok(()) };
-        let needed_bytes = key_ids.len() as u64 * NEW_KEY_BYTES_MIN + growth_bytes;
+        let needed_bytes =
+            (earlier_count + key_ids.len() as u64) * NEW_KEY_BYTES_MIN + growth_bytes;
         if self.memory_bytes() + needed_bytes <= max_bytes || self.reclaim_memory(needed_bytes, now)
         {
             return Ok(());

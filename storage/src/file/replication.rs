@@ -3,15 +3,14 @@
 
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::token::hidden::OWNER_BYTES_UNIT;
-use gridkv_cluster::{Mutation, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Mutation, Token, TokenKey, Version, WallTime};
 
-use super::format;
 use super::index::{KeyId, RecordMeta};
 use super::log::AppendError;
 use super::reads::LoadedRecord;
 use super::scan_reads::ScanMode;
-use super::{FileStorage, SCAN_LOADS_MAX};
-use crate::backend::{Accepted, Error, Lookup, Replicable, Step, Tombstones};
+use super::{FileStorage, SCAN_LOADS_MAX, format};
+use crate::backend::{Accepted, Error, HeadKey, Lookup, Replicable, Reserve, Step, Tombstones};
 use crate::disk::Disk;
 
 /// Limits on the records visited in one step of a scan.
@@ -63,11 +62,28 @@ impl<D: Disk> Replicable for FileStorage<D> {
         self.cleared
     }
 
-    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
-        self.append_head(slot, head)
+    fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
+        self.append_head(key, head)
     }
 
-    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+    fn admit_growth(
+        &mut self,
+        part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        is_consumer: bool,
+        now: WallTime,
+    ) -> Result<i64, Error> {
+        let Some(limit) = self.memory_bytes_max else { return Ok(earlier) };
+        let values = part.iter().filter(|(_, it)| it.value.is_some());
+        let key_ids = values.map(|(token, it)| self.key_id(*token, it.key));
+        let new_keys: Vec<_> = key_ids.filter(|it| self.index.find(*it).is_none()).collect();
+        self.memory_bytes_max = Some(if is_consumer { Reserve::limit(limit) } else { limit });
+        let reserved = self.reserve_memory(&new_keys, earlier.unsigned_abs(), now);
+        self.memory_bytes_max = Some(limit);
+        reserved.map(|()| earlier.saturating_add_unsigned(new_keys.len() as u64))
+    }
+
+    fn take_heads(&mut self) -> Vec<(HeadKey, Vec<u8>)> {
         std::mem::take(&mut self.recovered_heads)
     }
 

@@ -61,7 +61,7 @@ impl<D: Disk> FileStorage<D> {
             return Ok(Applied::Superseded);
         }
         if meta.is_none() && !self.may_exceed_limit(mutation, reserve) {
-            self.reserve_memory(&[key_id], now)?;
+            self.reserve_memory(&[key_id], 0, now)?;
         }
         if meta.is_some() && mutation.value.is_some() {
             self.evictor.record_access(token, now);

@@ -57,7 +57,7 @@ use std::{fs, io};
 
 use fastrand::Rng;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Instant, Mutation, ShardRange, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::loads::Loads;
 use self::range_scan::Listings;
@@ -70,8 +70,9 @@ use self::threads::{
 use self::trees::{DiskUsage, Trees};
 use self::undo::Undo;
 use crate::backend::{
-    Applied, DiskOptions, Durability, Error, Keyspace as _, LogPosition, LogStats, Observer,
-    Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Tombstones,
+    Applied, DiskOptions, Durability, Error, HeadKey, Keyspace as _, LogPosition, LogStats,
+    Observer, Options, ReadError, Records as _, RemovalCause, Stats, Storage, StoreEvent, Ticket,
+    Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 use crate::disk::Wakeup;
@@ -111,7 +112,7 @@ pub(crate) struct LsmStorage {
     listings: Listings,
     state: StoreState,
     /// The heads found at startup, until they are taken; `None` if they could not be read.
-    recovered_heads: Option<Vec<(Slot, Vec<u8>)>>,
+    recovered_heads: Option<Vec<(HeadKey, Vec<u8>)>>,
     /// While records with versions up to `cleared` remain in the trees, the token at which their
     /// removal resumes.
     clear_cursor: Option<Token>,
@@ -120,6 +121,8 @@ pub(crate) struct LsmStorage {
     /// Position of the latest clear, on which the absence of any key may depend.
     clear_position: LogPosition,
     pending: PendingBatch,
+    /// Set while an atomic batch is applied in steps: the released tickets, which keep its keys loaded.
+    open_batch: Option<Vec<Ticket>>,
     undo: Undo,
     appended: LogPosition,
     written: LogPosition,
@@ -166,7 +169,7 @@ struct PendingBatch {
     /// A job that must run before the batch.
     clear_job: Option<Job>,
     /// Kept apart from `batch`, which a clear discards.
-    heads: BTreeMap<Slot, Option<fjall::Slice>>,
+    heads: BTreeMap<HeadKey, Option<fjall::Slice>>,
     write_count: u64,
     bytes: u64,
     /// The earliest expiry key among these writes.
@@ -249,6 +252,7 @@ impl LsmStorage {
             listings: Listings::default(),
             state: StoreState { is_clearing: false, ..state },
             recovered_heads: None,
+            open_batch: None,
             wiped: Version::ZERO,
             clear_cursor: state.is_sweeping.then_some(options.range.first()),
             clear_position: LogPosition::default(),
@@ -397,6 +401,24 @@ impl LsmStorage {
         old.is_some_and(|old| old.is_live(now))
     }
 
+    fn apply_admitted(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
+        for (token, mutation) in mutations {
+            // The cache may have dropped the record since an earlier step.
+            if self.known_meta(*token, mutation.key).is_none() {
+                let Ok(ticket) = self.load_blocking(*token, mutation.key) else {
+                    // No part of the batch may become durable.
+                    self.has_failed = true;
+                    return;
+                };
+                self.open_batch.as_mut().expect("the key was loaded").push(ticket);
+            }
+            let meta = self.known_meta(*token, mutation.key).expect("the key is loaded");
+            let is_newer = meta.is_none_or(|meta| meta.version < mutation.version);
+            assert!(is_newer, "the write is newer than the record");
+            self.merge(*token, mutation, now, meta);
+        }
+    }
+
     /// Applies a mutation if it is newer than the stored record. Writing a value requires
     /// `free_bytes_min` bytes of free disk space.
     fn check_and_merge(
@@ -444,7 +466,9 @@ impl LsmStorage {
             return Err(Error::DiskFull);
         }
         let share = self.memory_bytes_max.unwrap_or(u64::MAX) / RESIDENT_DIVISOR;
-        if self.resident.bytes() > share.min(RESIDENT_BYTES_MAX) && self.resident.is_dirty() {
+        if self.open_batch.is_some()
+            || (self.resident.bytes() > share.min(RESIDENT_BYTES_MAX) && self.resident.is_dirty())
+        {
             return Err(Error::Busy(self.loads.wait_for_space()));
         }
         Ok(())
@@ -452,7 +476,7 @@ impl LsmStorage {
 
     /// Sends the pending batch, or a requested sync, to the writer thread unless it is busy.
     fn send_batch(&mut self) {
-        if self.is_writing || self.has_failed {
+        if self.is_writing || self.has_failed || self.open_batch.is_some() {
             return;
         }
         if self.pending.is_empty() {
@@ -464,8 +488,9 @@ impl LsmStorage {
             return;
         }
         let mut pending = std::mem::replace(&mut self.pending, PendingBatch::new(&self.trees));
-        for (slot, head) in pending.heads {
-            let key = slot.number().to_be_bytes();
+        for (HeadKey { part, slot }, head) in pending.heads {
+            let fields = [slot.number(), part].map(u16::to_be_bytes);
+            let key = fields[..=usize::from(part > 0)].as_flattened();
             pending.bytes += head.as_ref().map_or(0, |head| head.len() as u64);
             match head {
                 Some(head) => pending.batch.insert(&self.trees.heads, key, head),
@@ -491,6 +516,19 @@ impl LsmStorage {
         let memtable_bytes_max = share.max(MEMTABLE_BYTES_MIN);
         let through = self.appended;
         self.writer.send(Job::Write { batch: pending.batch, through, sync, memtable_bytes_max });
+    }
+
+    /// Blocks until all writes are durable, except for an open batch.
+    fn finish_writes(&mut self) {
+        let may_write = self.open_batch.is_none();
+        while !self.has_failed && (self.is_writing || (may_write && self.durable < self.appended)) {
+            self.must_sync = true;
+            self.send_batch();
+            match self.completions.recv() {
+                Ok(completion) => self.on_completion(completion),
+                Err(_) => self.has_failed = true,
+            }
+        }
     }
 
     fn poll_completions(&mut self) {

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
-use gridkv_cluster::{Instant, Mutation, Slot, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, StoredRecord, Totals};
@@ -21,12 +20,11 @@ use super::threads::{
     ReadRequest,
 };
 use super::{LsmStorage, PendingBatch, Sample, cache_entry, space_for};
-use crate::backend::Revocable;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
-    Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable, Reporting,
-    Reserve, Stats, Step, Ticket, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyRange, Keyspace, Log, LogPosition,
+    LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable,
+    Reporting, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
 };
 use crate::memory::check_size;
 
@@ -136,12 +134,15 @@ impl Records for LsmStorage {
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        for (token, mutation) in mutations {
-            let meta = self.known_meta(*token, mutation.key).expect("the key is loaded");
-            let is_newer = meta.is_none_or(|meta| meta.version < mutation.version);
-            assert!(is_newer, "the write is newer than the record");
-            self.merge(*token, mutation, now, meta);
-        }
+        self.apply_admitted(mutations, now);
+    }
+
+    fn begin_batch(&mut self) -> bool {
+        self.open_batch.replace(Vec::new()).is_none()
+    }
+
+    fn end_batch(&mut self) {
+        self.open_batch.take().into_iter().flatten().for_each(|ticket| self.release(ticket));
     }
 
     fn share(&mut self, token: Token, key: &[u8]) -> Option<Bytes> {
@@ -189,6 +190,9 @@ impl Records for LsmStorage {
     }
 
     fn release(&mut self, ticket: Ticket) {
+        if let Some(tickets) = &mut self.open_batch {
+            return tickets.push(ticket);
+        }
         self.listings.release(ticket);
         for (token, key) in self.loads.release(ticket).into_iter().flat_map(|it| it.pinned) {
             let is_being_read = self.loads.is_being_read(token, &key);
@@ -217,7 +221,7 @@ impl Log for LsmStorage {
     }
 
     fn next_tick_at(&self) -> Option<Instant> {
-        let can_write = !self.is_writing && !self.has_failed;
+        let can_write = !self.is_writing && !self.has_failed && self.open_batch.is_none();
         let has_work = can_write && (self.must_sync || !self.pending.is_empty());
         let is_due = has_work || self.loads.has_ready() || self.clear_cursor.is_some();
         if is_due { Some(Instant::ZERO) } else { self.cache.next_tick_at() }
@@ -262,14 +266,7 @@ impl Log for LsmStorage {
     }
 
     fn close(&mut self) {
-        while !self.has_failed && (self.is_writing || self.durable < self.appended) {
-            self.must_sync = true;
-            self.send_batch();
-            match self.completions.recv() {
-                Ok(completion) => self.on_completion(completion),
-                Err(_) => self.has_failed = true,
-            }
-        }
+        self.finish_writes();
     }
 
     fn log_stats(&self) -> Option<LogStats> {
@@ -338,17 +335,17 @@ impl Replicable for LsmStorage {
         self.state.cleared
     }
 
-    fn put_head(&mut self, slot: Slot, head: Option<&[u8]>) -> Result<(), Error> {
+    fn put_head(&mut self, key: HeadKey, head: Option<&[u8]>) -> Result<(), Error> {
         check_size(&Mutation::new(b"", head, Version::ZERO))?;
-        let is_small = head.is_none_or(|head| head.len() <= RESERVED_HEAD_BYTES_MAX);
+        let is_small = head.is_none_or(|it| key.part == 0 && it.len() <= RESERVED_HEAD_BYTES_MAX);
         let bytes_min = if is_small { DELETION_FREE_BYTES_MIN } else { CONSUMER_FREE_BYTES_MIN };
         self.check_space(space_for(std::iter::once(head), bytes_min))?;
-        self.pending.heads.insert(slot, head.map(fjall::Slice::from));
+        self.pending.heads.insert(key, head.map(fjall::Slice::from));
         self.append();
         Ok(())
     }
 
-    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+    fn take_heads(&mut self) -> Vec<(HeadKey, Vec<u8>)> {
         self.recovered_heads.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

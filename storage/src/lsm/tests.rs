@@ -2,8 +2,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Mutation, Token, WallTime};
+use gridkv_cluster::{Mutation, Slot, Token, WallTime, anti_entropy::TokenRange};
 use tempfile::TempDir;
 
 use super::*;
@@ -139,19 +138,19 @@ fn heads_survive_a_clear_and_a_crash() {
     let (directory, mut store) = create();
     let [written, pending, removed] = [1, 256, 300].map(|number| Slot::new(number).unwrap());
     for slot in [written, pending, removed] {
-        store.put_head(slot, Some(b"old")).unwrap();
+        store.put_head(slot.into(), Some(b"old")).unwrap();
     }
     set(&mut *store, b"key", b"v", 1);
     wait_until_durable(&mut *store);
     let large = vec![7; 20 << 20];
-    store.put_head(pending, None).unwrap();
-    store.put_head(pending, Some(&large)).unwrap();
-    store.put_head(removed, None).unwrap();
+    store.put_head(pending.into(), None).unwrap();
+    store.put_head(pending.into(), Some(&large)).unwrap();
+    store.put_head(removed.into(), None).unwrap();
     store.clear(version(2)).unwrap();
     wait_until_durable(&mut *store);
     let image = crash(&directory);
     let mut reopened = open(&image, Tombstones::Drop);
-    assert!(reopened.take_heads() == [(written, b"old".to_vec()), (pending, large)]);
+    assert!(reopened.take_heads() == [(written.into(), b"old".to_vec()), (pending.into(), large)]);
     assert_eq!(reopened.log_stats().unwrap().lost_count, 0);
 }
 
@@ -373,4 +372,38 @@ fn large_batch_requires_more_free_space() {
     let value = vec![0; 1 << 20];
     let space = |count| space_for(std::iter::repeat_n(Some(&value[..]), count), 512 << 20) >> 20;
     assert_eq!([0, 1, 1_000].map(space), [4, 512, 3_000]);
+}
+
+#[test]
+fn open_batch_is_written_as_a_whole() {
+    for is_ended in [false, true] {
+        let (directory, mut store) = create();
+        set(&mut *store, b"a", b"old", 1);
+        store.close();
+        drop(store);
+        let mut store = open(&directory, Tombstones::Drop);
+        let write =
+            |key, number| (token_of(key), Mutation::new(key, Some(b"new"), version(number)));
+        assert!(store.begin_batch());
+        // Neither key is in memory.
+        for step in [write(b"a", 2), write(b"b", 3)] {
+            store.apply_all(&[step], START);
+            store.tick(Instant::ZERO);
+            assert!(store.waiting_since().is_none(), "nothing is being written");
+        }
+        let (token, other) = write(b"a", 4);
+        assert!(matches!(store.apply(token, &other, START), Err(Error::Busy(_))));
+        if is_ended {
+            store.end_batch();
+        }
+        store.close();
+        drop(store);
+        let mut store = open(&directory, Tombstones::Drop);
+        let values = [b"a", b"b"].map(|key| value_of(&mut *store, key, START));
+        let new = Some(b"new".to_vec());
+        assert_eq!(
+            values,
+            if is_ended { [new.clone(), new] } else { [Some(b"old".to_vec()), None] }
+        );
+    }
 }

@@ -11,6 +11,7 @@ use fjall::{
 use gridkv_cluster::Slot;
 
 use super::record::{DecodeError, STATE_KEY, StoreState, StoredRecord, split_tree_key};
+use crate::backend::HeadKey;
 
 /// Maximum time to wait for the memtables to be flushed.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
@@ -75,14 +76,20 @@ impl Trees {
         })
     }
 
-    /// Reads the heads in slot order.
-    pub(super) fn read_heads(&self) -> fjall::Result<Vec<(Slot, Vec<u8>)>> {
+    /// Reads the heads in key order.
+    pub(super) fn read_heads(&self) -> fjall::Result<Vec<(HeadKey, Vec<u8>)>> {
         let mut heads = Vec::new();
         for guard in self.heads.iter() {
             let (key, head) = guard.into_inner()?;
-            let number = key[..].try_into().ok().map(u16::from_be_bytes);
-            heads.push((number.and_then(Slot::new).ok_or(DecodeError)?, head.to_vec()));
+            let (number, part) = match *key {
+                [a, b] => ([a, b], 0),
+                [a, b, c, d] => ([a, b], u16::from_be_bytes([c, d])),
+                _ => return Err(DecodeError.into()),
+            };
+            let slot = Slot::new(u16::from_be_bytes(number)).ok_or(DecodeError)?;
+            heads.push((HeadKey { part, slot }, head.to_vec()));
         }
+        heads.sort_unstable();
         Ok(heads)
     }
 

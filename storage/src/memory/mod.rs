@@ -32,7 +32,7 @@ use fastrand::Rng;
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{
-    Instant, Mutation, ShardRange, Slot, Token, TokenKey, ValueType, Version, WallTime,
+    Instant, Mutation, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
 };
 
 #[cfg(feature = "file")]
@@ -42,9 +42,9 @@ pub(crate) use self::eviction::{
 };
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, Lookup, Observer,
-    Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting, Reserve,
-    Stats, Step, StoreEvent, Ticket, Tombstones, apply_admitted,
+    Accepted, Applied, Entry, Error, Eviction, HeadKey, Keyspace, Log, LogPosition, Lookup,
+    Observer, Options, Patch, ReadError, Record, Records, RemovalCause, Replicable, Reporting,
+    Reserve, Stats, Step, StoreEvent, Ticket, Tombstones, apply_admitted,
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
@@ -397,7 +397,7 @@ impl Records for MemoryStorage {
         for (_, mutation) in mutations {
             check_size(mutation)?;
         }
-        self.reserve_batch_memory(mutations, now)
+        self.reserve_batch_memory(mutations, 0, now).map(drop)
     }
 
     fn admit_consumer(
@@ -473,11 +473,25 @@ impl Replicable for MemoryStorage {
         self.floor
     }
 
-    fn put_head(&mut self, _: Slot, _: Option<&[u8]>) -> Result<(), Error> {
+    fn put_head(&mut self, _: HeadKey, _: Option<&[u8]>) -> Result<(), Error> {
         Ok(())
     }
 
-    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+    fn admit_growth(
+        &mut self,
+        part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        is_consumer: bool,
+        now: WallTime,
+    ) -> Result<i64, Error> {
+        let limit = self.memory_bytes_max;
+        self.memory_bytes_max = if is_consumer { limit.map(Reserve::limit) } else { limit };
+        let reserved = self.reserve_batch_memory(part, earlier, now);
+        self.memory_bytes_max = limit;
+        reserved
+    }
+
+    fn take_heads(&mut self) -> Vec<(HeadKey, Vec<u8>)> {
         Vec::new()
     }
 

@@ -507,3 +507,10 @@ fn keys_differing_in_one_byte_are_distinct() {
         }
     }
 }
+
+#[test]
+fn parts_count_together_towards_the_limit() {
+    let mut store = MemoryStorage::new(&options(Tombstones::Keep));
+    store.set_memory_limit(Some(2 << 20), Eviction::Refuse);
+    contract::replication::check_growth_of_parts(&mut store);
+}

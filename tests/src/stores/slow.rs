@@ -11,8 +11,8 @@ use gridkv::storage::{
     Lookup, MemoryStorage, Options, ReadError, Records, Replicable, Retention, Stats, Step, Ticket,
 };
 use gridkv::{Builder, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::{Instant, Slot};
 
 /// State that all shards of a node share with the test.
 #[derive(Debug, Default)]
@@ -419,12 +419,12 @@ impl Replicable for SlowStore {
         self.memory.floor()
     }
 
-    fn put_head(&mut self, _: Slot, _: Option<&[u8]>) -> Result<(), Error> {
+    fn put_head(&mut self, _: gridkv_storage::HeadKey, _: Option<&[u8]>) -> Result<(), Error> {
         self.appended += 1;
         Ok(())
     }
 
-    fn take_heads(&mut self) -> Vec<(Slot, Vec<u8>)> {
+    fn take_heads(&mut self) -> Vec<(gridkv_storage::HeadKey, Vec<u8>)> {
         Vec::new()
     }
 

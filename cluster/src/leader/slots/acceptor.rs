@@ -14,7 +14,7 @@ use crate::leader::{
 use crate::quorum::{RecordError, ReplicaState};
 use crate::wire::codec::{List, Packed};
 use crate::wire::message::Reason;
-use crate::{Mutation, Timestamp, Token, Version, WallTime, probe};
+use crate::{Mutation, NodeId, Timestamp, Token, Version, WallTime, probe};
 
 /// A slot with more entries gets no digest. Its new leader relies on anti-entropy instead.
 const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
@@ -33,16 +33,15 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Handles a request. After [`RecordError::Busy`], it must be repeated.
     pub(super) fn on_request(&mut self, sender: Sender, id: u64, request: &Message<'_>) -> Result {
         let to = sender.reply_to;
+        self.finish_applying()?;
         let term = match *request {
             Message::Commit(ballot) => return self.on_commit(ballot),
             Message::Merge(head) if to == Address::AntiEntropy => {
-                return self.merge_head(head).map(|()| self.vote(to, id, &Message::Accepted));
+                self.merge_head(sender.node, head)?;
+                self.vote(to, id, &Message::Accepted);
+                return Ok(());
             }
-            Message::Prepare(term)
-            | Message::Confirm { term, .. }
-            | Message::Fetch { term, .. } => term,
-            Message::Accept { ballot, .. } => ballot.term,
-            _ => return Err(MALFORMED),
+            _ => request.term().ok_or(MALFORMED)?,
         };
         if term.leader != sender.node {
             return Err(MALFORMED);
@@ -63,7 +62,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             Message::Accept { ballot, batch } => {
                 let records = self.index(batch.records)?;
-                self.accept(ballot, &batch, &records)?
+                self.accept((sender.node, ballot), &batch, &records)?
             }
             Message::Confirm { wants_lease, absent, .. } => {
                 self.confirm(term, wants_lease, absent)?
@@ -107,14 +106,14 @@ impl<H: Host> SlotDriver<'_, H> {
         }
     }
 
-    fn mark_dirty(&mut self) {
+    pub(super) fn mark_dirty(&mut self) {
         self.state.is_dirty = self.host.has_log();
     }
 
     /// Writes the head if it has changed.
-    fn write_head(&mut self) -> Result {
+    pub(super) fn write_head(&mut self) -> Result {
         if self.state.is_dirty {
-            self.host.put_head(Some(&self.state.head.state()))?;
+            self.host.put_head(Some(&self.state.head.stored_state()))?;
             self.state.is_dirty = false;
         }
         Ok(())
@@ -139,14 +138,16 @@ impl<H: Host> SlotDriver<'_, H> {
         Ok(())
     }
 
-    /// Makes `batch` the open batch, and returns the vote. On failure, it is not accepted.
+    /// Makes `batch` the open batch, and returns the vote. On failure, it is not accepted. `from` has
+    /// its parts.
     pub(super) fn accept(
         &mut self,
-        ballot: Ballot,
+        (from, ballot): (NodeId, Ballot),
         batch: &LeaderBatch<'_>,
         records: &[(Token, Mutation<'_>)],
     ) -> Result<Message<'static>> {
         self.raise_promise(ballot.term);
+        self.finish_applying()?;
         if ballot != self.state.head.accepted() {
             if let Some(sequence) = ballot.sequence.checked_sub(1) {
                 self.on_commit(Ballot { sequence, ..ballot })?;
@@ -156,19 +157,25 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.state.lagged_at = self.now.at;
             }
             self.observe(batch.time)?;
-            if records.iter().any(|(_, record)| record.version.timestamp > batch.time) {
+            let inline = records.iter().map(|(_, it)| it.version);
+            let mut versions = inline.chain(batch.parts.map(|it| it.version));
+            if versions.clone().any(|it| it.timestamp > batch.time) {
                 return Err(MALFORMED);
             }
             // An adopted batch may already be committed, so there is no choice but to accept it.
-            if batch.id == ballot && !records.is_empty() {
+            let mut admission = None;
+            if batch.id == ballot && batch.has_records() {
                 let fence = self.view.topology.gc.fence();
-                if records.iter().any(|(_, it)| it.version <= fence && it.version.is_from_leader())
-                {
+                if versions.any(|it| it <= fence && it.is_from_leader()) {
                     return Err(DRIFT);
                 }
                 let is_consumer = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
-                self.host.admit(records, is_consumer)?;
+                if !records.is_empty() {
+                    self.host.admit(records, is_consumer)?;
+                }
+                admission = Some(is_consumer);
             }
+            self.ensure_parts(batch, (from, ballot.term), admission)?;
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
             self.replace_head(&state, records)?;
@@ -189,6 +196,7 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         self.host.put_head(Some(state))?;
         self.state.head.install(self.now.at, state, records);
+        self.replace_parts(state.batch.parts);
         self.state.accepted_at = self.now.at;
         self.state.is_dirty = false;
         Ok(())
@@ -208,13 +216,14 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Drops the records of the applied batch. If a crash undoes this, they are applied again.
     pub(super) fn close_batch(&mut self) {
+        self.retire_parts();
         self.state.head.commit();
         self.mark_dirty();
     }
 
     pub(super) fn apply_open_batch(&mut self) -> Result {
-        let horizon = self.view.topology.gc.horizon();
-        self.host.apply(self.state.head.records(), horizon)
+        self.apply_parts()?;
+        self.host.apply(self.state.head.inline_records(), self.view.topology.gc.horizon())
     }
 
     /// Merges records from another replica's store.
@@ -307,20 +316,29 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Combines this head with a peer's, as if this replica had cast the votes of both (M2).
-    fn merge_head(&mut self, remote: HeadState<'_>) -> Result {
+    fn merge_head(&mut self, from: NodeId, remote: HeadState<'_>) -> Result {
         probe!(remote.is_open, "an open batch is transferred");
-        if remote.promised.epoch > self.replicas.epoch() || remote.accepted.term > remote.promised {
+        if remote.promised.epoch > self.replicas.epoch()
+            || remote.accepted.term > remote.promised
+            || (!remote.is_open && remote.batch.parts.is_some())
+        {
             return Err(MALFORMED);
         }
         self.raise_promise(remote.promised);
-        let local = self.state.head.state();
+        let (local, local_term) = (self.state.head.state(), self.state.head.promised);
         if (remote.accepted, !remote.is_open) > (local.accepted, !local.is_open) {
             let state = HeadState { promised: local.promised, ..remote };
             if remote.is_open {
                 self.observe(remote.batch.time)?;
             }
+            self.ensure_parts(&remote.batch, (from, local_term), None)?;
             self.replace_head(&state, &self.index(remote.batch.records)?)?;
         } else if proves_commit(&local, remote.batch.id) {
+            if let Some(parts) = remote.batch.parts {
+                self.observe(parts.version.timestamp)?;
+                self.ensure_parts(&remote.batch, (from, local_term), None)?;
+                self.merge_parts(parts)?;
+            }
             self.merge_records(remote.batch.records)?;
         }
         self.sync_head()
@@ -329,7 +347,9 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Does the periodic work for a head that is unsettled, unwritten or large.
     pub(super) fn maintain_head(&mut self) -> Result {
         if self.view.local.is_some() && !self.is_replica() {
+            self.work.fetch.iter_mut().for_each(|it| it.error = Some(Reason::NotReplica));
             self.host.put_head(None)?;
+            self.replace_parts(None);
             (self.state.head, self.state.is_dirty) = (Head::default(), false);
         }
         if let Some(since) = self.state.head.unsettled_since()
@@ -348,7 +368,8 @@ impl<H: Host> SlotDriver<'_, H> {
             let _ = self.observe(self.state.head.batch().time);
             self.mark_dirty();
         }
-        self.write_head()
+        self.write_head()?;
+        self.maintain_parts()
     }
 
     /// Advances the clock past `timestamp`, unless it is too far ahead.
@@ -380,7 +401,7 @@ impl<H: Host> SlotDriver<'_, H> {
         Ok(indexed)
     }
 
-    fn checked_token(&self, key: &[u8]) -> Result<Token> {
+    pub(super) fn checked_token(&self, key: &[u8]) -> Result<Token> {
         let token = self.host.token(key);
         if token.slot() == self.slot && key.len() <= H::KEY_BYTES_MAX {
             Ok(token)

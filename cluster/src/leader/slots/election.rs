@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::outbox::{Address, Sender};
 use super::state::{InFlight, Leader, PendingGroup, Phase};
 use super::{Current, Host, SlotDriver};
@@ -15,11 +17,18 @@ use crate::{Instant, NodeId, probe};
 const OUTDATED_BATCH_DELAY: Duration = Duration::from_millis(100);
 
 impl<H: Host> SlotDriver<'_, H> {
-    /// Queues a group from another node.
-    pub(super) fn on_forward(&mut self, sender: Sender, id: u64, group: &Group<'_>) {
+    /// Queues a group from another node. A `long_command` replaces its commands.
+    pub(super) fn on_forward(
+        &mut self,
+        sender: Sender,
+        id: u64,
+        group: &Group<'_>,
+        long_command: Option<Bytes>,
+    ) {
         // A clock that is too far ahead can be ignored: no replica has accepted its versions.
         let _ = self.observe(group.clock);
-        self.queue_group(sender, id, group, group.commands.iter().count());
+        let count = long_command.as_deref().map_or(group.commands, List::new).iter().count();
+        self.queue_group(sender, id, group, count).long_command = long_command;
     }
 
     pub(super) fn queue_group(
@@ -28,7 +37,7 @@ impl<H: Host> SlotDriver<'_, H> {
         id: u64,
         group: &Group<'_>,
         command_count: usize,
-    ) {
+    ) -> &mut PendingGroup<H::Request> {
         let Group { origin, deadline, needs_receipt, needs_space, excluded, commands, .. } = *group;
         let groups = &mut self.work.groups;
         // The origin no longer waits for its earlier group.
@@ -56,12 +65,14 @@ impl<H: Host> SlotDriver<'_, H> {
             needs_space,
             excluded: excluded.bytes().to_vec(),
             commands: packed,
+            long_command: None,
             command_count,
             attempt: Default::default(),
             run_count: 0,
             results,
             has_receipt: false,
         });
+        groups.back_mut().expect("the group is queued")
     }
 
     /// Sends the response to a group.
@@ -107,6 +118,21 @@ impl<H: Host> SlotDriver<'_, H> {
         false
     }
 
+    /// Redirects the first group while this replica is busy with another leader's parts. Returns true
+    /// if it has.
+    pub(super) fn redirect_while_busy(&mut self) -> bool {
+        let is_busy = self.work.is_fetching() || self.state.head.is_applying();
+        let Term { epoch, leader, .. } = self.state.head.promised;
+        let has_leader = is_busy
+            && self.state.leader.is_none()
+            && epoch == self.replicas.epoch()
+            && self.work.groups.front().is_some_and(|it| self.is_alternative(it, leader));
+        if has_leader {
+            self.decline(0, Decline::Redirect(leader));
+        }
+        has_leader
+    }
+
     /// Handles the first group at a node that does not lead. Always makes progress.
     pub(super) fn redirect_or_campaign(&mut self) -> Result<bool, RecordError> {
         let lack_of_space = self.host.lack_of_space();
@@ -141,7 +167,7 @@ impl<H: Host> SlotDriver<'_, H> {
             self.state.leader =
                 Some(Box::new(Leader { term, first_round, current, ..Leader::default() }));
             self.send_round(false);
-            self.on_head_transfer(self.state.head.buffer().len());
+            self.on_head_transfer(self.state.head.buffer().len(), self.state.head.batch().parts);
         }
         Ok(true)
     }
@@ -165,7 +191,7 @@ impl<H: Host> SlotDriver<'_, H> {
         &self,
         round: &InFlight,
         heads: &'h [(NodeId, Vec<u8>)],
-    ) -> Option<&'h [u8]> {
+    ) -> Option<&'h (NodeId, Vec<u8>)> {
         // The candidate's own promise keeps it from using the term again after a restart.
         if !round.votes.has_quorum() || !round.votes.has_voted(self.local) {
             return None;
@@ -174,7 +200,7 @@ impl<H: Host> SlotDriver<'_, H> {
             |bytes: &'h [u8]| HeadState::unpack(&mut &*bytes).expect("the head was validated");
         let is_outdated = |bytes: &'h [u8]| {
             let head = unpack(bytes);
-            !head.batch.records.is_empty() && head.batch.id.term.epoch < self.replicas.epoch()
+            head.batch.has_records() && head.batch.id.term.epoch < self.replicas.epoch()
         };
         let can_ignore = round
             .votes
@@ -185,21 +211,21 @@ impl<H: Host> SlotDriver<'_, H> {
         {
             return None;
         }
-        let counted =
-            heads.iter().map(|(_, it)| &it[..]).filter(|it| !can_ignore || !is_outdated(it));
-        counted.max_by_key(|it| (unpack(it).accepted, !unpack(it).is_open))
+        let counted = heads.iter().filter(|(_, it)| !can_ignore || !is_outdated(it));
+        counted.max_by_key(|(_, it)| (unpack(it).accepted, !unpack(it).is_open))
     }
 
-    /// Proposes the opening batch (C2).
-    pub(super) fn open_term(&mut self, mut packed: &[u8]) -> Result<(), RecordError> {
-        self.on_head_transfer(packed.len());
+    /// Proposes the opening batch (C2), given the head of the replica `from`.
+    pub(super) fn open_term(&mut self, from: NodeId, packed: &[u8]) -> Result<(), RecordError> {
         let HeadState { accepted, is_open, mut batch, .. } =
-            HeadState::unpack(&mut packed).expect("the head was validated");
+            HeadState::unpack(&mut &*packed).expect("the head was validated");
+        self.on_head_transfer(packed.len(), batch.parts);
         let ballot = Ballot { term: self.leader().term, sequence: 0 };
         let is_abandoned = is_open && accepted == self.state.abandoned && batch.id == accepted;
         let is_adopted = is_open && !is_abandoned;
         probe!(is_abandoned, "a batch is abandoned");
-        probe!(is_adopted && !batch.records.is_empty(), "a batch is adopted");
+        probe!(is_adopted && batch.has_records(), "a batch is adopted");
+        probe!(is_adopted && batch.parts.is_some(), "a large batch is adopted");
         let (mut history, mut receipts) = (Vec::new(), Vec::new());
         if !is_adopted {
             let sequence = batch.id.sequence.saturating_sub(is_abandoned.into());
@@ -225,12 +251,13 @@ impl<H: Host> SlotDriver<'_, H> {
                 time,
                 history: List::new(&history),
                 receipts: List::new(&receipts),
+                parts: None,
                 records: List::EMPTY,
             };
         }
         self.leader().has_adopted = is_adopted;
         self.work.witnesses.clear();
-        self.propose(ballot, &batch, &self.index(batch.records)?)
+        self.propose((from, ballot), &batch, &self.index(batch.records)?)
     }
 
     pub(super) fn leader(&mut self) -> &mut Leader {

@@ -7,10 +7,9 @@ use smallvec::SmallVec;
 
 use super::state::{SlotRequests, SlotState};
 use super::{Host, Request, Sender, SlotDriver, Slots};
-use crate::leader::{Head, HeadState, Lease, Message};
+use crate::leader::{Head, Lease, Message};
 use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View};
-use crate::wire::codec::Packed;
-use crate::{Instant, Mutation, NodeId, Now, Slot, Token, probe};
+use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
@@ -72,7 +71,10 @@ fn forgotten_leases_expire_at(config: &Config, started_at: Option<Instant>) -> I
 
 impl<R: Request> SlotState<R> {
     const fn needs_maintenance(&self) -> bool {
-        self.is_dirty || self.head.unsettled_since().is_some() || self.head.is_large()
+        self.is_dirty
+            || self.head.unsettled_since().is_some()
+            || self.head.is_large()
+            || self.loose.is_some()
     }
 }
 
@@ -217,14 +219,16 @@ impl<R: Request> Slots<R> {
         self.has_avoided_changed |= self.avoided.insert(node, now.at + AVOIDANCE_PERIOD).is_none();
     }
 
-    /// Installs a head from the write-ahead log, given its records with their tokens.
+    /// Installs a head and the numbered parts of its slot from the write-ahead log, given the function
+    /// that computes tokens. Returns false if the head is invalid or incomplete.
     pub fn load_head(
         &mut self,
         slot: Slot,
-        head: &HeadState<'_>,
-        records: &[(Token, Mutation<'_>)],
-    ) {
-        self.entry(slot).insert(Box::default()).head.install(Instant::ZERO, head, records);
+        head: Option<&[u8]>,
+        parts: &[(u16, Vec<u8>)],
+        token: impl Fn(&[u8]) -> Token,
+    ) -> bool {
+        self.entry(slot).insert(Box::default()).load(head, parts, token)
     }
 
     /// Returns the head of a slot, if it has one.
@@ -301,6 +305,7 @@ impl<H: Host> SlotDriver<'_, H> {
             Event::Tick => {
                 self.work.reservation.take_if(|(_, until)| *until <= self.now.at);
                 self.repeat_progress();
+                self.check_transfers(None);
                 self.check_origin_timeouts();
                 self.send_round(true);
             }
@@ -313,20 +318,12 @@ impl<H: Host> SlotDriver<'_, H> {
             Event::Message(sender, id, message) => self.receive(sender, id, message),
             Event::Lost(node) => {
                 self.work.round.iter_mut().for_each(|round| round.votes.on_lost(node));
+                self.check_transfers(Some(node));
                 self.give_up_on(node);
             }
             Event::Ready { has_failed } => {
-                let disk = &mut self.work.disk;
-                disk.has_failed |= has_failed;
-                disk.pending_count -= 1;
-                let parked =
-                    if disk.is_waiting() { Vec::new() } else { std::mem::take(&mut disk.parked) };
-                for (sender, id, bytes) in parked {
-                    let message =
-                        Message::unpack(&mut &bytes[..]).expect("the message was validated");
-                    self.receive(sender, id, &message);
-                    self.check_term();
-                }
+                self.work.disk.has_failed |= has_failed;
+                self.work.disk.pending_count -= 1;
             }
         }
     }

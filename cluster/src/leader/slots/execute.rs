@@ -22,6 +22,7 @@ struct Execution {
     is_closed: bool,
     /// True if the running command is a step of a task.
     has_task: bool,
+    needs_receipt: bool,
     count: usize,
 }
 
@@ -41,14 +42,20 @@ impl<H: Host> SlotDriver<'_, H> {
             current = Current::Fetched(Default::default());
             self.share_lease(None);
         }
-        self.host.begin_batch(current);
-        let mut execution =
-            Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };
+        self.host.begin_batch(current, self.state.head.accepted());
+        let mut execution = Execution {
+            version,
+            is_blocked: false,
+            is_closed: false,
+            has_task: false,
+            needs_receipt: false,
+            count: 0,
+        };
         for index in 0..self.work.groups.len() {
             let group = &mut self.work.groups[index];
             (group.run_count, group.has_receipt) = (0, group.needs_receipt);
             group.results.clear();
-
+            execution.needs_receipt = group.needs_receipt;
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);
             } else if index > 0 || !self.resume_task(&mut execution) {
@@ -85,8 +92,8 @@ impl<H: Host> SlotDriver<'_, H> {
             execution.version = version;
         }
         execution.has_task = is_suspended;
-        let Execution { version, is_blocked, count, .. } = *execution;
-        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked })
+        let Execution { version, is_blocked, needs_receipt, count, .. } = *execution;
+        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked, needs_receipt })
     }
 
     /// Counts a command of the group `index`.
@@ -124,18 +131,24 @@ impl<H: Host> SlotDriver<'_, H> {
 
     fn execute_remote(&mut self, index: usize, execution: &mut Execution, reply: &mut Vec<u8>) {
         let group = &mut self.work.groups[index];
-        let (commands, origin, node) =
+        let (own, origin, node) =
             (std::mem::take(&mut group.commands), group.origin, group.sender.node);
+        let long_command = group.long_command.clone();
+        let commands = long_command.as_deref().unwrap_or(&own);
         let was_reserved = self.work.reservation.is_some();
         let mut is_reserved = false;
-        for command in List::<Command<'_>>::new(&commands).iter() {
+        for command in List::<Command<'_>>::new(commands).iter() {
             let group = &self.work.groups[index];
             let is_suspended = group.run_count == 0 && group.attempt.is_suspended();
             let Some(step) = self.start_command(execution, is_suspended) else { break };
             reply.clear();
             let attempt = &mut self.work.groups[index].attempt;
-            let (ran, CommandResult { version, mut outcome }) =
-                self.host.run_remote((command, &commands), attempt, step, reply);
+            let (ran, CommandResult { version, mut outcome }) = self.host.run_remote(
+                (command, commands, long_command.as_ref()),
+                attempt,
+                step,
+                reply,
+            );
             self.end_command(index, execution, ran);
             if ran == Ran::Waiting {
                 continue;
@@ -153,12 +166,11 @@ impl<H: Host> SlotDriver<'_, H> {
                 _ => false,
             };
             CommandResult { version, outcome }.pack(&mut self.work.groups[index].results);
-
             if is_repeated {
                 break;
             }
         }
-        self.work.groups[index].commands = commands;
+        self.work.groups[index].commands = own;
         if !execution.is_blocked {
             // Without a reservation, a busy key would make the closure fail every time.
             probe!(is_reserved, "a slot is reserved");

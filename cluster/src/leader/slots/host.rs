@@ -1,12 +1,18 @@
 //! What the slots need from the core that drives them.
 
+use std::cell::OnceCell;
+
+use bytes::Bytes;
+use rustc_hash::FxHashSet;
+use smallvec::SmallVec;
+
 use crate::anti_entropy::TokenRange;
-use crate::leader::{Command, CommandPacker, CommandResult, HeadState, Lease, Records};
+use crate::leader::{
+    Ballot, Command, CommandPacker, CommandResult, HeadState, Lease, Records, StoredPart,
+};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
 use crate::{Instant, Mutation, NodeId, Token, Version};
-use rustc_hash::FxHashSet;
-use smallvec::SmallVec;
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
@@ -53,6 +59,15 @@ pub trait Store {
     /// Checks that there is space for a new batch. That of a consumer may use the reserve.
     fn admit(&mut self, records: &[(Token, Mutation<'_>)], is_consumer: bool) -> Result;
 
+    /// Checks that there is memory for an admitted part together with the earlier ones, none of which
+    /// is applied yet. `earlier` is the result for the previous part, or 0.
+    fn admit_growth(
+        &mut self,
+        part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        is_consumer: bool,
+    ) -> Result<i64>;
+
     /// Stores the records of a committed batch that are above `horizon` and newer than the stored ones.
     fn apply<'m>(
         &mut self,
@@ -65,6 +80,9 @@ pub trait Store {
 
     /// Appends the head to the write-ahead log, if there is one. `None` removes the head.
     fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Result;
+
+    /// Like [`Store::put_head`], for the part with a `number` above 0.
+    fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result;
 
     /// Returns true if there is a write-ahead log.
     fn has_log(&self) -> bool;
@@ -81,6 +99,9 @@ pub trait Store {
     /// Starts what the busy calls have to wait for. Returns the number of
     /// [`Event::Ready`](super::Event::Ready) that will follow.
     fn start_waits(&mut self) -> usize;
+
+    /// Returns the error with which a step waits for the next event loop iteration.
+    fn pause(&mut self) -> RecordError;
 
     /// Forgets what the busy calls have to wait for.
     fn discard_waits(&mut self);
@@ -105,11 +126,15 @@ pub trait Host: Store {
     /// Returns the cost of committing `count` records of `bytes` in total, in bytes or their equivalent.
     fn batch_work(count: usize, bytes: usize) -> usize;
 
+    /// Returns the number of bytes to copy in one step. Longer commands and replies are sent in pieces.
+    fn piece_bytes(&mut self) -> usize;
+
     /// Returns true if no further batch should start in this event loop iteration.
     fn is_budget_spent(&self) -> bool;
 
     /// Makes the following commands write to an empty batch, and read only `current` keys.
-    fn begin_batch(&mut self, current: Current);
+    /// Until the `last` ballot changes, only plain writes can change those.
+    fn begin_batch(&mut self, current: Current, last: Ballot);
 
     /// Runs a request of this core, which keeps its result.
     fn run_local(&mut self, request: &mut Self::Request, step: Step) -> Ran;
@@ -118,10 +143,11 @@ pub trait Host: Store {
     /// the command has to wait. Otherwise [`Host::run_remote`] follows.
     fn resume(&mut self, attempt: &mut <Self::Request as Request>::Attempt, step: Step) -> bool;
 
-    /// Runs a forwarded command, given the commands of its group. The result borrows `reply`.
+    /// Runs a forwarded command, given the commands of its group, and their buffer if it can be
+    /// shared. The result borrows `reply`.
     fn run_remote<'a, 'r>(
         &mut self,
-        command: (Command<'a>, &'a [u8]),
+        command: (Command<'a>, &'a [u8], Option<&Bytes>),
         attempt: &mut <Self::Request as Request>::Attempt,
         step: Step,
         reply: &'r mut Vec<u8>,
@@ -143,6 +169,10 @@ pub trait Host: Store {
         to: NodeId,
         out: &mut CommandPacker<'_>,
     ) -> bool;
+
+    /// Like [`Host::forward`], for a request whose [arguments](Request::argument) are sent in pieces.
+    /// Returns true if its client uses RESP3.
+    fn forward_in_pieces(&mut self, request: &mut Self::Request, to: NodeId) -> bool;
 
     /// Completes a request that has run at `leader`, or returns it if it must be sent again. There is
     /// no `result` if it has run on this core. Sets `is_reserved` if the leader waits for its next group.
@@ -193,6 +223,12 @@ pub trait Request {
     /// Returns the size of its arguments, in bytes.
     fn memory_bytes(&self) -> usize;
 
+    /// Returns the name of its command for index 0, and then the arguments. An API call has none.
+    fn argument(&self, index: usize) -> Option<&[u8]>;
+
+    /// Supplies the start of its reply, which the next [`Host::complete`] continues.
+    fn start_reply(&mut self, bytes: Vec<u8>);
+
     /// Returns its state at this core as the leader.
     fn attempt(&self) -> &Self::Attempt;
 
@@ -213,6 +249,27 @@ pub trait Attempt: Default {
 
     /// Returns the [`Host::batch_work`] of its result, once that is known, and otherwise 0.
     fn pending_work(&self) -> usize;
+
+    /// Describes its writes, once they are known, if they are too large for one step. Its last step
+    /// then sets [`Effects::has_parts`].
+    fn large_write(&self) -> Option<&LargeWrite>;
+
+    /// Packs the records of a part of its [`LargeWrite`], with any versions.
+    fn pack_part(&self, index: u16, out: &mut Vec<u8>);
+
+    /// Takes the start of its reply, if that is long and was therefore left out of its result.
+    fn take_reply(&mut self) -> Option<Vec<u8>>;
+}
+
+/// The writes of a command that are committed in [parts](crate::leader::Parts).
+#[derive(Debug)]
+pub struct LargeWrite {
+    /// Assigned by the leader.
+    pub id: OnceCell<u64>,
+    /// From 1 to [`Parts::COUNT_MAX`](crate::leader::Parts::COUNT_MAX).
+    pub part_count: u16,
+    /// See [`Writes::is_consumer`].
+    pub is_consumer: bool,
 }
 
 /// The writes of a batch, with one record for each key.
@@ -254,6 +311,8 @@ pub struct Step {
     pub is_first: bool,
     /// True if it only requests its records, because an earlier command has to wait.
     pub is_lookahead: bool,
+    /// True if its whole reply must be in its result, even if it does not write.
+    pub needs_receipt: bool,
 }
 
 /// The effect of a command on its batch.
@@ -276,6 +335,8 @@ pub struct Effects<W> {
     pub is_blocked: bool,
     /// Their writes.
     pub writes: W,
+    /// True if the first command has made its [`LargeWrite`] in addition.
+    pub has_parts: bool,
     /// The packed keys that they need but are not [`Current`].
     pub missing: Vec<u8>,
     /// The keys whose records were read and are plain writes (R2).

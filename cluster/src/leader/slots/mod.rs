@@ -13,22 +13,24 @@
 //! - `progress`: keeps the origins from timing out while the leader works
 //! - `renewal`: renews the leases that other threads use
 //! - `acceptor`: votes, and maintains the head
+//! - `parts`: stores, fetches and applies a large batch in steps
+//! - `transfer`: sends long commands and replies in pieces
 //! - `events`: the entry points and timers
 //! - `outbox`: packs the messages for each peer
 //!
 //! A driver passes each [`Event`] to [`Slots::handle`], with a [`Host`] that stores the records and
 //! runs the commands. It then sends the envelopes of the [`Outbox`].
 //!
-//! Every step that can wait for the disk is restartable. Meanwhile, the slot's messages queue up.
+//! Every step that can wait for the disk or for parts is restartable. Meanwhile, the slot's messages queue up.
 
 mod acceptor;
-
 mod election;
 mod events;
 mod execute;
 mod host;
 mod origin;
 mod outbox;
+mod parts;
 mod progress;
 mod propose;
 mod renewal;
@@ -36,10 +38,12 @@ mod rounds;
 mod state;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use self::events::{Event, Node};
 pub use self::host::{
-    Attempt, Current, Effects, Failure, Host, KeyList, Ran, Request, Step, Store, SyncPoint, Writes,
+    Attempt, Current, Effects, Failure, Host, KeyList, LargeWrite, Ran, Request, Step, Store,
+    SyncPoint, Writes,
 };
 pub use self::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Outbox, Sender};
 pub use self::state::Slots;
@@ -50,6 +54,8 @@ use self::state::{SlotRequests, SlotState};
 use crate::leader::{Decline, Lease, Message};
 use crate::quorum::{OpError, RecordError, View};
 use crate::topology::replica_set::ReplicaSet;
+use crate::wire::VERSION_LONG_REQUESTS;
+use crate::wire::codec::Packed;
 use crate::wire::message::Reason;
 use crate::{NodeId, Now, Slot};
 
@@ -74,24 +80,39 @@ impl<H: Host> SlotDriver<'_, H> {
         self.host.share_lease(lease.filter(|it| it.is_valid(self.now)));
     }
 
-    /// Handles a message, or queues it while the slot waits for the disk.
+    /// Handles a message, or queues it while the slot waits.
     fn receive(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
-        let result = match *message {
-            Message::Forward(group) => return self.on_forward(sender, id, &group),
-            Message::Done { committed, count, results } => {
-                // Lets the client read its write from the local replica.
-                self.receive(sender, 0, &Message::Commit(committed));
-                return self.on_done(sender.node, id, count, results);
-            }
+        match *message {
+            Message::Forward(group) => self.on_forward(sender, id, &group, None),
+            Message::Done { .. } => self.on_done(sender, id, message, Vec::new()),
             Message::Declined { reason, is_in_doubt } => {
-                return self.on_declined(sender.node, id, reason, is_in_doubt);
+                self.on_declined(sender.node, id, reason, is_in_doubt);
             }
-            Message::Working => return self.on_working(sender.node, id, None),
+            Message::Working if self.work.round.as_ref().is_some_and(|it| it.votes.id == id) => {
+                self.on_progress(0);
+            }
+            Message::Working => self.on_working(sender.node, id, None),
             Message::Extended { deadline, patience_ms } => {
                 let patience = Duration::from_millis(patience_ms.into());
-                return self.on_working(sender.node, id, Some((deadline, patience)));
+                self.on_working(sender.node, id, Some((deadline, patience)));
             }
-            _ if self.work.disk.is_waiting() => return self.work.disk.park(sender, id, message),
+            Message::Offer { transfer, bytes } => self.on_offer(sender, id, transfer, bytes),
+            Message::Pull { transfer, index } => self.on_pull(sender, transfer, index),
+            Message::Piece { transfer, index, bytes, message } => {
+                self.on_part(transfer, index, bytes);
+                self.on_piece(transfer, index, bytes, message);
+            }
+            _ if self.work.is_waiting() || !self.try_handle(sender, id, message) => {
+                self.work.disk.park(sender, id, message);
+                self.preempt_fetch(message);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a request to the acceptor, or its response. Returns false if it has to wait.
+    fn try_handle(&mut self, sender: Sender, id: u64, message: &Message<'_>) -> bool {
+        let result = match *message {
             Message::Prepare(_)
             | Message::Accept { .. }
             | Message::Commit(_)
@@ -102,21 +123,45 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             _ => self.on_response(sender.node, id, message).map_err(|error| (error, false)),
         };
-        let Err((error, is_request)) = result else { return };
+        let Err((error, is_request)) = result else { return true };
         match self.wait_or_refuse(error) {
-            None => self.work.disk.park(sender, id, message),
+            None => return false,
             Some(_) if matches!(message, Message::Commit(_)) => {}
             Some(reason) if is_request => self.send(sender.reply_to, id, &Message::Refused(reason)),
             Some(reason) => self.resign(Decline::Failed(OpError::Refused(reason))),
         }
+        true
+    }
+
+    /// Handles the queued messages, as far as they no longer have to wait.
+    fn resume_parked(&mut self) {
+        self.store_fetched_parts();
+        while !self.work.is_waiting()
+            && let Some((sender, id, bytes)) = self.work.disk.parked.pop_front()
+        {
+            let message = Message::unpack(&mut &bytes[..]).expect("the message was validated");
+            if !self.try_handle(sender, id, &message) {
+                self.work.disk.parked.push_front((sender, id, bytes));
+            }
+            self.check_term();
+        }
+    }
+
+    /// Returns true if all members understand progress reports, parts and pieces.
+    fn has_long_requests(&self) -> bool {
+        self.view.topology.version >= VERSION_LONG_REQUESTS
     }
 
     fn send(&mut self, to: Address, id: u64, message: &Message<'_>) {
         self.slots.outbox.push(to, self.slot, id, message);
     }
 
-    /// Makes the slot wait for a busy store. Returns the reason if the step has failed instead.
+    /// Makes the slot wait for parts or a busy store. Returns the reason if the step has failed instead.
     fn wait_or_refuse(&mut self, error: RecordError) -> Option<Reason> {
+        if self.work.is_fetching() { None } else { self.wait_for_store(error) }
+    }
+
+    fn wait_for_store(&mut self, error: RecordError) -> Option<Reason> {
         let reason = match error {
             RecordError::Refused(reason) => reason,
             RecordError::Busy if std::mem::take(&mut self.work.disk.has_failed) => Reason::Failed,
@@ -132,10 +177,14 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Does everything that has become possible.
     fn advance(&mut self) {
+        self.resume_parked();
         self.check_term();
         while !self.work.is_idle() {
             self.advance_origin();
-            if self.work.disk.is_waiting() {
+            if self.work.is_waiting() {
+                if self.redirect_while_busy() {
+                    continue;
+                }
                 break;
             }
             let result = match &self.state.leader {
@@ -154,6 +203,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 }
             }
         }
+        self.work.fetch.take_if(|it| it.error.is_some());
         self.announce_commit();
     }
 }

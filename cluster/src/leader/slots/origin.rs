@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use super::outbox::{Address, Sender};
-use super::state::{PendingGroup, SentGroup};
+use super::state::{Origin, PendingGroup, SentGroup};
 use super::{Failure, Host, Request, SlotDriver};
-use crate::leader::{CommandPacker, CommandResult, Decline, Group, Hint, Message, Next, Route};
+use crate::leader::{CommandPacker, Decline, Group, Hint, Message, Next, Route};
 use crate::quorum::OpError;
 use crate::wire::codec::{List, pack_all};
 use crate::{Instant, NodeId, WallTime, probe};
@@ -17,7 +17,7 @@ const GROUP_BYTES: usize = 1 << 20;
 /// Forwarding, an election, a fetch and the batch take this many round trips.
 const ROUND_TRIP_COUNT: u32 = 5;
 /// The time allowed for replicating one byte, beyond the leader timeout.
-const NANOS_PER_BYTE: u64 = 30;
+pub(super) const NANOS_PER_BYTE: u64 = 30;
 const BACKOFF_MILLIS_MAX: u64 = 20;
 /// A larger receipt is replaced at once, so that later batches need not carry it.
 const RECEIPT_BYTES_MAX: usize = 4 << 10;
@@ -78,27 +78,15 @@ impl<H: Host> SlotDriver<'_, H> {
     fn send_group(&mut self, target: NodeId) {
         let is_local = target == self.local;
         let mut commands = if is_local { Vec::new() } else { self.slots.outbox.buffer() };
-        let mut sent =
-            self.work.origin.group.unwrap_or_else(|| self.new_group(target, &mut commands));
+        let (mut sent, is_offered) = match self.work.origin.group {
+            Some(sent) => (sent, false),
+            None => self.new_group(target, &mut commands),
+        };
         (sent.target, sent.was_responsive, sent.sent_at) =
             (Some(target), self.view.is_responsive(target), self.now.at);
         self.work.origin.group = Some(sent);
-        let (route, mut excluded) = (&self.work.origin.route, Vec::new());
-        if !is_local {
-            pack_all(
-                &mut excluded,
-                self.replicas.current().iter().copied().filter(|it| route.excludes(self.view, *it)),
-            );
-        }
-        let group = Group {
-            origin: self.slots.origin,
-            deadline: sent.deadline,
-            clock: self.node.coordinator.clock_mut().latest(),
-            needs_receipt: sent.is_sync || sent.is_in_doubt,
-            needs_space: route.needs_space() && !sent.is_in_doubt,
-            excluded: List::new(&excluded),
-            commands: List::new(&commands),
-        };
+        let mut excluded = Vec::new();
+        let group = self.sent_group(&mut excluded, &commands);
         if is_local {
             let count = if sent.is_in_doubt { 0 } else { sent.count };
             self.queue_group(
@@ -107,18 +95,40 @@ impl<H: Host> SlotDriver<'_, H> {
                 &group,
                 count,
             );
-        } else {
-            self.send(
-                Address::of_replica(self.view, target, self.slot),
-                sent.id,
-                &Message::Forward(group),
-            );
+        } else if !is_offered {
+            let to = Address::of_replica(self.view, target, self.slot);
+            self.send(to, sent.id, &Message::Forward(group));
             self.slots.outbox.recycle(commands);
         }
     }
 
-    /// Forms a group of the first requests, and packs them if `target` is another node.
-    fn new_group(&mut self, target: NodeId, commands: &mut Vec<u8>) -> SentGroup {
+    /// Returns the group in flight as its target receives it.
+    #[inline]
+    pub(super) fn sent_group<'g>(
+        &mut self,
+        excluded: &'g mut Vec<u8>,
+        commands: &'g [u8],
+    ) -> Group<'g> {
+        let Origin { group, route, .. } = &self.work.origin;
+        let sent = group.expect("a group is in flight");
+        if sent.target != Some(self.local) {
+            let current = self.replicas.current().iter().copied();
+            pack_all(excluded, current.filter(|it| route.excludes(self.view, *it)));
+        }
+        Group {
+            origin: self.slots.origin,
+            deadline: sent.deadline,
+            clock: self.node.coordinator.clock_mut().latest(),
+            needs_receipt: sent.is_sync || sent.is_in_doubt,
+            needs_space: route.needs_space() && !sent.is_in_doubt,
+            excluded: List::new(excluded),
+            commands: List::new(commands),
+        }
+    }
+
+    /// Forms a group of the first requests, and packs them if `target` is another node. Also
+    /// returns true if it has offered a long command instead.
+    fn new_group(&mut self, target: NodeId, commands: &mut Vec<u8>) -> (SentGroup, bool) {
         let remaining =
             self.deadline().expect("a request is waiting").saturating_since(self.now.at);
         let mut group = SentGroup {
@@ -134,7 +144,9 @@ impl<H: Host> SlotDriver<'_, H> {
             sent_at: self.now.at,
         };
         let mut packer = CommandPacker::new(commands);
-        let count_max = if self.work.origin.route.needs_space() { 1 } else { GROUP_COUNT_MAX };
+        let is_offered = target != self.local && self.offer_command(target, group.id);
+        let is_alone = is_offered || self.work.origin.route.needs_space();
+        let count_max = if is_alone { 1 } else { GROUP_COUNT_MAX };
         for request in self.work.origin.requests.iter_mut().take(count_max) {
             let bytes = request.memory_bytes();
             if group.count > 0 && group.bytes + bytes > GROUP_BYTES {
@@ -143,21 +155,24 @@ impl<H: Host> SlotDriver<'_, H> {
             group.count += 1;
             group.bytes += bytes;
             group.may_write |= request.may_write();
-            if target != self.local && !self.host.forward(request, target, &mut packer) {
+            if target != self.local
+                && !is_offered
+                && !self.host.forward(request, target, &mut packer)
+            {
                 break;
             }
         }
-        group
+        (group, is_offered)
     }
 
-    /// Completes the first `count` requests of the group. The others join the next one.
-    pub(super) fn on_done<'r>(
-        &mut self,
-        from: NodeId,
-        id: u64,
-        count: usize,
-        results: List<'r, CommandResult<'r>>,
-    ) {
+    /// Completes the requests that have run, given the start of the first `reply` if it is long. The
+    /// others join the next group.
+    pub(super) fn on_done(&mut self, sender: Sender, id: u64, done: &Message<'_>, reply: Vec<u8>) {
+        let (&Message::Done { committed, count, results }, from) = (done, sender.node) else {
+            return;
+        };
+        // Lets the client read its write from the local replica.
+        self.receive(sender, 0, &Message::Commit(committed));
         let Some(group) = self.work.origin.group.take_if(|it| it.id == id && count <= it.count)
         else {
             return;
@@ -167,6 +182,11 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         if group.is_sync {
             self.finish_sync(Ok(()));
+        }
+        if let Some(first) =
+            self.work.origin.requests.front_mut().filter(|_| count > 0 && !reply.is_empty())
+        {
+            first.start_reply(reply);
         }
         let queued_count = self.work.origin.requests.len();
         let has_large_receipt = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
@@ -322,7 +342,6 @@ impl<H: Host> SlotDriver<'_, H> {
         ) {
             why = self.node.coordinator.clock_error(self.now).unwrap_or(OpError::NoLeader);
         }
-
         let doubtful_count = self.work.origin.group.take().map_or(0, |group| group.count);
         if self.work.origin.requests.is_empty() {
             self.finish_sync(Err(why));

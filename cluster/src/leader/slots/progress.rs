@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use super::outbox::Address;
+use super::outbox::{Address, Sender};
 use super::{Attempt, Host, SlotDriver};
 use crate::WallTime;
-use crate::leader::Message;
-use crate::wire::VERSION_LONG_REQUESTS;
+use crate::leader::{Message, Parts};
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,7 +23,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// The allowance also covers the next rounds, because replicas apply a batch after their vote.
     pub(super) fn on_progress(&mut self, work: usize) {
         let work = work.max(self.work.first_attempt().map_or(0, Attempt::pending_work));
-        let patience = Duration::from_nanos(work as u64 * NANOS_PER_UNIT).min(PATIENCE_MAX);
+        let patience =
+            Duration::from_nanos((work as u64).saturating_mul(NANOS_PER_UNIT)).min(PATIENCE_MAX);
         let is_long = patience > REPORT_INTERVAL;
         let until = self.now.at + if is_long { patience } else { Duration::ZERO };
         self.state.busy_until = self.state.busy_until.max(until);
@@ -32,16 +32,25 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Allows for the time that a large head takes to reach a candidate or its replicas.
-    pub(super) fn on_head_transfer(&mut self, bytes: usize) {
+    pub(super) fn on_head_transfer(&mut self, bytes: usize, parts: Option<Parts>) {
+        let bytes = bytes + parts.map_or(0, |it| usize::from(it.count) * it.largest_bytes);
         if bytes >= LARGE_HEAD_BYTES {
             self.on_progress(H::batch_work(0, bytes));
         }
     }
 
-    /// Repeats the reports while a large batch is replicated, for groups that have arrived since.
+    /// Repeats the reports while a large batch is replicated, for groups that have arrived since. A
+    /// replica that is making steps with parts reports to the leaders whose requests are queued.
     pub(super) fn repeat_progress(&mut self) {
         if self.now.at < self.state.busy_until {
             self.report_progress(REPORT_INTERVAL);
+        }
+        if self.state.loose.as_ref().is_some_and(|it| self.now.at < it.used_at + REPORT_INTERVAL) {
+            for &(Sender { reply_to, .. }, id, _) in &self.work.disk.parked {
+                if id != 0 && matches!(reply_to, Address::Link(_)) {
+                    self.slots.outbox.push(reply_to, self.slot, id, &Message::Working);
+                }
+            }
         }
     }
 
@@ -53,7 +62,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 continue;
             }
             let mut report = Message::Working;
-            if self.view.topology.version >= VERSION_LONG_REQUESTS {
+            if self.has_long_requests() {
                 let deadline = self.now.wall + patience + self.node.config.request_timeout;
                 let patience_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
                 report = Message::Extended { deadline: self.extend(index, deadline), patience_ms };

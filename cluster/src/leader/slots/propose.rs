@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
-use super::{Effects, Host, KeyList, SlotDriver, Writes};
-use crate::leader::{Ballot, Decline, LeaderBatch, Message, Receipt, Records};
+use super::{Attempt, Effects, Host, KeyList, SlotDriver, Writes};
+use crate::leader::{Ballot, Decline, LeaderBatch, Message, Parts, Receipt, Records};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::frame::BODY_BYTES_MAX;
 use crate::wire::message::Reason;
-use crate::{Mutation, Timestamp, probe};
+use crate::{Mutation, Timestamp, Version, probe};
 
 /// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
 /// All nodes must use the same value.
@@ -20,6 +20,8 @@ const DEADLINE_LEAD_MAX: Duration = Duration::from_secs(600);
 /// A batch must fit into a frame together with the other messages of its envelope.
 const BATCH_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * ENVELOPE_BYTES;
 
+/// The parts of a large batch, and the version of its other new records.
+type Large = Option<(Parts, Version)>;
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
 impl<H: Host> SlotDriver<'_, H> {
@@ -45,9 +47,18 @@ impl<H: Host> SlotDriver<'_, H> {
             };
             self.work.groups.make_contiguous()[..=index].rotate_right(1);
         }
+        let staged = match self.stage_first_command() {
+            Ok(staged) => staged,
+            Err(error) => return self.on_store_error(error, 0).map(|()| true),
+        };
+        // The parts must supersede the tombstones that the command's reads have caused.
+        let large = staged.map(|parts| (Parts { version: self.next_version(), ..parts }, version));
         let mut scratch = self.slots.scratch.take().unwrap_or_default();
-        let mut effects = self.execute_batch(version, &mut scratch.reply);
-        let result = self.start_round(&mut effects, &mut scratch);
+        let mut effects =
+            self.execute_batch(large.map_or(version, |it| it.0.version), &mut scratch.reply);
+        assert!(large.is_some() || !effects.has_parts, "parts are staged before the last step");
+        let large = large.filter(|_| effects.has_parts);
+        let result = self.start_round(&mut effects, large, &mut scratch);
         self.host.recycle(effects);
         if scratch.records.capacity() + scratch.receipts.capacity() + scratch.reply.capacity()
             <= SPARE_BYTES_MAX
@@ -89,7 +100,12 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Starts the round that the effects of a batch need.
-    fn start_round(&mut self, effects: &mut Effects<H::Writes>, scratch: &mut Scratch) -> Result {
+    fn start_round(
+        &mut self,
+        effects: &mut Effects<H::Writes>,
+        large: Large,
+        scratch: &mut Scratch,
+    ) -> Result {
         if effects.is_blocked && effects.missing.is_empty() {
             return Err(RecordError::Busy);
         }
@@ -123,7 +139,7 @@ impl<H: Host> SlotDriver<'_, H> {
             writes.put(self.host.token(witness.key), &witness);
         }
         self.work.witnesses.clear();
-        self.propose_writes(effects.version.timestamp, writes, scratch)
+        self.propose_writes(effects.version.timestamp, writes, large, scratch)
     }
 
     /// Copies the plain writes that were read and not replaced, unless a quorum has them (R2).
@@ -161,10 +177,14 @@ impl<H: Host> SlotDriver<'_, H> {
         &mut self,
         time: Timestamp,
         writes: &H::Writes,
+        large: Large,
         scratch: &mut Scratch,
     ) -> Result {
         let Scratch { history, receipts, records, .. } = scratch;
-        let mutations = writes.mutations();
+        let mut mutations = writes.mutations();
+        if let Some((_, earlier)) = large {
+            mutations.iter_mut().for_each(|(_, it)| it.version = it.version.min(earlier));
+        }
         pack_all(records, mutations.iter().map(|(_, mutation)| *mutation));
         // This extends deadlines, so it precedes the receipts.
         let results =
@@ -173,7 +193,9 @@ impl<H: Host> SlotDriver<'_, H> {
         self.on_progress(H::batch_work(mutations.len(), records.len() + receipt_bytes));
         self.pack_history(history);
         self.pack_receipts(time, receipts);
-        if writes.is_consumer() && mutations.iter().any(|(_, it)| it.value.is_some()) {
+        let write = large.and_then(|_| self.work.first_attempt()?.large_write());
+        let has_value = || mutations.iter().any(|(_, it)| it.value.is_some());
+        if writes.is_consumer() && write.map_or_else(has_value, |it| it.is_consumer) {
             Receipt::CONSUMER_MARK.pack(receipts);
         }
         let previous = self.state.head.accepted();
@@ -183,27 +205,39 @@ impl<H: Host> SlotDriver<'_, H> {
             time,
             history: List::new(history),
             receipts: List::new(receipts),
+            parts: large.map(|it| it.0),
             records: List::new(records),
         };
         let bytes = records.len() + receipts.len();
         let result = if bytes > BATCH_BYTES_MAX {
             Err(RecordError::Refused(Reason::TooLarge))
         } else {
-            self.propose(id, &batch, &mutations)
+            self.propose((self.local, id), &batch, &mutations)
         };
         self.work.needs_tombstones &= result.is_err();
-        let reason = match result {
-            Err(RecordError::Refused(Reason::TooLarge)) => Decline::TooLarge(bytes as u64),
-            Err(RecordError::Refused(reason @ (Reason::DiskFull | Reason::OutOfMemory))) => {
+        result.or_else(|error| self.on_store_error(error, bytes))
+    }
+
+    /// Handles the failure to store a batch of about `bytes`, of which nothing has been sent.
+    fn on_store_error(&mut self, error: RecordError, bytes: usize) -> Result {
+        let reason = match error {
+            RecordError::Refused(Reason::TooLarge) => {
+                let work = self.work.first_attempt().map_or(0, Attempt::pending_work);
+                Decline::TooLarge(bytes.max(work) as u64)
+            }
+            RecordError::Refused(reason @ (Reason::DiskFull | Reason::OutOfMemory)) => {
                 Decline::Failed(OpError::Refused(reason))
             }
-            result => return result,
+            error => return Err(error),
         };
-        // Nothing was sent. The leader stays, because other commands may free space.
+        // The leader stays, because other commands may free space.
         if self.run_count() <= 1 {
-            let mut executed = self.work.groups.iter().take(self.work.executed_count);
-            let index = executed.position(|it| it.run_count > 0).unwrap_or(0);
-            self.decline(index, reason);
+            let (groups, executed_count) = (&self.work.groups, self.work.executed_count);
+            let index = match executed_count {
+                0 => groups.iter().position(|it| it.command_count > 0),
+                _ => groups.iter().take(executed_count).position(|it| it.run_count > 0),
+            };
+            self.decline(index.unwrap_or(0), reason);
         }
         (self.work.executed_count, self.state.is_short_of_space) = (0, true);
         Ok(())

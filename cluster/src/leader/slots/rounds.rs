@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::outbox::Address;
 use super::state::{InFlight, Phase};
-use super::{Current, Host, SlotDriver};
+use super::{Attempt, Current, Host, SlotDriver};
 use crate::leader::{Ballot, Decline, LeaderBatch, Message, Records, Witnesses};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::codec::{List, Packed, pack_all};
@@ -26,13 +26,18 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn new_round(&mut self, phase: Phase) -> u64 {
         let voters = self.state.leader.as_ref().map_or(&[][..], |it| &it.voters);
         let votes = self.node.coordinator.new_round(self.now, self.replicas, voters);
-        self.work.round.insert(InFlight { votes, phase, started: self.now }).votes.id
+        self.work
+            .round
+            .insert(InFlight { votes, phase, started: self.now, first_logged: None })
+            .votes
+            .id
     }
 
-    /// Accepts a batch and sends it to the other replicas, without waiting for the local disk.
+    /// Accepts a batch and sends it to the other replicas, without waiting for the local disk. `from`
+    /// has its parts.
     pub(super) fn propose(
         &mut self,
-        ballot: Ballot,
+        (from, ballot): (NodeId, Ballot),
         batch: &LeaderBatch<'_>,
         records: &[(Token, Mutation<'_>)],
     ) -> Result {
@@ -45,7 +50,7 @@ impl<H: Host> SlotDriver<'_, H> {
             ballot.sequence > 0,
             "a term starts with its opening batch (C2)"
         );
-        let vote = self.accept(ballot, batch, records)?;
+        let vote = self.accept((from, ballot), batch, records)?;
         // The new batch implies the commit of its predecessor.
         self.work.committed = None;
         let id = self.new_round(Phase::Accept(Vec::new()));
@@ -203,10 +208,10 @@ impl<H: Host> SlotDriver<'_, H> {
         let has_quorum = round.votes.has_quorum();
         match &round.phase {
             Phase::Prepare(heads) if has_quorum && !is_overdue => {
-                let Some(head) = self.choose_head(round, heads).map(<[u8]>::to_vec) else {
+                let Some((from, head)) = self.choose_head(round, heads).cloned() else {
                     return Ok(false);
                 };
-                self.open_term(&head)?;
+                self.open_term(from, &head)?;
             }
             Phase::Accept(_) if has_quorum => self.commit()?,
             &Phase::Confirm { lease_ms, has_value } if has_quorum => {
@@ -261,7 +266,10 @@ impl<H: Host> SlotDriver<'_, H> {
         // Other threads must not see a batch that is applied in part.
         self.apply_open_batch().inspect_err(|_| self.share_lease(None))?;
         let round = self.work.round.as_mut().expect("a round is in flight");
-        let record_count = self.host.log_commit(self.state.head.batch().records);
+        round.on_logged(
+            self.node.coordinator,
+            self.host.log_commit(self.state.head.batch().records),
+        );
         let leader = self.state.leader.as_mut().expect("this node has a term");
         if !std::mem::replace(&mut leader.is_serving, true) {
             self.node.coordinator.stats_mut().takeovers += 1;
@@ -274,7 +282,9 @@ impl<H: Host> SlotDriver<'_, H> {
             (leader.current, leader.is_history_obsolete) = (Current::All, true);
         }
         round.votes.on_vote(self.local);
-        self.node.coordinator.on_batch_logged(self.now, &round.votes, record_count as u64);
+        if let Some(first) = round.first_logged {
+            self.node.coordinator.on_batch_logged(self.now, &round.votes, first);
+        }
         self.close_batch();
         self.work.committed = Some(self.state.head.accepted());
         self.complete_groups();
@@ -311,15 +321,13 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         let committed = self.state.head.accepted();
         for _ in 0..std::mem::take(&mut self.work.executed_count) {
-            let group = self.work.groups.pop_front().expect("the group is queued");
-            self.respond(
-                &group,
-                &Message::Done {
-                    committed,
-                    count: group.run_count,
-                    results: List::new(&group.results),
-                },
-            );
+            let mut group = self.work.groups.pop_front().expect("the group is queued");
+            let (count, results) = (group.run_count, List::new(&group.results));
+            let done = Message::Done { committed, count, results };
+            match group.attempt.take_reply().filter(|_| count > 0) {
+                Some(reply) => self.offer_reply(&group, reply, &done),
+                None => self.respond(&group, &done),
+            }
             self.slots.recycle(group.commands);
             self.slots.recycle(group.results);
         }

@@ -3,16 +3,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Attempt, Current, Request};
+use bytes::Bytes;
 use fastrand::Rng;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::outbox::{Address, Outbox, Sender};
+use super::parts::{LooseParts, PartsFetch};
+use super::transfer::{Download, Upload};
+use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
 use crate::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::token::slot_set::SlotSet;
-use crate::quorum::{OpError, OpId, Round, SlotStatus, View};
+use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
 use crate::wire::codec::Packed;
 use crate::wire::message::Leadership;
 use crate::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
@@ -119,6 +122,7 @@ pub(super) struct Scratch {
 /// The state of a slot that outlasts its requests.
 pub(super) struct SlotState<R: Request> {
     pub(super) head: Head,
+    pub(super) loose: Option<Box<LooseParts>>,
     pub(super) accepted_at: Instant,
     /// When this replica last noticed that it had missed a batch.
     pub(super) lagged_at: Instant,
@@ -142,6 +146,7 @@ impl<R: Request> Default for SlotState<R> {
     fn default() -> Self {
         Self {
             head: Head::default(),
+            loose: None,
             accepted_at: Instant::ZERO,
             lagged_at: Instant::ZERO,
             is_dirty: false,
@@ -191,10 +196,12 @@ pub(super) struct SlotRequests<R: Request> {
     pub(super) reservation: Option<(u64, Instant)>,
     /// True if deletions that find nothing must write tombstones in the next batch.
     pub(super) needs_tombstones: bool,
-
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
     pub(super) disk: DiskWait,
+    pub(super) fetch: Option<Box<PartsFetch>>,
+    pub(super) downloads: Vec<Download>,
+    pub(super) uploads: Vec<Upload>,
 }
 
 impl<R: Request> Default for SlotRequests<R> {
@@ -209,10 +216,12 @@ impl<R: Request> Default for SlotRequests<R> {
             committed: None,
             reservation: None,
             needs_tombstones: false,
-
             has_lost_election: false,
             is_runnable: false,
             disk: DiskWait::default(),
+            fetch: None,
+            downloads: Vec::new(),
+            uploads: Vec::new(),
         }
     }
 }
@@ -222,6 +231,19 @@ pub(super) struct InFlight {
     pub(super) votes: Round,
     pub(super) phase: Phase,
     pub(super) started: Now,
+    /// The position of its first record in the sync log, once it is committed.
+    pub(super) first_logged: Option<u64>,
+}
+
+impl InFlight {
+    /// Records that further records of its batch have been appended to the sync log.
+    #[inline]
+    pub(super) fn on_logged(&mut self, coordinator: &mut Coordinator, count: usize) {
+        if count > 0 {
+            let first = coordinator.on_records_logged(count as u64);
+            self.first_logged.get_or_insert(first);
+        }
+    }
 }
 
 /// The request of a round, with what the votes have returned so far.
@@ -254,6 +276,8 @@ pub(super) struct PendingGroup<R: Request> {
     /// Packed. Both are empty for a local group, which is read from [`Origin`].
     pub(super) excluded: Vec<u8>,
     pub(super) commands: Vec<u8>,
+    /// Replaces `commands` if they have arrived in pieces.
+    pub(super) long_command: Option<Bytes>,
     pub(super) command_count: usize,
     /// The state of the first command of a remote group.
     pub(super) attempt: R::Attempt,
@@ -319,7 +343,7 @@ pub(super) struct SentGroup {
 pub(super) struct DiskWait {
     pub(super) pending_count: usize,
     pub(super) has_failed: bool,
-    pub(super) parked: Vec<(Sender, u64, Vec<u8>)>,
+    pub(super) parked: VecDeque<(Sender, u64, Vec<u8>)>,
 }
 
 impl DiskWait {
@@ -331,7 +355,7 @@ impl DiskWait {
         if self.parked.len() < PARKED_COUNT_MAX {
             let mut bytes = Vec::new();
             message.pack(&mut bytes);
-            self.parked.push((sender, id, bytes));
+            self.parked.push_back((sender, id, bytes));
         }
     }
 }
@@ -349,12 +373,25 @@ impl<R: Request> SlotRequests<R> {
             && self.groups.is_empty()
             && self.round.is_none()
             && self.reservation.is_none()
-            && !self.disk.is_waiting()
+            && !self.is_waiting()
+            && self.downloads.is_empty()
+            && self.uploads.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn is_fetching(&self) -> bool {
+        self.fetch.as_ref().is_some_and(|it| it.error.is_none())
+    }
+
+    /// Returns true if the acceptor and the leader wait for the store or for parts.
+    #[inline]
+    pub(super) fn is_waiting(&self) -> bool {
+        self.disk.is_waiting() || self.is_fetching()
     }
 
     /// Returns the state of the command that the leader runs next.
     pub(super) fn first_attempt(&self) -> Option<&R::Attempt> {
-        match self.groups.front()? {
+        match self.groups.iter().find(|it| it.command_count > 0)? {
             group if group.sender.reply_to != Address::Local => Some(&group.attempt),
             _ => self.origin.requests.front().map(R::attempt),
         }

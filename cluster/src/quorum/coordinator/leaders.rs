@@ -85,15 +85,19 @@ impl Coordinator {
         self.skew.record_reply(now.at, from, split_request_id(id).0);
     }
 
-    /// Records that the driver has appended the `record_count` records of a committed batch to the
-    /// sync log. Replicas that do not vote for it in time receive them through catch-up.
-    pub fn on_batch_logged(&mut self, now: Now, round: &Round, record_count: u64) {
+    /// Records that the driver has appended `count` records of a committed batch to the sync log.
+    /// Returns the position of the first.
+    pub fn on_records_logged(&mut self, count: u64) -> u64 {
         self.assert_drained();
-        if record_count > 0 {
-            let deadline = now.at + self.config.request_timeout;
-            self.track_unconfirmed(now, &round.targets, round.id, self.next_sequence, deadline);
-            self.next_sequence += record_count;
-        }
+        self.next_sequence += count;
+        self.next_sequence - count
+    }
+
+    /// Records that a batch is in the sync log, from the position `first` on. Replicas that do not
+    /// vote for it in time receive it through catch-up.
+    pub fn on_batch_logged(&mut self, now: Now, round: &Round, first: u64) {
+        let deadline = now.at + self.config.request_timeout;
+        self.track_unconfirmed(now, &round.targets, round.id, first, deadline);
     }
 
     /// Handles a vote for a committed batch without involving its slot. Returns false if the slot needs it.

@@ -147,7 +147,9 @@ fn batch_without_a_vote_counts_as_missed() {
     for response in [None, Some(false), Some(true)] {
         let (mut script, _, mut round) = sent_round([1, 2, 3]);
         (1..=2).for_each(|node| round.on_vote(NodeId(node)));
-        script.coordinator.on_batch_logged(script.now(), &round, 2);
+        let first = script.coordinator.on_records_logged(1);
+        script.coordinator.on_records_logged(1);
+        script.coordinator.on_batch_logged(script.now(), &round, first);
         if let Some(is_vote) = response {
             script.coordinator.on_late_response(NodeId(3), round.id, is_vote);
         }

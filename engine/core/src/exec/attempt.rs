@@ -12,13 +12,17 @@
 //!
 //! - A result is used only if all records that it was computed from are current and unchanged. A
 //!   root stands for its pages.
+//! - Reads that only a batch can invalidate are validated in steps, and again after each batch. The
+//!   others are validated in the last step.
 //! - After a failed validation, each key is fetched before it is read, and the leader defers the
 //!   plain writes of the slot. Only an eviction or a flush can then cause another execution.
 
-use gridkv_cluster::leader::slots;
+use gridkv_cluster::leader::Ballot;
+use gridkv_cluster::leader::slots::{self, LargeWrite};
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
+use super::large_write::Division;
 use super::task::{Step, Task};
 use crate::account::WorkBudget;
 use crate::error::{Error, Result, try_map_all};
@@ -28,6 +32,9 @@ use crate::shard::view::stepped_batch::SteppedBatch;
 use crate::shard::view::suspension::{Isolation, Output, PART_WORK};
 use crate::shard::view::task_reads::{Exchange, Read, Usage};
 use crate::shard::{Key, Role, Shards, View};
+
+/// A step validates at least this many reads, however short the time slice is.
+const VALIDATED_COUNT_MIN: usize = 4;
 
 /// Work that owns its arguments. It appends its reply, if any, to the buffer.
 pub(crate) type Detached = Box<dyn FnOnce(&mut View, &mut Vec<u8>) -> PartOutcome>;
@@ -57,6 +64,8 @@ struct Suspended {
     has_restarted: bool,
     may_commit_in_steps: bool,
     batch: Option<SteppedBatch>,
+    /// True if the last step has left the reply in the output.
+    has_kept_reply: bool,
 }
 
 /// The outcome of a request, and its reply.
@@ -69,12 +78,30 @@ struct Execution {
     reads: Vec<(Read, Option<Version>)>,
     /// The position among the used keys of the first that was not current.
     fetch_start: usize,
+    validation: Validation,
+    division: Option<Division>,
     pending_work: usize,
     now: WallTime,
     flushed_at: Timestamp,
 }
 
+/// A leader's progress in validating the reads of a task.
+#[derive(Default)]
+struct Validation {
+    /// The batch after which it has started, once all keys were current.
+    last: Option<Ballot>,
+    /// The position of the next read, and those of the earlier ones that the last step must validate.
+    next: usize,
+    unsettled: Vec<usize>,
+    /// The highest version among the others.
+    newest: Version,
+}
+
 impl Attempt {
+    fn execution(&self) -> Option<&Execution> {
+        self.0.as_ref()?.execution.as_ref()
+    }
+
     /// Returns the state of a request whose inline attempt on `shard` has just had to wait.
     pub(crate) fn after_wait(view: &mut View) -> Self {
         let has_missed_page = view.is_in_batch() && view.batch.has_missed_page;
@@ -133,7 +160,26 @@ impl slots::Attempt for Attempt {
     }
 
     fn pending_work(&self) -> usize {
-        self.0.as_ref().and_then(|it| it.execution.as_ref()).map_or(0, |it| it.pending_work)
+        self.execution().map_or(0, |it| it.pending_work)
+    }
+
+    #[inline]
+    fn large_write(&self) -> Option<&LargeWrite> {
+        self.execution()?.division.as_ref().map(|it| &it.write)
+    }
+
+    fn pack_part(&self, index: u16, out: &mut Vec<u8>) {
+        if let Some(Execution { division: Some(division), output: Some(Ok(output)), .. }) =
+            self.execution()
+        {
+            division.pack(&output.writes, index.into(), out);
+        }
+    }
+
+    #[inline]
+    fn take_reply(&mut self) -> Option<Vec<u8>> {
+        let execution = self.0.as_mut().filter(|it| it.has_kept_reply)?.execution.as_mut()?;
+        Some(std::mem::take(&mut execution.output.as_mut()?.as_mut().ok()?.result.1))
     }
 
     fn has_restarted(&self) -> bool {
@@ -146,11 +192,11 @@ impl Suspended {
     fn resume(&mut self, view: &mut View) -> bool {
         let Some(execution) = &mut self.execution else { return false };
         let is_strict = self.has_restarted;
-        execution.output.is_none()
-            && match execution.at_its_time(view, |it, view| it.compute(view, is_strict)) {
+        (execution.output.is_none() || view.is_in_batch())
+            && match execution.at_its_time(view, |it, view| it.prepare(view, is_strict)) {
                 Err(Error::Busy) => true,
                 Err(error) => {
-                    execution.output = Some(Err(error));
+                    (execution.output, execution.division) = (Some(Err(error)), None);
                     false
                 }
                 Ok(_) => false,
@@ -166,6 +212,7 @@ impl Suspended {
         out: &mut Vec<u8>,
     ) -> Result<PartOutcome> {
         let view = shards.by_token(token);
+        self.has_kept_reply = false;
         let execution = match &mut self.execution {
             Some(execution) => execution,
             None if !Task::<()>::can_start(view) => return Err(view.store().pause()),
@@ -183,14 +230,29 @@ impl Suspended {
         let output = execution.output.as_mut().expect("the task has completed");
         let output = output.as_mut().map_err(|error| error.clone())?;
         let part = output.result.0;
-        if part != PartOutcome::Failed && self.batch.is_none() {
+        if execution.division.is_some() {
+            output
+                .writes
+                .iter()
+                .for_each(|it| view.changed_keys().on_write(&it.mutation(Version::ZERO)));
+            let batch = &mut view.batch;
+            batch.absent.extend_from_slice(&output.absent);
+            (batch.has_written, batch.has_parts, batch.is_closed) = (true, true, true);
+        } else if part != PartOutcome::Failed && self.batch.is_none() {
             self.batch = commit_task(view, output, self.may_commit_in_steps)?;
         }
         if let Some(batch) = &mut self.batch {
             batch.step(view, &mut output.writes)?;
         }
         gridkv_cluster::probe!(true, "a task completes");
-        if out.is_empty() && !view.is_in_batch() {
+        // A receipt must have the whole reply.
+        self.has_kept_reply = view.is_in_batch()
+            && view.slice.is_protocol_current
+            && (part == PartOutcome::Reply && output.result.1.len() > view.slice.piece_work())
+            && (output.writes.is_empty() && !view.batch.needs_receipt);
+        if self.has_kept_reply {
+            view.batch.is_closed = true;
+        } else if out.is_empty() && !view.is_in_batch() {
             *out = std::mem::take(&mut output.result.1);
         } else {
             out.extend_from_slice(&output.result.1);
@@ -214,6 +276,8 @@ impl Execution {
             output: None,
             reads: Vec::new(),
             fetch_start: 0,
+            validation: Validation::default(),
+            division: None,
             pending_work: 0,
             now,
             flushed_at,
@@ -235,14 +299,19 @@ impl Execution {
     /// Runs a step. Returns true if the result can be committed, and false if the task must start
     /// over. Fails with [`Error::Busy`] until then.
     fn advance(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
-        if !self.compute(view, is_strict)? {
-            return Ok(false);
-        }
-        self.fetch_used_keys(view)?;
-        self.is_unchanged(view)
+        Ok(self.prepare(view, is_strict)? && self.is_unchanged(view)?)
     }
 
-    /// Like [`Execution::advance`], without the final validation.
+    /// Like [`Execution::advance`], without the last step of the validation.
+    fn prepare(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
+        let is_valid = self.compute(view, is_strict)?;
+        if is_valid && view.is_in_batch() {
+            self.validate_settled(view)?;
+        }
+        Ok(is_valid)
+    }
+
+    /// Like [`Execution::advance`], without the validation.
     fn compute(&mut self, view: &mut View, is_strict: bool) -> Result<bool> {
         // A task on one key notices at once that its root is gone.
         let has_changed = !view.is_in_batch() && !self.is_unchanged(view)?;
@@ -266,11 +335,12 @@ impl Execution {
                 Step::Done(output) => self.output = Some(output),
             }
         }
-        if has_run && let Some(Ok(Output { writes, result: (_, reply), .. })) = &self.output {
+        if has_run && let Some(Ok(Output { writes, result: (part, reply), .. })) = &self.output {
             let bytes = writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
             self.pending_work = batch_work(writes.len(), bytes + reply.len());
-            // A large commit gets an iteration of its own, which a leader announces first.
-            if self.pending_work > view.slice.step_work / 4 {
+            self.division = Division::new(view, writes).filter(|_| *part != PartOutcome::Failed);
+            // A large commit starts in an iteration of its own, and a leader announces it first.
+            if self.division.is_some() || self.pending_work > view.slice.piece_work() {
                 return Err(view.store().pause());
             }
         }
@@ -334,14 +404,41 @@ impl Execution {
         view.batch.request_all(keys, &mut self.fetch_start)
     }
 
+    /// Validates the next reads that only a batch can invalidate. Fails with [`Error::Busy`] until
+    /// all have been examined.
+    fn validate_settled(&mut self, view: &mut View) -> Result<()> {
+        if self.validation.last != Some(view.batch.last) {
+            self.fetch_used_keys(view)?;
+            self.validation = Validation { last: Some(view.batch.last), ..Validation::default() };
+        }
+        let Validation { next, unsettled, newest, .. } = &mut self.validation;
+        let count = view.slice.step_work.div_ceil(PART_WORK).max(VALIDATED_COUNT_MIN);
+        let reads = &self.reads[*next..self.reads.len().min(*next + count)];
+        view.budget().add(reads.len() * PART_WORK / 4);
+        let are_settled =
+            try_map_all(reads, |(read, version)| view.is_settled(read.key(), *version))?;
+        for ((_, version), is_settled) in reads.iter().zip(are_settled) {
+            if is_settled {
+                *newest = version.unwrap_or_default().max(*newest);
+            } else {
+                unsettled.push(*next);
+            }
+            *next += 1;
+        }
+        if *next < self.reads.len() { Err(view.store().pause()) } else { Ok(()) }
+    }
+
     /// Returns true if no record that was read has changed. For a leader, this counts as reading
     /// them in the current batch.
     fn is_unchanged(&self, view: &mut View) -> Result<bool> {
-        view.budget().add(self.reads.len() * PART_WORK / 8);
-        let unchanged = try_map_all(&self.reads, |(read, version)| match version {
+        let Validation { next, unsettled, newest, .. } = &self.validation;
+        let reads = unsettled.iter().map(|at| &self.reads[*at]).chain(&self.reads[*next..]);
+        view.budget().add(reads.clone().count() * PART_WORK / 8);
+        let unchanged = try_map_all(reads, |(read, version)| match version {
             Some(version) => view.confirm_version(read.key(), *version),
             None => view.contains(read.key()).map(|exists| !exists),
         });
+        view.batch.last_read.0 = view.batch.last_read.0.max(*newest);
         Ok(!unchanged?.contains(&false))
     }
 }

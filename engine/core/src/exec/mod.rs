@@ -5,6 +5,7 @@
 //! - `task` suspends a request that cannot complete inline, and `attempt` drives a task on one shard.
 //! - [`request`], [`transaction`] and [`job`] own the arguments of work that has to wait.
 
+pub(crate) mod arguments;
 pub(crate) mod attempt;
 mod command;
 pub mod effects;
@@ -12,6 +13,7 @@ pub mod equivalent;
 pub mod events;
 pub mod job;
 pub mod key_use;
+mod large_write;
 mod per_key;
 pub mod request;
 pub(crate) mod requests;

@@ -1,9 +1,11 @@
-//! A single-key request that was copied out of the input buffer because it has to wait.
+//! A single-key request that owns its arguments, because it has to wait.
 
+use bytes::Bytes;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
 use smallvec::SmallVec;
 
+use super::arguments::Arguments;
 use super::attempt::Attempt;
 use super::effects::Effects;
 use super::job::Access;
@@ -38,46 +40,29 @@ pub(crate) struct Request {
     protocol: Protocol,
     pub(crate) token: Token,
     pub(crate) client: u64,
-    /// The concatenated arguments. `ends` holds the end offset of each.
-    bytes: Vec<u8>,
-    ends: SmallVec<[usize; 3]>,
+    args: Arguments,
     /// Accounts for the request's memory while it waits.
     charge: ChargeGuard,
 }
 
 impl Request {
+    /// Creates a request, which may keep the `buffer` of its arguments.
     pub(crate) fn new(
         account: &Account,
         reply_to: ReplyTo,
         header: RequestHeader,
-        args: &[&[u8]],
+        args: (&[&[u8]], Option<&Bytes>),
     ) -> Self {
         let RequestHeader { command, protocol, token, client, .. } = header;
-        let (bytes, ends, charge) = (Vec::new(), SmallVec::new(), account.charge(0));
-        let mut request = Self { reply_to, command, protocol, token, client, bytes, ends, charge };
+        let (empty, charge) = (Arguments::default(), account.charge(0));
+        let mut request = Self { reply_to, command, protocol, token, client, args: empty, charge };
         request.set_args(args);
         request
     }
 
-    fn set_args(&mut self, args: &[&[u8]]) {
-        self.bytes.clear();
-        self.ends.clear();
-        self.bytes.reserve_exact(args.iter().map(|arg| arg.len()).sum());
-        for arg in args {
-            self.bytes.extend_from_slice(arg);
-            self.ends.push(self.bytes.len());
-        }
-        self.charge.resize(size_of::<Self>() + self.bytes.len() + size_of_val(&self.ends[..]));
-    }
-
-    #[inline]
-    fn arg(&self, index: usize) -> &[u8] {
-        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
-        &self.bytes[start..self.ends[index]]
-    }
-
-    fn args(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.ends.len()).map(|index| self.arg(index))
+    fn set_args(&mut self, (args, buffer): (&[&[u8]], Option<&Bytes>)) {
+        self.args.set(args, buffer);
+        self.charge.resize(size_of::<Self>() + self.args.memory_bytes());
     }
 
     pub(crate) const fn memory_bytes(&self) -> usize {
@@ -103,12 +88,17 @@ impl Request {
     /// Returns the command name followed by the arguments of this single-key part.
     pub(crate) fn name_and_args(&self) -> SmallVec<[&[u8]; 8]> {
         let name = std::iter::once(self.command.name.as_bytes());
-        name.chain(self.args()).collect()
+        name.chain(self.args.iter()).collect()
+    }
+
+    /// Returns an element of [`Request::name_and_args`].
+    pub(crate) fn name_or_arg(&self, index: usize) -> Option<&[u8]> {
+        index.checked_sub(1).map_or(Some(self.command.name.as_bytes()), |it| self.args.get(it))
     }
 
     #[inline]
     pub(crate) fn key(&self) -> &[u8] {
-        self.arg(self.command.part_key_index())
+        self.args.get(self.command.part_key_index()).expect("the request has a key")
     }
 
     /// Runs the command in one step, and appends the reply to `out`.
@@ -132,17 +122,15 @@ impl Request {
             return PartOutcome::Wait;
         }
         self.with_args(|args| {
-            KeyRequest { command, token, args, protocol }.run(shards, attempt, out)
+            KeyRequest { command, token, args, buffer: self.args.shared(), protocol }
+                .run(shards, attempt, out)
         })
     }
 
     #[inline(always)]
     fn with_args<T>(&self, work: impl FnOnce(&[&[u8]]) -> T) -> T {
-        let (mut args, mut start) = (SmallVec::<[&[u8]; 8]>::new(), 0);
-        for &end in &self.ends {
-            args.push(&self.bytes[start..end]);
-            start = end;
-        }
+        let mut args = SmallVec::<[&[u8]; 8]>::new();
+        self.args.iter().for_each(|arg| args.push(arg));
         work(&args)
     }
 }
@@ -167,7 +155,7 @@ impl RequestPool {
         account: &Account,
         reply_to: ReplyTo,
         header: RequestHeader,
-        args: &[&[u8]],
+        args: (&[&[u8]], Option<&Bytes>),
     ) -> Box<Request> {
         let Some(mut request) = self.requests.pop() else {
             return Box::new(Request::new(account, reply_to, header, args));
@@ -185,8 +173,9 @@ impl RequestPool {
     }
 
     pub(crate) fn recycle(&mut self, mut request: Box<Request>) {
-        let bytes = request.bytes.capacity() + request.ends.capacity() * size_of::<usize>();
-        if bytes <= SPARE_BYTES_MAX && self.requests.len() < SPARE_COUNT_MAX {
+        if request.args.capacity_bytes() <= SPARE_BYTES_MAX && self.requests.len() < SPARE_COUNT_MAX
+        {
+            request.args.clear();
             request.charge.resize(0);
             self.requests.push(request);
         }

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use gridkv_cluster::Token;
 
+use super::arguments::Arguments;
 use super::attempt::{Attempt, Detached, Work};
 use super::command::fail_part;
 use super::scope::{TxnScope, run_request};
@@ -103,6 +105,8 @@ pub(crate) struct KeyRequest<'a> {
     pub(crate) command: &'static Command,
     pub(crate) token: Token,
     pub(crate) args: &'a [&'a [u8]],
+    /// The buffer of the arguments, if a task may keep it.
+    pub(crate) buffer: Option<&'a Bytes>,
     pub(crate) protocol: Protocol,
 }
 
@@ -136,7 +140,8 @@ impl KeyRequest<'_> {
 impl Work for KeyRequest<'_> {
     #[inline]
     fn run_inline(&mut self, shards: &mut Shards, out: &mut Vec<u8>) -> PartOutcome {
-        let (Self { command, token, args, protocol }, view) = (*self, shards.by_token(self.token));
+        let (Self { command, token, args, protocol, .. }, view) =
+            (*self, shards.by_token(self.token));
         let started_at = (!command.has(Flag::Fast)).then(|| view.budget().clock().monotonic());
         let part = command.run_part(view, token, args, out, protocol);
         started_at.into_iter().for_each(|at| view.budget().add_since(at));
@@ -144,12 +149,11 @@ impl Work for KeyRequest<'_> {
     }
 
     fn detach(&mut self) -> Option<Detached> {
-        let Self { command, token, args, protocol } = *self;
-        let (bytes, lens) = (args.concat(), args.iter().map(|it| it.len()).collect::<Vec<_>>());
+        let (Self { command, token, args, buffer, protocol }, mut own) =
+            (*self, Arguments::default());
+        own.set(args, buffer);
         Some(Box::new(move |view, out| {
-            let mut rest = &bytes[..];
-            let args: Vec<_> = lens.iter().filter_map(|len| rest.split_off(..*len)).collect();
-            command.run_part(view, token, &args, out, protocol)
+            command.run_part(view, token, &own.iter().collect::<Vec<_>>(), out, protocol)
         }))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use gridkv_cluster::{Version, WallTime};
 use smallvec::SmallVec;
 
@@ -192,6 +193,17 @@ impl Transaction {
     /// Returns the size of the requests in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.bytes.len() + size_of_val(&self.ends[..]) + size_of_val(&self.requests[..])
+    }
+
+    /// Returns the buffer of the arguments, without copying it.
+    pub fn share(self: &Arc<Self>) -> Bytes {
+        struct Owner(Arc<Transaction>);
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0.bytes
+            }
+        }
+        Bytes::from_owner(Owner(Arc::clone(self)))
     }
 
     /// Returns the number of requests.

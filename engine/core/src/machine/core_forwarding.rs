@@ -20,9 +20,9 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 use bytes::Bytes;
 use gridkv_cluster::Token;
-use gridkv_storage::SHARED_VALUE_BYTES_MIN;
 use smallvec::SmallVec;
 
+use crate::exec::arguments::{Span, worth_sharing};
 use crate::exec::request::RequestHeader;
 use crate::pubsub::published;
 use crate::reply_to::{PartOutcome, ReplyPosition};
@@ -75,7 +75,7 @@ pub struct TransactionBatch(pub(crate) Vec<TxnMessage>);
 struct BatchedRequest {
     header: RequestHeader,
     arg_count: u32,
-    /// True if the arguments are in the next shared buffer, and not in the batch.
+    /// True if arguments are in the next shared buffer.
     is_shared: bool,
 }
 
@@ -85,7 +85,7 @@ struct BatchedRequest {
 struct Buffers {
     requests: Vec<BatchedRequest>,
     /// The offset and length of each argument.
-    args: Vec<(u32, u32)>,
+    args: Vec<Span>,
     replies: Vec<BatchedReply>,
     /// The copied arguments or replies.
     bytes: Vec<u8>,
@@ -484,14 +484,14 @@ impl RequestBatch {
             }
             for BatchedRequest { header, arg_count, is_shared } in requests {
                 let buffer = is_shared.then(|| &buffers.shared[cursor.shared]);
-                let bytes: &[u8] = buffer.map_or(&buffers.bytes, |it| it);
+                let shared: &[u8] = buffer.map_or(&[], |it| it);
                 let spans = &buffers.args[cursor.arg..][..*arg_count as usize];
                 if args.len() < spans.len() {
                     args.resize(spans.len(), &[]);
                 }
                 let args = &mut args[..spans.len()];
-                for (arg, &(offset, len)) in args.iter_mut().zip(spans) {
-                    *arg = &bytes[offset as usize..][..len as usize];
+                for (arg, span) in args.iter_mut().zip(spans) {
+                    *arg = span.get(&buffers.bytes, shared);
                 }
                 let id = *first_id + cursor.request as u64;
                 cursor.request += 1;
@@ -540,21 +540,10 @@ impl Buffers {
         args: &[&[u8]],
         offered: Option<&Bytes>,
     ) -> u32 {
-        let shared = offered.filter(|buffer| {
-            args.iter().all(|arg| buffer.as_ptr_range().contains(&arg.as_ptr()))
-                && args.iter().any(|arg| arg.len() >= SHARED_VALUE_BYTES_MIN)
-        });
-        // The parser keeps a request below 2 GiB, so the casts are lossless.
-        let mut request_bytes = 0;
+        let (shared, mut request_bytes) = (worth_sharing(args, offered), 0);
         for arg in args {
-            let offset = match shared {
-                Some(buffer) => arg.as_ptr().addr() - buffer.as_ptr().addr(),
-                None => {
-                    self.bytes.extend_from_slice(arg);
-                    self.bytes.len() - arg.len()
-                }
-            };
-            self.args.push((offset as u32, arg.len() as u32));
+            self.args.push(Span::new(arg, &mut self.bytes, shared));
+            // The parser keeps a request below 2 GiB, so the cast is lossless.
             request_bytes += arg.len() as u32;
         }
         if let Some(buffer) = shared {

@@ -119,10 +119,10 @@ impl Core {
     }
 
     /// Names the receive buffer that holds the following requests, until it is withdrawn with `None`.
-    /// A large value in it is then forwarded and stored by reference.
-    pub fn offer(&mut self, buffer: Option<&Bytes>) {
+    /// Long arguments in it are then queued, forwarded and stored by reference. Returns the previous one.
+    pub fn offer(&mut self, buffer: Option<&Bytes>) -> Option<Bytes> {
         self.shards.iter_mut().for_each(|shard| shard.offer(buffer.cloned()));
-        self.links.offered = buffer.cloned();
+        std::mem::replace(&mut self.links.offered, buffer.cloned())
     }
 
     /// Runs work on a key of this core, unless it must wait for replicas, earlier work, a lock or
@@ -160,7 +160,7 @@ impl Core {
             }
             return self.links.send_request(owner, slot, header, args);
         }
-
+        let args = (args, self.links.offered.as_ref());
         if let Some(replication) = &mut self.replication {
             return replication.enqueue_request(&self.shards, reply_to, header, args);
         }

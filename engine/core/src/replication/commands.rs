@@ -76,7 +76,7 @@ impl Replication {
         shards: &Shards,
         reply_to: ReplyTo,
         header: RequestHeader,
-        args: &[&[u8]],
+        args: (&[&[u8]], Option<&bytes::Bytes>),
     ) {
         let request = self.pool.request(&self.account, reply_to, header, args);
         let request =
@@ -207,6 +207,7 @@ impl Replication {
             arrived_at: now.at,
             local_result: None,
             conditional: Vec::new(),
+            reply_start: Vec::new(),
         };
         match admitted {
             Ok(()) => self.slots.submit(request.request.token().slot(), request),

@@ -445,8 +445,8 @@ impl Replication {
         if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {
             self.slots.watch_all_heads(now);
         }
-        let may_detach = state.topology.version >= VERSION_LONG_REQUESTS;
-        shards.views().for_each(|view| view.slice.may_detach = may_detach);
+        let is_protocol_current = state.topology.version >= VERSION_LONG_REQUESTS;
+        shards.views().for_each(|view| view.slice.is_protocol_current = is_protocol_current);
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
         self.stop_direct_reads(shards);

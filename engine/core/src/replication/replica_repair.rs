@@ -100,7 +100,9 @@ impl Replication {
                     let output = ReplicationOutput::PeerRequest { to, request, mutation };
                     self.outputs.push_back(output);
                 }
-                AntiEntropyOutput::MergeHead(id, head) => self.on_peer_head(now, shards, id, &head),
+                AntiEntropyOutput::MergeHead(id, from, head) => {
+                    self.on_peer_head(now, shards, (from, id), &head);
+                }
                 AntiEntropyOutput::Merge { request, record } => {
                     self.local_requests.push_back((request, record));
                 }

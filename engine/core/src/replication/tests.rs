@@ -15,11 +15,14 @@ use gridkv_storage::{MemoryStorage, Options, Tombstones};
 
 use super::*;
 use crate::clock::ManualClock;
+use crate::exec::attempt::Attempt;
 use crate::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
 use crate::exec::request::RequestHeader;
+use crate::exec::requests::KeyRequest;
 use crate::machine::tests::{header, parse, store_options, token_key};
 use crate::machine::{Core, CoreOutput, CoreSetup};
 use crate::reply_to::{LinkId, ReplyPosition};
+use crate::resp::Protocol;
 use crate::shard::{Layout, ShardOptions, View};
 
 const CONFIG: Config = Config {
@@ -468,4 +471,111 @@ fn closures_at_followers_wait_for_records() {
         assert!(sums.contains(&Poll::Ready(Ok(Ok(sum)))), "{sums:?}");
     }
     assert_eq!((run_count.load(Ordering::Relaxed), trio.takeover_count()), (3 + 4, 1));
+}
+
+/// Returns a transaction that increments `first`, and then 100 keys with the hash tag of `k`.
+fn large_transaction(first: &str) -> String {
+    let others: String = (0..100).map(|it| format!(" 2 INCR {{k}}{it}")).collect();
+    format!("GRIDKV BLOCK k multi 2 INCR {first}{others}")
+}
+
+/// Returns a trio in which a step writes four small records, and validates eight reads.
+fn trio_with_short_steps() -> Trio {
+    let mut trio = Trio::new();
+    trio.call(&large_transaction("k"));
+    trio.cores.iter_mut().flat_map(|it| it.shards.views()).for_each(|it| it.set_step_work(5 << 10));
+    trio
+}
+
+#[test]
+fn replicas_apply_a_large_batch_in_steps() {
+    let mut trio = trio_with_short_steps();
+    let counts = |trio: &mut Trio| {
+        trio.cores.each_mut().map(|core| {
+            let view = core.shards.views().next().unwrap();
+            (0..100)
+                .filter(|it| view.get(format!("{{k}}{it}").as_bytes()) == Ok(Some(b"2")))
+                .count()
+        })
+    };
+    trio.run(Level::Linearizable, &[large_transaction("k")]);
+    for _ in 0..1_000 {
+        let before = counts(&mut trio);
+        trio.advance(1);
+        assert!(counts(&mut trio).iter().zip(before).all(|(new, old)| *new <= old + 8));
+    }
+    assert_eq!((counts(&mut trio), trio.takeover_count()), ([100; 3], 1));
+    assert_eq!(trio.replies, format!("*101\r\n{}", ":2\r\n".repeat(101)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn large_batch_sees_a_write_between_steps() {
+    let mut outcomes = BTreeSet::new();
+    for delay in (0..300).step_by(3) {
+        let mut trio = trio_with_short_steps();
+        trio.run(Level::Linearizable, &[large_transaction("k")]);
+        (0..delay).for_each(|_| trio.advance(1));
+        (1..=3).for_each(|node| trio.store(node, Some(b"50")));
+        (0..600).for_each(|_| trio.advance(1));
+        let first = trio.replies.lines().nth(1).unwrap().to_owned();
+        outcomes.insert(format!("{first} {}", trio.call("INCR k")));
+    }
+    assert!(outcomes.iter().eq([":2 :51", ":51 :52"]), "{outcomes:?}");
+}
+
+/// The deletion of nothing writes a tombstone, because a minority may have a value.
+#[test]
+fn parts_supersede_the_tombstones_of_their_batch() {
+    let mut trio = trio_with_short_steps();
+    assert_eq!(trio.call("GRIDKV BLOCK k one 2 DEL k"), ":1");
+    trio.is_lost = |_, _, message| {
+        if let leader::Message::Accept { batch, .. } = message
+            && let Some(parts) = batch.parts
+        {
+            let records = batch.records.iter().map(|it| (it.key, it.version < parts.version));
+            assert_eq!(records.collect::<Vec<_>>(), [(&b"k"[..], true)]);
+        }
+        false
+    };
+    trio.call(&large_transaction("k").replace("multi", "multi 2 DEL k"));
+    assert_eq!(trio.call("INCR k"), ":2");
+}
+
+#[test]
+fn long_reply_arrives_through_any_node() {
+    for order in [[1, 2, 3], [2, 1, 3]] {
+        let mut trio = trio_with_short_steps();
+        let (tag, value) = (trio.tag(order), "v".repeat(3_000));
+        trio.call(&format!("SET {tag} {value}"));
+        let reply =
+            trio.call(&format!("GRIDKV BLOCK_RO {tag} multi{}", format!(" 2 GET {tag}").repeat(9)));
+        assert_eq!(reply, format!("*9{}", format!("\r\n$3000\r\n{value}").repeat(9)));
+    }
+}
+
+/// A request keeps its task if its node loses the slot and leads it again.
+#[test]
+fn task_is_validated_again_after_another_batch() {
+    let (mut trio, line) = (trio_with_short_steps(), large_transaction("k"));
+    let ((command, args), token) = (parse(&line), token_key().token(b"k"));
+    let request =
+        KeyRequest { command, token, args: &args, buffer: None, protocol: Protocol::Resp2 };
+    let mut attempt = Attempt::default();
+    for (sequence, expected) in [(1, ":2"), (2, ":3")] {
+        let (mut part, mut reply) = (PartOutcome::Wait, Vec::new());
+        while part == PartOutcome::Wait {
+            trio.advance(1);
+            let shards = &mut trio.cores[0].shards;
+            let view = shards.by_token(token);
+            view.begin_batch(token.slot(), leader::slots::Current::All, Default::default());
+            view.batch.start_command(Version::MAX);
+            view.batch.last.sequence = sequence;
+            part = request.run(shards, &mut attempt, &mut reply);
+            shards.by_token(token).end_batch();
+            shards.store(token).discard_waits();
+        }
+        assert_eq!(str::from_utf8(&reply).unwrap().lines().nth(2), Some(expected));
+        trio.call("INCR {k}0");
+    }
 }

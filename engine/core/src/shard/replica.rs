@@ -1,13 +1,12 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::leader::HeadState;
 use gridkv_cluster::quorum::{Archive, Context, RecordError};
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
-use gridkv_cluster::{HybridClock, Mutation, Slot, Token, Version};
+use gridkv_cluster::{HybridClock, Mutation, Token, Version};
 use gridkv_storage::replica::Response;
-use gridkv_storage::{Accepted, LogPosition, ReadError, Reserve};
+use gridkv_storage::{Accepted, HeadKey, LogPosition, ReadError, Reserve};
 
 use super::{Key, Role, Shard, Store};
 use crate::error::{Error, Result};
@@ -223,6 +222,18 @@ impl Store {
         self.admit_to_store(records, role).map_err(|error| self.on_replica_error(error))
     }
 
+    /// See [`gridkv_storage::Replicable::admit_growth`].
+    pub(crate) fn admit_growth(
+        &mut self,
+        part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        is_consumer: bool,
+    ) -> Result<i64, RecordError> {
+        let now = self.shard.now;
+        let admitted = self.shard.replica.store_mut().admit_growth(part, earlier, is_consumer, now);
+        admitted.map_err(|error| self.on_replica_error(error))
+    }
+
     /// Merges committed records, using the reserve if necessary. Those up to `horizon` are ignored,
     /// because their tombstones may have been purged. After an error, some may have been merged.
     pub(crate) fn merge_all<'m>(
@@ -246,12 +257,12 @@ impl Store {
         result
     }
 
-    /// Appends the head of a slot to the write-ahead log, if there is one. `None` removes the head.
+    /// Appends a head or a part of it to the write-ahead log, if there is one. `None` removes it.
     #[inline]
-    pub(crate) fn put_head(
+    pub(crate) fn put_head<'h>(
         &mut self,
-        slot: Slot,
-        head: Option<&HeadState<'_>>,
+        key: HeadKey,
+        head: Option<&impl Packed<'h>>,
     ) -> Result<(), RecordError> {
         if !self.shard.has_log {
             return Ok(());
@@ -259,7 +270,7 @@ impl Store {
         let Shard { replica, head_bytes, .. } = &mut self.shard;
         head_bytes.clear();
         head.iter().for_each(|head| head.pack(head_bytes));
-        let result = replica.store_mut().put_head(slot, head.map(|_| &head_bytes[..]));
+        let result = replica.store_mut().put_head(key, head.map(|_| &head_bytes[..]));
         if head_bytes.capacity() > HEAD_BYTES_KEPT {
             *head_bytes = Vec::new();
         }

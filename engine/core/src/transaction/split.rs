@@ -236,11 +236,11 @@ impl Split {
         let writes: Vec<_> = groups.iter().map(|pieces| Writes::of(all, pieces)).collect();
         for (pieces, round) in groups.into_iter().zip(rounds(&writes)) {
             let is_plain = match (all.command(pieces[0]), pieces.len()) {
-                (Command { run: Run::Key(_), effects, name, .. }, 1) => {
+                (command @ Command { run: Run::Key(_), effects, .. }, 1) => {
                     // These need no leader, and the parser has checked their sizes.
                     !has_rounds
                         || !effects.writes_data()
-                        || matches!(*name, "set" | "setex" | "psetex")
+                        || (command.has(Flag::BlindWrite) && *effects == Effects::DATA)
                 }
                 (Command { run: Run::PerKey(_), keys, .. }, 1) => {
                     all.args(pieces[0]).len() == 1 + keys.step

@@ -2,9 +2,13 @@
 //! request.
 
 use std::ops::Deref;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use gridkv_storage::ReceiveBuffer;
+
+/// From this size on, requests keep the buffer of their arguments instead of copying them.
+pub(crate) const LONG_INPUT_BYTES: usize = 1 << 20;
 
 /// The unserved input of a connection.
 pub(crate) enum Input {
@@ -53,21 +57,45 @@ impl Input {
         }
     }
 
-    /// Drops the first `consumed` bytes.
-    pub(crate) fn discard(self, consumed: usize) -> Self {
+    /// Passes the input to `serve`, with a reference that it may keep if `may_share` and the input is
+    /// long. Drops as many bytes as `serve` has consumed.
+    pub(crate) fn serve(
+        self,
+        may_share: bool,
+        serve: impl FnOnce(&[u8], Option<Bytes>) -> usize,
+    ) -> Self {
+        struct Owner(Arc<Vec<u8>>);
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        match self {
+            Self::Growing(input) if may_share && input.len() >= LONG_INPUT_BYTES => {
+                let input = Arc::new(input);
+                let consumed = serve(&input, Some(Bytes::from_owner(Owner(Arc::clone(&input)))));
+                match Arc::try_unwrap(input) {
+                    Ok(input) => Self::Growing(input).discard(consumed),
+                    Err(kept) => Self::Growing(kept[consumed..].to_vec()),
+                }
+            }
+            Self::Large(ref buffer) if may_share => {
+                let consumed = serve(&self, Some(buffer.share()));
+                self.discard(consumed)
+            }
+            _ => {
+                let consumed = serve(&self, None);
+                self.discard(consumed)
+            }
+        }
+    }
+
+    fn discard(self, consumed: usize) -> Self {
         match self {
             _ if consumed == self.len() => Self::default(),
             Self::Growing(input) => Self::Growing(discard_prefix(input, consumed)),
             Self::Large(_) if consumed == 0 => self,
             Self::Large(_) => Self::Growing(self[consumed..].to_vec()),
-        }
-    }
-
-    /// Returns a reference to the input if a store can keep it.
-    pub(crate) fn share(&self) -> Option<Bytes> {
-        match self {
-            Self::Growing(_) => None,
-            Self::Large(buffer) => Some(buffer.share()),
         }
     }
 
@@ -86,7 +114,7 @@ const SLACK_BYTES: usize = 64 << 10;
 /// mimalloc keeps separate pages, of up to 4 MiB, for each size class up to this size.
 const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
 
-/// Appends to a request whose total length will be at least `announced_len` bytes.
+/// Appends to a request whose total length will be about `announced_len` bytes.
 ///
 /// Each reallocation copies all data received so far. Doubling would copy a large request once or
 /// twice over, so the capacity grows fourfold, in steps chosen to end at the request's length.

@@ -41,7 +41,7 @@ impl Session {
         // `parse_once` has checked that there is a key.
         let (keys, once) = (inner.key_args(request), Some((args[2], sequence)));
         if state.is_replicated() {
-            return self.run_at_leader(state, &transaction, keys[0], once);
+            return self.run_at_leader(state, transaction, keys[0], once);
         }
         let encoded = encode(&transaction, keys[0], &self.client.user, once);
         let encoded: Args<'_> = encoded.iter().map(AsRef::as_ref).collect();

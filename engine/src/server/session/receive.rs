@@ -31,7 +31,7 @@ impl Session {
                 self.input = Input::Growing(std::mem::take(&mut bytes)[consumed..].to_vec());
                 pause
             } else {
-                bytes = &bytes[self.input.append(bytes, self.parser.announced_len())..];
+                bytes = &bytes[self.input.append(bytes, self.parser.expected_len())..];
                 self.serve_buffered(state)
             };
             self.prepare_large_value(state, pool);
@@ -43,17 +43,20 @@ impl Session {
 
     /// Serves the buffered input.
     pub(in crate::server) fn serve_buffered(&mut self, state: &mut ServerState) -> Pause {
-        let input = std::mem::take(&mut self.input);
-        let shared = if input.len() >= self.parser.announced_len() { input.share() } else { None };
-        if shared.is_some() {
-            state.core.offer(shared.as_ref());
-        }
-        let (consumed, pause) = self.advance(state, &input);
-        if shared.is_some() {
-            state.core.offer(None);
-        }
-        self.input = input.discard(consumed);
-        pause
+        let (input, mut pause) = (std::mem::take(&mut self.input), None);
+        let may_share = input.len() >= self.parser.announced_len();
+        self.input = input.serve(may_share, |input, shared| {
+            if shared.is_some() {
+                state.core.offer(shared.as_ref());
+            }
+            let (consumed, reason) = self.advance(state, input);
+            pause = Some(reason);
+            if shared.is_some() {
+                state.core.offer(None);
+            }
+            consumed
+        });
+        pause.expect("the input has been served")
     }
 
     /// Moves a request whose first large value has begun to arrive into a buffer of its final size.

@@ -408,7 +408,7 @@ impl Session {
             return self.reject(state, &Failure::Arity(command.name.to_owned()));
         }
         if state.is_replicated() && self.is_slot_transaction(state, command, args) {
-            return self.run_at_leader(state, &Transaction::single(command, args), args[1], None);
+            return self.run_at_leader(state, Transaction::single(command, args), args[1], None);
         }
         let sequence = match operation {
             // Clients retry after this error, but not after an array of such errors.

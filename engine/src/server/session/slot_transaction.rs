@@ -5,6 +5,7 @@
 //! A transaction that may publish is therefore pipelined only behind transactions of its own slot.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use gridkv_cluster::Slot;
 use gridkv_cluster::quorum::Level;
@@ -16,6 +17,7 @@ use gridkv_core::exec::{Command, Flag, Run};
 use gridkv_core::reply_to::{ReplyPosition, ReplyTo};
 
 use super::{Session, WINDOW_BYTES};
+use crate::server::connection::input::LONG_INPUT_BYTES;
 use crate::server::state::ServerState;
 
 /// Maximum transactions of one client in flight. The size of their replies is not known in advance.
@@ -115,6 +117,22 @@ impl Session {
 
     /// Sends a transaction to the leader of the slot of `key`. `once` is its ID and sequence number.
     pub(super) fn run_at_leader(
+        &mut self,
+        state: &mut ServerState,
+        transaction: Transaction,
+        key: &[u8],
+        once: Option<(&[u8], u64)>,
+    ) {
+        if transaction.memory_bytes() < LONG_INPUT_BYTES {
+            return self.defer_to_leader(state, &transaction, key, once);
+        }
+        let transaction = Arc::new(transaction);
+        let previous = state.core.offer(Some(&transaction.share()));
+        self.defer_to_leader(state, &transaction, key, once);
+        state.core.offer(previous.as_ref());
+    }
+
+    fn defer_to_leader(
         &mut self,
         state: &mut ServerState,
         transaction: &Transaction,

@@ -284,7 +284,7 @@ impl Session {
             && let Some(key) = leader_key(state, &transaction).map(<[u8]>::to_vec)
         {
             self.run_keyless(state, &mut transaction);
-            return self.run_at_leader(state, &transaction, &key, None);
+            return self.run_at_leader(state, transaction, &key, None);
         }
         // Any node can answer a request without keys.
         let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();

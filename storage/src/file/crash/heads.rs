@@ -15,15 +15,15 @@ impl Simulation {
     pub(super) fn put_head(&mut self) {
         // Higher slots are written rarely, so that compaction must copy their heads.
         let number = self.rng.u32(..).trailing_zeros() as u16 % SLOT_COUNT;
-        let slot = Slot::new(number).unwrap();
+        let key = HeadKey { part: number / 3 * 300, slot: Slot::new(number % 3).unwrap() };
         // The prefix makes each head unique.
         let mut head = self.next_version().timestamp.0.to_be_bytes().to_vec();
         head.resize(head.len() + self.rng.usize(..self.value_bytes_max), 7);
         let head = (self.rng.u8(..5) > 0).then_some(head);
-        if let Err(error) = self.store.put_head(slot, head.as_deref()) {
+        if let Err(error) = self.store.put_head(key, head.as_deref()) {
             return self.on_rejected(error);
         }
-        self.heads.entry(slot).or_default().pending.push((self.store.appended(), head));
+        self.heads.entry(key).or_default().pending.push((self.store.appended(), head));
     }
 
     pub(super) fn acknowledge_heads(&mut self, durable: LogPosition) {
@@ -47,7 +47,7 @@ impl Simulation {
         for (slot, history) in &mut self.heads {
             let found = recovered.remove(slot);
             let was_pending = history.pending.drain(..).any(|(_, head)| head == found);
-            assert!(was_pending || found == history.durable, "the head of slot {slot} is wrong");
+            assert!(was_pending || found == history.durable, "the head of {slot:?} is wrong");
             history.durable = found;
         }
         assert!(recovered.is_empty(), "{recovered:?} were never written");

@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
 
-use gridkv_cluster::Timestamp;
 use gridkv_cluster::model::token::hidden;
+use gridkv_cluster::{Slot, Timestamp};
 
 use super::*;
 use crate::backend::parts::*;
@@ -116,7 +116,7 @@ struct Simulation {
     file_options: FileOptions,
     options: Options,
     model: BTreeMap<Vec<u8>, History>,
-    heads: BTreeMap<Slot, heads::HeadHistory>,
+    heads: BTreeMap<HeadKey, heads::HeadHistory>,
     /// Atomic batches: the first version of each, and its keys.
     batches: Vec<(Version, Vec<Vec<u8>>)>,
     now: WallTime,

@@ -414,6 +414,10 @@ impl<D: Disk> Wal<D> {
         let active = self.active.as_mut().expect("the log has an active file");
         let open = self.open_commit.as_mut().expect("a commit is open");
         let offset = open.offset + open.bytes.len();
+        if bytes > COMMIT_BYTES_MAX {
+            // Otherwise the padding would copy the record again.
+            open.bytes.reserve(bytes + BLOCK_BYTES);
+        }
         let origin = append.origin.unwrap_or(active.id);
         let header = RecordHeader { kind: append.kind, origin };
         append_record(active.id, header, append.mutation, &mut open.bytes);

@@ -14,6 +14,7 @@ use gridkv_cluster::{Slot, Version};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::read_ahead::{ByteRange, ReadAhead};
+use crate::backend::HeadKey;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, run_blocking, zeroed};
 use crate::file::FileStorage;
 use crate::file::format::{
@@ -132,20 +133,20 @@ fn apply_file_entry(entry: &[u8], files: &mut [Option<FileMeta>]) -> Option<()> 
     Some(())
 }
 
-fn encode_head_entry(slot: Slot, meta: &HeadMeta) -> impl Iterator<Item = u8> {
+fn encode_head_entry(key: HeadKey, meta: &HeadMeta) -> impl Iterator<Item = u8> {
     let Location { file, offset } = meta.location;
-    [slot.number().into(), file.0, offset, meta.payload_bytes]
+    [u32::from(key.part) << 16 | u32::from(key.slot.number()), file.0, offset, meta.payload_bytes]
         .into_iter()
         .flat_map(u32::to_le_bytes)
 }
 
 /// Returns `None` unless the entry refers to the data of a sealed file.
-fn decode_head_entry(entry: &[u8], files: &[Option<FileMeta>]) -> Option<(Slot, HeadMeta)> {
-    let [slot, file, offset, payload_bytes] = [0, 4, 8, 12].map(|at| u32_at(entry, at));
+fn decode_head_entry(entry: &[u8], files: &[Option<FileMeta>]) -> Option<(HeadKey, HeadMeta)> {
+    let [key, file, offset, payload_bytes] = [0, 4, 8, 12].map(|at| u32_at(entry, at));
     let meta = HeadMeta { location: Location { file: FileId(file), offset }, payload_bytes };
     let file = files.get(file as usize)?.filter(|file| file.state == FileState::Sealed)?;
     let fits = u64::from(offset) + meta.record_bytes() <= u64::from(file.data_end);
-    fits.then_some((Slot::new(slot.try_into().ok()?)?, meta))
+    fits.then_some((HeadKey { part: (key >> 16) as u16, slot: Slot::new(key as u16)? }, meta))
 }
 
 /// The data of a valid checkpoint.
@@ -282,7 +283,7 @@ impl<D: Disk> FileStorage<D> {
                 file_count += 1;
             }
         }
-        entries.extend(self.heads.iter().flat_map(|(slot, meta)| encode_head_entry(*slot, meta)));
+        entries.extend(self.heads.iter().flat_map(|(key, meta)| encode_head_entry(*key, meta)));
         let body_bytes = entries.len() as u64 + self.index.dump_bytes();
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
@@ -296,7 +297,7 @@ impl<D: Disk> FileStorage<D> {
         let header = Header {
             segment_max,
             file_count,
-            head_count: u32::try_from(self.heads.len()).expect("a slot has one head"),
+            head_count: u32::try_from(self.heads.len()).expect("there are fewer keys of heads"),
             version_max: self.log.version_max,
             floor: self.floor,
             body_bytes,

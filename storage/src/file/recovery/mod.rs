@@ -42,7 +42,7 @@ use super::format::{
     DATA_START, Kind, LogLocation, SegmentId, TocEntry, is_valid_segment_size, read_key, read_toc,
     record_bytes, record_bytes_max, size_u32, toc_bytes,
 };
-use super::heads::{HeadIndex, HeadMeta};
+use super::heads::{HeadIndex, HeadMeta, key_of};
 use super::index::{Index, KeyId, LoadBatch, Location, MergeEvent, RecordMeta};
 use super::log::{FileState, RecoveredWal, Wal};
 use super::purge::PurgeMap;
@@ -558,7 +558,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if entry.kind == Kind::Head {
             let location = Location { file, offset: entry.offset };
             let meta = HeadMeta { location, payload_bytes: entry.payload_bytes };
-            store.heads.insert(entry.token.slot(), meta);
+            store.heads.insert(key_of(entry.token), meta);
             return None;
         }
         if entry.kind.has_version() {

@@ -6,7 +6,7 @@
 
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::{Slot, Token, TokenKey, Version};
+use gridkv_cluster::{Token, TokenKey, Version};
 
 use crate::disk::BLOCK_BYTES;
 use crate::file::format::{
@@ -153,7 +153,7 @@ pub(crate) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }
         // With a malformed key, the record is reported as corrupt when the heads are loaded.
-        Kind::Head => (heads::slot_of(mutation.key).map_or(Token::MAX, Slot::first), 0),
+        Kind::Head => (heads::decode_key(mutation.key).map_or(Token::MAX, heads::token_of), 0),
         // These records have no key, so their token and fingerprint are unused.
         Kind::Clear | Kind::Promise => (Token::MIN, 0),
     };

@@ -347,7 +347,7 @@ fn oversized_records_survive_compaction_and_restarts() {
         fx = fx.crash(&disk);
         assert_eq!(fx.recovered.has_checkpoint, is_clean);
         fx.assert_contents(&[(b"kept".to_vec(), large.clone())].into());
-        assert!(fx.store.take_heads() == [(slot, large.clone())]);
+        assert!(fx.store.take_heads() == [(slot.into(), large.clone())]);
     }
 }
 

@@ -239,7 +239,7 @@ fn rejected_writes_leave_the_reserve() {
         let large_keys: Vec<_> = model.keys().cloned().collect();
         for number in 0..2_000 {
             let slot = Slot::new(number).unwrap();
-            while is_replica && let Err(error) = fx.store.put_head(slot, Some(&[7; 100])) {
+            while is_replica && let Err(error) = fx.store.put_head(slot.into(), Some(&[7; 100])) {
                 fx.wait_if_busy(error);
             }
             if fx.write(&key(number.into()), Some(b"v"), None).is_ok() {

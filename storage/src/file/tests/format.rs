@@ -54,7 +54,7 @@ fn write_directory() -> SimulatedDisk {
     fx.apply(b"expiring", Some(b"for an hour"), Some(expires_at));
     fx.commit();
     fx.set(&long_key(), &[0xa5; 3_000]);
-    fx.store.put_head(SLOT, Some(b"head")).unwrap();
+    fx.store.put_head(SLOT.into(), Some(b"head")).unwrap();
     fx.commit();
     fx.roll();
     fx.set(b"overwritten", b"after");
@@ -166,7 +166,7 @@ fn read_fixture(format: u32) {
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));
     fx.assert_contents(&model.into());
     assert_eq!(fx.store.version_max(), contract::version(11));
-    let head = (format >= FIRST_FORMAT_WITH_HEADS).then(|| (SLOT, b"head".to_vec()));
+    let head = (format >= FIRST_FORMAT_WITH_HEADS).then(|| (SLOT.into(), b"head".to_vec()));
     assert_eq!(fx.store.take_heads(), head.as_slice());
     fx.now = expires_at;
     assert_eq!(fx.read(b"expiring").unwrap(), None);

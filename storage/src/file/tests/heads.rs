@@ -30,7 +30,8 @@ fn with_heads() -> (Fixture, SimulatedDisk) {
 fn heads_survive_compaction_clears_and_restarts() {
     let (mut fx, disk) = with_heads();
     for round in 0..6 {
-        let segment = |fx: &Fixture| fx.store.log.file(fx.store.heads[&KEPT].location.file).id;
+        let segment =
+            |fx: &Fixture| fx.store.log.file(fx.store.heads[&KEPT.into()].location.file).id;
         let before = segment(&fx);
         overwrite(&mut fx, &disk);
         fx.store.clear(fx.store.version_max()).unwrap();
@@ -41,7 +42,7 @@ fn heads_survive_compaction_clears_and_restarts() {
         }
         fx = fx.crash(&disk);
         assert_eq!(fx.recovered.has_checkpoint, round % 2 == 0);
-        assert_eq!(fx.store.take_heads(), [(KEPT, b"new".to_vec())]);
+        assert_eq!(fx.store.take_heads(), [(KEPT.into(), b"new".to_vec())]);
     }
 }
 
@@ -55,14 +56,14 @@ fn heads_survive_another_token_key() {
     disk.crash();
     let options = Options { token_key, ..contract::options(Tombstones::Keep) };
     let (mut store, _) = FileStorage::open(disk, small_options(), &options, START).unwrap();
-    assert_eq!(store.take_heads(), [(KEPT, b"new".to_vec())]);
+    assert_eq!(store.take_heads(), [(KEPT.into(), b"new".to_vec())]);
 }
 
 #[test]
 fn damaged_head_is_reported_until_replaced() {
     for is_compacted in [false, true] {
         let (mut fx, disk) = with_heads();
-        let Location { file, offset } = fx.store.heads[&KEPT].location;
+        let Location { file, offset } = fx.store.heads[&KEPT.into()].location;
         // Live data keeps compaction away from the file.
         fx.set(b"large", &[7; 40_000]);
         fx.store.close();
@@ -98,7 +99,7 @@ fn full_disk_keeps_accepting_heads() {
     }
     // Each commit takes a block, so these heads take many times the capacity.
     for _ in 0..1_000 {
-        while let Err(error) = fx.store.put_head(KEPT, Some(&[7; 150])) {
+        while let Err(error) = fx.store.put_head(KEPT.into(), Some(&[7; 150])) {
             fx.wait_if_busy(error);
         }
         fx.commit();
@@ -138,5 +139,31 @@ fn recovered_head_implies_writes_in_earlier_segments() {
         for (_, head) in fx.store.take_heads() {
             assert!((0..=head[0]).all(|key| fx.read(&[key]).unwrap().is_some()), "seed {seed}");
         }
+    }
+}
+
+#[test]
+fn parts_count_together_towards_the_limit() {
+    let (mut fx, disk) = Fixture::new(1);
+    fx.run_until_idle(&disk);
+    fx.store.set_memory_limit(Some(2 << 20), Eviction::Refuse);
+    contract::replication::check_growth_of_parts(&mut fx.store);
+}
+
+#[test]
+fn parts_are_recovered_beside_their_head() {
+    for is_clean in [false, true] {
+        let (mut fx, disk) = with_heads();
+        let [first, last] = [1, u16::MAX].map(|part| HeadKey { part, slot: KEPT });
+        for (key, part) in [(first, Some(&b"a"[..])), (last, Some(b"b")), (first, None)] {
+            fx.run_until_idle(&disk);
+            fx.store.put_head(key, part).unwrap();
+        }
+        overwrite(&mut fx, &disk);
+        if is_clean {
+            fx.store.close();
+        }
+        let heads = fx.crash(&disk).store.take_heads();
+        assert_eq!(heads, [(KEPT.into(), b"new".to_vec()), (last, b"b".to_vec())]);
     }
 }

@@ -22,6 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::harness::*;
+use gridkv_cluster::Slot;
+
 use super::log::FileState;
 use super::*;
 use crate::backend::parts::*;

@@ -143,13 +143,15 @@ impl MemoryStorage {
 
     /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is
     /// evicted, and its deletions count as freed memory.
+    /// Returns the growth of the batch, including the `earlier_bytes` of its other parts.
     pub(super) fn reserve_batch_memory(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
+        earlier_bytes: i64,
         now: WallTime,
-    ) -> Result<(), Error> {
+    ) -> Result<i64, Error> {
         if self.memory_bytes_max.is_none() || self.shrinks_collection(mutations) {
-            return Ok(());
+            return Ok(earlier_bytes);
         }
         let (mut added, mut freed, mut growth) = (0_u64, 0, 0);
         for (token, mutation) in mutations {
@@ -171,13 +173,10 @@ impl MemoryStorage {
         }
         let mut protected: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
         protected.sort_unstable();
-        let result = self.evict_to_fit(
-            (added + growth).saturating_sub(freed),
-            self.write_limit(),
-            &protected,
-            now,
-        );
-        result.map(drop).map_err(|error| self.wait_for_space(error, &protected, now))
+        let bytes = earlier_bytes.saturating_add_unsigned(added).saturating_sub_unsigned(freed);
+        let needed_bytes = growth.saturating_add_signed(bytes);
+        let result = self.evict_to_fit(needed_bytes, self.write_limit(), &protected, now);
+        result.map(|_| bytes).map_err(|error| self.wait_for_space(error, &protected, now))
     }
 
     /// Returns true if a batch changes a collection without adding bytes. Entries may move between

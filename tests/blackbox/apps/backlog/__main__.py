@@ -35,7 +35,6 @@ class Matrix:
             cluster.delay_links(options.delay / 1000)
         flags = UNTUNED | dict(cores=CORES if setup == "node" else 1, pinned="false")
         if options.patient:
-            # A large commit blocks the event loop, which also answers the probes of the failure detector.
             flags |= dict(script_timeout="60s") | (PATIENT | dict(probe_interval="3s") if cluster.size > 1 else {})
         nodes = cluster.start(hosts=hosts, **flags)
         self.databases = {name: 0 if setup == "node" else i for i, name in enumerate(options.libraries, 1)}

@@ -1,332 +1,20 @@
-//! Three replicas of one slot, whose stores are maps and whose messages a test delivers.
+//! Three replicas of one slot, whose messages a test delivers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use smallvec::SmallVec;
-
-use crate::anti_entropy::TokenRange;
+use super::replica::{Client, Op, Replica, TOKEN};
+use crate::leader::Head;
 use crate::leader::slots::*;
-use crate::leader::{
-    Command, CommandOutcome, CommandPacker, CommandResult, Head, HeadState, Records,
-};
 use crate::quorum::{Config, Coordinator, QuorumConfig, ReplicaState};
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
 use crate::topology::tests::topology;
-use crate::wire::codec::Packed;
-use crate::{HybridClock, Instant, Mutation, Timestamp, Token, Version, WallTime};
+use crate::{HybridClock, Instant, Timestamp, Token, WallTime};
 
 pub(super) const SLOT: Slot = Token::MIN.slot();
 pub(super) const KEY: &[u8] = b"k";
-const TOKEN: Token = Token(1);
-
-type Outcome<T = ()> = Result<T, RecordError>;
-type Entry = (Version, Option<Vec<u8>>);
-
-/// The commands, all on [`KEY`]. `Append` adds an `x`, and each returns the new value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Op {
-    Get,
-    Append,
-    /// Like `Append`, once [`Replica::steps_left`] is 0.
-    SlowAppend,
-}
-
-pub(super) struct Client {
-    op: Op,
-    arrived_at: Instant,
-    reply: Vec<u8>,
-}
-
-impl Request for Client {
-    type Attempt = bool;
-
-    fn arrived_at(&self) -> Instant {
-        self.arrived_at
-    }
-
-    fn may_write(&self) -> bool {
-        self.op != Op::Get
-    }
-
-    fn memory_bytes(&self) -> usize {
-        1
-    }
-
-    fn attempt(&self) -> &bool {
-        &false
-    }
-}
-
-impl Attempt for bool {
-    fn is_suspended(&self) -> bool {
-        *self
-    }
-
-    fn has_restarted(&self) -> bool {
-        false
-    }
-
-    fn pending_work(&self) -> usize {
-        0
-    }
-}
-
-impl Writes for Option<Entry> {
-    fn is_empty(&self) -> bool {
-        self.is_none()
-    }
-
-    fn contains(&self, _: Token, _: &[u8]) -> bool {
-        self.is_some()
-    }
-
-    fn put(&mut self, _: Token, mutation: &Mutation<'_>) {
-        *self = Some((mutation.version, mutation.value.map(<[u8]>::to_vec)));
-    }
-
-    fn mutations(&self) -> SmallVec<[(Token, Mutation<'_>); 2]> {
-        self.iter()
-            .map(|(version, value)| (TOKEN, Mutation::new(KEY, value.as_deref(), *version)))
-            .collect()
-    }
-
-    fn is_consumer(&self) -> bool {
-        false
-    }
-}
-
-/// A host with one key.
-#[derive(Default)]
-pub(super) struct Replica {
-    pub(super) record: Option<Entry>,
-    /// While it is set, nothing becomes durable.
-    pub(super) is_disk_stalled: bool,
-    pub(super) steps_left: usize,
-    pub(super) results: Vec<Result<String, Failure>>,
-    /// The number of commands that have run to their end here.
-    pub(super) run_count: usize,
-    /// The number of times that a forwarded command was decoded.
-    pub(super) decoded_count: usize,
-    has_hold: bool,
-    is_waiting: bool,
-    current: Current,
-    effects: Box<Effects<Option<Entry>>>,
-}
-
-impl Replica {
-    fn run(&mut self, op: Op, step: Step, reply: &mut Vec<u8>) -> Ran {
-        if matches!(&self.current, Current::Fetched(tokens) if !tokens.contains(&TOKEN)) {
-            KEY.pack(&mut self.effects.missing);
-            return Ran::Waiting;
-        }
-        if step.is_lookahead || (op == Op::SlowAppend && self.steps_left > 0) {
-            return Ran::Waiting;
-        }
-        self.run_count += 1;
-        let (version, value) =
-            self.effects.writes.clone().or_else(|| self.record.clone()).unwrap_or_default();
-        if version > Version::ZERO && !version.is_from_leader() {
-            self.effects.witnesses.push((TOKEN, KEY.into()));
-        }
-        *reply = value.unwrap_or_default();
-        if op == Op::Get {
-            return Ran::Read;
-        }
-        reply.push(b'x');
-        self.effects.writes = Some((step.version, Some(reply.clone())));
-        Ran::Wrote
-    }
-}
-
-impl Store for Replica {
-    const KEY_BYTES_MAX: usize = 16;
-
-    fn token(&self, _: &[u8]) -> Token {
-        TOKEN
-    }
-
-    fn stored_record<'a>(&'a mut self, _: Token, _: &'a [u8]) -> Outcome<Option<Mutation<'a>>> {
-        Ok(self.record.mutations().pop().map(|it| it.1))
-    }
-
-    fn stored_version(&mut self, _: Token, _: &[u8]) -> Outcome<Version> {
-        Ok(self.record.as_ref().map_or(Version::ZERO, |it| it.0))
-    }
-
-    fn has_value(&mut self, _: Token, _: &[u8]) -> Outcome<bool> {
-        Ok(matches!(self.record, Some((_, Some(_)))))
-    }
-
-    fn scan_versions(
-        &mut self,
-        _: TokenRange,
-        _: usize,
-        visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        self.record.iter().for_each(|it| visit(TOKEN, it.0));
-        None
-    }
-
-    fn admit(&mut self, _: &[(Token, Mutation<'_>)], _: bool) -> Outcome {
-        Ok(())
-    }
-
-    fn apply<'m>(
-        &mut self,
-        records: impl Iterator<Item = (Token, Mutation<'m>)>,
-        horizon: Version,
-    ) -> Outcome {
-        for (token, record) in records {
-            if record.version > horizon.max(self.stored_version(token, KEY)?) {
-                self.record.put(token, &record);
-            }
-        }
-        Ok(())
-    }
-
-    fn repair(&mut self, records: &[(Token, Mutation<'_>)], horizon: Version) -> Outcome {
-        self.apply(records.iter().copied(), horizon)
-    }
-
-    fn put_head(&mut self, _: Option<&HeadState<'_>>) -> Outcome {
-        Ok(())
-    }
-
-    fn has_log(&self) -> bool {
-        true
-    }
-
-    fn hold_for_key(&mut self, _: Token, _: &[u8]) {
-        self.has_hold = true;
-    }
-
-    fn hold_for_log(&mut self) {
-        self.has_hold = true;
-    }
-
-    fn take_hold(&mut self) -> Option<SyncPoint> {
-        std::mem::take(&mut self.has_hold).then_some(SyncPoint { shard: 0, position: 0 })
-    }
-
-    fn start_waits(&mut self) -> usize {
-        self.is_waiting = true;
-        1
-    }
-
-    fn discard_waits(&mut self) {}
-
-    fn is_read_batch_full(&mut self) -> bool {
-        false
-    }
-
-    fn lack_of_space(&mut self) -> Option<Reason> {
-        None
-    }
-
-    fn is_corrupt(&mut self) -> bool {
-        false
-    }
-}
-
-impl Host for Replica {
-    type Request = Client;
-    type Writes = Option<Entry>;
-
-    fn batch_work(_: usize, bytes: usize) -> usize {
-        bytes
-    }
-
-    fn is_budget_spent(&self) -> bool {
-        false
-    }
-
-    fn begin_batch(&mut self, current: Current) {
-        self.current = current;
-    }
-
-    fn run_local(&mut self, client: &mut Client, step: Step) -> Ran {
-        self.run(client.op, step, &mut client.reply)
-    }
-
-    fn resume(&mut self, _: &mut bool, _: Step) -> bool {
-        self.steps_left > 0
-    }
-
-    fn run_remote<'a, 'r>(
-        &mut self,
-        (command, commands): (Command<'a>, &'a [u8]),
-        is_suspended: &mut bool,
-        step: Step,
-        reply: &'r mut Vec<u8>,
-    ) -> (Ran, CommandResult<'r>) {
-        let Command::Client { args, .. } = command else { panic!("no closure is forwarded") };
-        let number = args.iter().next().unwrap().resolve(commands).unwrap()[0];
-        let ran = self.run([Op::Get, Op::Append, Op::SlowAppend][usize::from(number)], step, reply);
-        (*is_suspended, self.decoded_count) = (self.steps_left > 0, self.decoded_count + 1);
-        (ran, CommandResult { version: step.version, outcome: CommandOutcome::Reply(reply) })
-    }
-
-    fn is_batch_full(&mut self) -> bool {
-        false
-    }
-
-    fn end_batch(&mut self) -> (Current, Box<Effects<Option<Entry>>>) {
-        (std::mem::take(&mut self.current), std::mem::take(&mut self.effects))
-    }
-
-    fn recycle(&mut self, _: Box<Effects<Option<Entry>>>) {}
-
-    fn forward(&mut self, client: &mut Client, _: NodeId, out: &mut CommandPacker<'_>) -> bool {
-        out.push_client(false, false, &[&[client.op as u8]]);
-        true
-    }
-
-    fn complete(
-        &mut self,
-        client: Client,
-        _: NodeId,
-        result: Option<CommandResult<'_>>,
-        _: &mut bool,
-    ) -> Option<Client> {
-        let reply = match result {
-            Some(CommandResult { outcome: CommandOutcome::Reply(reply), .. }) => reply.to_vec(),
-            _ => client.reply,
-        };
-        self.results.push(Ok(String::from_utf8(reply).unwrap()));
-        None
-    }
-
-    fn fail(&mut self, _: Client, failure: Failure) {
-        self.results.push(Err(failure));
-    }
-
-    fn log_commit(&mut self, _: Records<'_>) -> usize {
-        0
-    }
-
-    fn on_fetched<'k>(&mut self, _: impl Iterator<Item = &'k [u8]>) {}
-
-    fn ensure_merged(&mut self, _: NodeId, _: Instant) -> bool {
-        false
-    }
-
-    fn is_recovered(&self) -> bool {
-        false
-    }
-
-    fn is_shared(&mut self) -> bool {
-        false
-    }
-
-    fn share_lease(&mut self, _: Option<Lease>) {}
-
-    fn take_lease_use(&mut self) -> bool {
-        false
-    }
-}
 
 pub(super) struct Member {
     pub(super) id: NodeId,
@@ -412,9 +100,7 @@ impl Trio {
     }
 
     pub(super) fn submit(&mut self, at: usize, op: Op) -> &mut Self {
-        self.members[at]
-            .slots
-            .submit(SLOT, Client { op, arrived_at: self.now.at, reply: Vec::new() });
+        self.members[at].slots.submit(SLOT, Client::new(op, self.now.at));
         self.drain(at);
         self
     }
@@ -501,6 +187,17 @@ impl Trio {
         self.receive(from, to, 7, message);
         let at = self.in_flight.iter().position(|it| it.to == from && it.id == 7)?;
         self.in_flight.remove(at)
+    }
+
+    /// Replaces the slots of a member with those in its log. Returns false if the head is incomplete.
+    pub(super) fn restart(&mut self, at: usize) -> bool {
+        let Member { host, slots, .. } = &mut self.members[at];
+        let parts: Vec<_> = host.log.range(1..).map(|(number, it)| (*number, it.clone())).collect();
+        (*slots, host.is_waiting) = (Slots::new(self.now.at.as_nanos()), false);
+        let is_valid =
+            slots.load_head(SLOT, host.log.get(&0).map(Vec::as_slice), &parts, |_| TOKEN);
+        slots.watch_all_heads(self.now);
+        is_valid
     }
 
     /// Stores a plain write on one member.

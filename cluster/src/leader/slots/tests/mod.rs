@@ -2,10 +2,13 @@
 //! the coordinator and the replica, in `quorum/tests`, and that for quorums of two sets (M1) too.
 
 mod kit;
+mod large;
+mod replica;
 
 use std::time::Duration;
 
-use self::kit::{KEY, Op, SLOT, Sent, Trio, without};
+use self::kit::{KEY, SLOT, Sent, Trio, without};
+use self::replica::Op;
 use super::{Address, Event, Failure, Sender};
 use crate::leader::{Ballot, Decline, Group, LeaderBatch, Message, Term};
 use crate::quorum::ReplicaState;
@@ -82,8 +85,14 @@ fn c4_history_commits_an_open_batch() {
         let (ballot, mut history) = (Ballot { term: term(&trio, 5, 2), sequence: 0 }, Vec::new());
         pack_all(&mut history, is_in_history.then_some(trio.head(1).accepted()));
         let (history, time) = (List::new(&history), trio.head(1).batch().time);
-        let batch =
-            LeaderBatch { id: ballot, time, history, receipts: List::EMPTY, records: List::EMPTY };
+        let batch = LeaderBatch {
+            id: ballot,
+            time,
+            history,
+            receipts: List::EMPTY,
+            parts: None,
+            records: List::EMPTY,
+        };
         trio.ask(2, 1, &Message::Accept { ballot, batch }).unwrap();
         assert_eq!(trio.value(1), if is_in_history { "xx" } else { "x" });
     }
@@ -247,6 +256,7 @@ fn g2_batch_below_the_fence_is_rejected() {
         let (ballot, mut records) = (Ballot { term: term(&trio, 1, 0), sequence: 1 }, Vec::new());
         Mutation::new(KEY, Some(b"v"), Version { timestamp, ..version }).pack(&mut records);
         let batch = LeaderBatch {
+            parts: None,
             id: ballot,
             time: timestamp,
             history: List::EMPTY,

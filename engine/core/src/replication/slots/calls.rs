@@ -61,7 +61,6 @@ impl RemoteTask {
 impl SlotRequest {
     /// Appends the request as a command. Returns false if it will probably end its group.
     pub(super) fn pack(&mut self, shards: &mut Shards, out: &mut CommandPacker<'_>) -> bool {
-        self.attempt = Default::default();
         match &self.request {
             _ if !self.conditional.is_empty() => {}
             ReplicatedRequest::Client { request, .. } => {
@@ -101,7 +100,16 @@ impl SlotRequest {
         is_slot_reserved: &mut bool,
     ) -> Option<Result<Version>> {
         let is_conditional = !self.conditional.is_empty();
+        let mut long_reply = std::mem::take(&mut self.reply_start);
         let (new_part, bytes) = match outcome {
+            CommandOutcome::Reply(bytes) if !long_reply.is_empty() => {
+                long_reply.extend_from_slice(bytes);
+                if let ReplicatedRequest::Client { part, out, .. } = &mut self.request {
+                    (*part, *out) = (PartOutcome::Reply, long_reply);
+                    return Some(Ok(version));
+                }
+                (PartOutcome::Reply, &long_reply[..])
+            }
             CommandOutcome::Reply(bytes) => (PartOutcome::Reply, bytes),
             CommandOutcome::Count(counts) => (PartOutcome::Count(counts), &[][..]),
             CommandOutcome::Failed(text) => (PartOutcome::Failed, text),
@@ -212,7 +220,6 @@ impl SlotRequest {
     /// Passes records to the task, and packs what it needs next, or its effect.
     fn step_task(&mut self, view: &mut View, records: Records<'_>) {
         let (mut reads, mut writes) = (Vec::new(), Vec::new());
-
         if let Some(mut remote) = self.remote.take() {
             // A step that has only paused has asked for the call's key, which it may have read earlier.
             if !std::mem::take(&mut remote.is_paused) {

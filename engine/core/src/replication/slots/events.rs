@@ -1,6 +1,7 @@
 //! Passes requests, messages, timers and the progress of the stores to the slots, and sends their
 //! messages.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use arrayvec::ArrayVec;
@@ -8,7 +9,7 @@ use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::slots::{
     Address, ENVELOPE_BYTES, ENVELOPE_ID, Event, Node, Sender, SyncPoint,
 };
-use gridkv_cluster::leader::{Decline, Head, HeadState, Message};
+use gridkv_cluster::leader::{Decline, Head, HeadState, LeaderBatch, Message};
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{OpError, admit_anti_entropy};
 use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, first_token};
@@ -67,19 +68,17 @@ impl Replication {
 
     /// Takes the heads from freshly opened stores. Returns false if one of them is invalid.
     pub(in crate::replication) fn load_heads(&mut self, shards: &mut Shards) -> bool {
-        let heads: Vec<_> = shards.iter_mut().flat_map(|it| it.store_mut().take_heads()).collect();
+        let mut slots = BTreeMap::<Slot, (Option<Vec<u8>>, Vec<_>)>::new();
+        for (key, bytes) in shards.iter_mut().flat_map(|it| it.store_mut().take_heads()) {
+            let (head, parts) = slots.entry(key.slot).or_default();
+            if key.part == 0 { *head = Some(bytes) } else { parts.push((key.part, bytes)) }
+        }
         let mut are_valid = true;
-        for (slot, bytes) in heads {
-            let Some(head) = HeadState::unpack(&mut &bytes[..]) else {
-                are_valid = false;
-                continue;
-            };
-            let records =
-                head.batch.records.iter().map(|it| (shards.token_key().token(it.key), it));
-            self.slots.load_head(slot, &head, &records.collect::<Vec<_>>());
-            if !head.batch.records.is_empty() {
-                self.advance_clock(head.batch.time);
-            }
+        for (slot, (head, parts)) in slots {
+            let token = |key: &[u8]| shards.token_key().token(key);
+            are_valid &= self.slots.load_head(slot, head.as_deref(), &parts, token);
+            let batch = self.slots.head(slot).map(Head::batch).filter(LeaderBatch::has_records);
+            batch.map(|it| it.time).into_iter().for_each(|time| self.advance_clock(time));
         }
         are_valid
     }
@@ -273,7 +272,7 @@ impl Replication {
         }
         // One of the two nodes has an outdated topology.
         let rejection = match message {
-            Message::Forward(_) => Message::Declined {
+            Message::Forward(_) | Message::Offer { .. } => Message::Declined {
                 reason: Decline::Failed(OpError::Refused(Reason::Epoch)),
                 is_in_doubt: false,
             },
@@ -386,14 +385,14 @@ impl Replication {
         &mut self,
         now: Now,
         shards: &mut Shards,
-        id: u64,
+        (node, id): (NodeId, u64),
         archive: &[u8],
     ) {
         if let Ok(record) = mutation::access(archive)
             && let Some(token) = first_token(&record).filter(|token| shards.owns(*token))
             && let Some(head) = HeadState::unpack(&mut record.value.unwrap_or_default())
         {
-            let sender = Sender { node: NodeId::default(), reply_to: Address::AntiEntropy };
+            let sender = Sender { node, reply_to: Address::AntiEntropy };
             self.handle_slot(
                 now,
                 shards,

@@ -1,5 +1,6 @@
 //! Runs the commands that wait at a leader, with the same code as on a standalone node.
 
+use bytes::Bytes;
 use gridkv_cluster::leader::slots::{Ran, Step};
 use gridkv_cluster::leader::{Argument, Command, CommandOutcome, CommandResult, Records};
 use gridkv_cluster::wire::codec::{List, Packed};
@@ -33,7 +34,8 @@ impl SlotHost<'_> {
         let view = self.view();
         view.budget().add(WorkBudget::REQUEST);
         view.batch.start_command(step.version);
-        view.batch.is_lookahead = step.is_lookahead;
+        (view.batch.is_lookahead, view.batch.needs_receipt) =
+            (step.is_lookahead, step.needs_receipt);
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
         let attempt = if step.is_first { attempt } else { &mut Attempt::default() };
@@ -45,6 +47,7 @@ impl SlotHost<'_> {
         let keeps_writes = !must_wait && !has_failed && checked.is_ok();
         view.end_savepoint(savepoint, keeps_writes);
         view.batch.has_written &= keeps_writes;
+        view.batch.has_parts &= keeps_writes;
         view.batch.is_lookahead = false;
         if must_wait {
             return (Ran::Waiting, Ok(Version::ZERO));
@@ -73,7 +76,7 @@ impl SlotHost<'_> {
 
     pub(super) fn execute_remote<'a, 'r>(
         &mut self,
-        (command, commands): (Command<'a>, &'a [u8]),
+        (command, commands, buffer): (Command<'a>, &'a [u8], Option<&Bytes>),
         attempt: &mut Attempt,
         step: Step,
         reply: &'r mut Vec<u8>,
@@ -82,7 +85,7 @@ impl SlotHost<'_> {
         let (ran, version) = self.run_command(step, attempt, |shards, attempt| {
             outcome = match command {
                 Command::Client { is_resp3, args, .. } => {
-                    run_client(shards, attempt, is_resp3, (args, commands), reply)
+                    run_client(shards, attempt, is_resp3, (args, commands, buffer), reply)
                 }
                 Command::Conditional { reads, writes, .. } => {
                     run_conditional(shards.by_token(token), reads, writes, reply)
@@ -115,7 +118,7 @@ fn run_client<'a>(
     shards: &mut Shards,
     attempt: &mut Attempt,
     is_resp3: bool,
-    (args, commands): (List<'a, Argument<'a>>, &'a [u8]),
+    (args, commands, buffer): (List<'a, Argument<'a>>, &'a [u8], Option<&Bytes>),
     reply: &mut Vec<u8>,
 ) -> Result<CommandOutcome<'static>> {
     let args: Option<SmallVec<[&[u8]; 8]>> = args.iter().map(|it| it.resolve(commands)).collect();
@@ -133,7 +136,7 @@ fn run_client<'a>(
         return Err(Error::WrongShard);
     }
     let protocol = if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-    Ok(match (KeyRequest { command, token, args, protocol }).run(shards, attempt, reply) {
+    Ok(match (KeyRequest { command, token, args, buffer, protocol }).run(shards, attempt, reply) {
         PartOutcome::Reply => CommandOutcome::Reply(&[]),
         PartOutcome::Count(counts) => CommandOutcome::Count(counts),
         PartOutcome::Failed | PartOutcome::Wait => CommandOutcome::Failed(&[]),

@@ -1,16 +1,19 @@
 //! A core as the [`Host`] of one slot.
 
+use bytes::Bytes;
 use gridkv_cluster::anti_entropy::{AntiEntropy, TokenRange};
 use gridkv_cluster::leader::slots::{
-    self, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
+    self, Attempt as _, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
 };
-use gridkv_cluster::leader::{Command, CommandPacker, CommandResult, HeadState, Lease, Records};
+use gridkv_cluster::leader::{
+    Ballot, Command, CommandPacker, CommandResult, HeadState, Lease, Records, StoredPart,
+};
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::codec::List;
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Instant, Mutation, NodeId, Slot, Token, Version};
-use gridkv_storage::Reserve;
 use gridkv_storage::sync_log::SyncLog;
+use gridkv_storage::{HeadKey, Reserve};
 use smallvec::SmallVec;
 
 use super::{HostState, SlotRequest};
@@ -18,12 +21,16 @@ use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::exec::attempt::{Attempt, batch_work};
 use crate::replication::LookupStats;
+use crate::replication::request::ReplicatedRequest;
 use crate::replication::traces::{SpanOutcome, SpanPart, Tracer};
+use crate::resp::Protocol;
 use crate::shard::view::write_set::WriteSet;
 use crate::shard::{Key, Role, Shards, Store, View};
 
 /// No command is added to a batch whose values or replies have reached this size.
 const BATCH_BYTES: usize = 1 << 20;
+/// A piece has at least this many bytes, however short the time slice is.
+const PIECE_BYTES_MIN: usize = 64;
 /// The buffers of a batch with more values are not reused.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
@@ -54,6 +61,14 @@ impl SlotHost<'_> {
     #[inline]
     fn store(&mut self) -> &mut Store {
         self.view().store()
+    }
+
+    #[inline]
+    fn on_forward(&mut self, request: &mut SlotRequest, to: NodeId) {
+        self.state.forwarded_count += 1;
+        request.attempt = Attempt::default();
+        let span = SpanPart::Forwarded(request.op.0, to);
+        self.traces.begin(self.now, span, request.request.name(), request.request.key());
     }
 }
 
@@ -93,6 +108,15 @@ impl slots::Store for SlotHost<'_> {
         self.store().admit_batch(records, if is_consumer { Role::Consumer } else { Role::Producer })
     }
 
+    fn admit_growth(
+        &mut self,
+        part: &[(Token, Mutation<'_>)],
+        earlier: i64,
+        is_consumer: bool,
+    ) -> Result<i64> {
+        self.store().admit_growth(part, earlier, is_consumer)
+    }
+
     fn apply<'m>(
         &mut self,
         records: impl Iterator<Item = (Token, Mutation<'m>)>,
@@ -107,7 +131,13 @@ impl slots::Store for SlotHost<'_> {
 
     #[inline]
     fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Result {
-        self.shards.store(self.slot.first()).put_head(self.slot, head)
+        self.shards.store(self.slot.first()).put_head(self.slot.into(), head)
+    }
+
+    fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result {
+        self.shards
+            .store(self.slot.first())
+            .put_head(HeadKey { part: number, slot: self.slot }, part)
     }
 
     fn has_log(&self) -> bool {
@@ -129,6 +159,11 @@ impl slots::Store for SlotHost<'_> {
     fn start_waits(&mut self) -> usize {
         let waits = self.shards.take_next_waits(self.state.tickets.entry(self.slot).or_default());
         waits.into_iter().filter(|it| self.state.waits.insert(*it, self.slot).is_none()).count()
+    }
+
+    fn pause(&mut self) -> RecordError {
+        self.store().pause();
+        RecordError::Busy
     }
 
     fn discard_waits(&mut self) {
@@ -156,11 +191,16 @@ impl Host for SlotHost<'_> {
         batch_work(count, bytes)
     }
 
+    fn piece_bytes(&mut self) -> usize {
+        self.view().slice.piece_work().max(PIECE_BYTES_MIN)
+    }
+
     fn is_budget_spent(&self) -> bool {
         self.state.spent >= WorkBudget::PER_ITERATION
     }
 
-    fn begin_batch(&mut self, current: Current) {
+    fn begin_batch(&mut self, current: Current, last: Ballot) {
+        self.view().batch.last = last;
         (self.spent_before, self.reply_bytes) = (self.shards.budget().spent(), 0);
         let writes = std::mem::take(&mut self.state.effects.get_or_insert_default().writes);
         self.shards.by_token(self.slot.first()).begin_batch(self.slot, current, writes);
@@ -176,7 +216,7 @@ impl Host for SlotHost<'_> {
 
     fn run_remote<'a, 'r>(
         &mut self,
-        command: (Command<'a>, &'a [u8]),
+        command: (Command<'a>, &'a [u8], Option<&Bytes>),
         attempt: &mut Attempt,
         step: Step,
         reply: &'r mut Vec<u8>,
@@ -187,6 +227,7 @@ impl Host for SlotHost<'_> {
     fn is_batch_full(&mut self) -> bool {
         self.state.spent + self.shards.budget().spent() - self.spent_before
             >= WorkBudget::PER_ITERATION
+            || self.view().batch.is_closed
             || self.view().write_set_bytes() + self.reply_bytes >= BATCH_BYTES
     }
 
@@ -195,6 +236,7 @@ impl Host for SlotHost<'_> {
         let (mut effects, view) = (self.state.effects.take().unwrap_or_default(), self.view());
         let current;
         (current, effects.writes) = view.end_batch();
+        effects.has_parts = view.batch.has_parts;
         std::mem::swap(&mut effects.missing, &mut view.batch.missing);
         std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
         std::mem::swap(&mut effects.absent, &mut view.batch.absent);
@@ -214,10 +256,13 @@ impl Host for SlotHost<'_> {
         to: NodeId,
         out: &mut CommandPacker<'_>,
     ) -> bool {
-        self.state.forwarded_count += 1;
-        let span = SpanPart::Forwarded(request.op.0, to);
-        self.traces.begin(self.now, span, request.request.name(), request.request.key());
+        self.on_forward(request, to);
         request.pack(self.shards, out)
+    }
+
+    fn forward_in_pieces(&mut self, request: &mut SlotRequest, to: NodeId) -> bool {
+        self.on_forward(request, to);
+        matches!(&request.request, ReplicatedRequest::Client { request, .. } if request.protocol() == Protocol::Resp3)
     }
 
     #[inline]
@@ -236,6 +281,12 @@ impl Host for SlotHost<'_> {
             );
             request.on_result(self.now, self.shards, result, is_reserved)
         } else {
+            if let Some(mut reply) = request.attempt.take_reply()
+                && let ReplicatedRequest::Client { out, .. } = &mut request.request
+            {
+                reply.append(out);
+                *out = reply;
+            }
             let lost = || Err(Error::Unknown { why: OpError::NoLeader });
             Some(request.local_result.take().map_or_else(lost, |it| it.map_err(|error| *error)))
         };

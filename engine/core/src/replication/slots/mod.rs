@@ -43,6 +43,8 @@ pub(super) struct SlotRequest {
     pub(super) local_result: Option<Result<Version, Box<Error>>>,
     /// The packed effect of the last execution of an API call on another leader's records.
     pub(super) conditional: Vec<u8>,
+    /// The start of a long reply, which has arrived in pieces.
+    pub(super) reply_start: Vec<u8>,
 }
 
 impl Request for SlotRequest {
@@ -58,6 +60,15 @@ impl Request for SlotRequest {
 
     fn memory_bytes(&self) -> usize {
         self.request.memory_bytes()
+    }
+
+    fn argument(&self, index: usize) -> Option<&[u8]> {
+        let ReplicatedRequest::Client { request, .. } = &self.request else { return None };
+        request.name_or_arg(index)
+    }
+
+    fn start_reply(&mut self, bytes: Vec<u8>) {
+        self.reply_start = bytes;
     }
 
     fn attempt(&self) -> &Attempt {

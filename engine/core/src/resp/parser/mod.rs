@@ -80,6 +80,18 @@ impl Parser {
         self.partial.as_ref().map_or(0, |partial| partial.input_len_min)
     }
 
+    /// Like [`Parser::announced_len`], but assumes that the remaining arguments are slightly longer
+    /// than the earlier ones.
+    pub fn expected_len(&self) -> usize {
+        let Some(PartialRequest { cursor, args, input_len_min: len }) = self.partial.as_deref()
+        else {
+            return 0;
+        };
+        let average = len / (args.len() + 1);
+        let later_count = cursor.args_left.saturating_sub(1);
+        len.saturating_add(later_count.saturating_mul(average + average / 4))
+    }
+
     /// Returns the index and announced length of the argument that is being received, and the
     /// command name. Returns `None` until both the name and the length have arrived. `input` must
     /// be the input of the last call of [`Parser::parse`].

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use gridkv_cluster::leader::Ballot;
 use gridkv_cluster::leader::slots::{Current, KeyList};
 use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
@@ -12,7 +13,7 @@ use gridkv_storage::{Accepted, Record};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::suspension::PART_WORK;
+use super::suspension::{PART_WORK, STEP_WORK};
 use super::task_reads::Usage;
 use super::write_set::WriteSet;
 use super::{Overlay, View};
@@ -33,6 +34,14 @@ pub(crate) struct BatchAccess {
     /// Set while a batch is executed.
     slot: Option<Slot>,
     current: Current,
+    /// The ballot of the previous batch.
+    pub(crate) last: Ballot,
+    /// True if the first command has written in parts.
+    pub(crate) has_parts: bool,
+    /// True if no command may follow.
+    pub(crate) is_closed: bool,
+    /// See [`Step::needs_receipt`](gridkv_cluster::leader::slots::Step::needs_receipt).
+    pub(crate) needs_receipt: bool,
     /// The version for the writes of the running command.
     pub(crate) version: Version,
     /// The version of the record that it read last, and its token if that record had a value.
@@ -152,6 +161,7 @@ impl View {
     pub(crate) fn begin_batch(&mut self, slot: Slot, current: Current, writes: WriteSet) {
         self.resume_write_set(writes);
         (self.batch.slot, self.batch.current) = (Some(slot), current);
+        (self.batch.has_parts, self.batch.is_closed) = (false, false);
         self.batch.missing.clear();
         self.batch.witnesses.clear();
         self.batch.absent.clear();
@@ -236,6 +246,24 @@ impl View {
         Ok(self.store().stored_version(key).map_err(|_| Error::Busy)? == version)
     }
 
+    /// Returns true if the record of `key` has this version, or no value if there is none, and only
+    /// a leader's batch can change that. Unlike a read, it has no effect on the batch.
+    pub(crate) fn is_settled(&mut self, key: Key<'_>, version: Option<Version>) -> Result<bool> {
+        if !is_hidden(key.bytes) && !self.token_key.is_tagged(key.bytes) {
+            return Ok(false);
+        }
+        let Store { shard, missing, .. } = self.store();
+        Ok(match (shard.replica.store_mut().accepted(key.token, key.bytes), version) {
+            (Accepted::Unknown, _) => return Err(missing.need_record(key.token, key.bytes)),
+            (Accepted::Nothing, None) => true,
+            (Accepted::Deleted(found) | Accepted::Expired(found, _), None) => {
+                found.is_from_leader()
+            }
+            (found, Some(version)) => found.version() == Ok(version) && version.is_from_leader(),
+            (_, None) => false,
+        })
+    }
+
     /// Reads a record, as stored or decoded. An expired record is deleted, so that no later leader
     /// with a slower clock can return it.
     pub(crate) fn read_in_batch(
@@ -291,6 +319,9 @@ impl View {
     pub(crate) fn write_in_batch(&mut self, token: Token, mutation: Mutation<'_>) -> Result<bool> {
         self.batch.check(Key { bytes: mutation.key, token }, false)?;
         self.budget.add(mutation.key.len());
+        if mutation.value.is_some_and(|it| it.len() > STEP_WORK) {
+            self.charge_work(STEP_WORK)?;
+        }
         // A value that another node has computed may have expired on its way here.
         let is_expired = mutation.expires_at.is_some_and(|at| at <= self.now());
         let mutation =

@@ -25,13 +25,23 @@ pub(crate) struct TimeSlice {
     pub(crate) step_work: usize,
     /// The work that a removal may spend on freeing pages, before it detaches them instead.
     pub(crate) freeing_work: usize,
-    /// False while a replica may be too old to read a root with detached pages.
-    pub(crate) may_detach: bool,
+    /// False while a member may be too old for detached pages, parts and pieces.
+    pub(crate) is_protocol_current: bool,
 }
 
 impl TimeSlice {
     pub(super) const fn new(step_work: usize) -> Self {
-        Self { work_left: usize::MAX, step_work, freeing_work: step_work / 2, may_detach: true }
+        Self {
+            work_left: usize::MAX,
+            step_work,
+            freeing_work: step_work / 2,
+            is_protocol_current: true,
+        }
+    }
+
+    /// Returns the work of committing, or the bytes of sending, from which that takes several steps.
+    pub(crate) const fn piece_work(&self) -> usize {
+        self.step_work / 4
     }
 
     /// A call that exceeds the slice fails with [`Error::Busy`].

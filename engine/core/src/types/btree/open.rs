@@ -59,7 +59,11 @@ impl PageSource for View {
     }
 
     fn inline_page_count(&self) -> u64 {
-        if self.slice.may_detach { (self.slice.freeing_work / PAGE_WORK) as u64 } else { u64::MAX }
+        if self.slice.is_protocol_current {
+            (self.slice.freeing_work / PAGE_WORK) as u64
+        } else {
+            u64::MAX
+        }
     }
 
     fn may_wait(&self) -> bool {
