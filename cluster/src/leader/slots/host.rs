@@ -170,7 +170,7 @@ pub trait Host: Store {
         out: &mut CommandPacker<'_>,
     ) -> bool;
 
-    /// Like [`Host::forward`], for a request whose [arguments](Request::argument) are sent in pieces.
+    /// Like [`Host::forward`], for a request that is sent in pieces.
     /// Returns true if its client uses RESP3.
     fn forward_in_pieces(&mut self, request: &mut Self::Request, to: NodeId) -> bool;
 
@@ -225,6 +225,11 @@ pub trait Request {
 
     /// Returns the name of its command for index 0, and then the arguments. An API call has none.
     fn argument(&self, index: usize) -> Option<&[u8]>;
+
+    /// Returns the packed command of an API call that has run on this core, or nothing.
+    fn packed(&self) -> &[u8] {
+        &[]
+    }
 
     /// Supplies the start of its reply, which the next [`Host::complete`] continues.
     fn start_reply(&mut self, bytes: Vec<u8>);

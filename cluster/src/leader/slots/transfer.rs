@@ -89,6 +89,8 @@ pub(super) struct Upload {
 enum Source {
     /// The first request of this core. Its packed arguments have this size.
     Command { is_resp3: bool, bytes: usize, argument: usize },
+    /// The first request, which is already packed.
+    Packed,
     /// A reply, and its packed `Done`.
     Reply { bytes: Vec<u8>, message: Vec<u8> },
 }
@@ -97,18 +99,24 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Offers the first request as the group `id`, if it is long. Returns true if it is.
     pub(super) fn offer_command(&mut self, to: NodeId, id: u64) -> bool {
         let (piece_bytes, may_offer) = (self.host.piece_bytes(), self.has_long_requests());
-        let first = self.work.origin.requests.front_mut();
-        let Some(request) = first.filter(|it| may_offer && it.memory_bytes() > piece_bytes) else {
+        let Some(request) = self.work.origin.requests.front_mut().filter(|_| may_offer) else {
             return false;
         };
-        let args = (0..).map_while(|index| request.argument(index));
-        let bytes = args.map(|it| Argument::HEADER_BYTES + it.len()).sum();
+        let (mut bytes, is_packed) = (request.packed().len(), !request.packed().is_empty());
+        if !is_packed && request.memory_bytes() > piece_bytes {
+            let args = (0..).map_while(|index| request.argument(index));
+            bytes = args.map(|it| Argument::HEADER_BYTES + it.len()).sum();
+        }
         if bytes <= piece_bytes || u32::try_from(bytes).is_err() {
             return false;
         }
         probe!(true, "a command is sent in pieces");
         let is_resp3 = self.host.forward_in_pieces(request, to);
-        let source = Source::Command { is_resp3, bytes, argument: 0 };
+        let source = if is_packed {
+            Source::Packed
+        } else {
+            Source::Command { is_resp3, bytes, argument: 0 }
+        };
         self.offer((to, Address::of_replica(self.view, to, self.slot)), id, bytes, source);
         true
     }
@@ -189,23 +197,24 @@ impl<H: Host> SlotDriver<'_, H> {
             (self.host.piece_bytes(), upload);
         let (to, id, is_first) = (*to, *id, *next_index == 0);
         let mut append = |out: &mut Vec<u8>, bytes: &[u8]| {
-            let (start, end) = (*offset, bytes.len().min(*offset + size));
-            out.extend_from_slice(&bytes[start..end]);
+            let end = bytes.len().min(*offset + size);
+            out.extend_from_slice(bytes.get(*offset..end).unwrap_or_default());
             *offset = if end < bytes.len() { end } else { 0 };
             *offset == 0
         };
-        match source {
-            Source::Reply { bytes, message } => {
+        let origin = &self.work.origin;
+        let is_awaited =
+            origin.group.is_some_and(|it| it.id == id && it.target == Some(to) && !it.is_in_doubt);
+        let is_complete = match (source, origin.requests.front().filter(|_| is_awaited)) {
+            (Source::Reply { bytes, message }, _) => {
                 if append(out, bytes) {
                     *last = std::mem::take(message);
                 }
+                return;
             }
-            Source::Command { is_resp3, bytes, argument } => {
-                let origin = &mut self.work.origin;
-                let is_awaited = origin
-                    .group
-                    .is_some_and(|it| it.id == id && it.target == Some(to) && !it.is_in_doubt);
-                let Some(request) = origin.requests.front().filter(|_| is_awaited) else { return };
+            (_, None) => return,
+            (Source::Packed, Some(request)) => append(out, request.packed()),
+            (Source::Command { is_resp3, bytes, argument }, Some(request)) => {
                 if is_first {
                     Command::Client { is_resp3: *is_resp3, is_call: false, args: List::EMPTY }
                         .pack(out);
@@ -213,26 +222,25 @@ impl<H: Host> SlotDriver<'_, H> {
                     bytes.pack(out);
                     Argument::pack_header(request.argument(0).unwrap_or_default(), out);
                 }
-                while out.len() < size
-                    && append(out, request.argument(*argument).unwrap_or_default())
+                while let Some(current) = request.argument(*argument)
+                    && out.len() < size
+                    && append(out, current)
                 {
                     *argument += 1;
-                    let Some(next) = request.argument(*argument) else {
-                        return self.pack_forward(to, id, last);
-                    };
-                    Argument::pack_header(next, out);
+                    request
+                        .argument(*argument)
+                        .into_iter()
+                        .for_each(|it| Argument::pack_header(it, out));
                 }
-                self.on_working(to, id, Some((WallTime::EPOCH, Duration::ZERO)));
+                request.argument(*argument).is_none()
             }
-        }
-    }
-
-    /// Packs the message of a group whose command has been sent. Its timeout starts only now.
-    fn pack_forward(&mut self, to: NodeId, id: u64, out: &mut Vec<u8>) {
+        };
+        // The timeout of the group starts only with its message.
         let deadline = self.now.wall + self.node.config.request_timeout;
         self.on_working(to, id, Some((deadline, Duration::ZERO)));
-        let mut excluded = Vec::new();
-        Message::Forward(self.sent_group(&mut excluded, &[])).pack(out);
+        if is_complete {
+            Message::Forward(self.sent_group(&mut Vec::new(), &[])).pack(last);
+        }
     }
 
     /// Appends a piece to its download, and handles the message that comes with the last one.

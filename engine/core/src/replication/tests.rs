@@ -579,3 +579,43 @@ fn task_is_validated_again_after_another_batch() {
         trio.call("INCR {k}0");
     }
 }
+
+/// The two closures conflict, so one of them is validated in vain.
+#[test]
+fn closures_at_followers_commit_in_parts() {
+    let mut trio = trio_with_short_steps();
+    let tag = trio.tag([2, 1, 3]);
+    trio.call(&format!("INCR {tag}"));
+    trio.takes_turns = true;
+    let _ = gridkv_cluster::probe::take();
+    let results = [0, 2].map(|follower| {
+        let key = tag.clone();
+        let fill = move |view: &mut View| {
+            let number = view.increment(key.as_bytes(), 1)?;
+            (0..100).try_for_each(|it| {
+                view.set(format!("{key}{it}").as_bytes(), number.to_string().as_bytes()).map(drop)
+            })
+        };
+        let (key, level) = (tag.clone().into_bytes(), Level::Linearizable);
+        let token = token_key().token(&key);
+        let header = JobHeader { access: Access::Write, key, level, ..JobHeader::ANY_KEY };
+        let (job, result) = retryable_with_key(header, token, fill, ReplicationHooks::default());
+        trio.cores[follower].start_job(job);
+        result
+    });
+    (0..900).for_each(|_| trio.advance(1));
+    for mut result in results {
+        assert_eq!(
+            Pin::new(&mut result).poll(&mut Context::from_waker(Waker::noop())),
+            Poll::Ready(Ok(Ok(())))
+        );
+    }
+    let probes = gridkv_cluster::probe::take();
+    assert!(
+        probes["a command is sent in pieces"] >= 2 && probes["parts are fetched"] == 4,
+        "{probes:?}"
+    );
+    for key in [&tag, &format!("{tag}0"), &format!("{tag}99")] {
+        assert_eq!(trio.call(&format!("GET {key}")), "$1\r\n3");
+    }
+}

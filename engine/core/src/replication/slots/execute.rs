@@ -4,15 +4,17 @@ use bytes::Bytes;
 use gridkv_cluster::leader::slots::{Ran, Step};
 use gridkv_cluster::leader::{Argument, Command, CommandOutcome, CommandResult, Records};
 use gridkv_cluster::wire::codec::{List, Packed};
-use gridkv_cluster::{Mutation, Version};
+use gridkv_cluster::{Mutation, Timestamp, Token, Version};
 use smallvec::SmallVec;
 
 use super::SlotRequest;
 use super::host::SlotHost;
 use crate::account::WorkBudget;
 use crate::commands::table::resolve;
+use crate::coroutine::paced;
 use crate::error::{Error, Result};
-use crate::exec::attempt::Attempt;
+use crate::exec::arguments::Arguments;
+use crate::exec::attempt::{Attempt, Detached, Work, batch_work};
 use crate::exec::requests::KeyRequest;
 use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
@@ -88,7 +90,7 @@ impl SlotHost<'_> {
                     run_client(shards, attempt, is_resp3, (args, commands, buffer), reply)
                 }
                 Command::Conditional { reads, writes, .. } => {
-                    run_conditional(shards.by_token(token), reads, writes, reply)
+                    Conditional { token, reads, writes, buffer }.run(shards, attempt, reply)
                 }
             };
             matches!(outcome, Err(_) | Ok(CommandOutcome::Failed(_)))
@@ -143,7 +145,83 @@ fn run_client<'a>(
     })
 }
 
-/// Runs a [`Command::Conditional`]. A conflict is reported as a reservation.
+/// A [`Command::Conditional`] in the slot of `token`.
+struct Conditional<'a> {
+    token: Token,
+    reads: Records<'a>,
+    writes: Records<'a>,
+    buffer: Option<&'a Bytes>,
+}
+
+/// Its large writes are made by a task, so that they can be committed in parts.
+#[derive(Clone, Copy)]
+struct LargeConditional<'a>(&'a Conditional<'a>, Timestamp);
+
+impl Conditional<'_> {
+    fn run(
+        &self,
+        shards: &mut Shards,
+        attempt: &mut Attempt,
+        reply: &mut Vec<u8>,
+    ) -> Result<CommandOutcome<'static>> {
+        let view = shards.by_token(self.token);
+        // A small record costs several times its bytes.
+        if self.writes.bytes().len() > view.slice.piece_work() / 4 {
+            let mut work = LargeConditional(self, view.batch.version.timestamp);
+            match attempt.run(shards, self.token, &mut work, reply)? {
+                PartOutcome::Reply => return Ok(CommandOutcome::Reply(&[])),
+                PartOutcome::Wait => return Err(Error::Busy),
+                // The current records are needed.
+                _ => {}
+            }
+        }
+        run_conditional(shards.by_token(self.token), self.reads, self.writes, reply)
+    }
+}
+
+impl Work for LargeConditional<'_> {
+    fn run_inline(&mut self, shards: &mut Shards, _: &mut Vec<u8>) -> PartOutcome {
+        shards.by_token(self.0.token).suspend();
+        PartOutcome::Wait
+    }
+
+    fn detach(&mut self) -> Option<Detached> {
+        let (Self(command, time), mut lists) = (*self, Arguments::default());
+        lists.set(&[command.reads.bytes(), command.writes.bytes()], command.buffer);
+        let run = move |view: &mut View| -> Result<PartOutcome> {
+            let [reads, writes] = [0, 1].map(|it| Records::new(lists.get(it).unwrap_or_default()));
+            view.read_ahead_keys(reads.iter().map(|it| (it.key, Usage::Version)))?;
+            for read in paced(reads.iter()) {
+                if view.version_of(view.key(read.key))?.unwrap_or_default() != read.version {
+                    return Ok(PartOutcome::Failed);
+                }
+            }
+            for write in writes.iter() {
+                view.charge_work(batch_work(1, write.value.map_or(0, <[u8]>::len)))?;
+                write_backdated(view, write, time, View::apply)?;
+            }
+            Ok(PartOutcome::Reply)
+        };
+        Some(Box::new(move |view, _| run(view).unwrap_or(PartOutcome::Failed)))
+    }
+}
+
+/// The origin's clock may be ahead of `time`. A flush that removes the pages must also cover their root.
+fn write_backdated(
+    view: &mut View,
+    write: Mutation<'_>,
+    time: Timestamp,
+    apply: fn(&mut View, Token, Mutation<'_>) -> Result<bool>,
+) -> Result<bool> {
+    let root = Paging::backdate(&write, time);
+    apply(
+        view,
+        view.key(write.key).token,
+        Mutation { value: root.as_deref().or(write.value), ..write },
+    )
+}
+
+/// Runs a [`Command::Conditional`] in one step. A conflict is reported as a reservation.
 fn run_conditional(
     view: &mut View,
     reads: Records<'_>,
@@ -169,10 +247,7 @@ fn run_conditional(
     }
     reply.clear();
     for write in writes.iter() {
-        // The origin's clock may be ahead. A flush that removes the pages must also cover their root.
-        let root = Paging::backdate(&write, view.batch.version.timestamp);
-        let write = Mutation { value: root.as_deref().or(write.value), ..write };
-        view.write_in_batch(view.key(write.key).token, write)?;
+        write_backdated(view, write, view.batch.version.timestamp, View::write_in_batch)?;
     }
     Ok(CommandOutcome::Reply(&[]))
 }

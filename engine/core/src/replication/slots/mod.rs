@@ -67,6 +67,10 @@ impl Request for SlotRequest {
         request.name_or_arg(index)
     }
 
+    fn packed(&self) -> &[u8] {
+        &self.conditional
+    }
+
     fn start_reply(&mut self, bytes: Vec<u8>) {
         self.reply_start = bytes;
     }
