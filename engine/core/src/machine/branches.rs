@@ -461,6 +461,10 @@ impl Core {
             if let Some(Query { token, frozen_through: Some(last), .. }) = query {
                 self.locks.freeze(*token, *last);
             }
+            if execution.stops_time {
+                self.locks.freeze(Token::MIN, Token::MAX);
+                self.shards.stop_time();
+            }
             execution.serve(self.id, &mut self.shards)?;
             branch.tickets.drain(..).for_each(|ticket| self.shards.release(ticket));
             return Ok(BranchState::Running);
@@ -568,6 +572,7 @@ impl Core {
             .iter()
             .for_each(|it| unlock_key(&mut self.locks, &mut self.shards, *it, branch.access));
         if branch.is_exclusive && self.locks.unlock_core() {
+            self.shards.resume_time();
             self.disk_queue.key_queues().into_iter().for_each(|queue| self.run_queue(queue));
         } else if self.disk_queue.len() > 0 {
             branch.tokens.iter().for_each(|token| self.run_queue(QueueId::Key(*token)));

@@ -1,9 +1,12 @@
 //! Tests of suspended transactions, and of their logs.
 
+use std::time::Duration;
+
+use gridkv_cluster::Now;
 use gridkv_storage::disk::SimulatedDisk;
 
 use super::recovery_tests::{after_crash, disks, pair_on};
-use super::tests::Pair;
+use super::tests::{NOW, Pair};
 use crate::account::RequestLimits;
 
 fn probe_count(name: &str) -> u64 {
@@ -121,4 +124,31 @@ fn tasks_wait_while_others_hold_much_memory() {
     }
     assert!((1..=48 << 20).contains(&bytes_max), "{bytes_max}");
     assert_eq!(pair.replies, ["*1 $-1"; 20]);
+}
+
+/// The keys expire in the order of their numbers, faster than the script reads them.
+#[test]
+fn script_sees_one_time_for_expiry() {
+    let (mut pair, mut now) = (Pair::new(None), NOW.wall);
+    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it)));
+    pair.run_until_idle();
+    let source = "local\ts=''for\ti=100,1,-2\tdo\ts=s..redis.call('exists',i)..redis.call('exists',101-i)end;return\ts";
+    pair.exec(&[&format!("EVAL {source} 0")]);
+    for id in 0.. {
+        now = now + Duration::from_millis(1);
+        pair.cores[id % 2].shards.set_now(now);
+        pair.cores[id % 2].collect_expired(Now::new(NOW.at, now), 1_000);
+        pair.run_iteration(id % 2);
+        if !pair.replies[100].is_empty() {
+            break;
+        }
+    }
+    let found = pair.replies[100].rsplit(' ').next().unwrap().as_bytes();
+    let is_live = |key: usize| found[if key.is_multiple_of(2) { 100 - key } else { key }] == b'1';
+    assert!((1..=100).map(is_live).is_sorted() && is_live(100), "{}", pair.replies[100]);
+    assert_eq!(probe_count("a transaction starts over"), 1);
+    pair.send("SET b v PX 5");
+    pair.cores[0].shards.set_now(now + Duration::from_millis(3));
+    pair.send("STRLEN b");
+    assert_eq!(pair.replies[102], ":1");
 }

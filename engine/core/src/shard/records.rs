@@ -101,6 +101,16 @@ impl Store {
         }
     }
 
+    /// Returns the expiry of the key's value, if it is known without loading that.
+    pub(crate) fn known_expiry(&self, key: Key<'_>) -> Option<WallTime> {
+        let store = self.shard.replica.store();
+        match store.peek(key.token, key.bytes, self.shard.now) {
+            Lookup::Found(record) => record.expires_at,
+            Lookup::OnDisk => store.expiry_on_disk(key.token, key.bytes).flatten(),
+            Lookup::Absent | Lookup::Unknown => None,
+        }
+    }
+
     /// Assigns a version to a mutation and applies it.
     pub(super) fn apply(
         &mut self,

@@ -71,6 +71,8 @@ pub struct Shards {
     /// True if the token key has been replaced.
     was_rekeyed: bool,
     next_to_expire: usize,
+    /// The actual time, while that of the shards stands still.
+    withheld_now: Option<WallTime>,
 }
 
 impl Shards {
@@ -106,6 +108,7 @@ impl Shards {
             shards,
             was_rekeyed: false,
             next_to_expire: 0,
+            withheld_now: None,
         }
     }
 
@@ -198,10 +201,23 @@ impl Shards {
     /// Sets the time used for expiry and for new versions. The driver calls this at the start of
     /// each event loop iteration.
     pub fn set_now(&mut self, now: WallTime) {
+        if let Some(withheld) = &mut self.withheld_now {
+            *withheld = now;
+            return;
+        }
         for shard in self.iter_mut() {
             shard.set_now(now);
             shard.with_gate(|gate| gate.set_now(now));
         }
+    }
+
+    /// Keeps all keys from expiring until [`Shards::resume_time`]. The caller must prevent writes.
+    pub(crate) fn stop_time(&mut self) {
+        self.withheld_now = self.withheld_now.or_else(|| self.shards.first().map(View::now));
+    }
+
+    pub(crate) fn resume_time(&mut self) {
+        self.withheld_now.take().into_iter().for_each(|now| self.set_now(now));
     }
 
     /// Advances the time for expiry if the work since the last [`Shards::renew_budget`] may have
@@ -238,7 +254,7 @@ impl Shards {
     /// Removes records that had expired by `cutoff`, with bounded work. Successive calls
     /// visit the shards round-robin.
     pub(crate) fn collect_expired(&mut self, budget: usize, cutoff: WallTime) -> usize {
-        if self.shards.is_empty() {
+        if self.shards.is_empty() || self.withheld_now.is_some() {
             return 0;
         }
         self.next_to_expire = (self.next_to_expire + 1) % self.shards.len();

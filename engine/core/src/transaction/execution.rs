@@ -42,9 +42,6 @@ use crate::shard::{Shard, Shards, View};
 /// This many records on disk are requested together even if the work budget is spent.
 const READ_COUNT_MIN: usize = 64;
 
-/// Only expiry makes an exclusive transaction start over. This ends one that uses new keys each time.
-const RESTART_COUNT_MAX: u8 = 8;
-
 /// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransactionId {
@@ -165,7 +162,9 @@ pub(crate) struct Execution {
     /// The latest times at which a key was copied, and at which one may have changed.
     copied_at: WallTime,
     changed_at: WallTime,
-    restart_count: u8,
+    /// True if it has started over because of expiry. Its cores then make no other writes, and their
+    /// time for expiry stands still, so that this cannot happen again.
+    pub(crate) stops_time: bool,
 }
 
 impl Execution {
@@ -193,7 +192,7 @@ impl Execution {
             next_expiry: WallTime::MAX,
             copied_at: WallTime::EPOCH,
             changed_at: WallTime::EPOCH,
-            restart_count: 0,
+            stops_time: false,
         });
         let keys = reads(&execution.transactions).map(|(key, _)| key);
         let mut cores: CoreIds = SmallVec::new();
@@ -228,7 +227,7 @@ impl Execution {
         gridkv_cluster::probe!(true, "a transaction starts over");
         let mut new = Self::new(self.id, self.transactions, shards);
         (new.job, new.access, new.found_keys) = (self.job, self.access, self.found_keys);
-        new.restart_count = self.restart_count + 1;
+        new.stops_time = self.stops_time;
         new.make_exclusive(self.reachable);
         new
     }
@@ -412,7 +411,8 @@ impl Execution {
         }
         self.found_bytes = 0;
         // A further key may have expired together with one that still counts as live.
-        if self.next_expiry <= self.changed_at && self.restart_count < RESTART_COUNT_MAX {
+        if self.next_expiry <= self.changed_at && !self.stops_time {
+            self.stops_time = true;
             return Ok(Next::Restart);
         }
         match task.step(shards.by_token(token)) {

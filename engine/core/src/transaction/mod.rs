@@ -10,7 +10,8 @@
 //!
 //! When the task needs a page, or a key that was not declared, the transaction visits the core of
 //! that record and then resumes the task. If it would have to wait for a lock there, it starts over
-//! once, as the only transaction of the node. So does one that lists keys.
+//! once, as the only transaction of the node. So does one that lists keys. If a key that it has read
+//! expires before it finds the next, it starts over while all writes and expiry are stopped.
 //!
 //! In a cluster, only a transaction on one slot is atomic. See
 //! [`slot_transaction`](super::commands::slot_transaction).

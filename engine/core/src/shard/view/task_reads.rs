@@ -29,9 +29,9 @@ pub(crate) enum Usage {
     Access,
     /// Its value.
     Value,
-    /// Its existence and version, which counts as an access to the key.
+    /// Its existence, version and expiry, which counts as an access to the key.
     Touch,
-    /// Its existence and version.
+    /// Its existence, version and expiry.
     Version,
 }
 
@@ -63,7 +63,9 @@ impl Read {
             Usage::Access => view.read_any(self.key())?.map(Versioned::from),
             Usage::Value => view.peek(self.key())?.map(Versioned::from),
             Usage::Touch | Usage::Version => {
-                view.version_of(self.key())?.map(|it| Versioned::new(Vec::new(), it, None))
+                let version = view.version_of(self.key())?;
+                version
+                    .map(|it| Versioned::new(Vec::new(), it, view.store().known_expiry(self.key())))
             }
         })
     }
