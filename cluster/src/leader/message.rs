@@ -99,6 +99,15 @@ pub struct Receipt<'a> {
 packed!(Receipt<'a> { origin, id, expires_at, is_new, count, results });
 
 impl Receipt<'_> {
+    /// Returns the parts to which its results refer.
+    #[inline]
+    pub fn long_reply(&self) -> Option<Parts> {
+        match self.results.iter().next()?.outcome {
+            CommandOutcome::LongReply { start, .. } => Some(start),
+            _ => None,
+        }
+    }
+
     /// Marks a batch whose commands work off a backlog, so that full replicas admit it from their
     /// reserve. It answers no group and has expired, so the next batch omits it.
     pub const CONSUMER_MARK: Self = Self {
@@ -279,12 +288,15 @@ pub enum CommandOutcome<'a> {
     Failed(&'a [u8]),
     /// A condition did not hold. After a conflict, the slot is reserved for the origin's next group.
     Current { is_reserved: bool, records: Records<'a> },
+    /// Like `Reply`, for the first command of a receipt. The reply starts with these parts (L5).
+    LongReply { start: Parts, end: &'a [u8] },
 }
 packed!(enum CommandOutcome<'a> {
     0 => Reply(bytes),
     1 => Count(counts),
     2 => Failed(text),
     3 => Current { is_reserved, records },
+    4 => LongReply { start, end },
 });
 
 /// The reason why a node did not complete a [`Group`].

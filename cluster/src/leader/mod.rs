@@ -57,6 +57,8 @@
 //! - **L3.** A replica records that the batch is committed before it removes a part that it has
 //!   applied. It then applies the others before it votes again, also after a restart.
 //! - **L4.** A long command or reply is sent in pieces. Its message comes with the last one.
+//! - **L5.** A receipt refers to the parts of a long reply. A replica accepts a batch only when it has
+//!   those of all its receipts, and keeps them as long as its head has the receipt.
 //!
 //! # Membership, garbage collection and snapshots
 //!

@@ -1,4 +1,4 @@
-//! The records of a large batch, in parts that each take one event loop iteration to handle.
+//! The records of a large batch, or a long reply, in parts that each take one event loop iteration to handle.
 
 use super::message::Records;
 use crate::model::Version;
@@ -6,7 +6,7 @@ use crate::model::mutation::{Mutation, encode_root};
 use crate::model::token::Token;
 use crate::wire::codec::{List, Packed, packed};
 
-/// Describes the parts of a batch. They have distinct keys, and the versions with which they are packed mean nothing.
+/// Describes the parts of a batch or reply. Records have distinct keys, and the versions with which they are packed mean nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parts {
     /// A random number that identifies their contents.
@@ -21,7 +21,7 @@ pub struct Parts {
 packed!(Parts { id, count, largest_bytes, version });
 
 impl Parts {
-    /// A replica numbers the parts of two batches together.
+    /// A replica numbers the parts of several batches together.
     pub const COUNT_MAX: u16 = u16::MAX / 2;
     /// No list of records has this length, so a batch without parts needs no byte to say so.
     const MARK: [u8; 4] = [0xff; 4];
@@ -51,10 +51,10 @@ pub struct StoredPart<'a> {
     pub id: u64,
     /// Its position among the parts.
     pub index: u16,
-    /// Its records.
-    pub records: Records<'a>,
+    /// Its packed records, or its share of a reply.
+    pub bytes: &'a [u8],
 }
-packed!(StoredPart<'a> { id, index, records });
+packed!(StoredPart<'a> { id, index, bytes });
 
 /// A part in memory. It is empty if it was applied before a restart.
 #[derive(Debug, Default)]

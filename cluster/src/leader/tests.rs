@@ -122,6 +122,17 @@ fn messages() -> Vec<Message<'static>> {
                 ..batch
             },
         },
+        Message::Done {
+            committed: ballot,
+            count: 1,
+            results: list([CommandResult {
+                version: VERSION,
+                outcome: CommandOutcome::LongReply {
+                    start: Parts { id: 6, count: 2, largest_bytes: 9, version: Version::ZERO },
+                    end: b"end",
+                },
+            }]),
+        },
         Message::Offer { transfer: 6, bytes: 9 },
         Message::Pull { transfer: 6, index: 1 },
         Message::Piece { transfer: 6, index: 1, bytes: b"end", message: &[17] },

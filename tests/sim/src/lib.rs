@@ -183,6 +183,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "parts are fetched",
     "a command is sent in pieces",
     "a reply is sent in pieces",
+    "a reply is stored in parts",
     "the history commits an open batch",
     "an open batch is transferred",
     "a leader fetches keys",

@@ -5,6 +5,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::outbox::{Address, Sender};
+use super::parts::Contents;
 use super::propose::RECEIPT_MARGIN;
 use super::{Host, SlotDriver};
 use crate::anti_entropy::{Digest, TokenRange};
@@ -163,19 +164,25 @@ impl<H: Host> SlotDriver<'_, H> {
                 return Err(MALFORMED);
             }
             // An adopted batch may already be committed, so there is no choice but to accept it.
-            let mut admission = None;
+            let (mut contents, mut is_consumer, mut has_parts) =
+                (Contents::Records, false, batch.parts.is_some());
+            for receipt in batch.receipts.iter() {
+                is_consumer |= receipt == Receipt::CONSUMER_MARK;
+                has_parts |= receipt.long_reply().is_some();
+            }
             if batch.id == ballot && batch.has_records() {
                 let fence = self.view.topology.gc.fence();
                 if versions.any(|it| it <= fence && it.is_from_leader()) {
                     return Err(DRIFT);
                 }
-                let is_consumer = batch.receipts.iter().any(|it| it == Receipt::CONSUMER_MARK);
                 if !records.is_empty() {
                     self.host.admit(records, is_consumer)?;
                 }
-                admission = Some(is_consumer);
+                contents = Contents::NewRecords { is_consumer };
             }
-            self.ensure_parts(batch, (from, ballot.term), admission)?;
+            if has_parts {
+                self.ensure_parts(batch, (from, ballot.term), contents)?;
+            }
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
             self.replace_head(&state, records)?;
@@ -331,12 +338,12 @@ impl<H: Host> SlotDriver<'_, H> {
             if remote.is_open {
                 self.observe(remote.batch.time)?;
             }
-            self.ensure_parts(&remote.batch, (from, local_term), None)?;
+            self.ensure_parts(&remote.batch, (from, local_term), Contents::Records)?;
             self.replace_head(&state, &self.index(remote.batch.records)?)?;
         } else if proves_commit(&local, remote.batch.id) {
             if let Some(parts) = remote.batch.parts {
                 self.observe(parts.version.timestamp)?;
-                self.ensure_parts(&remote.batch, (from, local_term), None)?;
+                self.ensure_list(parts, (from, local_term), Contents::Records)?;
                 self.merge_parts(parts)?;
             }
             self.merge_records(remote.batch.records)?;
@@ -349,8 +356,10 @@ impl<H: Host> SlotDriver<'_, H> {
         if self.view.local.is_some() && !self.is_replica() {
             self.work.fetch.iter_mut().for_each(|it| it.error = Some(Reason::NotReplica));
             self.host.put_head(None)?;
-            self.replace_parts(None);
+            let parts = self.state.head.parts.take();
             (self.state.head, self.state.is_dirty) = (Head::default(), false);
+            self.state.head.parts = parts;
+            self.replace_parts(None);
         }
         if let Some(since) = self.state.head.unsettled_since()
             && since + SETTLE_DELAY <= self.now.at

@@ -22,7 +22,6 @@ struct Execution {
     is_closed: bool,
     /// True if the running command is a step of a task.
     has_task: bool,
-    needs_receipt: bool,
     count: usize,
 }
 
@@ -43,19 +42,12 @@ impl<H: Host> SlotDriver<'_, H> {
             self.share_lease(None);
         }
         self.host.begin_batch(current, self.state.head.accepted());
-        let mut execution = Execution {
-            version,
-            is_blocked: false,
-            is_closed: false,
-            has_task: false,
-            needs_receipt: false,
-            count: 0,
-        };
+        let mut execution =
+            Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };
         for index in 0..self.work.groups.len() {
             let group = &mut self.work.groups[index];
             (group.run_count, group.has_receipt) = (0, group.needs_receipt);
             group.results.clear();
-            execution.needs_receipt = group.needs_receipt;
             if group.sender.reply_to == Address::Local {
                 self.execute_local(index, &mut execution);
             } else if index > 0 || !self.resume_task(&mut execution) {
@@ -92,8 +84,8 @@ impl<H: Host> SlotDriver<'_, H> {
             execution.version = version;
         }
         execution.has_task = is_suspended;
-        let Execution { version, is_blocked, needs_receipt, count, .. } = *execution;
-        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked, needs_receipt })
+        let Execution { version, is_blocked, count, .. } = *execution;
+        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked })
     }
 
     /// Counts a command of the group `index`.
@@ -165,6 +157,15 @@ impl<H: Host> SlotDriver<'_, H> {
                 }
                 _ => false,
             };
+            let group = &self.work.groups[index];
+            if let CommandOutcome::Reply(end) = outcome
+                && (group.has_receipt, group.run_count) == (true, 1)
+                && let Some(long) = group.attempt.long_reply()
+            {
+                let staged = long.id.get().and_then(|id| self.state.staged(*id));
+                let start = staged.expect("a reply is staged before the last step").describe();
+                outcome = CommandOutcome::LongReply { start, end };
+            }
             CommandResult { version, outcome }.pack(&mut self.work.groups[index].results);
             if is_repeated {
                 break;

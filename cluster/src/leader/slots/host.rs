@@ -262,8 +262,22 @@ pub trait Attempt: Default {
     /// Packs the records of a part of its [`LargeWrite`], with any versions.
     fn pack_part(&self, index: u16, out: &mut Vec<u8>);
 
-    /// Takes the start of its reply, if that is long and was therefore left out of its result.
+    /// Returns the start of its reply, once that is known, if it is long. Its result then has only the rest.
+    fn long_reply(&self) -> Option<LongReply<'_>>;
+
+    /// Takes the bytes of that start.
     fn take_reply(&mut self) -> Option<Vec<u8>>;
+}
+
+/// The start of a long reply.
+#[derive(Debug)]
+pub struct LongReply<'a> {
+    /// Assigned by the leader if a receipt refers to it.
+    pub id: &'a OnceCell<u64>,
+    /// The bytes.
+    pub bytes: &'a [u8],
+    /// True if the command writes.
+    pub has_writes: bool,
 }
 
 /// The writes of a command that are committed in [parts](crate::leader::Parts).
@@ -316,8 +330,6 @@ pub struct Step {
     pub is_first: bool,
     /// True if it only requests its records, because an earlier command has to wait.
     pub is_lookahead: bool,
-    /// True if its whole reply must be in its result, even if it does not write.
-    pub needs_receipt: bool,
 }
 
 /// The effect of a command on its batch.

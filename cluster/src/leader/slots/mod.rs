@@ -42,8 +42,8 @@ mod transfer;
 
 pub use self::events::{Event, Node};
 pub use self::host::{
-    Attempt, Current, Effects, Failure, Host, KeyList, LargeWrite, Ran, Request, Step, Store,
-    SyncPoint, Writes,
+    Attempt, Current, Effects, Failure, Host, KeyList, LargeWrite, LongReply, Ran, Request, Step,
+    Store, SyncPoint, Writes,
 };
 pub use self::outbox::{Address, ENVELOPE_BYTES, ENVELOPE_ID, Outbox, Sender};
 pub use self::state::Slots;

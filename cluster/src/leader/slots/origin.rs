@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::outbox::{Address, Sender};
 use super::state::{Origin, PendingGroup, SentGroup};
 use super::{Failure, Host, Request, SlotDriver};
-use crate::leader::{CommandPacker, Decline, Group, Hint, Message, Next, Route};
+use crate::leader::{CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route};
 use crate::quorum::OpError;
 use crate::wire::codec::{List, pack_all};
 use crate::{Instant, NodeId, WallTime, probe};
@@ -173,6 +173,14 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         // Lets the client read its write from the local replica.
         self.receive(sender, 0, &Message::Commit(committed));
+        let first = results.iter().next().map(|it| it.outcome);
+        let is_stored = matches!(first, Some(CommandOutcome::LongReply { .. }));
+        if let Some(CommandOutcome::LongReply { start, .. }) = first.filter(|_| reply.is_empty()) {
+            if self.work.origin.group.is_some_and(|it| it.id == id) {
+                self.download_reply(sender, id, start, done);
+            }
+            return;
+        }
         let Some(group) = self.work.origin.group.take_if(|it| it.id == id && count <= it.count)
         else {
             return;
@@ -189,7 +197,8 @@ impl<H: Host> SlotDriver<'_, H> {
             first.start_reply(reply);
         }
         let queued_count = self.work.origin.requests.len();
-        let has_large_receipt = group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX;
+        let has_large_receipt =
+            is_stored || (group.may_write && results.bytes().len() > RECEIPT_BYTES_MAX);
         let mut is_reserved = false;
         let (mut results, mut repeated) = (results.iter(), Vec::new());
         for _ in 0..count {

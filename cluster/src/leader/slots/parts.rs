@@ -1,4 +1,5 @@
-//! Stores, fetches and applies the [parts](Parts) of a large batch, one in each step (L1, L3).
+//! Stores, fetches and applies the [parts](Parts) of a large batch, one in each step (L1, L3). Those
+//! of a long reply stay staged while a receipt refers to them (L5).
 //!
 //! ```text
 //!   the leader's command --\
@@ -11,6 +12,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::outbox::Address;
 use super::state::{Phase, SlotState};
 use super::transfer::Window;
 use super::{Attempt, Host, Request, SlotDriver};
@@ -28,12 +30,15 @@ const MALFORMED: RecordError = RecordError::Refused(Reason::Failed);
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
-/// The parts of a slot that do not belong to its head.
+/// The number of lists that a leader keeps for slow replicas and origins.
+const RETIRED_COUNT_MAX: usize = 2;
+
+/// The parts of a slot, other than the records of its open batch.
 #[derive(Default)]
 pub(super) struct LooseParts {
-    staged: Option<Box<PartList>>,
-    /// Those of the leader's last large batch, which a slow replica may still be fetching.
-    retired: Option<Box<PartList>>,
+    staged: Vec<PartList>,
+    /// Those that a peer may still be fetching, although the head no longer needs them.
+    retired: VecDeque<PartList>,
     /// The numbers of the parts to remove from the write-ahead log.
     obsolete: Vec<u16>,
     /// The time of the last step with any part of the slot.
@@ -41,14 +46,40 @@ pub(super) struct LooseParts {
 }
 
 impl LooseParts {
-    fn discard(&mut self, list: Option<Box<PartList>>) {
-        self.obsolete.extend(list.iter().flat_map(|it| it.numbers()));
+    fn discard(&mut self, list: PartList, may_be_fetched: bool) {
+        self.obsolete.extend(list.numbers());
+        if may_be_fetched {
+            self.retired.truncate(RETIRED_COUNT_MAX - 1);
+            self.retired.push_front(list);
+        }
     }
 
-    fn discard_staged(&mut self) {
-        let staged = self.staged.take();
-        self.discard(staged);
+    fn take_staged(&mut self, id: u64) -> Option<PartList> {
+        self.staged.extract_if(.., |it| it.id == id).next()
     }
+
+    /// Discards the staged parts to which no receipt of `batch` refers.
+    fn discard_unused(&mut self, batch: &LeaderBatch<'_>, may_be_fetched: bool) {
+        let is_used = |id| long_replies(batch).any(|it| it.id == id);
+        let unused: Vec<_> = self.staged.extract_if(.., |it| !is_used(it.id)).collect();
+        unused.into_iter().for_each(|it| self.discard(it, may_be_fetched));
+    }
+}
+
+fn long_replies<'a>(batch: &LeaderBatch<'a>) -> impl Iterator<Item = Parts> + use<'a> {
+    batch.receipts.iter().filter_map(|it| it.long_reply())
+}
+
+/// What parts consist of.
+#[derive(Clone, Copy)]
+pub(super) enum Contents {
+    /// The records of a new batch, for which there must be space.
+    NewRecords {
+        is_consumer: bool,
+    },
+    /// Records that may already be committed.
+    Records,
+    Reply,
 }
 
 /// The fetch of the parts that a request or an election is waiting for.
@@ -57,8 +88,7 @@ pub(super) struct PartsFetch {
     parts: Parts,
     /// A request of a higher term ends the fetch.
     term: Term,
-    /// Set for a batch that must be admitted: true if it is that of a consumer.
-    admission: Option<bool>,
+    contents: Contents,
     received: VecDeque<Vec<u8>>,
     pub(super) error: Option<Reason>,
 }
@@ -73,50 +103,63 @@ impl<R: Request> SlotState<R> {
         token: impl Fn(&[u8]) -> Token,
     ) -> bool {
         let state = head.and_then(|mut it| HeadState::unpack(&mut it));
-        let mut list =
-            state.and_then(|it| it.batch.parts).map(|Parts { id, count, version, .. }| {
-                let parts = (0..count).map(|_| Part::default()).collect();
-                let is_committed = state.is_some_and(|it| !it.is_open);
-                Box::new(PartList { id, version, parts, is_committed, ..PartList::default() })
-            });
+        let batch = state.map(|it| it.batch);
+        let empty_list = |Parts { id, count, version, .. }| {
+            let parts = (0..count).map(|_| Part::default()).collect();
+            PartList { id, version, parts, ..PartList::default() }
+        };
+        let mut open = batch.and_then(|it| it.parts).map(empty_list);
+        let staged = batch.iter().flat_map(long_replies).map(empty_list).collect();
+        let mut loose = LooseParts { staged, ..LooseParts::default() };
         for (number, bytes) in parts {
-            let stored = StoredPart::unpack(&mut &bytes[..]);
-            let list = list.as_mut().zip(stored).filter(|(list, it)| list.id == it.id);
-            match list.and_then(|(list, it)| Some((list.parts.get_mut(usize::from(it.index))?, it)))
-            {
-                Some((part, StoredPart { records, .. })) if part.number == 0 => {
-                    let tokens = records.iter().map(|it| token(it.key)).collect();
-                    *part = Part { number: *number, bytes: records.bytes().to_vec(), tokens };
+            let found = StoredPart::unpack(&mut &bytes[..]).and_then(|stored| {
+                let list =
+                    open.iter_mut().chain(&mut loose.staged).find(|it| it.id == stored.id)?;
+                Some((list.parts.get_mut(usize::from(stored.index))?, stored.bytes))
+            });
+            match found {
+                Some((part, bytes)) if part.number == 0 => {
+                    (part.number, part.bytes) = (*number, bytes.to_vec());
                 }
-                _ => self.loose.get_or_insert_default().obsolete.push(*number),
+                _ => loose.obsolete.push(*number),
             }
         }
-        let is_complete = list
-            .as_ref()
-            .is_none_or(|it| it.is_committed || it.numbers().count() == it.parts.len());
-        let Some(state) = state.filter(|_| is_complete) else {
-            self.loose.get_or_insert_default().discard(list);
-            return head.is_none();
-        };
-        let records: Vec<_> = state.batch.records.iter().map(|it| (token(it.key), it)).collect();
-        let state = HeadState { is_open: state.is_open || list.is_some(), ..state };
-        self.head.install(Instant::ZERO, &state, &records);
-        self.head.parts = list;
-        true
+        if let Some(list) = &mut open {
+            list.is_committed = state.is_some_and(|it| !it.is_open);
+            for part in &mut list.parts {
+                part.tokens = Records::new(&part.bytes).iter().map(|it| token(it.key)).collect();
+            }
+        }
+        let is_complete = |it: &PartList| it.is_committed || it.numbers().count() == it.parts.len();
+        let state = state.filter(|_| open.iter().chain(&loose.staged).all(is_complete));
+        if let Some(state) = state {
+            let records: Vec<_> =
+                state.batch.records.iter().map(|it| (token(it.key), it)).collect();
+            let state = HeadState { is_open: state.is_open || open.is_some(), ..state };
+            self.head.install(Instant::ZERO, &state, &records);
+            self.head.parts = open.map(Box::new);
+        } else {
+            loose = LooseParts {
+                obsolete: parts.iter().map(|it| it.0).collect(),
+                ..LooseParts::default()
+            };
+        }
+        self.loose = (!parts.is_empty()).then(|| Box::new(loose));
+        state.is_some() || head.is_none()
     }
 
-    fn staged(&self, id: u64) -> Option<&PartList> {
-        self.loose.as_ref()?.staged.as_deref().filter(|it| it.id == id)
+    pub(super) fn staged(&self, id: u64) -> Option<&PartList> {
+        self.loose.as_ref()?.staged.iter().find(|it| it.id == id)
     }
 
     fn staged_count(&self, id: u64) -> u16 {
         self.staged(id).map_or(0, PartList::count)
     }
 
-    /// Returns the packed records of a part, if this replica has it.
+    /// Returns a part, if this replica has it.
     pub(super) fn part(&self, id: u64, index: u32) -> Option<&[u8]> {
-        let loose = self.loose.iter().flat_map(|it| [&it.staged, &it.retired]);
-        let mut lists = loose.chain([&self.head.parts]).flatten().filter(|it| it.id == id);
+        let loose = self.loose.iter().flat_map(|it| it.staged.iter().chain(&it.retired));
+        let mut lists = loose.chain(self.head.parts.as_deref()).filter(|it| it.id == id);
         lists.find_map(|it| Some(&it.parts.get(index as usize)?.bytes[..]))
     }
 }
@@ -130,82 +173,104 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Stages the next part of the leader's first command. Fails with [`RecordError::Busy`] until
-    /// all are staged, and then describes them.
+    /// all are staged, and then describes those of its writes.
     #[inline]
     pub(super) fn stage_first_command(&mut self) -> Result<Option<Parts>> {
-        let Some(attempt) = self.work.first_attempt() else { return Ok(None) };
-        let Some(write) = attempt.large_write() else { return Ok(None) };
-        let id = *write.id.get_or_init(|| self.slots.rng.u64(..));
-        let (index, is_consumer) = (self.state.staged_count(id), write.is_consumer);
-        if index == write.part_count {
-            return Ok(self.state.staged(id).map(PartList::describe));
+        let Some(attempt) = self.work.first_attempt().filter(|it| it.is_suspended()) else {
+            return Ok(None);
+        };
+        let (mut bytes, mut next, mut written) = (Vec::new(), None, None);
+        if let Some(write) = attempt.large_write() {
+            let id = *write.id.get_or_init(|| self.slots.rng.u64(..));
+            let index = self.state.staged_count(id);
+            if index < write.part_count {
+                attempt.pack_part(index, &mut bytes);
+                next = Some((id, Contents::NewRecords { is_consumer: write.is_consumer }));
+            }
+            written = Some(id);
         }
-        let mut records = Vec::new();
-        attempt.pack_part(index, &mut records);
-        self.stage(id, &mut records, Some(is_consumer))?;
+        if let Some(reply) = attempt.long_reply().filter(|_| next.is_none())
+            && let Some(group) = self.work.first_group()
+            && group.sender.reply_to != Address::Local
+            && (reply.has_writes || group.needs_receipt)
+        {
+            let id = *reply.id.get_or_init(|| self.slots.rng.u64(..));
+            let size =
+                self.host.piece_bytes().max(reply.bytes.len().div_ceil(Parts::COUNT_MAX.into()));
+            if let Some(part) = reply.bytes.chunks(size).nth(self.state.staged_count(id).into()) {
+                probe!(true, "a reply is stored in parts");
+                (bytes, next) = (part.to_vec(), Some((id, Contents::Reply)));
+            }
+        }
+        let Some((id, contents)) = next else {
+            return Ok(written.and_then(|id| self.state.staged(id)).map(PartList::describe));
+        };
+        self.stage(id, &mut bytes, contents)?;
         Err(self.host.pause())
     }
 
-    /// Adds a part to the staged ones. Takes the `records` unless it fails.
-    fn stage(&mut self, id: u64, bytes: &mut Vec<u8>, admission: Option<bool>) -> Result {
-        if self.state.staged(id).is_none() {
-            self.use_parts().discard_staged();
-            self.use_parts().staged = Some(Box::new(PartList { id, ..PartList::default() }));
+    /// Adds a part to the staged ones. Takes the `bytes` unless it fails.
+    fn stage(&mut self, id: u64, bytes: &mut Vec<u8>, contents: Contents) -> Result {
+        let mut list = self
+            .use_parts()
+            .take_staged(id)
+            .unwrap_or_else(|| PartList { id, ..PartList::default() });
+        let result = self.extend_list(&mut list, bytes, contents);
+        match result {
+            Ok(()) | Err(RecordError::Busy) => self.use_parts().staged.push(list),
+            Err(_) => self.use_parts().discard(list, false),
         }
-        let result = self.store_part(id, Records::new(bytes), admission);
-        let loose = self.use_parts();
-        match (result, &mut loose.staged) {
-            (Ok((part, growth)), Some(list)) => {
-                loose.obsolete.pop_if(|it| *it == part.number);
-                list.parts.push(Part { bytes: std::mem::take(bytes), ..part });
-                list.growth = growth;
-                Ok(())
-            }
-            (Err(RecordError::Busy), _) => Err(RecordError::Busy),
-            (result, _) => {
-                loose.discard_staged();
-                result.map(drop)
-            }
-        }
+        result
     }
 
-    /// Validates, admits and writes the next part. Returns it without its bytes, and the growth.
-    fn store_part(
+    /// Validates, admits and writes the next part of `list`.
+    fn extend_list(
         &mut self,
-        id: u64,
-        records: Records<'_>,
-        admission: Option<bool>,
-    ) -> Result<(Part, i64)> {
-        let (mut indexed, mut rest) = (Vec::new(), records.bytes());
-        while !rest.is_empty() {
+        list: &mut PartList,
+        bytes: &mut Vec<u8>,
+        contents: Contents,
+    ) -> Result {
+        let (mut records, mut rest, mut growth) = (Vec::new(), &bytes[..], list.growth);
+        while !rest.is_empty() && !matches!(contents, Contents::Reply) {
             let record = Mutation::unpack(&mut rest).ok_or(MALFORMED)?;
-            indexed.push((self.checked_token(record.key)?, record));
+            records.push((self.checked_token(record.key)?, record));
         }
-        let staged = self.state.staged(id).expect("the list has been created");
-        let mut growth = staged.growth;
-        if let Some(is_consumer) = admission {
-            self.host.admit(&indexed, is_consumer)?;
-            growth = self.host.admit_growth(&indexed, growth, is_consumer)?;
+        if let Contents::NewRecords { is_consumer } = contents {
+            self.host.admit(&records, is_consumer)?;
+            growth = self.host.admit_growth(&records, growth, is_consumer)?;
         }
-        let used = self.state.head.parts.iter().flat_map(|it| it.numbers()).chain(staged.numbers());
-        let reused = self.state.loose.as_ref().and_then(|it| it.obsolete.last().copied());
-        let number = reused.or_else(|| used.max().unwrap_or(0).checked_add(1));
+        let (head, loose) = (&self.state.head, self.state.loose.get_or_insert_default());
+        let used = head.parts.as_deref().into_iter().chain(&loose.staged).chain([&*list]);
+        let unused = || used.flat_map(PartList::numbers).max().unwrap_or(0).checked_add(1);
+        let number = loose.obsolete.last().copied().or_else(unused);
         let number = number.ok_or(RecordError::Refused(Reason::TooLarge))?;
-        self.host.put_part(number, Some(&StoredPart { id, index: staged.count(), records }))?;
-        let tokens = indexed.into_iter().map(|(token, _)| token).collect();
-        Ok((Part { number, bytes: Vec::new(), tokens }, growth))
+        self.host
+            .put_part(number, Some(&StoredPart { id: list.id, index: list.count(), bytes }))?;
+        loose.obsolete.pop();
+        let tokens = records.into_iter().map(|(token, _)| token).collect();
+        list.parts.push(Part { number, bytes: std::mem::take(bytes), tokens });
+        list.growth = growth;
+        Ok(())
     }
 
-    /// Fails with [`RecordError::Busy`] until this replica has the parts of a batch that `from` has
-    /// sent in `term`. See [`PartsFetch::admission`].
-    #[inline]
+    /// Fails with [`RecordError::Busy`] until this replica has all parts to which a batch refers.
+    /// `source` is the node that has them, and the term in which it has sent the batch.
     pub(super) fn ensure_parts(
         &mut self,
         batch: &LeaderBatch<'_>,
-        (from, term): (NodeId, Term),
-        admission: Option<bool>,
+        source: (NodeId, Term),
+        records: Contents,
     ) -> Result {
-        let Some(parts) = batch.parts else { return Ok(()) };
+        batch.parts.into_iter().try_for_each(|it| self.ensure_list(it, source, records))?;
+        long_replies(batch).try_for_each(|it| self.ensure_list(it, source, Contents::Reply))
+    }
+
+    pub(super) fn ensure_list(
+        &mut self,
+        parts: Parts,
+        (from, term): (NodeId, Term),
+        contents: Contents,
+    ) -> Result {
         let next = self.state.staged_count(parts.id);
         if next == parts.count || self.state.head.parts.as_ref().is_some_and(|it| it.id == parts.id)
         {
@@ -221,7 +286,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let window = Window::new(self.now.at, from, parts.id, next.into(), parts.largest_bytes);
         let received = VecDeque::new();
         self.work.fetch =
-            Some(Box::new(PartsFetch { window, parts, term, admission, received, error: None }));
+            Some(Box::new(PartsFetch { window, parts, term, contents, received, error: None }));
         self.store_fetched_parts();
         Err(RecordError::Busy)
     }
@@ -250,7 +315,7 @@ impl<H: Host> SlotDriver<'_, H> {
         while self.state.staged_count(id) < count
             && let Some(bytes) = fetch.received.front_mut()
         {
-            if let Err(error) = self.stage(id, bytes, fetch.admission) {
+            if let Err(error) = self.stage(id, bytes, fetch.contents) {
                 fetch.error = self.wait_for_store(error);
                 break;
             }
@@ -276,22 +341,23 @@ impl<H: Host> SlotDriver<'_, H> {
         }
     }
 
-    /// Gives the head the `parts` of the batch that it has just received.
+    /// Gives the head the `parts` of the batch that it has just received, and discards those that it
+    /// no longer needs.
     #[inline]
     pub(super) fn replace_parts(&mut self, parts: Option<Parts>) {
         if self.state.loose.is_none() && self.state.head.parts.is_none() {
             return;
         }
-        let (mut old, loose) =
-            (self.state.head.parts.take(), self.state.loose.get_or_insert_default());
+        let mut old = self.state.head.parts.take();
+        let loose = self.state.loose.get_or_insert_default();
         if let Some(Parts { id, version, .. }) = parts {
-            let new = old.take_if(|it| it.id == id).or_else(|| loose.staged.take());
+            let new = old.take_if(|it| it.id == id).or_else(|| loose.take_staged(id).map(Box::new));
             let mut new = new.expect("a batch is accepted with all its parts (L1)");
             (new.version, new.applied_count) = (version, 0);
             self.state.head.parts = Some(new);
         }
-        loose.discard_staged();
-        loose.discard(old);
+        loose.discard_unused(&self.state.head.batch(), self.state.leader.is_some());
+        old.into_iter().for_each(|it| loose.discard(*it, false));
     }
 
     /// Applies the next part of the open batch, which is committed. Fails with
@@ -337,15 +403,16 @@ impl<H: Host> SlotDriver<'_, H> {
     #[inline]
     pub(super) fn retire_parts(&mut self) {
         if let Some(list) = self.state.head.parts.take() {
-            self.use_parts().retired = self.state.leader.is_some().then_some(list);
+            let is_leader = self.state.leader.is_some();
+            self.use_parts().discard(*list, is_leader);
         }
     }
 
     /// Merges the next of the `parts` of a committed batch that the head has left behind. Fails with
     /// [`RecordError::Busy`] until all are merged.
     pub(super) fn merge_parts(&mut self, Parts { id, version, .. }: Parts) -> Result {
-        let staged = self.state.loose.as_mut().and_then(|it| it.staged.as_mut());
-        let list = staged.filter(|it| it.id == id).ok_or(MALFORMED)?;
+        let mut staged = self.state.loose.iter_mut().flat_map(|it| &mut it.staged);
+        let list = staged.find(|it| it.id == id).ok_or(MALFORMED)?;
         let Some(part) = list.parts.get(list.applied_count) else { return Ok(()) };
         let records: Vec<_> = part.records(version).collect();
         self.host.repair(&records, self.view.topology.gc.horizon())?;
@@ -358,13 +425,13 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn maintain_parts(&mut self) -> Result {
         let Some(loose) = &mut self.state.loose else { return Ok(()) };
         if loose.used_at + LINGER <= self.now.at {
-            loose.retired = None;
+            loose.retired.clear();
             if self.work.is_idle() {
-                loose.discard_staged();
+                loose.discard_unused(&self.state.head.batch(), false);
             }
         }
         self.remove_obsolete_parts()?;
-        self.state.loose.take_if(|it| it.staged.is_none() && it.retired.is_none());
+        self.state.loose.take_if(|it| it.staged.is_empty() && it.retired.is_empty());
         Ok(())
     }
 

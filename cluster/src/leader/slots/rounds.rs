@@ -324,7 +324,7 @@ impl<H: Host> SlotDriver<'_, H> {
             let mut group = self.work.groups.pop_front().expect("the group is queued");
             let (count, results) = (group.run_count, List::new(&group.results));
             let done = Message::Done { committed, count, results };
-            match group.attempt.take_reply().filter(|_| count > 0) {
+            match group.attempt.take_reply().filter(|_| count > 0 && !group.has_receipt) {
                 Some(reply) => self.offer_reply(&group, reply, &done),
                 None => self.respond(&group, &done),
             }

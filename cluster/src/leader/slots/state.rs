@@ -389,9 +389,14 @@ impl<R: Request> SlotRequests<R> {
         self.disk.is_waiting() || self.is_fetching()
     }
 
-    /// Returns the state of the command that the leader runs next.
+    /// Returns the group of the command that the leader runs next.
+    pub(super) fn first_group(&self) -> Option<&PendingGroup<R>> {
+        self.groups.iter().find(|it| it.command_count > 0)
+    }
+
+    /// Returns the state of that command.
     pub(super) fn first_attempt(&self) -> Option<&R::Attempt> {
-        match self.groups.iter().find(|it| it.command_count > 0)? {
+        match self.first_group()? {
             group if group.sender.reply_to != Address::Local => Some(&group.attempt),
             _ => self.origin.requests.front().map(R::attempt),
         }

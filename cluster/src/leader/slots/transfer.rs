@@ -14,7 +14,7 @@ use super::origin::NANOS_PER_BYTE;
 use super::outbox::{Address, Sender};
 use super::state::{PendingGroup, Phase};
 use super::{Host, Request, SlotDriver};
-use crate::leader::{Argument, Command, Message};
+use crate::leader::{Argument, Command, Message, Parts};
 use crate::wire::codec::{List, Packed};
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
@@ -71,6 +71,8 @@ pub(super) struct Download {
     id: u64,
     offered_bytes: usize,
     bytes: Vec<u8>,
+    /// For the parts of a reply: their number, and the packed `Done` that refers to them.
+    end: Option<(u32, Vec<u8>)>,
 }
 
 /// A long command or reply that is being sent.
@@ -150,12 +152,47 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     pub(super) fn on_offer(&mut self, sender: Sender, id: u64, transfer: u64, bytes: u64) {
-        let mut window =
-            Window::new(self.now.at, sender.node, transfer, 0, self.host.piece_bytes());
-        self.pull(&mut window, 0, u32::MAX);
+        let window = Window::new(self.now.at, sender.node, transfer, 0, self.host.piece_bytes());
         let offered_bytes = bytes.try_into().unwrap_or(0);
+        self.continue_download(Download {
+            window,
+            sender,
+            id,
+            offered_bytes,
+            bytes: Vec::new(),
+            end: None,
+        });
+    }
+
+    /// Fetches the `parts` of the reply to which `done` refers (L5).
+    pub(super) fn download_reply(
+        &mut self,
+        sender: Sender,
+        id: u64,
+        parts: Parts,
+        done: &Message<'_>,
+    ) {
+        let window = Window::new(self.now.at, sender.node, parts.id, 0, parts.largest_bytes);
+        let (offered_bytes, mut message) =
+            (usize::from(parts.count) * parts.largest_bytes, Vec::new());
+        done.pack(&mut message);
+        let end = Some((parts.count.into(), message));
+        self.continue_download(Download {
+            window,
+            sender,
+            id,
+            offered_bytes,
+            bytes: Vec::new(),
+            end,
+        });
+    }
+
+    fn continue_download(&mut self, mut download: Download) {
+        let Download { window, sender, id, end, .. } = &mut download;
+        self.on_working(sender.node, *id, Some((WallTime::EPOCH, Duration::ZERO)));
+        self.pull(window, window.expected, end.as_ref().map_or(u32::MAX, |it| it.0));
         self.work.downloads.retain(|it| it.sender.node != sender.node);
-        self.work.downloads.push(Download { window, sender, id, offered_bytes, bytes: Vec::new() });
+        self.work.downloads.push(download);
     }
 
     /// Requests further pieces below `count`, after `done_count` have been handled.
@@ -244,7 +281,7 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Appends a piece to its download, and handles the message that comes with the last one.
-    pub(super) fn on_piece(&mut self, transfer: u64, index: u32, bytes: &[u8], mut message: &[u8]) {
+    pub(super) fn on_piece(&mut self, transfer: u64, index: u32, bytes: &[u8], message: &[u8]) {
         let mut downloads = self.work.downloads.iter_mut();
         let Some(at) = downloads.position(|it| it.window.on_piece(self.now.at, transfer, index))
         else {
@@ -262,11 +299,11 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         download.bytes.extend_from_slice(bytes);
         let Download { sender, id, .. } = download;
-        self.on_working(sender.node, id, Some((WallTime::EPOCH, Duration::ZERO)));
-        if message.is_empty() {
-            self.pull(&mut download.window, index + 1, u32::MAX);
-            return self.work.downloads.push(download);
-        }
+        let mut message = match &download.end {
+            Some((count, done)) if index + 1 == *count => done,
+            _ if message.is_empty() => return self.continue_download(download),
+            _ => message,
+        };
         match Message::unpack(&mut message) {
             Some(Message::Forward(group)) => {
                 self.on_forward(sender, id, &group, Some(download.bytes.into()));

@@ -17,8 +17,10 @@
 //! - After a failed validation, each key is fetched before it is read, and the leader defers the
 //!   plain writes of the slot. Only an eviction or a flush can then cause another execution.
 
+use std::cell::OnceCell;
+
 use gridkv_cluster::leader::Ballot;
-use gridkv_cluster::leader::slots::{self, LargeWrite};
+use gridkv_cluster::leader::slots::{self, LargeWrite, LongReply};
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Timestamp, Token, Version, WallTime};
 
@@ -64,8 +66,6 @@ struct Suspended {
     has_restarted: bool,
     may_commit_in_steps: bool,
     batch: Option<SteppedBatch>,
-    /// True if the last step has left the reply in the output.
-    has_kept_reply: bool,
 }
 
 /// The outcome of a request, and its reply.
@@ -80,6 +80,8 @@ struct Execution {
     fetch_start: usize,
     validation: Validation,
     division: Option<Division>,
+    /// Set if the reply is long. It then stays in the output, for the leader to take.
+    reply_id: Option<OnceCell<u64>>,
     pending_work: usize,
     now: WallTime,
     flushed_at: Timestamp,
@@ -177,8 +179,17 @@ impl slots::Attempt for Attempt {
     }
 
     #[inline]
+    fn long_reply(&self) -> Option<LongReply<'_>> {
+        let Execution { reply_id: Some(id), output: Some(Ok(output)), .. } = self.execution()?
+        else {
+            return None;
+        };
+        Some(LongReply { id, bytes: &output.result.1, has_writes: !output.writes.is_empty() })
+    }
+
+    #[inline]
     fn take_reply(&mut self) -> Option<Vec<u8>> {
-        let execution = self.0.as_mut().filter(|it| it.has_kept_reply)?.execution.as_mut()?;
+        let execution = self.0.as_mut()?.execution.as_mut().filter(|it| it.reply_id.is_some())?;
         Some(std::mem::take(&mut execution.output.as_mut()?.as_mut().ok()?.result.1))
     }
 
@@ -212,7 +223,6 @@ impl Suspended {
         out: &mut Vec<u8>,
     ) -> Result<PartOutcome> {
         let view = shards.by_token(token);
-        self.has_kept_reply = false;
         let execution = match &mut self.execution {
             Some(execution) => execution,
             None if !Task::<()>::can_start(view) => return Err(view.store().pause()),
@@ -245,12 +255,7 @@ impl Suspended {
             batch.step(view, &mut output.writes)?;
         }
         gridkv_cluster::probe!(true, "a task completes");
-        // A receipt must have the whole reply.
-        self.has_kept_reply = view.is_in_batch()
-            && view.slice.is_protocol_current
-            && (part == PartOutcome::Reply && output.result.1.len() > view.slice.piece_work())
-            && (output.writes.is_empty() && !view.batch.needs_receipt);
-        if self.has_kept_reply {
+        if execution.reply_id.is_some() {
             view.batch.is_closed = true;
         } else if out.is_empty() && !view.is_in_batch() {
             *out = std::mem::take(&mut output.result.1);
@@ -278,6 +283,7 @@ impl Execution {
             fetch_start: 0,
             validation: Validation::default(),
             division: None,
+            reply_id: None,
             pending_work: 0,
             now,
             flushed_at,
@@ -339,6 +345,9 @@ impl Execution {
             let bytes = writes.iter().flat_map(|it| &it.value).map(Vec::len).sum::<usize>();
             self.pending_work = batch_work(writes.len(), bytes + reply.len());
             self.division = Division::new(view, writes).filter(|_| *part != PartOutcome::Failed);
+            let is_long = *part == PartOutcome::Reply && reply.len() > view.slice.piece_bytes();
+            self.reply_id = (is_long && view.is_in_batch() && view.slice.is_protocol_current)
+                .then(OnceCell::new);
             // A large commit starts in an iteration of its own, and a leader announces it first.
             if self.division.is_some() || self.pending_work > view.slice.piece_work() {
                 return Err(view.store().pause());

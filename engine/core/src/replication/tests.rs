@@ -619,3 +619,25 @@ fn closures_at_followers_commit_in_parts() {
         assert_eq!(trio.call(&format!("GET {key}")), "$1\r\n3");
     }
 }
+
+#[test]
+fn long_reply_of_a_write_is_stored_apart() {
+    for order in [[1, 2, 3], [2, 1, 3]] {
+        let mut trio = Trio::new();
+        let tag = trio.tag(order);
+        (0..5).for_each(|it| _ = trio.call(&format!("SETRANGE {tag}{it} 999999 v")));
+        trio.is_lost = |_, _, message| {
+            assert!(
+                !matches!(message, leader::Message::Accept { batch, .. } if batch.receipts.bytes().len() > 1_000)
+            );
+            false
+        };
+        let pops: String = (0..5).map(|it| format!(" 2 GETDEL {tag}{it}")).collect();
+        let reply = trio.call(&format!("GRIDKV BLOCK {tag} multi{pops}"));
+        assert!(
+            reply
+                == format!("*5{}", format!("\r\n$1000000\r\n{}v", "\0".repeat(999_999)).repeat(5))
+        );
+        assert_eq!(trio.call(&format!("GET {tag}4")), "$-1");
+    }
+}

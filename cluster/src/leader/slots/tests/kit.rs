@@ -29,7 +29,7 @@ pub(super) struct Sent {
     pub(super) from: usize,
     pub(super) to: usize,
     id: u64,
-    bytes: Vec<u8>,
+    pub(super) bytes: Vec<u8>,
 }
 
 impl Sent {

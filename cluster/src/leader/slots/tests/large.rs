@@ -192,3 +192,28 @@ fn l4_command_with_a_gap_never_runs() {
     trio.wait(3_000, without(1));
     assert_eq!(trio.members[0].slots.active_count(), 0);
 }
+
+#[test]
+fn l5_long_reply_survives_its_leader() {
+    let is_done = |it: &Sent| matches!(it.message(), Message::Done { .. });
+    for has_failover in [false, true] {
+        let mut trio = Trio::led();
+        trio.submit(2, Op::VerboseAppend)
+            .wait(100, |it| !has_failover || (it.to != 2 && !is_done(it)));
+        if has_failover {
+            // A later batch carries the receipt.
+            trio.submit(0, Op::Append).deliver(|it| it.to != 2);
+            assert_eq!((trio.results(2), stored_counts(&trio)), (vec![], [3, 3, 0]));
+            assert!(trio.restart(1));
+        }
+        trio.wait(900, |it| !has_failover || without(0)(it));
+        assert_eq!(trio.results(2), ok(&[&format!("{}xx", WORDS[0])]));
+        assert!(
+            trio.log
+                .iter()
+                .all(|it| !super::is_accept(it) || !it.bytes.windows(6).any(|it| it == b"a word"))
+        );
+        trio.wait(5_000, |_| true);
+        assert_eq!(stored_counts(&trio)[1..], [0, 0]);
+    }
+}

@@ -1,5 +1,6 @@
 //! A host whose store is one record, beside those of large batches.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -34,15 +35,19 @@ pub(super) enum Op {
     LargeAppend,
     /// Returns the [`WORDS`]. Both directions need several pieces.
     Echo,
+    /// Like `Append`, with a reply that starts with the first of the [`WORDS`].
+    VerboseAppend,
 }
 
-const OPS: [Op; 5] = [Op::Get, Op::Append, Op::SlowAppend, Op::LargeAppend, Op::Echo];
+const OPS: [Op; 6] =
+    [Op::Get, Op::Append, Op::SlowAppend, Op::LargeAppend, Op::Echo, Op::VerboseAppend];
 
 #[derive(Default)]
 pub(super) struct Steps {
     is_suspended: bool,
     large_write: Option<LargeWrite>,
     reply: Option<Vec<u8>>,
+    reply_id: OnceCell<u64>,
 }
 
 pub(super) struct Client {
@@ -99,6 +104,14 @@ impl Attempt for Steps {
 
     fn pack_part(&self, index: u16, out: &mut Vec<u8>) {
         Mutation::new(&index.to_be_bytes(), Some(b"v"), Version::ZERO).pack(out);
+    }
+
+    fn long_reply(&self) -> Option<LongReply<'_>> {
+        Some(LongReply {
+            id: &self.reply_id,
+            bytes: self.reply.as_ref()?,
+            has_writes: self.is_suspended,
+        })
     }
 
     fn take_reply(&mut self) -> Option<Vec<u8>> {
@@ -175,7 +188,11 @@ impl Replica {
         if op == Op::LargeAppend && steps.large_write.is_none() {
             let write =
                 LargeWrite { id: Default::default(), part_count: PART_COUNT, is_consumer: false };
-            *steps = Steps { is_suspended: true, large_write: Some(write), reply: None };
+            *steps = Steps { is_suspended: true, large_write: Some(write), ..Steps::default() };
+            return Ran::Waiting;
+        }
+        if op == Op::VerboseAppend && steps.reply.replace(WORDS[0].into()).is_none() {
+            steps.is_suspended = true;
             return Ran::Waiting;
         }
         self.effects.has_parts |= op == Op::LargeAppend;
@@ -380,9 +397,10 @@ impl Host for Replica {
         _: &mut bool,
     ) -> Option<Client> {
         let reply = match result {
-            Some(CommandResult { outcome: CommandOutcome::Reply(reply), .. }) => {
-                [&client.reply, reply].concat()
-            }
+            Some(CommandResult {
+                outcome: CommandOutcome::Reply(reply) | CommandOutcome::LongReply { end: reply, .. },
+                ..
+            }) => [&client.reply, reply].concat(),
             _ => client.reply,
         };
         self.results.push(Ok(String::from_utf8(reply).unwrap()));

@@ -102,7 +102,9 @@ impl SlotRequest {
         let is_conditional = !self.conditional.is_empty();
         let mut long_reply = std::mem::take(&mut self.reply_start);
         let (new_part, bytes) = match outcome {
-            CommandOutcome::Reply(bytes) if !long_reply.is_empty() => {
+            CommandOutcome::Reply(bytes) | CommandOutcome::LongReply { end: bytes, .. }
+                if !long_reply.is_empty() =>
+            {
                 long_reply.extend_from_slice(bytes);
                 if let ReplicatedRequest::Client { part, out, .. } = &mut self.request {
                     (*part, *out) = (PartOutcome::Reply, long_reply);
@@ -124,7 +126,9 @@ impl SlotRequest {
                 self.step_task(shards.by_token(self.request.token()), records);
                 return None;
             }
-            CommandOutcome::Current { .. } => return Some(Err(INVALID_RESULT)),
+            CommandOutcome::Current { .. } | CommandOutcome::LongReply { .. } => {
+                return Some(Err(INVALID_RESULT));
+            }
         };
         match (&mut self.request, new_part) {
             (ReplicatedRequest::Client { request, part, out }, _) => {

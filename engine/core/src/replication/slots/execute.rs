@@ -1,7 +1,7 @@
 //! Runs the commands that wait at a leader, with the same code as on a standalone node.
 
 use bytes::Bytes;
-use gridkv_cluster::leader::slots::{Ran, Step};
+use gridkv_cluster::leader::slots::{Attempt as _, Ran, Step};
 use gridkv_cluster::leader::{Argument, Command, CommandOutcome, CommandResult, Records};
 use gridkv_cluster::wire::codec::{List, Packed};
 use gridkv_cluster::{Mutation, Timestamp, Token, Version};
@@ -20,6 +20,7 @@ use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::root::Paging;
+use crate::shard::view::suspension::STEP_WORK;
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Shards, View};
 
@@ -36,8 +37,7 @@ impl SlotHost<'_> {
         let view = self.view();
         view.budget().add(WorkBudget::REQUEST);
         view.batch.start_command(step.version);
-        (view.batch.is_lookahead, view.batch.needs_receipt) =
-            (step.is_lookahead, step.needs_receipt);
+        view.batch.is_lookahead = step.is_lookahead;
         let savepoint = view.savepoint();
         // A later command gets another inline attempt, when the earlier ones have loaded pages.
         let attempt = if step.is_first { attempt } else { &mut Attempt::default() };
@@ -93,6 +93,15 @@ impl SlotHost<'_> {
                     Conditional { token, reads, writes, buffer }.run(shards, attempt, reply)
                 }
             };
+            if reply.len() > STEP_WORK
+                && !attempt.is_suspended()
+                && matches!(outcome, Ok(CommandOutcome::Reply(_)))
+            {
+                // Only the reply of a task is sent in pieces.
+                let view = shards.by_token(token);
+                view.suspend();
+                (*attempt, *reply) = (Attempt::after_wait(view), Vec::new());
+            }
             matches!(outcome, Err(_) | Ok(CommandOutcome::Failed(_)))
         });
         let result = version.and_then(|version| Ok((version, outcome?)));
@@ -105,7 +114,9 @@ impl SlotHost<'_> {
         self.reply_bytes += reply.len();
         // The commands have left the bytes of their outcome in `reply`.
         let outcome = match outcome {
-            CommandOutcome::Reply(_) => CommandOutcome::Reply(reply),
+            CommandOutcome::Reply(_) | CommandOutcome::LongReply { .. } => {
+                CommandOutcome::Reply(reply)
+            }
             CommandOutcome::Count(counts) => CommandOutcome::Count(counts),
             CommandOutcome::Failed(_) => CommandOutcome::Failed(reply),
             CommandOutcome::Current { is_reserved, .. } => {

@@ -23,14 +23,13 @@ use crate::exec::attempt::{Attempt, batch_work};
 use crate::replication::LookupStats;
 use crate::replication::request::ReplicatedRequest;
 use crate::replication::traces::{SpanOutcome, SpanPart, Tracer};
+use crate::reply_to::PartOutcome;
 use crate::resp::Protocol;
 use crate::shard::view::write_set::WriteSet;
 use crate::shard::{Key, Role, Shards, Store, View};
 
 /// No command is added to a batch whose values or replies have reached this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// A piece has at least this many bytes, however short the time slice is.
-const PIECE_BYTES_MIN: usize = 64;
 /// The buffers of a batch with more values are not reused.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
@@ -192,7 +191,7 @@ impl Host for SlotHost<'_> {
     }
 
     fn piece_bytes(&mut self) -> usize {
-        self.view().slice.piece_work().max(PIECE_BYTES_MIN)
+        self.view().slice.piece_bytes()
     }
 
     fn is_budget_spent(&self) -> bool {
@@ -282,7 +281,8 @@ impl Host for SlotHost<'_> {
             request.on_result(self.now, self.shards, result, is_reserved)
         } else {
             if let Some(mut reply) = request.attempt.take_reply()
-                && let ReplicatedRequest::Client { out, .. } = &mut request.request
+                && let ReplicatedRequest::Client { part: PartOutcome::Reply, out, .. } =
+                    &mut request.request
             {
                 reply.append(out);
                 *out = reply;

@@ -40,8 +40,6 @@ pub(crate) struct BatchAccess {
     pub(crate) has_parts: bool,
     /// True if no command may follow.
     pub(crate) is_closed: bool,
-    /// See [`Step::needs_receipt`](gridkv_cluster::leader::slots::Step::needs_receipt).
-    pub(crate) needs_receipt: bool,
     /// The version for the writes of the running command.
     pub(crate) version: Version,
     /// The version of the record that it read last, and its token if that record had a value.

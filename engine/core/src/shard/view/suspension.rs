@@ -18,6 +18,9 @@ pub(crate) const STEP_WORK: usize = 4 << 20;
 /// The approximate work of a request in a transaction, or of one key of a request.
 pub(crate) const PART_WORK: usize = 1 << 10;
 
+/// A piece has at least this many bytes, however short the time slice is.
+const PIECE_BYTES_MIN: usize = 64;
+
 /// The time slice of the running call.
 pub(crate) struct TimeSlice {
     /// The work that the call may still do inline. `usize::MAX` is never reached.
@@ -39,7 +42,12 @@ impl TimeSlice {
         }
     }
 
-    /// Returns the work of committing, or the bytes of sending, from which that takes several steps.
+    /// Returns the number of bytes to send in one step.
+    pub(crate) fn piece_bytes(&self) -> usize {
+        self.piece_work().max(PIECE_BYTES_MIN)
+    }
+
+    /// Returns the work from which a commit takes several steps.
     pub(crate) const fn piece_work(&self) -> usize {
         self.step_work / 4
     }
