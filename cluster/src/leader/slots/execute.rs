@@ -41,7 +41,7 @@ impl<H: Host> SlotDriver<'_, H> {
             current = Current::Fetched(Default::default());
             self.share_lease(None);
         }
-        self.host.begin_batch(current, self.state.head.accepted());
+        self.host.begin_batch(current, self.state.head.accepted(), self.announced_work());
         let mut execution =
             Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };
         for index in 0..self.work.groups.len() {

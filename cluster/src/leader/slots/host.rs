@@ -133,8 +133,9 @@ pub trait Host: Store {
     fn is_budget_spent(&self) -> bool;
 
     /// Makes the following commands write to an empty batch, and read only `current` keys.
-    /// Until the `last` ballot changes, only plain writes can change those.
-    fn begin_batch(&mut self, current: Current, last: Ballot);
+    /// Until the `last` ballot changes, only plain writes can change those. The origins
+    /// will wait for `announced_work`, in the units of [`Host::batch_work`].
+    fn begin_batch(&mut self, current: Current, last: Ballot, announced_work: usize);
 
     /// Runs a request of this core, which keeps its result.
     fn run_local(&mut self, request: &mut Self::Request, step: Step) -> Ran;
@@ -352,6 +353,8 @@ pub struct Effects<W> {
     pub is_blocked: bool,
     /// Their writes.
     pub writes: W,
+    /// The work of a step that a command has put off until it is announced.
+    pub unannounced_work: usize,
     /// True if the first command has made its [`LargeWrite`] in addition.
     pub has_parts: bool,
     /// The packed keys that they need but are not [`Current`].

@@ -31,6 +31,13 @@ impl<H: Host> SlotDriver<'_, H> {
         self.report_progress(if is_long { Duration::ZERO } else { REPORT_INTERVAL });
     }
 
+    /// Returns the work for which the origins will still wait.
+    #[inline]
+    pub(super) fn announced_work(&self) -> usize {
+        let nanos = self.state.busy_until.as_nanos().saturating_sub(self.now.at.as_nanos());
+        (nanos / NANOS_PER_UNIT).try_into().unwrap_or(usize::MAX)
+    }
+
     /// Allows for the time that a large head takes to reach a candidate or its replicas.
     pub(super) fn on_head_transfer(&mut self, bytes: usize, parts: Option<Parts>) {
         let bytes = bytes + parts.map_or(0, |it| usize::from(it.count) * it.largest_bytes);

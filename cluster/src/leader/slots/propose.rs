@@ -56,6 +56,10 @@ impl<H: Host> SlotDriver<'_, H> {
         let mut scratch = self.slots.scratch.take().unwrap_or_default();
         let mut effects =
             self.execute_batch(large.map_or(version, |it| it.0.version), &mut scratch.reply);
+        if effects.is_blocked || effects.unannounced_work > 0 {
+            // The report must leave before the iteration that does the work.
+            self.on_progress(effects.unannounced_work);
+        }
         assert!(large.is_some() || !effects.has_parts, "parts are staged before the last step");
         let large = large.filter(|_| effects.has_parts);
         let result = self.start_round(&mut effects, large, &mut scratch);

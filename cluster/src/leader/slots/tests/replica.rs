@@ -336,7 +336,7 @@ impl Host for Replica {
         16
     }
 
-    fn begin_batch(&mut self, current: Current, _: Ballot) {
+    fn begin_batch(&mut self, current: Current, _: Ballot, _: usize) {
         self.current = current;
     }
 

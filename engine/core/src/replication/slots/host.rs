@@ -198,8 +198,9 @@ impl Host for SlotHost<'_> {
         self.state.spent >= WorkBudget::PER_ITERATION
     }
 
-    fn begin_batch(&mut self, current: Current, last: Ballot) {
-        self.view().batch.last = last;
+    fn begin_batch(&mut self, current: Current, last: Ballot, announced_work: usize) {
+        let batch = &mut self.view().batch;
+        (batch.last, batch.announced_work) = (last, announced_work);
         (self.spent_before, self.reply_bytes) = (self.shards.budget().spent(), 0);
         let writes = std::mem::take(&mut self.state.effects.get_or_insert_default().writes);
         self.shards.by_token(self.slot.first()).begin_batch(self.slot, current, writes);
@@ -236,6 +237,7 @@ impl Host for SlotHost<'_> {
         let current;
         (current, effects.writes) = view.end_batch();
         effects.has_parts = view.batch.has_parts;
+        effects.unannounced_work = std::mem::take(&mut view.batch.unannounced_work);
         std::mem::swap(&mut effects.missing, &mut view.batch.missing);
         std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
         std::mem::swap(&mut effects.absent, &mut view.batch.absent);

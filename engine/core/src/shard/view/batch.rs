@@ -36,6 +36,9 @@ pub(crate) struct BatchAccess {
     current: Current,
     /// The ballot of the previous batch.
     pub(crate) last: Ballot,
+    /// The work for which the origins will wait, and that of reading a long value which exceeds it.
+    pub(crate) announced_work: usize,
+    pub(crate) unannounced_work: usize,
     /// True if the first command has written in parts.
     pub(crate) has_parts: bool,
     /// True if no command may follow.
@@ -286,6 +289,13 @@ impl View {
                 {
                     writes.put(key.token, &Mutation::new(key.bytes, None, batch.version));
                     (batch.version, None)
+                }
+                // Copying it may take longer than a leader may be silent.
+                Accepted::Value(Record { value, .. })
+                    if value.len() > STEP_WORK && value.len() / 2 > batch.announced_work =>
+                {
+                    batch.unannounced_work = batch.unannounced_work.max(value.len());
+                    return Err(missing.need_pause());
                 }
                 Accepted::Value(record) => (record.version, Some(record)),
                 Accepted::Deleted(version) | Accepted::Expired(version, _) => (version, None),
