@@ -130,9 +130,9 @@ fn tasks_wait_while_others_hold_much_memory() {
 #[test]
 fn script_sees_one_time_for_expiry() {
     let (mut pair, mut now) = (Pair::new(None), NOW.wall);
-    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it)));
+    (1..=100).for_each(|it| pair.send(&format!("SET {it} v PX {}", 10 + it / 4)));
     pair.run_until_idle();
-    let source = "local\ts=''for\ti=100,1,-2\tdo\ts=s..redis.call('exists',i)..redis.call('exists',101-i)end;return\ts";
+    let source = "local\ts=''for\ti=1,100\tdo\ts=s..redis.call('exists',i)end;return\ts";
     pair.exec(&[&format!("EVAL {source} 0")]);
     for id in 0.. {
         now = now + Duration::from_millis(1);
@@ -144,8 +144,7 @@ fn script_sees_one_time_for_expiry() {
         }
     }
     let found = pair.replies[100].rsplit(' ').next().unwrap().as_bytes();
-    let is_live = |key: usize| found[if key.is_multiple_of(2) { 100 - key } else { key }] == b'1';
-    assert!((1..=100).map(is_live).is_sorted() && is_live(100), "{}", pair.replies[100]);
+    assert!(found.is_sorted() && (found[0], found[99]) == (b'0', b'1'), "{}", pair.replies[100]);
     assert_eq!(probe_count("a transaction starts over"), 1);
     pair.send("SET b v PX 5");
     pair.cores[0].shards.set_now(now + Duration::from_millis(3));
