@@ -46,8 +46,8 @@ pub enum Error {
         /// The option `request_memory`, in bytes.
         max_bytes: usize,
     },
-    /// The writes of a transaction exceed what one message to the replicas (512 MiB) or one log file
-    /// (2 GiB) can hold. Not applied.
+    /// The writes of a transaction exceed what one log file (2 GiB) can hold, or, while a member still
+    /// runs 0.3.0, one message to the replicas (512 MiB). Not applied.
     #[error(
         "the transaction writes {bytes} bytes to one shard, more than one message or log file can hold: split it"
     )]

@@ -70,7 +70,8 @@ fn long_replies<'a>(batch: &LeaderBatch<'a>) -> impl Iterator<Item = Parts> + us
     batch.receipts.iter().filter_map(|it| it.long_reply())
 }
 
-/// What parts consist of.
+/// Determines how a part is checked. Only new records are checked against the memory limit, and the
+/// bytes of a reply are not decoded.
 #[derive(Clone, Copy)]
 pub(super) enum Contents {
     /// The records of a new batch, for which there must be space.
