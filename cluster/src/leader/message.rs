@@ -330,8 +330,9 @@ pub enum Message<'a> {
     Commit(Ballot),
     /// Confirm that no higher term is promised, and that the `absent` keys have no value.
     Confirm { term: Term, wants_lease: bool, witnesses: Witnesses<'a>, absent: List<'a, &'a [u8]> },
-    /// Promise the term, apply the open batch if `history` covers it, and return the keys' records.
-    Fetch { term: Term, history: List<'a, Ballot>, keys: List<'a, &'a [u8]> },
+    /// Promise the term, apply the open batch if `history` covers it, and return the records that
+    /// are newer than the `known` ones, which have no values.
+    Fetch { term: Term, history: List<'a, Ballot>, known: Records<'a> },
     /// Merge a peer's head. Valid only from the replica's own anti-entropy.
     Merge(HeadState<'a>),
     /// Run these commands as the leader.
@@ -357,11 +358,11 @@ pub enum Message<'a> {
     Done { committed: Ballot, count: usize, results: List<'a, CommandResult<'a>> },
     /// The group did not complete. It is in doubt if it is part of a batch that may yet commit.
     Declined { reason: Decline, is_in_doubt: bool },
-    /// The group or request is waiting for work that takes many steps. A response follows.
+    /// The request is waiting for work that takes many steps. A response follows.
     Working,
     /// Clients have read the keys with these tokens, of any slots. There is no response.
     Accessed(List<'a, u64>),
-    /// Like `Working`. The group's deadline is now this one (F4), and the leader may be silent for
+    /// Like `Working`, also for a group. Its deadline is now this one (F4), and the sender may be silent for
     /// this much longer than usual.
     Extended { deadline: WallTime, patience_ms: u32 },
     /// The commands of a group, or the first reply to one, have about this size and must be pulled (L4).
@@ -377,7 +378,7 @@ packed!(enum Message<'a> {
     1 => Accept { ballot, batch },
     2 => Commit(ballot),
     3 => Confirm { term, wants_lease, witnesses, absent },
-    4 => Fetch { term, history, keys },
+    4 => Fetch { term, history, known },
     5 => Merge(head),
     6 => Forward(group),
     7 => Promised(head),

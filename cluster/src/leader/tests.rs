@@ -96,7 +96,7 @@ fn messages() -> Vec<Message<'static>> {
         Message::Accept { ballot, batch },
         Message::Commit(ballot),
         Message::Confirm { term, wants_lease: true, witnesses, absent: keys },
-        Message::Fetch { term, history: batch.history, keys },
+        Message::Fetch { term, history: batch.history, known: batch.records },
         Message::Merge(head),
         Message::Forward(group),
         Message::Promised(head),

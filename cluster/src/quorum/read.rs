@@ -5,8 +5,7 @@
 use smallvec::SmallVec;
 
 use super::op::{Level, OpError, OpMeta, Rank, Status, Targets};
-use crate::model::mutation::Archive;
-use crate::model::mutation::{self, Mutation};
+use crate::model::mutation::{self, Archive, Mutation};
 use crate::model::{NodeId, Version};
 use crate::quorum::thresholds::JointQuorum;
 use crate::topology::replica_set::ReplicaSet;
@@ -19,6 +18,8 @@ pub(super) enum ReadProgress {
     Decided(Option<Archive>),
     /// An open batch has a newer record. Only the slot's leader knows whether it is committed.
     InDoubt,
+    /// The newest value is too long for a plain reply.
+    Long,
     Failed(OpError),
 }
 
@@ -53,6 +54,8 @@ pub(super) struct QuorumRead {
     pub(super) pending: Version,
     /// If set, only replicas with at least this version count.
     pub(super) awaited: Option<Version>,
+    /// True if the replicas must send a value of any length.
+    pub(super) needs_long_value: bool,
 }
 
 impl QuorumRead {
@@ -73,6 +76,7 @@ impl QuorumRead {
             is_blocked: false,
             pending: Version::ZERO,
             awaited: None,
+            needs_long_value: false,
         }
     }
 
@@ -215,7 +219,22 @@ impl QuorumRead {
         {
             return ReadProgress::InDoubt;
         }
+        if self.rank.has_value && self.record.is_none() && self.awaited.is_none() {
+            return ReadProgress::Long;
+        }
         ReadProgress::Decided(self.record.clone())
+    }
+
+    /// Returns true if the slot's leader would find the newest record that this read must see.
+    pub(super) fn is_visible_to_leader(&self, majority: JointQuorum) -> bool {
+        let count = self.replies.iter().filter(|it| it.1 == self.rank.version).count();
+        self.quorum.current <= majority.current || count >= majority.current + majority.next
+    }
+
+    /// Starts over after [`ReadProgress::Long`], without a limit on the length.
+    pub(super) fn require_long_value(&mut self) {
+        self.restart();
+        (self.is_decided, self.needs_long_value) = (false, true);
     }
 
     /// Fails the read at its deadline.
@@ -310,7 +329,7 @@ mod tests {
     fn summary(progress: ReadProgress) -> Summary {
         match progress {
             ReadProgress::Pending => Pending,
-            ReadProgress::InDoubt => InDoubt,
+            ReadProgress::InDoubt | ReadProgress::Long => InDoubt,
             ReadProgress::Failed(error) => Failed(error),
             ReadProgress::Decided(record) => {
                 let record = record.as_ref().map(|it| mutation::access(it).unwrap());

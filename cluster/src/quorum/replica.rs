@@ -11,6 +11,10 @@ use crate::wire::message::{
     Leadership, NO_REPLY, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId,
 };
 
+/// The size of the longest value of a plain request, in bytes. Longer ones go through the slot's
+/// leader, which sends them in pieces and reports its progress.
+pub const PLAIN_BYTES_MAX: usize = 8 << 20;
+
 /// The store operations that a replica needs.
 ///
 /// # Errors
@@ -25,6 +29,11 @@ pub trait RecordStore {
         token: Token,
         key: &'a [u8],
     ) -> Result<Option<Mutation<'a>>, RecordError>;
+
+    /// Returns the size of a record for which [`RecordStore::latest`] is busy, or 0 if it is unknown.
+    fn bytes_on_disk(&self, _token: Token, _key: &[u8]) -> usize {
+        0
+    }
 
     /// Returns the version of the key's record, or [`Version::ZERO`] without one.
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, RecordError>;
@@ -180,7 +189,7 @@ pub fn serve(
     if let Some(reason) = refusal_reason(context, request, token) {
         return Ok(refused(reason));
     }
-    let version = if kind == Kind::Read { Version::ZERO } else { mutation.version };
+    let version = if kind.is_read() { Version::ZERO } else { mutation.version };
     if clock.observe(version.timestamp, context.wall).is_err() {
         return Ok(refused(Reason::Drift));
     }
@@ -191,7 +200,8 @@ pub fn serve(
         Response { reply, record: None, hold: Hold::Appended }
     };
     let result = match kind {
-        Kind::Read => read(store, context, id, token, mutation),
+        Kind::Read => read(store, context, (id, PLAIN_BYTES_MAX), token, mutation),
+        Kind::ReadLong => read(store, context, (id, usize::MAX), token, mutation),
         // Acknowledged writes below the fence are already here or will arrive through anti-entropy.
         Kind::Repair | Kind::Write if version <= fence => {
             probe!(kind == Kind::Repair, "late for the fence");
@@ -221,12 +231,12 @@ pub fn serve(
     }
 }
 
-/// Returns the key's record, unless the coordinator has no use for it.
+/// Returns the key's record, unless the coordinator has no use for it or its value is too long.
 #[inline(always)]
 fn read(
     store: &mut impl RecordStore,
     context: &Context<'_>,
-    id: RequestId,
+    (id, bytes_max): (RequestId, usize),
     token: Token,
     known: &Mutation<'_>,
 ) -> Result<Response, RecordError> {
@@ -237,8 +247,23 @@ fn read(
     {
         (ReplyKind::Omitted { version: version.into() }, None)
     } else {
-        let stored = store.latest(token, known.key)?;
-        (ReplyKind::Found { pending: pending.into() }, stored.as_ref().map(mutation::archive))
+        let (key, pending) = (known.key, pending.into());
+        let is_short = |it: &Mutation<'_>| it.value.is_none_or(|value| value.len() <= bytes_max);
+        let stored = store
+            .latest(token, key)
+            .map(|it| it.as_ref().is_none_or(is_short).then(|| it.as_ref().map(mutation::archive)));
+        match stored {
+            Ok(Some(record)) => (ReplyKind::Found { pending }, record),
+            Err(error)
+                if store.bytes_on_disk(token, key).saturating_sub(key.len()) <= bytes_max =>
+            {
+                return Err(error);
+            }
+            _ => {
+                let version = Mutation::new(&[], None, store.version(token, key)?);
+                (ReplyKind::Long { pending }, Some(mutation::archive(&version)))
+            }
+        }
     };
     Ok(Response { reply: Some(Reply::new(id, kind)), record, hold: Hold::Record })
 }
@@ -320,10 +345,8 @@ fn refusal_reason(context: &Context<'_>, request: PeerRequest, token: Token) -> 
     match context.state_for(token) {
         ReplicaState::Empty => Some(Reason::Empty),
         ReplicaState::Frozen => Some(Reason::Frozen),
-        ReplicaState::Recovering if request.kind == PeerRequestKind::Read => {
-            Some(Reason::Recovering)
-        }
-        ReplicaState::Verifying if request.kind == PeerRequestKind::Read => Some(Reason::Frozen),
+        ReplicaState::Recovering if request.kind.is_read() => Some(Reason::Recovering),
+        ReplicaState::Verifying if request.kind.is_read() => Some(Reason::Frozen),
         ReplicaState::Serving | ReplicaState::Recovering | ReplicaState::Verifying => {
             (!context.view.is_replica(token)).then_some(Reason::NotReplica)
         }

@@ -109,6 +109,16 @@ pub enum PeerRequestKind {
     Heads,
     /// The mutation is a [`carrier`] of requests about [slot leaders](crate::leader).
     Slots,
+    /// Like [`PeerRequestKind::Read`], but the reply is never [`ReplyKind::Long`].
+    ReadLong,
+}
+
+impl PeerRequestKind {
+    /// Returns true for a plain read.
+    #[inline]
+    pub const fn is_read(self) -> bool {
+        matches!(self, Self::Read | Self::ReadLong)
+    }
 }
 
 /// A replica's reply to a request.
@@ -192,6 +202,12 @@ pub enum ReplyKind {
         /// The version of the record, or zero.
         version: WireVersion,
     },
+    /// Like [`ReplyKind::Found`], for a value above [`PLAIN_BYTES_MAX`](crate::quorum::PLAIN_BYTES_MAX).
+    /// The accompanying mutation has only its version.
+    Long {
+        /// The key's version in the replica's open batch, or zero.
+        pending: WireVersion,
+    },
 }
 
 /// The fields of a header that depend on the kind of the message.
@@ -207,7 +223,7 @@ struct Header {
 const REQUEST: u8 = 0;
 
 /// In the order of their declaration, like [`REASONS`].
-pub(super) const REQUEST_KINDS: [PeerRequestKind; 10] = [
+pub(super) const REQUEST_KINDS: [PeerRequestKind; 11] = [
     PeerRequestKind::Write,
     PeerRequestKind::Read,
     PeerRequestKind::Repair,
@@ -218,6 +234,7 @@ pub(super) const REQUEST_KINDS: [PeerRequestKind; 10] = [
     PeerRequestKind::Compare,
     PeerRequestKind::Heads,
     PeerRequestKind::Slots,
+    PeerRequestKind::ReadLong,
 ];
 
 const REASONS: [Reason; 11] = [
@@ -256,6 +273,7 @@ impl Header {
             ReplyKind::StoredWatermark { mark } => (11, 0, mark.1, mark.0),
             ReplyKind::Compared { is_complete } => (12, is_complete.into(), 0, 0),
             ReplyKind::Slots => (13, 0, 0, 0),
+            ReplyKind::Long { pending } => (14, 0, pending.1, pending.0),
         };
         Self { kind, flags, node, word }
     }
@@ -279,6 +297,7 @@ impl Header {
             11 => ReplyKind::StoredWatermark { mark: version },
             12 => ReplyKind::Compared { is_complete: flags != 0 },
             13 => ReplyKind::Slots,
+            14 => ReplyKind::Long { pending: version },
             _ => return None,
         })
     }

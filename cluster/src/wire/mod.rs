@@ -52,20 +52,14 @@ pub mod pubsub;
 mod samples;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 24;
+pub const VERSION: u16 = 25;
 
 /// The oldest inter-node protocol version that this build supports.
-pub const VERSION_MIN: u16 = 22;
+pub const VERSION_MIN: u16 = 25;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
-
-/// The first version in which members understand a database 0 that is placed as one slot.
-pub const VERSION_SINGLE_DATABASE: u16 = 23;
-/// The first version in which a leader extends deadlines, lists keys in a transaction, stops scripts
-/// on request, and detaches the pages of a long range.
-pub const VERSION_LONG_REQUESTS: u16 = 24;
 
 /// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

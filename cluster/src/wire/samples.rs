@@ -103,7 +103,7 @@ fn peer_requests() -> Vec<Vec<u8>> {
     REQUEST_KINDS.map(push).to_vec()
 }
 
-pub(super) fn reply_kinds() -> [ReplyKind; 13] {
+pub(super) fn reply_kinds() -> [ReplyKind; 14] {
     let written = |leadership| ReplyKind::Written { replaced: true, leadership };
     [
         written(Leadership::None),
@@ -119,6 +119,7 @@ pub(super) fn reply_kinds() -> [ReplyKind; 13] {
         ReplyKind::Compared { is_complete: true },
         ReplyKind::Slots,
         ReplyKind::Omitted { version: VERSION_7.into() },
+        ReplyKind::Long { pending: VERSION_7.into() },
     ]
 }
 

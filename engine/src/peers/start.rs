@@ -9,11 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::identity::{Credentials, Hello, Identity};
 use gridkv_cluster::model::endpoint::Endpoint;
-use gridkv_cluster::model::token::database::DatabaseZero;
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::{self, BootstrapMode, Consensus, LocalConfig};
-use gridkv_cluster::wire::VERSION_SINGLE_DATABASE;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::replication;
 use gridkv_net::ring::DataRing;
@@ -448,10 +446,6 @@ fn validate_options(config: &Config) -> Result<(), OpenError> {
         if quorum.is_some_and(|quorum| quorum > options.replica_count) {
             return Err(invalid_option(option, "must be at most `replicas`"));
         }
-    }
-    if config.database_zero == DatabaseZero::Single && options.protocol < VERSION_SINGLE_DATABASE {
-        let problem = format!("`single` needs `protocol` {VERSION_SINGLE_DATABASE} or later");
-        return Err(invalid_option("database_0", &problem));
     }
     let majority = options.replica_count / 2 + 1;
     let write = options.write_quorum.unwrap_or(majority);

@@ -112,6 +112,12 @@ pub trait Records {
         None
     }
 
+    /// Returns the size of the key and value of a record that is on disk, in bytes, without reading
+    /// it. With the default, 0, a request for a very long value may time out while it is read.
+    fn bytes_on_disk(&self, _token: Token, _key: &[u8]) -> usize {
+        0
+    }
+
     /// Returns a reference to the value that [`Records::get`] has just returned for `key`, in
     /// constant time. Later writes do not change the referenced bytes. With the default, `None`,
     /// the caller copies the value.

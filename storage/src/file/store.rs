@@ -123,6 +123,10 @@ impl<D: Disk> Records for FileStorage<D> {
         self.index.find(self.key_id(token, key)).map(|meta| meta.expires_at)
     }
 
+    fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {
+        self.index.find(self.key_id(token, key)).map_or(0, |meta| meta.payload_bytes as usize)
+    }
+
     fn apply(
         &mut self,
         token: Token,

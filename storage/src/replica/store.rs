@@ -112,6 +112,10 @@ impl RecordStore for StoreView<'_> {
         Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
     }
 
+    fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {
+        self.store.bytes_on_disk(token, key)
+    }
+
     #[inline]
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, RecordError> {
         self.store.accepted(token, key).version().map_err(|OnDisk| {

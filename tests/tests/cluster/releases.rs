@@ -195,8 +195,8 @@ fn read_cluster(dir: &Path, release: &str) {
 
 /// Checks that this build can join the nodes of the latest release with an older protocol.
 fn check_rolling_upgrade(released: &BTreeSet<u16>) {
-    /// The protocol of 0.3.0, the first release from which clusters are upgraded node by node.
-    const FIRST: u16 = 22;
+    /// The first protocol from which clusters are upgraded node by node.
+    const FIRST: u16 = 25;
     let previous = released.range(FIRST..VERSION).next_back().unwrap_or(&VERSION);
     assert!(VERSION_MIN <= *previous, "nodes with protocol {previous} would be refused");
 }

@@ -68,8 +68,8 @@ impl<H: Host> SlotDriver<'_, H> {
             Message::Confirm { wants_lease, absent, .. } => {
                 self.confirm(term, wants_lease, absent)?
             }
-            Message::Fetch { history, keys, .. } => {
-                self.fetch(term, history, keys, &mut fetched)?
+            Message::Fetch { history, known, .. } => {
+                self.fetch((to, id), term, history, known, &mut fetched)?
             }
             _ => return self.prepare(to, id, term),
         };
@@ -292,29 +292,37 @@ impl<H: Host> SlotDriver<'_, H> {
         Ok(Message::Confirmed { lease_ms, has_value })
     }
 
-    fn fetch<'a, 'out>(
+    fn fetch<'out>(
         &mut self,
+        (to, id): (Address, u64),
         term: Term,
         history: List<'_, Ballot>,
-        keys: List<'a, &'a [u8]>,
+        known: Records<'_>,
         out: &'out mut Vec<u8>,
     ) -> Result<Message<'out>> {
         self.raise_promise(term);
         if history.iter().any(|last| last.covers(self.state.head.batch().id)) {
             self.apply_open_batch()?;
         }
-        let (mut count, mut is_busy) = (0, false);
-        for key in keys.iter().take(FETCH_COUNT_MAX) {
-            match self.host.stored_record(self.checked_token(key)?, key) {
-                Ok(record) => record.iter().for_each(|record| record.pack(out)),
-                // Continue, so that the records are read concurrently.
-                Err(_) => is_busy = true,
+        let (mut count, mut is_busy, mut disk_bytes) = (0, false, 0);
+        for Mutation { key, version, .. } in known.iter().take(FETCH_COUNT_MAX) {
+            let token = self.checked_token(key)?;
+            if !self.host.stored_version(token, key).is_ok_and(|it| it <= version) {
+                match self.host.stored_record(token, key) {
+                    Ok(record) => record.iter().for_each(|record| record.pack(out)),
+                    // Continue, so that the records are read concurrently.
+                    Err(_) => {
+                        is_busy = true;
+                        disk_bytes += self.host.bytes_on_disk(token, key);
+                    }
+                }
             }
             count += 1;
-            if out.len() >= FETCH_BYTES_MAX || self.host.is_read_batch_full() {
+            if out.len() + disk_bytes >= FETCH_BYTES_MAX || self.host.is_read_batch_full() {
                 break;
             }
         }
+        self.announce_response(to, id, out.len() + disk_bytes);
         if is_busy {
             return Err(RecordError::Busy);
         }

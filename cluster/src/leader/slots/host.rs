@@ -45,6 +45,9 @@ pub trait Store {
     /// Returns the version of that record without loading its value, or [`Version::ZERO`].
     fn stored_version(&mut self, token: Token, key: &[u8]) -> Result<Version>;
 
+    /// Returns the size of a record for which [`Store::stored_record`] is busy, or 0 if it is unknown.
+    fn bytes_on_disk(&mut self, token: Token, key: &[u8]) -> usize;
+
     /// Returns true if the key has a live value.
     fn has_value(&mut self, token: Token, key: &[u8]) -> Result<bool>;
 

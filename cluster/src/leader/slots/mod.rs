@@ -54,7 +54,6 @@ use self::state::{SlotRequests, SlotState};
 use crate::leader::{Decline, Lease, Message};
 use crate::quorum::{OpError, RecordError, View};
 use crate::topology::replica_set::ReplicaSet;
-use crate::wire::VERSION_LONG_REQUESTS;
 use crate::wire::codec::Packed;
 use crate::wire::message::Reason;
 use crate::{NodeId, Now, Slot};
@@ -82,19 +81,21 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Handles a message, or queues it while the slot waits.
     fn receive(&mut self, sender: Sender, id: u64, message: &Message<'_>) {
+        let is_for_round = || self.work.round.as_ref().is_some_and(|it| it.votes.id == id);
         match *message {
             Message::Forward(group) => self.on_forward(sender, id, &group, None),
             Message::Done { .. } => self.on_done(sender, id, message, Vec::new()),
             Message::Declined { reason, is_in_doubt } => {
                 self.on_declined(sender.node, id, reason, is_in_doubt);
             }
-            Message::Working if self.work.round.as_ref().is_some_and(|it| it.votes.id == id) => {
-                self.on_progress(0);
+            Message::Working if is_for_round() => self.on_progress(0),
+            Message::Extended { patience_ms, .. } if is_for_round() => {
+                self.extend_patience(Duration::from_millis(patience_ms.into()));
             }
-            Message::Working => self.on_working(sender.node, id, None),
+            Message::Working => {}
             Message::Extended { deadline, patience_ms } => {
                 let patience = Duration::from_millis(patience_ms.into());
-                self.on_working(sender.node, id, Some((deadline, patience)));
+                self.on_working(sender.node, id, deadline, patience);
             }
             Message::Offer { transfer, bytes } => self.on_offer(sender, id, transfer, bytes),
             Message::Pull { transfer, index } => self.on_pull(sender, transfer, index),
@@ -145,11 +146,6 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             self.check_term();
         }
-    }
-
-    /// Returns true if all members understand progress reports, parts and pieces.
-    fn has_long_requests(&self) -> bool {
-        self.view.topology.version >= VERSION_LONG_REQUESTS
     }
 
     fn send(&mut self, to: Address, id: u64, message: &Message<'_>) {

@@ -225,26 +225,24 @@ impl<H: Host> SlotDriver<'_, H> {
         }
     }
 
-    /// Restarts the leader timeout. With an `extension`, which is the group's new deadline and the
-    /// time for which the leader may be silent, the request timeout restarts too (F4).
+    /// Restarts the timeouts, given the group's new deadline and the time for which the leader may be
+    /// silent (F4).
     pub(super) fn on_working(
         &mut self,
         from: NodeId,
         id: u64,
-        extension: Option<(WallTime, Duration)>,
+        deadline: WallTime,
+        patience: Duration,
     ) {
         let origin = &mut self.work.origin;
         let Some(group) = origin.group.as_mut().filter(|it| it.id == id && it.target == Some(from))
         else {
             return;
         };
-        group.sent_at = self.now.at;
-        if let Some((deadline, patience)) = extension {
-            group.sent_at = self.now.at + patience;
-            origin.progress_at = group.sent_at;
-            if !group.is_in_doubt {
-                group.deadline = group.deadline.max(deadline);
-            }
+        group.sent_at = self.now.at + patience;
+        origin.progress_at = group.sent_at;
+        if !group.is_in_doubt {
+            group.deadline = group.deadline.max(deadline);
         }
     }
 

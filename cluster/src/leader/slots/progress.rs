@@ -7,6 +7,7 @@ use super::outbox::{Address, Sender};
 use super::{Attempt, Host, SlotDriver};
 use crate::WallTime;
 use crate::leader::{Message, Parts};
+use crate::quorum::PLAIN_BYTES_MAX;
 
 /// The interval between reports, which is well below any leader timeout.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -18,17 +19,33 @@ const LARGE_HEAD_BYTES: usize = 256 << 10;
 /// Bounds the pause if a leader fails with a very large batch.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
+const fn patience_for(work: usize) -> Duration {
+    Duration::from_nanos((work as u64).saturating_mul(NANOS_PER_UNIT))
+}
+
 impl<H: Host> SlotDriver<'_, H> {
     /// Records that the leader or candidate has done a step, and is about to exchange this much `work`.
     /// The allowance also covers the next rounds, because replicas apply a batch after their vote.
     pub(super) fn on_progress(&mut self, work: usize) {
         let work = work.max(self.work.first_attempt().map_or(0, Attempt::pending_work));
-        let patience =
-            Duration::from_nanos((work as u64).saturating_mul(NANOS_PER_UNIT)).min(PATIENCE_MAX);
+        self.extend_patience(patience_for(work));
+    }
+
+    /// Allows for a silence of this length, of the leader or of a replica for which it waits.
+    pub(super) fn extend_patience(&mut self, patience: Duration) {
+        let patience = patience.min(PATIENCE_MAX);
         let is_long = patience > REPORT_INTERVAL;
         let until = self.now.at + if is_long { patience } else { Duration::ZERO };
         self.state.busy_until = self.state.busy_until.max(until);
         self.report_progress(if is_long { Duration::ZERO } else { REPORT_INTERVAL });
+    }
+
+    /// Tells the leader of the round `id` to wait for a response of this size, if that is long.
+    pub(super) fn announce_response(&mut self, to: Address, id: u64, bytes: usize) {
+        if bytes > PLAIN_BYTES_MAX {
+            let patience_ms = patience_for(bytes).as_millis().try_into().unwrap_or(u32::MAX);
+            self.send(to, id, &Message::Extended { deadline: WallTime::EPOCH, patience_ms });
+        }
     }
 
     /// Returns the work for which the origins will still wait.
@@ -68,12 +85,9 @@ impl<H: Host> SlotDriver<'_, H> {
             if self.now.at < self.work.groups[index].reported_at + interval {
                 continue;
             }
-            let mut report = Message::Working;
-            if self.has_long_requests() {
-                let deadline = self.now.wall + patience + self.node.config.request_timeout;
-                let patience_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
-                report = Message::Extended { deadline: self.extend(index, deadline), patience_ms };
-            }
+            let deadline = self.now.wall + patience + self.node.config.request_timeout;
+            let patience_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
+            let report = Message::Extended { deadline: self.extend(index, deadline), patience_ms };
             let group = &mut self.work.groups[index];
             group.reported_at = self.now.at;
             match (group.sender, group.id) {

@@ -72,7 +72,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let (term, head, keys) = (leader.term, &self.state.head, List::new(&self.work.keys));
         let mut witnesses =
             Witnesses { has_values: true, records: List::new(&self.work.witnesses) };
-        let (mut versions, mut history) = (Vec::new(), Vec::new());
+        let (mut versions, mut history, mut known) = (Vec::new(), Vec::new(), Vec::new());
         if !is_retry && self.work.witnesses.len() > INLINE_WITNESS_BYTES_MAX {
             pack_all(
                 &mut versions,
@@ -92,7 +92,19 @@ impl<H: Host> SlotDriver<'_, H> {
             Phase::Fetch { .. } => {
                 round.votes.on_vote(self.local);
                 pack_all(&mut history, head.batch().history.iter().chain([head.batch().id]));
-                (Message::Fetch { term, history: List::new(&history), keys }, true)
+                // A replica needs neither to read nor to send a record that is intact here.
+                let is_intact = !unsent.is_empty() && !self.host.is_corrupt();
+                let records = keys.iter().map(|key: &[u8]| {
+                    let stored =
+                        is_intact.then(|| self.host.stored_version(self.host.token(key), key));
+                    Mutation::new(key, None, stored.and_then(|it| it.ok()).unwrap_or_default())
+                });
+                pack_all(&mut known, records);
+                self.host.discard_waits();
+                (
+                    Message::Fetch { term, history: List::new(&history), known: List::new(&known) },
+                    true,
+                )
             }
         };
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {

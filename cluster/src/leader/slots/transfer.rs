@@ -100,8 +100,8 @@ enum Source {
 impl<H: Host> SlotDriver<'_, H> {
     /// Offers the first request as the group `id`, if it is long. Returns true if it is.
     pub(super) fn offer_command(&mut self, to: NodeId, id: u64) -> bool {
-        let (piece_bytes, may_offer) = (self.host.piece_bytes(), self.has_long_requests());
-        let Some(request) = self.work.origin.requests.front_mut().filter(|_| may_offer) else {
+        let piece_bytes = self.host.piece_bytes();
+        let Some(request) = self.work.origin.requests.front_mut() else {
             return false;
         };
         let (mut bytes, is_packed) = (request.packed().len(), !request.packed().is_empty());
@@ -189,7 +189,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     fn continue_download(&mut self, mut download: Download) {
         let Download { window, sender, id, end, .. } = &mut download;
-        self.on_working(sender.node, *id, Some((WallTime::EPOCH, Duration::ZERO)));
+        self.on_working(sender.node, *id, WallTime::EPOCH, Duration::ZERO);
         self.pull(window, window.expected, end.as_ref().map_or(u32::MAX, |it| it.0));
         self.work.downloads.retain(|it| it.sender.node != sender.node);
         self.work.downloads.push(download);
@@ -274,7 +274,7 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         // The timeout of the group starts only with its message.
         let deadline = self.now.wall + self.node.config.request_timeout;
-        self.on_working(to, id, Some((deadline, Duration::ZERO)));
+        self.on_working(to, id, deadline, Duration::ZERO);
         if is_complete {
             Message::Forward(self.sent_group(&mut Vec::new(), &[])).pack(last);
         }

@@ -367,7 +367,12 @@ impl Coordinator {
             Some(OpState::Read(it)) => {
                 it.may_hedge = false;
                 it.require_values();
-                (it.request(), &mut it.targets, it.meta.token, it.attempt, PeerRequestKind::Read)
+                let kind = if it.needs_long_value {
+                    PeerRequestKind::ReadLong
+                } else {
+                    PeerRequestKind::Read
+                };
+                (it.request(), &mut it.targets, it.meta.token, it.attempt, kind)
             }
             _ => return,
         };

@@ -1,13 +1,15 @@
 //! The coordinator's handling of plain reads and writes, which need no consensus round.
 
-use super::check_quorum;
 use super::ops::OpState;
-use super::{Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, request_id, split_request_id};
+use super::{
+    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, check_quorum, request_id,
+    split_request_id,
+};
 use crate::model::mutation::{self, Draft, Mutation};
 use crate::model::time::Now;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::quorum::expiry;
-use crate::quorum::op::{OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
+use crate::quorum::op::{Level, OpError, OpId, OpKind, OpMeta, Outcome, Status, Targets};
 use crate::quorum::read::{QuorumRead, ReadProgress};
 use crate::quorum::thresholds::JointQuorum;
 use crate::quorum::write::{QuorumWrite, WriteProgress};
@@ -196,7 +198,9 @@ impl Coordinator {
     ) {
         let Some(OpState::Read(read)) = self.ops.get_mut(id) else { return };
         match reply.kind {
-            ReplyKind::Found { .. } if Some(expiry::rank_of(mutation).version) < read.awaited => {
+            ReplyKind::Found { .. } | ReplyKind::Long { .. }
+                if Some(expiry::rank_of(mutation).version) < read.awaited =>
+            {
                 return self.on_read_failure(
                     now,
                     id,
@@ -204,14 +208,17 @@ impl Coordinator {
                     Status::RetryPending(Reason::Overloaded),
                 );
             }
-            ReplyKind::Found { pending } => {
+            ReplyKind::Found { pending } | ReplyKind::Long { pending } => {
                 read.pending = read.pending.max(pending.into());
                 // A later write by this client must get a higher version. A timestamp too far ahead
                 // is ignored, because no replica would accept it.
                 let observed = mutation.map_or(Timestamp::ZERO, |it| it.version.timestamp);
                 let _ = self.clock.observe(observed, now.wall);
-                read.add_record(from, expiry::rank_of(mutation), || {
-                    mutation.map(mutation::archive)
+                let (mut rank, is_long) =
+                    (expiry::rank_of(mutation), matches!(reply.kind, ReplyKind::Long { .. }));
+                rank.has_value |= is_long;
+                read.add_record(from, rank, || {
+                    mutation.filter(|_| !is_long).map(mutation::archive)
                 });
             }
             ReplyKind::Omitted { version } => read.add_omitted(from, version.into()),
@@ -246,12 +253,30 @@ impl Coordinator {
             ReadProgress::Pending => return,
             ReadProgress::Decided(record) => self.report_record(now, id, record),
             ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
-            ReadProgress::InDoubt => {
+            ReadProgress::Long if self.read_long_value(now, id) => return,
+            ReadProgress::InDoubt | ReadProgress::Long => {
                 self.stats.slow_reads += 1;
                 self.outputs.push_back(CoordinatorOutput::InDoubt(id));
             }
         }
         self.finish_read(now, id);
+    }
+
+    /// Asks the replicas for a long value if no leader can supply it. Returns false if one can.
+    #[cold]
+    fn read_long_value(&mut self, now: Now, id: OpId) -> bool {
+        let policy = self.policy();
+        let (Some(view), Some(OpState::Read(read))) = (&self.view, self.ops.get_mut(id)) else {
+            return false;
+        };
+        let set = view.placement.replica_set(read.meta.token);
+        let majority = JointQuorum::for_write(Level::Linearizable, set, policy);
+        if check_quorum(view, set, majority).is_ok() && read.is_visible_to_leader(majority) {
+            return false;
+        }
+        read.require_long_value();
+        self.send(now, id);
+        true
     }
 
     /// Applies expiry to the record that a read found and reports it.

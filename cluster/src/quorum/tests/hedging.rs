@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use super::script::{Script, found, record};
 use super::*;
-use crate::model::Version;
-use crate::model::mutation;
+use crate::model::{Version, mutation};
 
 /// Starts a read whose local record has version 5.
 fn read(script: &mut Script, level: Level, pending: u64) -> OpId {
@@ -125,4 +124,24 @@ fn value_is_requested_elsewhere_after_a_failure() {
     script.reply(3, found(), None);
     script.reply(2, found(), Some(&record(b"k", b"v", 5)));
     assert_eq!(script.results[&op], text("v"));
+}
+
+#[test]
+fn long_value_is_read_by_the_leader() {
+    let (long, version) = (ReplyKind::Long { pending: Version::ZERO.into() }, record(b"", b"", 6));
+    let version = crate::Mutation { value: None, ..version };
+    let mut script = Script::new(3);
+    let op = read(&mut script, Level::Quorum, 0);
+    script.reply(2, long, Some(&version));
+    assert_eq!((&script.results[&op], script.sent.len()), (&OpResult::InDoubt, 1));
+
+    // The leader might not find what a minority has, but `all` must.
+    let op = read(&mut script, Level::All, 0);
+    script.reply(3, omitted(5), None);
+    script.reply(2, long, Some(&version));
+    script.assert_sent(PeerRequestKind::ReadLong, &[3, 1, 2]);
+    script.reply(1, found(), None);
+    script.reply(3, found(), None);
+    script.reply(2, found(), Some(&record(b"k", b"long", 6)));
+    assert_eq!(script.results[&op], text("long"));
 }

@@ -279,6 +279,20 @@ fn record_is_omitted_unless_something_is_newer() {
     }
 }
 
+#[test]
+fn long_value_is_sent_only_on_request() {
+    let (mut node, value) = (Fixture::new(), vec![0; PLAIN_BYTES_MAX + 1]);
+    node.send(Write, &put(&value, 5));
+    let lengths = [Read, PeerRequestKind::ReadLong].map(|kind| {
+        let Response { reply, record, .. } = node.response_to(kind, &bare_key(0));
+        let record = record.unwrap();
+        let record = crate::model::mutation::access(&record).unwrap();
+        assert_eq!(record.version, version(5));
+        (matches!(reply.unwrap().kind, ReplyKind::Long { .. }), record.value.map(<[u8]>::len))
+    });
+    assert_eq!(lengths, [(true, None), (false, Some(value.len()))]);
+}
+
 /// Rule G3.
 #[test]
 fn record_above_cut_waits_for_batch_below() {

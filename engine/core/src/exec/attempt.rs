@@ -346,8 +346,7 @@ impl Execution {
             self.pending_work = batch_work(writes.len(), bytes + reply.len());
             self.division = Division::new(view, writes).filter(|_| *part != PartOutcome::Failed);
             let is_long = *part == PartOutcome::Reply && reply.len() > view.slice.piece_bytes();
-            self.reply_id = (is_long && view.is_in_batch() && view.slice.is_protocol_current)
-                .then(OnceCell::new);
+            self.reply_id = (is_long && view.is_in_batch()).then(OnceCell::new);
             // A large commit starts in an iteration of its own, and a leader announces it first.
             if self.division.is_some() || self.pending_work > view.slice.piece_work() {
                 return Err(view.store().pause());

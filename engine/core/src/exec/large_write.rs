@@ -22,7 +22,7 @@ pub(super) struct Division {
 impl Division {
     /// Returns `None` unless the writes are valid for a leader's batch, and too large for one step.
     pub(super) fn new(view: &View, writes: &[KeyWrite]) -> Option<Self> {
-        let slot = view.batch.slot().filter(|_| view.slice.is_protocol_current)?;
+        let slot = view.batch.slot()?;
         let (mut bounds, mut work, work_max) = (vec![0], 0, view.slice.piece_work());
         for (at, write) in writes.iter().enumerate() {
             if write.token.slot() != slot || write.key.len() > KEY_BYTES_MAX {

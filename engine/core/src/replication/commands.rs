@@ -3,14 +3,14 @@
 //! | the request | becomes |
 //! |---|---|
 //! | writes up to 8 MiB to an untagged key without reading it | a plain write at the client's consistency level |
-//! | only reads | a plain read at the client's consistency level |
+//! | only reads, and finds up to 8 MiB | a plain read at the client's consistency level |
 //! | does anything else, or is `linearizable` | a command for the leader of its slot |
 //!
 //! A deletion reports whether the key existed, so it reads. Plain requests execute as dry runs.
 
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::model::token::hidden::has_pages;
-use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome};
+use gridkv_cluster::quorum::{Archive, Level, OpError, OpId, OpKind, Outcome, PLAIN_BYTES_MAX};
 use gridkv_cluster::{Now, Token, Version, probe};
 
 use super::client_order::Path;
@@ -26,9 +26,6 @@ use crate::reply_to::{PartOutcome, ReplyTo};
 use crate::resp::failure::Failure;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::{DryRun, Effect};
-
-/// The size of the largest value of a plain request, in bytes.
-pub(super) const PLAIN_BYTES_MAX: usize = 8 << 20;
 
 /// Hits and misses of the reads that this core has coordinated or led since the last reset. The
 /// stores cannot count them, because they see only replica reads.
@@ -112,7 +109,8 @@ impl Replication {
             path = Path::Read;
         } else if level != Level::Linearizable && request.may_be_blind() {
             // Only a leader reports its progress, so a plain write of a very large value would time out.
-            let is_long = level != Level::One && request.memory_bytes() > PLAIN_BYTES_MAX;
+            let is_long = request.memory_bytes() > PLAIN_BYTES_MAX
+                && self.coordinator.check_reachable(request.token(), Level::Linearizable).is_ok();
             let is_plain = !is_long && !shards.token_key().is_tagged(key);
             let version = self.coordinator.clock_mut().peek(now.wall);
             match request.dry_run(shards, DryRun::without_record(version)) {

@@ -66,7 +66,6 @@ use gridkv_cluster::quorum::{
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Survey;
-use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
@@ -445,8 +444,6 @@ impl Replication {
         if self.state.as_ref().is_none_or(|it| it.topology.slots != state.topology.slots) {
             self.slots.watch_all_heads(now);
         }
-        let is_protocol_current = state.topology.version >= VERSION_LONG_REQUESTS;
-        shards.views().for_each(|view| view.slice.is_protocol_current = is_protocol_current);
         self.state = Some(state);
         self.started_at.get_or_insert(now.at);
         self.stop_direct_reads(shards);

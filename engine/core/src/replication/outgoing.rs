@@ -125,7 +125,7 @@ impl Replication {
         let token = match request.kind {
             // A message without a key goes to the peer's shard that this core already has a link to.
             PeerRequestKind::Clock => shards.first_token().unwrap_or(token),
-            PeerRequestKind::Read | PeerRequestKind::Write => token,
+            PeerRequestKind::Read | PeerRequestKind::ReadLong | PeerRequestKind::Write => token,
             _ => shards.token_key().token(decode().key),
         };
         if self.traces.is_enabled() {

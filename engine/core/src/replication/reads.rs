@@ -8,7 +8,7 @@ use gridkv_cluster::{Mutation, NodeId, Now, ValueType, probe};
 
 use super::Replication;
 use super::client_order::Path;
-use super::commands::{CoordinatedRequest, PLAIN_BYTES_MAX};
+use super::commands::CoordinatedRequest;
 use super::request::ReplicatedRequest;
 use crate::shard::Shards;
 use crate::shard::view::dry_run::DryRun;
@@ -35,19 +35,12 @@ impl Replication {
     ) {
         let token = request.token();
         shards.shard(token).evictions.on_read(token);
-        // The leader needs no copy of the record for each request, and reports its progress.
-        let mut is_for_leader = level == Level::Quorum
-            && self.coordinator.view().is_some_and(|it| it.is_replica(token))
-            && shards.shard(token).value_bytes_in_memory(token, request.key()) > PLAIN_BYTES_MAX;
-        let mut kind = if is_for_leader {
-            OpKind::Read
-        } else {
-            self.read_locally(now, shards, token, request.key())
-        };
-        is_for_leader |= matches!(&kind, OpKind::Verify { record: Some(it), .. } if it.len() > RECORD_BYTES_MAX)
+        let mut kind = self.read_locally(now, shards, token, request.key());
+        // The leader needs no copy of the record for each request.
+        if matches!(&kind, OpKind::Verify { record: Some(it), .. } if it.len() > RECORD_BYTES_MAX)
             && level == Level::Quorum
-            && self.coordinator.op_bytes() > self.config.op_bytes_max / 4;
-        if is_for_leader {
+            && self.coordinator.op_bytes() > self.config.op_bytes_max / 4
+        {
             self.coordinator.stats_mut().started += 1;
             return self.start_at_leader(now, request, Path::Read, None);
         }

@@ -207,7 +207,7 @@ impl Tracer {
 const fn span_name(kind: PeerRequestKind) -> Option<&'static str> {
     match kind {
         PeerRequestKind::Write => Some("write"),
-        PeerRequestKind::Read => Some("read"),
+        PeerRequestKind::Read | PeerRequestKind::ReadLong => Some("read"),
         _ => None,
     }
 }

@@ -48,13 +48,6 @@ impl Shard {
         self.replica.try_read(clock, context, token, key)
     }
 
-    /// Returns the size of a key's value if that is in memory, and otherwise 0.
-    #[inline]
-    pub(crate) fn value_bytes_in_memory(&self, token: Token, key: &[u8]) -> usize {
-        let found = self.replica.store().peek(token, key, self.now).record();
-        found.ok().flatten().map_or(0, |it| it.value.len())
-    }
-
     /// Handles a store ticket that has become ready. Returns true if a coordinator's request was
     /// waiting for it.
     pub(crate) fn on_ready(

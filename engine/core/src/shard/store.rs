@@ -201,6 +201,13 @@ impl Store {
         tickets.into_iter().map(|ticket| Wait { shard: self.shard.index, ticket }).collect()
     }
 
+    /// Returns the size of the largest record that the current call waits for, if that is known.
+    #[inline]
+    pub(crate) fn awaited_bytes(&self) -> usize {
+        let (store, records) = (self.shard.replica.store(), self.missing.records.iter());
+        records.map(|(token, key)| store.bytes_on_disk(*token, key)).max().unwrap_or(0)
+    }
+
     /// Returns true if the current call must be retried.
     pub(crate) const fn must_retry(&self) -> bool {
         !self.missing.is_empty()

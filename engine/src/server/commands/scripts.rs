@@ -1,7 +1,6 @@
 //! The `SCRIPT` subcommands. Scripts run in [`gridkv_core::commands::scripts`].
 
 use gridkv_cluster::catalog::Kind;
-use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::commands::scripts::cache::digest;
 use gridkv_core::resp::failure::Failure;
@@ -60,7 +59,6 @@ pub(super) async fn kill(call: TaskCall) -> Result {
     let mut has_killed = handle.node().long_scripts.kill();
     if handle.is_replicated()
         && let Ok(state) = handle.caller().cluster_state().await
-        && state.topology.version >= VERSION_LONG_REQUESTS
     {
         let others = state.alive.iter().filter(|node| state.local != Some(**node));
         let calls = others.map(|node| calls::call(handle, *node, Call::KillScripts));

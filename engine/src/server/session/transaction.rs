@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::wire::VERSION_LONG_REQUESTS;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::listing;
 use gridkv_core::commands::table::{index_of, resolve};
@@ -124,13 +123,10 @@ impl Session {
 
     /// Returns true if all keys that the client can list are on this node, or in one slot.
     fn can_isolate_listing(&self, state: &ServerState) -> bool {
-        let cluster = state.core.replication.as_ref().and_then(|it| it.state());
         let is_one_slot = state.token_key().database_slot(self.client.next_database()).is_some();
         slot_scope(self.client.scope, self.client.core_port.as_deref(), state.node.router())
             .is_none()
-            && (!state.is_replicated()
-                || (is_one_slot
-                    && cluster.is_some_and(|it| it.topology.version >= VERSION_LONG_REQUESTS)))
+            && (!state.is_replicated() || is_one_slot)
     }
 
     /// `EXEC`

@@ -122,6 +122,21 @@ fn c6_new_leader_fetches_a_key_once() {
 }
 
 #[test]
+fn c6_fetch_reads_only_newer_records() {
+    let mut trio = Trio::led();
+    trio.members[1].host.bytes_on_disk = 100 << 20;
+    let (term, stored) = (trio.head(1).promised, trio.members[1].host.record.clone().unwrap().0);
+    let responses = [stored, Version::ZERO].map(|version| {
+        let mut known = Vec::new();
+        Mutation::new(KEY, None, version).pack(&mut known);
+        trio.ask(0, 1, &Message::Fetch { term, history: List::EMPTY, known: List::new(&known) })
+    });
+    let [equal, newer] = responses.each_ref().map(|it| it.as_ref().unwrap().message());
+    assert_eq!(equal, Message::Fetched { count: 1, records: List::EMPTY });
+    assert!(matches!(newer, Message::Extended { patience_ms: 10_000.., .. }), "{newer:?}");
+}
+
+#[test]
 fn r1_read_needs_a_quorum_or_lease() {
     for has_read_leases in [false, true] {
         let mut trio = Trio::led();

@@ -164,6 +164,8 @@ pub(super) struct Replica {
     pub(super) logged_count: usize,
     /// While it is set, nothing becomes durable.
     pub(super) is_disk_stalled: bool,
+    /// The record cannot be read while this is above 0.
+    pub(super) bytes_on_disk: usize,
     pub(super) steps_left: usize,
     pub(super) results: Vec<Result<String, Failure>>,
     /// The number of commands that have run to their end here.
@@ -220,7 +222,14 @@ impl Store for Replica {
     }
 
     fn stored_record<'a>(&'a mut self, _: Token, _: &'a [u8]) -> Outcome<Option<Mutation<'a>>> {
+        if self.bytes_on_disk > 0 {
+            return Err(self.pause());
+        }
         Ok(self.record.mutations().pop().map(|it| it.1))
+    }
+
+    fn bytes_on_disk(&mut self, _: Token, _: &[u8]) -> usize {
+        self.bytes_on_disk
     }
 
     fn stored_version(&mut self, _: Token, _: &[u8]) -> Outcome<Version> {

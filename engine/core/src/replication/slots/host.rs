@@ -90,6 +90,10 @@ impl slots::Store for SlotHost<'_> {
         self.store().stored_version(Key { bytes, token })
     }
 
+    fn bytes_on_disk(&mut self, token: Token, key: &[u8]) -> usize {
+        self.store().shard.store_mut().bytes_on_disk(token, key)
+    }
+
     fn has_value(&mut self, token: Token, bytes: &[u8]) -> Result<bool> {
         self.store().contains(Key { bytes, token }).map_err(|_| RecordError::Busy)
     }
@@ -237,7 +241,8 @@ impl Host for SlotHost<'_> {
         let current;
         (current, effects.writes) = view.end_batch();
         effects.has_parts = view.batch.has_parts;
-        effects.unannounced_work = std::mem::take(&mut view.batch.unannounced_work);
+        effects.unannounced_work =
+            std::mem::take(&mut view.batch.unannounced_work).max(view.store().awaited_bytes());
         std::mem::swap(&mut effects.missing, &mut view.batch.missing);
         std::mem::swap(&mut effects.witnesses, &mut view.batch.witnesses);
         std::mem::swap(&mut effects.absent, &mut view.batch.absent);

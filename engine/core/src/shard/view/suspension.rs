@@ -28,18 +28,11 @@ pub(crate) struct TimeSlice {
     pub(crate) step_work: usize,
     /// The work that a removal may spend on freeing pages, before it detaches them instead.
     pub(crate) freeing_work: usize,
-    /// False while a member may be too old for detached pages, parts and pieces.
-    pub(crate) is_protocol_current: bool,
 }
 
 impl TimeSlice {
     pub(super) const fn new(step_work: usize) -> Self {
-        Self {
-            work_left: usize::MAX,
-            step_work,
-            freeing_work: step_work / 2,
-            is_protocol_current: true,
-        }
+        Self { work_left: usize::MAX, step_work, freeing_work: step_work / 2 }
     }
 
     /// Returns the number of bytes to send in one step.

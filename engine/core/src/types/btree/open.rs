@@ -59,11 +59,7 @@ impl PageSource for View {
     }
 
     fn inline_page_count(&self) -> u64 {
-        if self.slice.is_protocol_current {
-            (self.slice.freeing_work / PAGE_WORK) as u64
-        } else {
-            u64::MAX
-        }
+        (self.slice.freeing_work / PAGE_WORK) as u64
     }
 
     fn may_wait(&self) -> bool {
