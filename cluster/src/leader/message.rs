@@ -324,8 +324,8 @@ packed!(enum Decline {
 pub enum Message<'a> {
     /// Paxos phase 1: promise the term and return the head.
     Prepare(Term),
-    /// Paxos phase 2: make this the open batch.
-    Accept { ballot: Ballot, batch: LeaderBatch<'a> },
+    /// Paxos phase 2: make this the open batch. See [`Changes`](super::Changes) for its records.
+    Accept { ballot: Ballot, batch: LeaderBatch<'a>, are_deltas: &'a [u8] },
     /// The ballot is committed. There is no response.
     Commit(Ballot),
     /// Confirm that no higher term is promised, and that the `absent` keys have no value.
@@ -348,8 +348,8 @@ pub enum Message<'a> {
     Confirmed { lease_ms: u32, has_value: bool },
     /// The response to `Fetch`: the records among the first `count` keys.
     Fetched { count: usize, records: Records<'a> },
-    /// The replica needs the values of the witnesses.
-    WitnessMissing,
+    /// The replica needs the whole values of the witnesses, or of the batch.
+    ValuesMissing,
     /// The replica has promised this higher term.
     Preempted(Term),
     /// The replica rejects the request.
@@ -375,7 +375,7 @@ pub enum Message<'a> {
 }
 packed!(enum Message<'a> {
     0 => Prepare(term),
-    1 => Accept { ballot, batch },
+    1 => Accept { ballot, batch, are_deltas },
     2 => Commit(ballot),
     3 => Confirm { term, wants_lease, witnesses, absent },
     4 => Fetch { term, history, known },
@@ -386,7 +386,7 @@ packed!(enum Message<'a> {
     9 => Opened(digest),
     10 => Confirmed { lease_ms, has_value },
     11 => Fetched { count, records },
-    12 => WitnessMissing,
+    12 => ValuesMissing,
     13 => Preempted(term),
     14 => Refused(reason),
     15 => Done { committed, count, results },

@@ -60,6 +60,13 @@
 //! - **L5.** A receipt refers to the parts of a long reply. A replica accepts a batch only when it has
 //!   those of all its receipts, and keeps them as long as its head has the receipt.
 //!
+//! # Deltas
+//!
+//! - **D1.** A leader first sends a changed page as a delta. A replica that does not have its base in
+//!   memory asks for the whole batch. A head in memory always has whole records.
+//! - **D2.** A replica logs those deltas in its head, and applies them to its store's pages after a
+//!   restart. If a base is gone without having been replaced or flushed, the head counts as damaged.
+//!
 //! # Membership, garbage collection and snapshots
 //!
 //! - **M1.** During a migration, a quorum is a majority of both replica sets. A recovering replica
@@ -72,6 +79,7 @@
 //! - **G3.** While a batch below a snapshot's cut is open, a replica defers records of its keys from
 //!   above the cut. A superseded record is not logged, so the snapshot would lack part of the batch.
 
+mod changes;
 mod head;
 mod lease;
 mod message;
@@ -81,6 +89,7 @@ pub mod slots;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use self::changes::{Changes, StoredHead};
 pub use self::head::Head;
 pub use self::lease::{Lease, LeaseGrant};
 pub use self::message::{

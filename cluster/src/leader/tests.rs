@@ -93,7 +93,7 @@ fn messages() -> Vec<Message<'static>> {
     let declined = |reason| Message::Declined { reason, is_in_doubt: true };
     vec![
         Message::Prepare(term),
-        Message::Accept { ballot, batch },
+        Message::Accept { ballot, batch, are_deltas: &[] },
         Message::Commit(ballot),
         Message::Confirm { term, wants_lease: true, witnesses, absent: keys },
         Message::Fetch { term, history: batch.history, known: batch.records },
@@ -104,7 +104,7 @@ fn messages() -> Vec<Message<'static>> {
         Message::Opened(Digest { count: 2, sum: 6 }),
         Message::Confirmed { lease_ms: 500, has_value: true },
         Message::Fetched { count: 2, records },
-        Message::WitnessMissing,
+        Message::ValuesMissing,
         Message::Preempted(term),
         Message::Refused(Reason::TooLarge),
         Message::Done { committed: ballot, count: 4, results: results() },
@@ -121,6 +121,7 @@ fn messages() -> Vec<Message<'static>> {
                 parts: Some(Parts { id: 6, count: 2, largest_bytes: 9, version: VERSION }),
                 ..batch
             },
+            are_deltas: &[1],
         },
         Message::Done {
             committed: ballot,

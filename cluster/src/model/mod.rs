@@ -2,11 +2,13 @@
 //!
 //! - [`token`]: key placement with slots, tokens and shard ranges
 //! - [`mutation`]: the form in which a write is sent and stored
+//! - [`delta`]: the difference between two versions of a value
 //! - [`time`]: instants and wall times, which callers pass in
 //! - [`hlc`]: the hybrid logical clock, the source of versions
 //! - [`digest`]: summaries of token ranges
 //! - [`endpoint`]: the addresses that members announce to clients
 
+pub mod delta;
 pub mod digest;
 pub mod endpoint;
 pub mod field_expiries;

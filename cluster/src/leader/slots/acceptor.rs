@@ -10,7 +10,8 @@ use super::propose::RECEIPT_MARGIN;
 use super::{Host, SlotDriver};
 use crate::anti_entropy::{Digest, TokenRange};
 use crate::leader::{
-    Ballot, Head, HeadState, LeaderBatch, Message, Receipt, Records, TENURE, Term, Witnesses,
+    Ballot, Changes, Head, HeadState, LeaderBatch, Message, Receipt, Records, StoredHead, TENURE,
+    Term, Witnesses, changes,
 };
 use crate::quorum::{RecordError, ReplicaState};
 use crate::wire::codec::{List, Packed};
@@ -22,6 +23,7 @@ const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
 /// A response to `Fetch` ends once it has this many keys or bytes.
 const FETCH_COUNT_MAX: usize = 8_192;
 const FETCH_BYTES_MAX: usize = 1 << 20;
+const PAGE_BYTES_GUESS: usize = 2 << 10;
 /// A replica asks for a leader if the fate of its batch has been unknown for this long.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
 
@@ -55,15 +57,14 @@ impl<H: Host> SlotDriver<'_, H> {
         let response = match *request {
             _ if term < self.state.head.promised => Message::Preempted(self.state.head.promised),
             Message::Confirm { witnesses, .. } if !self.store_witnesses(witnesses)? => {
-                Message::WitnessMissing
+                Message::ValuesMissing
             }
             // Anti-entropy has delivered a later head.
             Message::Accept { ballot, .. } if ballot < self.state.head.accepted() => {
                 return Err(MALFORMED);
             }
-            Message::Accept { ballot, batch } => {
-                let records = self.index(batch.records)?;
-                self.accept((sender.node, ballot), &batch, &records)?
+            Message::Accept { ballot, batch, are_deltas } => {
+                self.on_accept((sender.node, ballot), batch, are_deltas)?
             }
             Message::Confirm { wants_lease, absent, .. } => {
                 self.confirm(term, wants_lease, absent)?
@@ -114,7 +115,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Writes the head if it has changed.
     pub(super) fn write_head(&mut self) -> Result {
         if self.state.is_dirty {
-            self.host.put_head(Some(&self.state.head.stored_state()))?;
+            let state = self.state.head.stored_state();
+            self.host.put_head(Some(&StoredHead { state, are_deltas: &[] }))?;
             self.state.is_dirty = false;
         }
         Ok(())
@@ -139,12 +141,41 @@ impl<H: Host> SlotDriver<'_, H> {
         Ok(())
     }
 
+    /// Restores the whole records of a batch, and accepts it (D1).
+    fn on_accept(
+        &mut self,
+        (from, ballot): (NodeId, Ballot),
+        batch: LeaderBatch<'_>,
+        are_deltas: &[u8],
+    ) -> Result<Message<'static>> {
+        let changes = Changes { records: batch.records, are_deltas };
+        if are_deltas.is_empty() || ballot == self.state.head.accepted() {
+            return self.accept((from, ballot), (&batch, changes), &self.index(batch.records)?);
+        }
+        self.on_commit(Ballot { sequence: ballot.sequence.saturating_sub(1), ..ballot })?;
+        let mut whole =
+            Vec::with_capacity(are_deltas.len().min(FETCH_COUNT_MAX) * PAGE_BYTES_GUESS);
+        let has_bases = changes.expand(&mut whole, |change, out| {
+            let token = self.checked_token(change.key);
+            let stored = token.and_then(|it| self.host.stored_record(it, change.key));
+            changes::apply(&change, stored.ok().flatten(), out)
+        });
+        self.host.discard_waits();
+        probe!(has_bases, "a replica applies deltas");
+        probe!(!has_bases, "a replica lacks the base of a delta");
+        if !has_bases {
+            return Ok(Message::ValuesMissing);
+        }
+        let batch = LeaderBatch { records: List::new(&whole), ..batch };
+        self.accept((from, ballot), (&batch, changes), &self.index(batch.records)?)
+    }
+
     /// Makes `batch` the open batch, and returns the vote. On failure, it is not accepted. `from` has
     /// its parts.
     pub(super) fn accept(
         &mut self,
         (from, ballot): (NodeId, Ballot),
-        batch: &LeaderBatch<'_>,
+        (batch, changes): (&LeaderBatch<'_>, Changes<'_>),
         records: &[(Token, Mutation<'_>)],
     ) -> Result<Message<'static>> {
         self.raise_promise(ballot.term);
@@ -185,7 +216,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
             let state =
                 HeadState { promised: ballot.term, accepted: ballot, is_open: true, batch: *batch };
-            self.replace_head(&state, records)?;
+            self.replace_head(&state, changes, records)?;
         }
         self.sync_head()?;
         let digest = if ballot.sequence == 0 { self.digest() } else { None };
@@ -193,7 +224,12 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     /// Installs a head with a higher ballot, after applying the open batch if it was committed (C4).
-    fn replace_head(&mut self, state: &HeadState<'_>, records: &[(Token, Mutation<'_>)]) -> Result {
+    fn replace_head(
+        &mut self,
+        state: &HeadState<'_>,
+        changes: Changes<'_>,
+        records: &[(Token, Mutation<'_>)],
+    ) -> Result {
         if self.state.head.is_open() {
             let is_committed = proves_commit(state, self.state.head.batch().id);
             probe!(is_committed, "the history commits an open batch");
@@ -201,7 +237,9 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.apply_open_batch()?;
             }
         }
-        self.host.put_head(Some(state))?;
+        let mut stored = StoredHead { state: *state, are_deltas: changes.are_deltas };
+        stored.state.batch.records = changes.records;
+        self.host.put_head(Some(&stored))?;
         self.state.head.install(self.now.at, state, records);
         self.replace_parts(state.batch.parts);
         self.state.accepted_at = self.now.at;
@@ -347,7 +385,8 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.observe(remote.batch.time)?;
             }
             self.ensure_parts(&remote.batch, (from, local_term), Contents::Records)?;
-            self.replace_head(&state, &self.index(remote.batch.records)?)?;
+            let records = remote.batch.records;
+            self.replace_head(&state, Changes::whole(records), &self.index(records)?)?;
         } else if proves_commit(&local, remote.batch.id) {
             if let Some(parts) = remote.batch.parts {
                 self.observe(parts.version.timestamp)?;

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use super::outbox::{Address, Sender};
 use super::state::{InFlight, Leader, PendingGroup, Phase};
 use super::{Current, Host, SlotDriver};
-use crate::leader::{Ballot, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term};
+use crate::leader::{
+    Ballot, Changes, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
+};
 use crate::quorum::{Level, OpError, RecordError};
 use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
@@ -257,7 +259,11 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         self.leader().has_adopted = is_adopted;
         self.work.witnesses.clear();
-        self.propose((from, ballot), &batch, &self.index(batch.records)?)
+        self.propose(
+            (from, ballot),
+            (&batch, Changes::whole(batch.records)),
+            &self.index(batch.records)?,
+        )
     }
 
     pub(super) fn leader(&mut self) -> &mut Leader {

@@ -80,7 +80,7 @@ impl<R: Request> SlotState<R> {
 
 impl<R: Request> Slots<R> {
     /// Passes an event to a slot, which then does everything that has become possible. Returns true
-    /// if it waits for its store.
+    /// if the records that the store has loaded for it must stay in memory.
     #[inline]
     pub fn handle<H: Host<Request = R>>(
         &mut self,
@@ -104,10 +104,11 @@ impl<R: Request> Slots<R> {
             return self
                 .get(slot)
                 .and_then(|it| it.work.as_ref())
-                .is_some_and(|it| it.disk.is_waiting());
+                .is_some_and(|it| it.needs_loaded());
         }
         let mut state = self.entry(slot).take().unwrap_or_default();
         let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
+        work.is_deferred = false;
         let (view, slots) = (&*view, &mut *self);
         let mut driver = SlotDriver {
             now,
@@ -131,8 +132,8 @@ impl<R: Request> Slots<R> {
         } else if is_replica {
             self.watched.remove(slot);
         }
-        let is_waiting = work.disk.is_waiting();
-        work.disk.has_failed &= is_waiting;
+        let needs_loaded = work.needs_loaded();
+        work.disk.has_failed &= needs_loaded;
         work.is_runnable = false;
         if work.is_idle() {
             self.active.remove(slot);
@@ -145,7 +146,7 @@ impl<R: Request> Slots<R> {
             self.active.insert(slot, || now.at + TICK_INTERVAL);
         }
         *self.entry(slot) = Some(state);
-        is_waiting
+        needs_loaded
     }
 
     /// Returns the next events that are due: one event, and the slots that must handle it.

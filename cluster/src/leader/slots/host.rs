@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::anti_entropy::TokenRange;
 use crate::leader::{
-    Ballot, Command, CommandPacker, CommandResult, HeadState, Lease, Records, StoredPart,
+    Ballot, Command, CommandPacker, CommandResult, Lease, Records, StoredHead, StoredPart,
 };
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
@@ -82,7 +82,7 @@ pub trait Store {
     fn repair(&mut self, records: &[(Token, Mutation<'_>)], horizon: Version) -> Result;
 
     /// Appends the head to the write-ahead log, if there is one. `None` removes the head.
-    fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Result;
+    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Result;
 
     /// Like [`Store::put_head`], for the part with a `number` above 0.
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result;

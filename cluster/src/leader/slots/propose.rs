@@ -5,12 +5,13 @@ use std::time::Duration;
 use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
 use super::{Attempt, Effects, Host, KeyList, SlotDriver, Writes};
-use crate::leader::{Ballot, Decline, LeaderBatch, Message, Parts, Receipt, Records};
+use crate::leader::changes::ChangesWriter;
+use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Parts, Receipt, Records};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::frame::BODY_BYTES_MAX;
 use crate::wire::message::Reason;
-use crate::{Mutation, Timestamp, Version, probe};
+use crate::{Mutation, Timestamp, Token, Version, probe};
 
 /// A receipt outlasts the deadline of its group by this much, because versions can lead the clock.
 /// All nodes must use the same value.
@@ -35,6 +36,7 @@ impl<H: Host> SlotDriver<'_, H> {
         self.on_progress(0);
         if self.host.is_budget_spent() {
             self.slots.deferred.push(self.slot);
+            self.work.is_deferred = true;
             return Ok(false);
         }
         let version = self.next_version();
@@ -184,7 +186,7 @@ impl<H: Host> SlotDriver<'_, H> {
         large: Large,
         scratch: &mut Scratch,
     ) -> Result {
-        let Scratch { history, receipts, records, .. } = scratch;
+        let Scratch { history, receipts, records, changes, .. } = scratch;
         let mut mutations = writes.mutations();
         if let Some((_, earlier)) = large {
             mutations.iter_mut().for_each(|(_, it)| it.version = it.version.min(earlier));
@@ -216,10 +218,36 @@ impl<H: Host> SlotDriver<'_, H> {
         let result = if bytes > BATCH_BYTES_MAX {
             Err(RecordError::Refused(Reason::TooLarge))
         } else {
-            self.propose((self.local, id), &batch, &mutations)
+            let changes = self
+                .find_changes(&mutations, changes)
+                .unwrap_or_else(|| Changes::whole(batch.records));
+            self.propose((self.local, id), (&batch, changes), &mutations)
         };
         self.work.needs_tombstones &= result.is_err();
         result.or_else(|error| self.on_store_error(error, bytes))
+    }
+
+    /// Returns the records with deltas for their pages, unless there are none (D1).
+    #[inline]
+    fn find_changes<'w>(
+        &mut self,
+        records: &[(Token, Mutation<'_>)],
+        writer: &'w mut ChangesWriter,
+    ) -> Option<Changes<'w>> {
+        if !records.iter().any(|(_, it)| ChangesWriter::may_be_delta(it))
+            || self.state.leader.as_ref().is_some_and(|it| self.now.at < it.sends_deltas_from)
+            || (self.replicas.nodes().len() == 1 && !self.host.has_log())
+        {
+            return None;
+        }
+        writer.clear();
+        for (token, record) in records {
+            let is_page = ChangesWriter::may_be_delta(record);
+            let base = is_page.then(|| self.host.stored_record(*token, record.key).ok()).flatten();
+            writer.push(record, base.flatten());
+        }
+        self.host.discard_waits();
+        writer.changes()
     }
 
     /// Handles the failure to store a batch of about `bytes`, of which nothing has been sent.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::outbox::Address;
 use super::state::{InFlight, Phase};
 use super::{Attempt, Current, Host, SlotDriver};
-use crate::leader::{Ballot, Decline, LeaderBatch, Message, Records, Witnesses};
+use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Records, Witnesses};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
@@ -15,6 +15,8 @@ use crate::{Mutation, NodeId, Token, probe};
 const INLINE_WITNESS_BYTES_MAX: usize = 256;
 /// How long a deletion of nothing waits for the slowest replica before it writes a tombstone.
 const UNANIMITY_DELAY: Duration = Duration::from_millis(10);
+/// How long a leader sends no deltas after a replica has lacked a record.
+const WHOLE_RECORDS_PERIOD: Duration = Duration::from_millis(500);
 /// Limits of two caches, which are emptied when they are full.
 const FETCHED_COUNT_MAX: usize = 1_024;
 const WITNESSED_COUNT_MAX: usize = 100_000;
@@ -38,7 +40,7 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn propose(
         &mut self,
         (from, ballot): (NodeId, Ballot),
-        batch: &LeaderBatch<'_>,
+        (batch, changes): (&LeaderBatch<'_>, Changes<'_>),
         records: &[(Token, Mutation<'_>)],
     ) -> Result {
         assert_eq!(
@@ -50,11 +52,11 @@ impl<H: Host> SlotDriver<'_, H> {
             ballot.sequence > 0,
             "a term starts with its opening batch (C2)"
         );
-        let vote = self.accept((from, ballot), batch, records)?;
+        let vote = self.accept((from, ballot), (batch, changes), records)?;
         // The new batch implies the commit of its predecessor.
         self.work.committed = None;
         let id = self.new_round(Phase::Accept(Vec::new()));
-        self.send_round(false);
+        self.send_request(false, Some(changes));
         match self.host.take_hold() {
             None => return self.on_response(self.local, id, &vote),
             hold => self.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
@@ -64,6 +66,10 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Sends the request of the round to the replicas that need it.
     pub(super) fn send_round(&mut self, is_retry: bool) {
+        self.send_request(is_retry, None);
+    }
+
+    fn send_request(&mut self, is_retry: bool, changes: Option<Changes<'_>>) {
         self.announce_commit();
         let (Some(round), Some(leader)) = (&mut self.work.round, &self.state.leader) else {
             return;
@@ -84,7 +90,13 @@ impl<H: Host> SlotDriver<'_, H> {
         let (request, skips_local) = match round.phase {
             Phase::Prepare(_) => (Message::Prepare(term), false),
             Phase::Accept(_) => {
-                (Message::Accept { ballot: head.accepted(), batch: head.batch() }, true)
+                let (ballot, batch) = (head.accepted(), head.batch());
+                let Changes { records, are_deltas } =
+                    changes.unwrap_or_else(|| Changes::whole(batch.records));
+                (
+                    Message::Accept { ballot, batch: LeaderBatch { records, ..batch }, are_deltas },
+                    true,
+                )
             }
             Phase::Confirm { .. } => {
                 (Message::Confirm { term, wants_lease, witnesses, absent: keys }, false)
@@ -137,6 +149,11 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.raise_promise(term);
             }
             Message::Accepted | Message::Opened(_) => self.count_voter(from, id),
+            // Also after the round, or a replica that lags would never vote again.
+            Message::ValuesMissing => {
+                let until = self.now.at + WHOLE_RECORDS_PERIOD;
+                self.state.leader.iter_mut().for_each(|it| it.sends_deltas_from = until);
+            }
             Message::Fetched { records, .. } if is_current => match self.merge_records(records) {
                 // The sender has stored a record under a wrong clock.
                 Err(RecordError::Refused(Reason::Drift)) => {
@@ -191,7 +208,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 return Err(RecordError::Refused(reason));
             }
             Message::Refused(reason) => votes.on_refusal(from, reason),
-            Message::WitnessMissing => {
+            Message::ValuesMissing => {
                 votes.on_lost(from);
                 self.send_round(true);
             }

@@ -13,6 +13,7 @@ use super::parts::{LooseParts, PartsFetch};
 use super::transfer::{Download, Upload};
 use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
+use crate::leader::changes::ChangesWriter;
 use crate::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::token::slot_set::SlotSet;
 use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
@@ -116,6 +117,7 @@ pub(super) struct Scratch {
     pub(super) history: Vec<u8>,
     pub(super) receipts: Vec<u8>,
     pub(super) records: Vec<u8>,
+    pub(super) changes: ChangesWriter,
     pub(super) reply: Vec<u8>,
 }
 
@@ -178,6 +180,7 @@ pub(super) struct Leader {
     pub(super) is_history_obsolete: bool,
     pub(super) current: Current,
     pub(super) lease: Lease,
+    pub(super) sends_deltas_from: Instant,
 }
 
 /// The requests in flight for a slot.
@@ -198,6 +201,8 @@ pub(super) struct SlotRequests<R: Request> {
     pub(super) needs_tombstones: bool,
     pub(super) has_lost_election: bool,
     pub(super) is_runnable: bool,
+    /// True if the next batch has to wait for the next event loop iteration.
+    pub(super) is_deferred: bool,
     pub(super) disk: DiskWait,
     pub(super) fetch: Option<Box<PartsFetch>>,
     pub(super) downloads: Vec<Download>,
@@ -218,6 +223,7 @@ impl<R: Request> Default for SlotRequests<R> {
             needs_tombstones: false,
             has_lost_election: false,
             is_runnable: false,
+            is_deferred: false,
             disk: DiskWait::default(),
             fetch: None,
             downloads: Vec::new(),
@@ -376,6 +382,11 @@ impl<R: Request> SlotRequests<R> {
             && !self.is_waiting()
             && self.downloads.is_empty()
             && self.uploads.is_empty()
+    }
+
+    /// Returns true if what the store has loaded for the slot is still to be used.
+    pub(super) const fn needs_loaded(&self) -> bool {
+        self.disk.is_waiting() || self.is_deferred
     }
 
     #[inline]

@@ -2,6 +2,7 @@
 //! confirmed them.
 
 use gridkv_cluster::model::mutation;
+use gridkv_cluster::model::token::hidden::has_pages;
 use gridkv_cluster::quorum::{Level, OpId, OpKind, Speculation, split_request_id};
 use gridkv_cluster::wire::message::Reply;
 use gridkv_cluster::{Mutation, NodeId, Now, ValueType, probe};
@@ -36,10 +37,8 @@ impl Replication {
         let token = request.token();
         shards.shard(token).evictions.on_read(token);
         let mut kind = self.read_locally(now, shards, token, request.key());
-        // The leader needs no copy of the record for each request.
-        if matches!(&kind, OpKind::Verify { record: Some(it), .. } if it.len() > RECORD_BYTES_MAX)
-            && level == Level::Quorum
-            && self.coordinator.op_bytes() > self.config.op_bytes_max / 4
+        if let OpKind::Verify { record: Some(archive), .. } = &kind
+            && self.prefers_leader(archive, level)
         {
             self.coordinator.stats_mut().started += 1;
             return self.start_at_leader(now, request, Path::Read, None);
@@ -69,6 +68,18 @@ impl Replication {
         } else {
             self.start_op(now, CoordinatedRequest::new(request, Path::Read), level, kind);
         }
+    }
+
+    /// Returns true if a plain read that has found this local record should not ask other replicas.
+    #[inline]
+    fn prefers_leader(&self, archive: &[u8], level: Level) -> bool {
+        let record = mutation::access(archive).expect("a local archive is valid");
+        // Pages are read at the leader anyway. It also needs no copy of a record for each request.
+        (has_pages(record.value_type, record.value.unwrap_or_default())
+            && matches!(level, Level::One | Level::Quorum))
+            || (archive.len() > RECORD_BYTES_MAX
+                && level == Level::Quorum
+                && self.coordinator.op_bytes() > self.config.op_bytes_max / 4)
     }
 
     /// Handles a peer's reply if it belongs to a speculative read. Returns false otherwise.

@@ -1,6 +1,7 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::TokenRange;
+use gridkv_cluster::leader::StoredHead;
 use gridkv_cluster::quorum::{Archive, Context, RecordError};
 use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
@@ -276,6 +277,28 @@ impl Store {
         }
         self.shard.refresh_appended();
         result.map_err(|error| self.on_replica_error(error))
+    }
+
+    /// Replaces the deltas in a recovered head with whole records, blocking the core. The result is
+    /// empty, and thus invalid, if that fails.
+    pub(crate) fn expand_head(&mut self, head: Vec<u8>) -> Vec<u8> {
+        let Some(stored) =
+            StoredHead::unpack(&mut &head[..]).filter(|it| !it.are_deltas.is_empty())
+        else {
+            return head;
+        };
+        gridkv_cluster::probe!(true, "a head with deltas is recovered");
+        let recover = |change: Mutation<'_>, out: &mut Vec<u8>| {
+            let (key, flushed) = (self.shard.key(change.key), self.shard.replica.store().floor());
+            self.shard.range.contains(key.token)
+                && self.with_blocking_reads(|store| {
+                    store.prepare_read(key).is_ok()
+                        && store.stored_record(key).is_ok_and(|stored| {
+                            StoredHead::recover_record(&change, stored, flushed, out)
+                        })
+                })
+        };
+        stored.expand(recover).unwrap_or_default()
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {

@@ -44,7 +44,14 @@ fn checksum(list: &Collection<'_>) -> u64 {
 }
 
 fn change(list: &mut Collection<'_>, rng: &mut Rng) -> Result<(), Error> {
-    let mut sum = checksum(list);
+    let (mut sum, rank) = (checksum(list), rng.u64(..30));
+    // A change of one byte is logged and replicated as a delta.
+    if let Some((_, old @ [_, ..])) = list.at(0, rank)? {
+        let new = [&old[1..], &[rng.u8(..)]].concat();
+        sum ^= xxh3_64(old) ^ xxh3_64(&new);
+        list.set_meta(&sum.to_le_bytes());
+        return list.set_at(0, rank, &new);
+    }
     if list.len(0) > 6 && rng.u8(..4) == 0 {
         let first = rng.u64(..list.len(0) - 4);
         list.visit(0, first..first + 5, Direction::Forward, |_, value| {

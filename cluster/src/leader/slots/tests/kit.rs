@@ -14,7 +14,8 @@ use crate::topology::tests::topology;
 use crate::{HybridClock, Instant, Timestamp, Token, WallTime};
 
 pub(super) const SLOT: Slot = Token::MIN.slot();
-pub(super) const KEY: &[u8] = b"k";
+/// Looks like the key of a page.
+pub(super) const KEY: &[u8] = crate::model::token::hidden::PREFIX;
 
 pub(super) struct Member {
     pub(super) id: NodeId,
@@ -105,7 +106,7 @@ impl Trio {
         self
     }
 
-    pub(super) fn handle(&mut self, at: usize, event: Event<'_>) {
+    pub(super) fn handle(&mut self, at: usize, event: Event<'_>) -> bool {
         let Member { host, slots, replica_state, coordinator, .. } = &mut self.members[at];
         while coordinator.poll_output().is_some() {}
         let node = Node {
@@ -116,8 +117,9 @@ impl Trio {
             started_at: None,
             resumed_at: Instant::ZERO,
         };
-        slots.handle(self.now, node, host, SLOT, event);
+        let needs_loaded = slots.handle(self.now, node, host, SLOT, event);
         slots.end_events();
+        needs_loaded
     }
 
     /// Lets a member do all that is due, and collects its messages.

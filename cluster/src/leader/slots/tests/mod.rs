@@ -93,7 +93,7 @@ fn c4_history_commits_an_open_batch() {
             parts: None,
             records: List::EMPTY,
         };
-        trio.ask(2, 1, &Message::Accept { ballot, batch }).unwrap();
+        trio.ask(2, 1, &Message::Accept { ballot, batch, are_deltas: &[] }).unwrap();
         assert_eq!(trio.value(1), if is_in_history { "xx" } else { "x" });
     }
 }
@@ -134,6 +134,44 @@ fn c6_fetch_reads_only_newer_records() {
     let [equal, newer] = responses.each_ref().map(|it| it.as_ref().unwrap().message());
     assert_eq!(equal, Message::Fetched { count: 1, records: List::EMPTY });
     assert!(matches!(newer, Message::Extended { patience_ms: 10_000.., .. }), "{newer:?}");
+}
+
+#[test]
+fn deferred_batch_keeps_its_loaded_records() {
+    let mut trio = Trio::led();
+    trio.members[0].host.steps_left = 1;
+    trio.submit(0, Op::SlowAppend);
+    (trio.members[0].host.steps_left, trio.members[0].host.is_budget_spent) = (0, true);
+    assert!(
+        trio.handle(0, Event::Ready { has_failed: false }) && trio.handle(0, Event::Maintenance)
+    );
+    trio.members[0].host.is_budget_spent = false;
+    assert!(!trio.handle(0, Event::Runnable));
+}
+
+#[test]
+fn d1_replica_without_the_base_gets_records() {
+    let (mut trio, page) = (Trio::led(), "p".repeat(1_000));
+    let version = trio.members[0].host.record.clone().unwrap().0;
+    (0..2).for_each(|at| trio.members[at].host.record = Some((version, Some(page.clone().into()))));
+    trio.members[2].host.record = Some((Version::ZERO, Some(page.replace('p', "q").into())));
+    let mut append = |millis, arrives: &dyn Fn(&Sent) -> bool| {
+        trio.wait(millis, |_| true);
+        trio.log.clear();
+        trio.submit(0, Op::Append).deliver(arrives);
+        let accepts = trio.log.iter().filter(|it| it.to == 2 && is_accept(it));
+        (
+            accepts.map(|it| it.bytes.len() > page.len()).collect::<Vec<_>>(),
+            trio.value(2) == trio.value(0),
+        )
+    };
+    assert_eq!(append(0, &|_| true), (vec![false], false), "the round ends without it");
+    assert_eq!(append(0, &|_| true), (vec![true], true));
+    assert_eq!(append(600, &without(1)), (vec![false], true));
+    assert!(trio.members[2].host.log[&0].len() < page.len());
+    trio.members[2].host.bytes_on_disk = 1;
+    trio.submit(0, Op::Append).deliver(without(1));
+    assert_eq!((trio.results(0).len(), trio.value(2)), (4, &*format!("{page}xxxx")));
 }
 
 #[test]
@@ -278,7 +316,7 @@ fn g2_batch_below_the_fence_is_rejected() {
             receipts: List::EMPTY,
             records: List::new(&records),
         };
-        let response = trio.ask(0, 1, &Message::Accept { ballot, batch }).unwrap();
+        let response = trio.ask(0, 1, &Message::Accept { ballot, batch, are_deltas: &[] }).unwrap();
         assert_eq!(response.message() == Message::Accepted, is_accepted);
     }
 }

@@ -10,7 +10,7 @@ use super::kit::KEY;
 use crate::anti_entropy::TokenRange;
 use crate::leader::slots::*;
 use crate::leader::{
-    Ballot, Command, CommandOutcome, CommandPacker, CommandResult, HeadState, Records, StoredPart,
+    Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Records, StoredHead, StoredPart,
 };
 use crate::wire::codec::pack_all;
 use crate::{Instant, Mutation, Token, Version};
@@ -167,6 +167,7 @@ pub(super) struct Replica {
     /// The record cannot be read while this is above 0.
     pub(super) bytes_on_disk: usize,
     pub(super) steps_left: usize,
+    pub(super) is_budget_spent: bool,
     pub(super) results: Vec<Result<String, Failure>>,
     /// The number of commands that have run to their end here.
     pub(super) run_count: usize,
@@ -278,7 +279,7 @@ impl Store for Replica {
         fits.then_some(earlier + 1).ok_or(RecordError::Refused(Reason::OutOfMemory))
     }
 
-    fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Outcome {
+    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Outcome {
         pack_all(self.log.entry(0).or_default(), head.copied());
         Ok(())
     }
@@ -338,7 +339,7 @@ impl Host for Replica {
     }
 
     fn is_budget_spent(&self) -> bool {
-        false
+        self.is_budget_spent
     }
 
     fn piece_bytes(&mut self) -> usize {

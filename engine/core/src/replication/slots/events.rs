@@ -75,6 +75,7 @@ impl Replication {
         }
         let mut are_valid = true;
         for (slot, (head, parts)) in slots {
+            let head = head.map(|it| shards.store(slot.first()).expand_head(it));
             let token = |key: &[u8]| shards.token_key().token(key);
             are_valid &= self.slots.load_head(slot, head.as_deref(), &parts, token);
             let batch = self.slots.head(slot).map(Head::batch).filter(LeaderBatch::has_records);
@@ -105,8 +106,8 @@ impl Replication {
             spent_before: 0,
             reply_bytes: 0,
         };
-        let is_waiting = self.slots.handle(now, node, &mut host, slot, event);
-        if !is_waiting && !self.hosts.tickets.is_empty() {
+        let needs_loaded = self.slots.handle(now, node, &mut host, slot, event);
+        if !needs_loaded && !self.hosts.tickets.is_empty() {
             self.hosts
                 .tickets
                 .remove(&slot)

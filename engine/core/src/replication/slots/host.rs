@@ -6,7 +6,7 @@ use gridkv_cluster::leader::slots::{
     self, Attempt as _, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
 };
 use gridkv_cluster::leader::{
-    Ballot, Command, CommandPacker, CommandResult, HeadState, Lease, Records, StoredPart,
+    Ballot, Command, CommandPacker, CommandResult, Lease, Records, StoredHead, StoredPart,
 };
 use gridkv_cluster::quorum::{OpError, RecordError};
 use gridkv_cluster::wire::codec::List;
@@ -133,7 +133,7 @@ impl slots::Store for SlotHost<'_> {
     }
 
     #[inline]
-    fn put_head(&mut self, head: Option<&HeadState<'_>>) -> Result {
+    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Result {
         self.shards.store(self.slot.first()).put_head(self.slot.into(), head)
     }
 
