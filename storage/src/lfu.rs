@@ -130,6 +130,12 @@ impl Sketch {
         (block, counters)
     }
 
+    /// Prefetches the counters of a token into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, token: Token) {
+        crate::cpu::prefetch(&self.block(self.counters(token).0)[0]);
+    }
+
     /// Counts one access to a token.
     #[inline]
     pub(crate) fn record(&mut self, token: Token) {

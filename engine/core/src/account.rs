@@ -1,8 +1,7 @@
 //! Per-core byte accounting: memory held for pending requests and clients, and the work budget of
 //! one event loop iteration.
 
-use std::cell::Cell;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -164,6 +163,12 @@ impl WorkBudget {
     #[inline]
     pub fn add(&self, bytes: usize) {
         self.spent.add(bytes);
+    }
+
+    /// Subtracts bytes that were just added, but have not been read after all.
+    #[inline]
+    pub(crate) fn refund(&self, bytes: usize) {
+        self.spent.subtract(bytes);
     }
 
     /// Adds timed work, counting one nanosecond as one byte.

@@ -181,6 +181,7 @@ fn write_wal(out: &mut String, log: &LogStats) {
     gauge("wal_segments", "Number of WAL segments.", log.segment_count);
     gauge("wal_index_bytes", "Memory used by the index.", log.index_bytes);
     gauge("wal_cache_bytes", "Memory used by the record cache.", log.cache_bytes);
+    gauge("wal_dirty_bytes", "Memory used by records that are logged as deltas.", log.dirty_bytes);
     gauge("wal_buffer_bytes", "Memory used by write buffers.", log.buffer_bytes);
     gauge("wal_failed_shards", "Shards that reject writes after a write error.", log.failed_count);
     gauge("wal_full_shards", "Shards that reject writes on a full disk.", log.full_count);

@@ -314,7 +314,7 @@ async fn key_count(handle: &Handle) -> Result<CallReply, Error> {
         }
         return Ok(CallReply::Count(0));
     }
-    // A cached result may be old, or count the keys of all databases.
+    // The first result after a restart may count the keys of all databases.
     let is_cheap = stats.key_count <= census::CHEAP_COUNT_MAX;
     let shards =
         if is_cheap { census::current(handle).await? } else { census::recent(handle).await? };

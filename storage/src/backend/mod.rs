@@ -158,11 +158,11 @@ pub trait Records {
         self.apply(token, mutation, now)
     }
 
-    /// Modifies the live value of a key in place, preserving its type and expiry, and returns the
+    /// Modifies the live value of a key in place, preserving its type, and returns the
     /// new record. Counts as an access.
     ///
     /// Returns `None` if nothing was changed, in which case the caller must apply a full mutation
-    /// instead. A store with a WAL always returns `None`.
+    /// instead. A store with a WAL appends the change like a mutation.
     fn patch(
         &mut self,
         _token: Token,

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use gridkv_cluster::{Mutation, Token};
+use gridkv_cluster::{Mutation, Token, WallTime};
 
 /// Callback invoked synchronously for each change, before the call that caused the change returns.
 /// It must not access the store.
@@ -20,6 +20,8 @@ pub enum StoreEvent<'a> {
         token: Token,
         /// The key; `None` with [`Reporting::Tokens`].
         key: Option<&'a [u8]>,
+        /// The expiry of its record.
+        expires_at: Option<WallTime>,
         /// Reason for the removal.
         cause: RemovalCause,
     },

@@ -1,5 +1,7 @@
 //! The borrowed view of a stored record, and in-place updates.
 
+use std::ops::Range;
+
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 
 /// From this length on, in bytes, passing a value by reference is cheaper than copying it.
@@ -56,6 +58,11 @@ pub struct Patch<'a> {
     pub version: Version,
     /// The new length of the value, in bytes.
     pub value_len: usize,
+    /// The new expiry.
+    pub expires_at: Option<WallTime>,
+    /// The ranges of the new value that may differ from the old one, which counts as padded with
+    /// zeros. They are sorted by their starts.
+    pub changed: &'a [Range<usize>],
     /// Produces the new value in place. The slice starts with the old value, and its length is the
     /// larger of the old and new lengths.
     pub apply: &'a dyn Fn(&mut [u8]),

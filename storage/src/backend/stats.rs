@@ -78,6 +78,8 @@ pub struct LogStats {
     pub segment_count: u64,
     /// Records written for clients.
     pub record_count: u64,
+    /// Those of them that hold only a change of a value.
+    pub delta_count: u64,
     /// Group commits that contained those records. Each is one disk write.
     pub commit_count: u64,
     /// Writes that were made durable.
@@ -109,6 +111,8 @@ pub struct LogStats {
     pub index_bytes: u64,
     /// Memory used by cached records, in bytes.
     pub cache_bytes: u64,
+    /// Memory used by records whose latest changes are logged only as deltas, in bytes.
+    pub dirty_bytes: u64,
     /// Memory used by write buffers and by compaction's read buffers, in bytes.
     pub buffer_bytes: u64,
     /// Stores that reject writes because a WAL write has failed.
@@ -124,6 +128,7 @@ impl LogStats {
         self.live_bytes += other.live_bytes;
         self.segment_count += other.segment_count;
         self.record_count += other.record_count;
+        self.delta_count += other.delta_count;
         self.commit_count += other.commit_count;
         self.sync_count += other.sync_count;
         self.written_bytes += other.written_bytes;
@@ -139,6 +144,7 @@ impl LogStats {
         self.pending_nanos = self.pending_nanos.max(other.pending_nanos);
         self.index_bytes += other.index_bytes;
         self.cache_bytes += other.cache_bytes;
+        self.dirty_bytes += other.dirty_bytes;
         self.buffer_bytes += other.buffer_bytes;
         self.failed_count += other.failed_count;
         self.full_count += other.full_count;

@@ -3,6 +3,7 @@
 //! A backend's tests call [`check`] with a function that opens an empty store. Each check is named
 //! after the property that it verifies, and panics if the store violates that property.
 
+mod databases;
 mod hidden;
 mod range;
 pub(crate) mod replication;
@@ -51,6 +52,7 @@ pub fn check(open: Open<'_>) {
     batch_is_applied_atomically(open);
     statistics_match_a_scan(open);
     random_records_are_live_and_varied(open);
+    databases::counts_follow_all_changes(open);
     hidden::check(open);
     range::check(open);
     replication::check(open);
@@ -261,7 +263,9 @@ fn patch_is_applied_fully_or_declined(open: Open<'_>) {
     let mut last = version(1);
     for (number, value_len) in (2_u8..).zip([20, 21, 19, 5_000, 1, 300]) {
         let change = |bytes: &mut [u8]| bytes[..value_len].fill(number);
-        let patch = Patch { version: version(number.into()), value_len, apply: &change };
+        let (version, whole) = (version(number.into()), 0..value_len);
+        let changed = std::slice::from_ref(&whole);
+        let patch = Patch { version, value_len, expires_at, changed, apply: &change };
         if store.patch(token_of(b"k"), b"k", patch, START).is_some() {
             (value, last) = (vec![number; value_len], patch.version);
         }

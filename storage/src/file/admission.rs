@@ -4,6 +4,7 @@ use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Mutation, Token, ValueType, WallTime};
 
+use super::dirty::Dirty;
 use super::format::record_bytes;
 use super::index::RecordMeta;
 use super::log::{AppendError, Priority, Wal};
@@ -32,9 +33,16 @@ impl<D: Disk> FileStorage<D> {
         reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
     }
 
+    /// Returns the size of the key and value of a record, which may have changed since its image.
+    fn current_bytes(&self, token: Token, meta: &RecordMeta) -> usize {
+        let dirty = self.dirty.at(token).filter(|it| it.meta.location == meta.location);
+        dirty.map_or(meta.payload_bytes as usize, Dirty::payload_bytes)
+    }
+
     /// Returns the priority of a single mutation that replaces `old`.
     pub(super) fn priority_of(
         &self,
+        token: Token,
         mutation: &Mutation<'_>,
         old: Option<RecordMeta>,
         reserve: Option<Reserve>,
@@ -43,7 +51,7 @@ impl<D: Disk> FileStorage<D> {
         let is_dead =
             mutation.value.is_none() || (!is_replica && is_expired(mutation.expires_at, self.now));
         let shrinks = mutation.value_type != ValueType::String
-            && old.is_some_and(|old| payload_bytes(mutation) < old.payload_bytes as usize);
+            && old.is_some_and(|old| payload_bytes(mutation) < self.current_bytes(token, &old));
         match reserve {
             // This tombstone frees nothing, and stays until it is collected.
             None if is_dead && is_replica && old.is_none() => Priority::Repair,
@@ -65,11 +73,10 @@ impl<D: Disk> FileStorage<D> {
         let (mut has_value, mut has_string) = (false, false);
         for (token, mutation) in mutations {
             check_size(mutation)?;
-            let key_id = self.key_id(*token, mutation.key);
-            let old = self.index.find(key_id);
+            let (key_id, old) = self.locate(*token, mutation.key);
             bytes += record_bytes(payload_bytes(mutation));
             added += payload_bytes(mutation);
-            replaced += old.map_or(0, |old| old.payload_bytes as usize);
+            replaced += old.map_or(0, |old| self.current_bytes(*token, &old));
             if mutation.value.is_some() {
                 has_value = true;
                 has_string |= mutation.value_type == ValueType::String;
@@ -93,6 +100,7 @@ impl<D: Disk> FileStorage<D> {
         } else {
             priority
         };
+        self.make_room(bytes);
         self.with_space(priority, |log, priority| log.admit(bytes, priority))
     }
 

@@ -29,7 +29,48 @@ use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
 
 /// The live record of each slot that has ever had a head.
-pub(super) type HeadIndex = BTreeMap<HeadKey, HeadMeta>;
+#[derive(Debug, Default)]
+pub(super) struct HeadIndex {
+    /// Part 0, by slot number.
+    heads: Vec<Option<HeadMeta>>,
+    head_count: usize,
+    parts: BTreeMap<HeadKey, HeadMeta>,
+}
+
+impl HeadIndex {
+    pub(super) fn get(&self, key: HeadKey) -> Option<HeadMeta> {
+        if key.part > 0 {
+            return self.parts.get(&key).copied();
+        }
+        *self.heads.get(usize::from(key.slot.number()))?
+    }
+
+    pub(super) fn insert(&mut self, key: HeadKey, meta: HeadMeta) -> Option<HeadMeta> {
+        if key.part > 0 {
+            return self.parts.insert(key, meta);
+        }
+        let index = usize::from(key.slot.number());
+        self.heads.resize(self.heads.len().max(index + 1), None);
+        let previous = self.heads[index].replace(meta);
+        self.head_count += usize::from(previous.is_none());
+        previous
+    }
+
+    /// Iterates in the order of the keys.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (HeadKey, HeadMeta)> + Clone {
+        let heads = (0..).zip(&self.heads);
+        let heads = heads.filter_map(|(slot, meta)| Some((Slot::new(slot)?.into(), (*meta)?)));
+        heads.chain(self.parts.iter().map(|(key, meta)| (*key, *meta)))
+    }
+}
+
+impl FromIterator<(HeadKey, HeadMeta)> for HeadIndex {
+    fn from_iter<T: IntoIterator<Item = (HeadKey, HeadMeta)>>(entries: T) -> Self {
+        let mut index = Self::default();
+        entries.into_iter().for_each(|(key, meta)| _ = index.insert(key, meta));
+        index
+    }
+}
 
 /// The location and size of a head's record.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +136,7 @@ impl<D: Disk> FileStorage<D> {
         from: Location,
     ) -> Result<(), AppendError> {
         if let Some(key) = decode_key(mutation.key)
-            && let Some(meta) = self.heads.get(&key).filter(|meta| meta.location == from)
+            && let Some(meta) = self.heads.get(key).filter(|meta| meta.location == from)
         {
             let to = self.log.append(&to_append(key, mutation, Priority::Compaction))?;
             self.compacted_bytes += meta.record_bytes();
@@ -117,23 +158,21 @@ impl<D: Disk> FileStorage<D> {
     /// Makes the WAL of a replica reserve space for the heads that its slots may still get.
     pub(super) fn reserve_for_heads(&mut self) {
         let [first, last] = [self.range.first(), self.range.last()].map(|it| it.slot().number());
-        let part_count = self.heads.keys().rev().take_while(|it| it.part > 0).count();
-        let count =
-            u64::from(last - first + 1).saturating_sub((self.heads.len() - part_count) as u64);
+        let count = u64::from(last - first + 1).saturating_sub(self.heads.head_count as u64);
         self.log.missing_head_count = (self.tombstones == Tombstones::Keep).then_some(count);
     }
 
     /// Adds the heads to live byte counts that were computed from the index alone.
     pub(super) fn add_live_head_bytes(&mut self) {
-        for meta in self.heads.values() {
+        for (_, meta) in self.heads.iter() {
             self.log.file_mut(meta.location.file).live_bytes += meta.record_bytes();
         }
     }
 
     /// Reads all heads into memory, blocking the caller. Adds the corrupt ones to `damages`.
     pub(super) fn load_heads(&mut self, damages: &mut Vec<Damage>) -> Result<(), RecoveryError> {
-        let mut reads = ReadAhead::new(self.heads.values().map(HeadMeta::blocks));
-        for (key, meta) in &self.heads {
+        let mut reads = ReadAhead::new(self.heads.iter().map(|(_, meta)| meta.blocks()));
+        for (key, meta) in self.heads.iter() {
             let ByteRange { file, offset, len } = meta.blocks();
             let segment = self.log.file(file).id;
             let disk = &mut self.log.disk;
@@ -143,10 +182,10 @@ impl<D: Disk> FileStorage<D> {
             };
             let at = meta.location.offset as usize;
             let record = read_record(segment, &blocks[at % BLOCK_BYTES..]).filter(|record| {
-                record.header.kind == Kind::Head && decode_key(record.mutation.key) == Some(*key)
+                record.header.kind == Kind::Head && decode_key(record.mutation.key) == Some(key)
             });
             if let Some(record) = record {
-                self.recovered_heads.extend(record.mutation.value.map(|it| (*key, it.to_vec())));
+                self.recovered_heads.extend(record.mutation.value.map(|it| (key, it.to_vec())));
             } else {
                 let (file, bytes) = (disk.name(file), record_bytes(meta.payload_bytes as usize));
                 tracing::error!(

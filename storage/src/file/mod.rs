@@ -12,6 +12,7 @@
 //! | `format` | the on-disk format of a segment |
 //! | `log` | appends, group commit, segment files |
 //! | `admission` | the claim of each write on scarce disk space and memory |
+//! | `dirty` | logging changes as deltas, and the records that depend on them |
 //! | `index` | the location of each key's record, in 26 bytes per key |
 //! | `replication` | the replication interface: tombstones, full mutations |
 //! | `heads` | the consensus state of each slot |
@@ -26,7 +27,7 @@
 //!
 //! # Invariants
 //!
-//! - The index points to the newest record of each key, and the cache holds only newest records.
+//! - The index points to the newest image or tombstone of each key, and the cache holds only newest records.
 //! - A file is recycled only after the index points to none of its records, all records that
 //!   superseded them are durable and irrevocable, and its header durably marks it as free.
 //! - A tombstone is dropped only when no older segment remains, so the records that it shadows
@@ -44,6 +45,7 @@
 mod admission;
 mod compact;
 mod damage;
+mod dirty;
 mod error;
 mod eviction;
 pub(crate) mod format;
@@ -74,6 +76,7 @@ use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
 use self::compact::Compaction;
 pub use self::damage::{Damage, DamagedPart};
+use self::dirty::{DeltaLog, DirtySet};
 pub use self::error::RecoveryError;
 use self::eviction::state::Evictor;
 use self::format::{Kind, record_bytes};
@@ -139,6 +142,8 @@ pub struct FileStorage<D> {
     /// The heads found at startup, until they are taken.
     recovered_heads: Vec<(crate::HeadKey, Vec<u8>)>,
     cache: MemoryStorage,
+    dirty: DirtySet,
+    deltas: DeltaLog,
     reads: Reads,
     scan_reads: ScanReads,
     compaction: Compaction,
@@ -230,6 +235,16 @@ impl<D: Disk> FileStorage<D> {
         (from <= self.range.last()).then(|| self.range.position(from.max(self.range.first())))
     }
 
+    /// Returns the hashes of a key, and its index entry.
+    #[inline]
+    fn locate(&self, token: Token, key: &[u8]) -> (KeyId, Option<RecordMeta>) {
+        if let Some(dirty) = self.dirty.get(token, key) {
+            return (dirty.key_id, Some(dirty.meta));
+        }
+        let key_id = self.key_id(token, key);
+        (key_id, self.index.find(key_id))
+    }
+
     fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<RecordMeta> {
         self.index.find(key_id).filter(|meta| meta.is_live(now))
     }
@@ -247,6 +262,8 @@ impl<D: Disk> FileStorage<D> {
             return Lookup::OnDisk;
         };
         match record {
+            // Its image is lost, which a read reports.
+            Some(record) if record.header.kind == Kind::Delta => Lookup::OnDisk,
             Some(record) if record.mutation.key == key => Lookup::Found(Record {
                 value: record.mutation.value.unwrap_or_default(),
                 value_type: record.mutation.value_type,
@@ -301,6 +318,7 @@ impl<D: Disk> FileStorage<D> {
             // A reply that exposes the deletion must wait until the deletion is durable.
             self.transient_tombstones.push_back((self.log.appended(), key_id));
         }
+        self.drop_dirty(token, key_id);
         let previous = self.index.put(key_id, &meta);
         previous.iter().for_each(|previous| self.mark_dead(previous));
         self.mark_live(&meta);
@@ -315,10 +333,12 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the position that must be stable before a record is exposed, unless it is.
     fn unstable_position(&self, meta: &RecordMeta) -> Option<LogPosition> {
+        self.log.pending_position(meta.location).or_else(|| self.revocable_position(meta))
+    }
+
+    fn revocable_position(&self, meta: &RecordMeta) -> Option<LogPosition> {
         let is_revocable = self.revocable.is_some_and(|it| meta.version.timestamp >= it.since);
-        self.log
-            .pending_position(meta.location)
-            .or_else(|| is_revocable.then(|| self.log.durable()))
+        is_revocable.then(|| self.log.durable())
     }
 
     /// Removes stable tombstones from the index.
@@ -366,12 +386,12 @@ impl<D: Disk> FileStorage<D> {
     }
 
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
+        let bytes = record_bytes(payload_bytes(append.mutation));
+        self.make_room(bytes);
         let location = self.with_space(append.priority, |log, priority| {
             log.append(&Append { priority, ..*append })
         })?;
-        // Count client writes only. Compaction appends to the WAL directly.
-        self.log.counters.record_count += 1;
-        self.log.client_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
+        self.log.count_client_record(bytes);
         Ok(location)
     }
 
@@ -398,17 +418,44 @@ impl<D: Disk> FileStorage<D> {
         self.damaged_locations.remove(&meta.location);
     }
 
-    /// Reclaims an expired record.
-    fn expire(&mut self, key_id: KeyId) {
-        let Some(meta) = self.index.find(key_id) else { return };
+    /// Drops the cached records of a token.
+    fn uncache(&mut self, token: Token) {
+        while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
+            self.cache.remove_record(token, &key);
+        }
+    }
+
+    /// Reclaims an expired record. Returns false if that needs space in the WAL, and there is none.
+    fn expire(&mut self, key_id: KeyId) -> bool {
+        let Some(meta) = self.index.find(key_id) else { return true };
+        let dirty_key = self.dirty_record(key_id).map(|it| it.key.clone());
+        // Within a batch, the record is about to be replaced.
+        if let Some(key) = dirty_key.as_ref().filter(|_| !self.log.is_in_batch()) {
+            let tombstone = Mutation::new(key, None, meta.version).with_expiry(meta.expires_at);
+            let token = self.token_key.token(key);
+            if let Err(error) =
+                self.apply_newer(key_id, &tombstone, token, self.now, Priority::Deletion)
+            {
+                if let Error::Busy(ticket) = error {
+                    self.reads.cancel_wait(ticket);
+                }
+                return false;
+            }
+        }
         self.counters.expired_count += u64::from(!meta.is_hidden);
+        let token = self.range.token_at(key_id.position);
+        if let Some(token) = token {
+            self.uncache(token);
+        }
         if !meta.is_hidden
             && let Some(observer) = &self.observer
-            && let Some(token) = self.range.token_at(key_id.position)
+            && let Some(token) = token
         {
-            observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
+            let (expires_at, cause) = (meta.expires_at, RemovalCause::Expired);
+            observer(StoreEvent::Removed { token, key: None, expires_at, cause });
         }
         match self.tombstones {
+            _ if dirty_key.is_some() => {}
             Tombstones::Drop => {
                 self.floor = self.floor.max(meta.version);
                 if let Some(position) = self.unstable_position(&meta) {
@@ -430,10 +477,14 @@ impl<D: Disk> FileStorage<D> {
                 file.expired_bytes += meta.record_bytes().saturating_sub(TOMBSTONE_BYTES);
             }
         }
+        true
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.index.memory_bytes() + self.evictor.memory_bytes() + self.cache.memory_bytes()
+        self.index.memory_bytes()
+            + self.evictor.memory_bytes()
+            + self.cache.memory_bytes()
+            + self.dirty.memory_bytes()
     }
 
     /// Trims the cache to free memory for the index entries of new keys.
@@ -466,10 +517,13 @@ impl<D: Disk> FileStorage<D> {
                 Tombstones::Keep => self.key_bytes(),
                 Tombstones::Drop => self.index.live_bytes() + self.evictor.memory_bytes(),
             };
-        let has_more = self.cache.trim(max_bytes.saturating_sub(index_bytes), now);
+        let free_bytes = max_bytes.saturating_sub(index_bytes);
+        self.deltas.memory_bytes_max = Some(free_bytes / 8);
+        let has_more = self.cache.trim(free_bytes.saturating_sub(self.dirty.memory_bytes()), now);
         self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;
-        is_within || (self.is_reclaiming_memory && index_bytes <= max_bytes)
+        is_within
+            || ((self.is_reclaiming_memory || self.dirty.len() > 0) && index_bytes <= max_bytes)
     }
 
     fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, RecordMeta)> {
@@ -505,6 +559,7 @@ impl<D: Disk> FileStorage<D> {
     fn quiesce(&mut self) {
         loop {
             self.poll_completions();
+            self.log_deferred();
             self.log.request_commit();
             self.log.tick(self.log.now());
             let is_reading =
@@ -522,6 +577,9 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the record's key if it is in memory.
     fn resident_key(&self, key_id: KeyId, meta: &RecordMeta) -> Option<&[u8]> {
+        if let Some(dirty) = self.dirty_record(key_id) {
+            return Some(&dirty.key);
+        }
         if let Some(loaded) = self.reads.loaded(key_id, meta.location) {
             return loaded.key();
         }

@@ -9,7 +9,8 @@ use std::io;
 use gridkv_cluster::Instant;
 
 use super::format::{
-    RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
+    Kind, RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record,
+    record_bytes_max,
 };
 use super::index::{KeyId, Location, RecordMeta};
 use super::log::FileState;
@@ -195,8 +196,11 @@ impl<D: Disk> FileStorage<D> {
         ticket
     }
 
-    /// Loads a record from the WAL's write buffers. Returns false if it is not there.
+    /// Loads a record from the WAL's write buffers, unless it is dirty. Returns false if it is neither.
     fn load_staged(&mut self, key_id: KeyId, meta: &RecordMeta, ticket: Ticket) -> bool {
+        if self.dirty_record(key_id).is_some() {
+            return true;
+        }
         let Some(staged) = self.log.staged(meta.location) else { return false };
         let mut bytes = Buffer::new();
         let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
@@ -233,7 +237,9 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(meta.location.file).reader_count -= 1;
         let current = self.index.find(key_id);
         let mut failure = None;
-        if current.is_none_or(|current| current.location != meta.location) {
+        if current.is_none_or(|current| {
+            (current.location, current.version) != (meta.location, meta.version)
+        }) {
             // The record was relocated or overwritten. Read it again if the key still exists.
             if let Some(meta) = current
                 && !self.load_staged(key_id, &meta, ticket)
@@ -269,8 +275,10 @@ impl<D: Disk> FileStorage<D> {
     fn verify(&self, key_id: KeyId, meta: &RecordMeta, bytes: &[u8], needs_value: bool) -> Verdict {
         let segment = self.log.file(meta.location.file).id;
         let has_key_id = |key: &[u8]| self.key_id(self.token_key.token(key), key) == key_id;
-        if let Some(Record { mutation, .. }) = read_record(segment, bytes) {
-            let is_match = mutation.version == meta.version && has_key_id(mutation.key);
+        if let Some(Record { header, mutation, .. }) = read_record(segment, bytes) {
+            let is_match = header.kind != Kind::Delta
+                && mutation.version == meta.version
+                && has_key_id(mutation.key);
             return if is_match { Verdict::Valid { is_entire: true } } else { Verdict::Corrupt };
         }
         let is_entire = bytes.len() >= record_bytes_max(meta.payload_bytes as usize);
@@ -292,6 +300,7 @@ impl<D: Disk> FileStorage<D> {
             self.damaged_count += 1;
             tracing::error!(directory = %self.directory, file, offset, "a record is damaged");
         }
+        self.request_images();
         let state = &mut self.log.file_mut(location.file).state;
         if *state == FileState::Sealed {
             *state = FileState::Damaged;
@@ -388,7 +397,8 @@ impl<D: Disk> FileStorage<D> {
             }
             let loaded = self.reads.loaded.remove(&key_id).expect("a held record is loaded");
             let is_current =
-                self.index.find(key_id).is_some_and(|it| it.location == loaded.location);
+                self.index.find(key_id).is_some_and(|it| it.location == loaded.location)
+                    && self.dirty_record(key_id).is_none();
             if state.purpose == Purpose::Client && is_current {
                 self.cache_loaded(&loaded);
             }

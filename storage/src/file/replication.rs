@@ -35,6 +35,9 @@ pub(super) struct ScanItem {
 
 impl<D: Disk> Replicable for FileStorage<D> {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
+        if let Some(dirty) = self.dirty.get(token, key) {
+            return Accepted::Value(dirty.record());
+        }
         let key_id = self.key_id(token, key);
         let Some(meta) = self.index.find(key_id) else { return Accepted::Nothing };
         if meta.is_tombstone {
@@ -136,6 +139,8 @@ impl<D: Disk> Replicable for FileStorage<D> {
     /// The records become garbage in their segments, which are compacted and freed as usual. Until
     /// then, a purge record makes recovery skip them.
     fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        // This may move records, so it precedes the scan.
+        self.log_deferred();
         let mut purged = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
@@ -151,9 +156,8 @@ impl<D: Disk> Replicable for FileStorage<D> {
             return Some(first);
         }
         for (token, key_id, meta) in purged {
-            while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
-                self.cache.remove_record(token, &key);
-            }
+            self.uncache(token);
+            self.drop_dirty(token, key_id);
             self.index.remove(key_id);
             self.mark_dead(&meta);
         }
@@ -285,12 +289,15 @@ impl<D: Disk> FileStorage<D> {
             let key = self.resident_key(*key_id, meta)?;
             return Some(Mutation::new(key, None, version).with_expiry(expires_at));
         }
+        if let Some(dirty) = self.dirty_record(*key_id) {
+            return Some(dirty.record().mutation(&dirty.key));
+        }
         let loaded = self.reads.loaded(*key_id, meta.location).and_then(LoadedRecord::record);
         let record = loaded.or_else(|| {
             let staged = self.log.staged(meta.location)?;
             format::read_record(self.log.file(meta.location.file).id, staged)
         });
-        if let Some(record) = record {
+        if let Some(record) = record.filter(|it| it.header.kind != format::Kind::Delta) {
             return Some(record.mutation);
         }
         let cached = || {

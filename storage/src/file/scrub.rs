@@ -179,6 +179,7 @@ impl<D: Disk> FileStorage<D> {
             }
             Verdict::Incomplete(bytes) if bytes <= remaining => NextStep::Commits { offset, bytes },
             Verdict::Incomplete(_) | Verdict::Corrupt => {
+                self.request_images();
                 // A file that is still being written keeps its state.
                 if self.log.file(file).state == FileState::Sealed {
                     self.quarantine(file, offset, "a commit is damaged");

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use gridkv_cluster::model::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Timestamp, Token, Version, WallTime};
 
+use super::dirty::Dirty;
 use super::format::record_bytes;
 use super::index::{KeyId, RecordMeta};
 use super::log::{FileState, Priority, Wal};
@@ -19,13 +20,15 @@ use super::scan_reads::ScanMode;
 use super::{FileStorage, SCAN_LOADS_MAX, is_expired};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
-    RESERVED_HEAD_BYTES_MAX, ReadError, Records, Reporting, Reserve, Revocable, Stats, Step,
-    Ticket, Tombstones, apply_admitted,
+    Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer, Patch,
+    RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Reporting, Reserve, Revocable, Stats,
+    Step, Ticket, Tombstones, apply_admitted,
 };
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::memory::check_size;
 
+/// The number of keys whose cache entries a scan prefetches together.
+const PREFETCH_COUNT: usize = 32;
 /// The expiry sweep frees one partition of a cleared index per this many slots of its budget.
 const SLOTS_PER_FREED_PARTITION: usize = 256;
 /// Maximum bytes of records loaded for one ticket. A single record may exceed it.
@@ -44,8 +47,8 @@ impl<D: Disk> FileStorage<D> {
     ) -> Result<Applied, Error> {
         self.now = now;
         check_size(mutation)?;
-        let key_id = self.key_id(token, mutation.key);
-        let mut meta = self.index.find(key_id);
+        self.separate_deferred(mutation);
+        let (key_id, mut meta) = self.locate(token, mutation.key);
         if self.tombstones == Tombstones::Drop
             && meta.is_some_and(|meta| is_expired(meta.expires_at, now))
         {
@@ -66,8 +69,13 @@ impl<D: Disk> FileStorage<D> {
         if meta.is_some() && mutation.value.is_some() {
             self.evictor.record_access(token, now);
         }
-        let priority = self.priority_of(mutation, meta, reserve);
-        let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
+        let priority = self.priority_of(token, mutation, meta, reserve);
+        let base = meta
+            .filter(|it| mutation.version > it.version && !is_expired(mutation.expires_at, now));
+        let previous = match base {
+            Some(old) if self.apply_as_delta((token, key_id), &old, mutation, priority)? => meta,
+            _ => self.apply_newer(key_id, mutation, token, now, priority)?,
+        };
         if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
             self.reclaim_memory(0, now);
         }
@@ -83,6 +91,10 @@ impl<D: Disk> Records for FileStorage<D> {
         if let Some(location) = self.cache.touch(token, key, now) {
             self.counters.hit_count += 1;
             return Lookup::Found(self.cache.record_at(location));
+        }
+        if self.dirty.touch(token, key, now) && self.peek(token, key, now) != Lookup::Absent {
+            self.counters.hit_count += 1;
+            return self.peek(token, key, now);
         }
         let key_id = self.key_id(token, key);
         let Some(meta) = self.index.find(key_id).filter(|meta| !meta.is_tombstone) else {
@@ -108,6 +120,13 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
+        if let Some(dirty) = self.dirty.get(token, key) {
+            return if dirty.meta.is_live(now) {
+                Lookup::Found(dirty.record())
+            } else {
+                Lookup::Absent
+            };
+        }
         let cached = self.cache.peek(token, key, now);
         if let Lookup::Found(_) = cached {
             return cached;
@@ -144,6 +163,18 @@ impl<D: Disk> Records for FileStorage<D> {
         reserve: Reserve,
     ) -> Result<Applied, Error> {
         self.merge(token, mutation, now, Some(reserve))
+    }
+
+    fn patch(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        patch: Patch<'_>,
+        now: WallTime,
+    ) -> Option<Record<'_>> {
+        self.now = now;
+        self.patch_dirty(token, key, patch)?;
+        self.dirty.at(token).map(Dirty::record)
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -253,7 +284,9 @@ impl<D: Disk> Log for FileStorage<D> {
     fn tick(&mut self, now: Instant) {
         self.log.set_now(now);
         self.poll_completions();
+        self.log_deferred();
         self.evict();
+        self.write_due_images();
         self.log.tick(now);
         self.drop_durable_tombstones();
         self.compact();
@@ -285,6 +318,7 @@ impl<D: Disk> Log for FileStorage<D> {
             self.compaction_due_at(),
             self.scrub.due_at(),
             self.eviction_due_at(),
+            self.images_due_at(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -301,6 +335,10 @@ impl<D: Disk> Log for FileStorage<D> {
         if self.stable() == self.log.appended() {
             return None;
         }
+        if let Some(Dirty { position, meta, .. }) = self.dirty.get(token, key) {
+            let pending = Some(*position).filter(|it| *it > self.log.durable());
+            return pending.or_else(|| self.revocable_position(meta));
+        }
         match self.index.find(self.key_id(token, key)) {
             Some(meta) => self.unstable_position(&meta),
             None => (self.removal_position > self.stable()).then_some(self.removal_position),
@@ -316,6 +354,7 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll_back(&mut self, undone: RangeInclusive<Timestamp>) -> io::Result<()> {
+        self.log_deferred();
         self.undo(&undone)
     }
 
@@ -334,6 +373,8 @@ impl<D: Disk> Log for FileStorage<D> {
     fn close(&mut self) {
         self.scan_reads.cancel();
         self.quiesce();
+        self.write_all_images();
+        self.quiesce();
         self.log.close();
         self.quiesce();
         self.drop_durable_tombstones();
@@ -350,6 +391,7 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn roll(&mut self) -> Result<(), Error> {
+        self.log_deferred();
         self.with_space(Priority::Client, Wal::force_roll)
     }
 
@@ -376,6 +418,7 @@ impl<D: Disk> Log for FileStorage<D> {
             read_error_count: self.reads.error_count,
             index_bytes: self.index.memory_bytes() + self.evictor.memory_bytes(),
             cache_bytes: self.cache.memory_bytes(),
+            dirty_bytes: self.dirty.memory_bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
                 + self.scan_reads.memory_bytes() as u64,
@@ -404,21 +447,28 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = items.iter().position(|item| !self.is_key_resident(item.key_id, &item.meta));
-        if let Some(missing) = missing {
-            let cut = self.truncate_step(ScanMode::Keys, from, &items, missing);
+        let tokens: Vec<_> = (items.iter())
+            .map(|it| self.range.token_at(it.key_id.position).unwrap_or(Token::MIN))
+            .collect();
+        let mut keys = Vec::with_capacity(items.len());
+        for (tokens, items) in tokens.chunks(PREFETCH_COUNT).zip(items.chunks(PREFETCH_COUNT)) {
+            self.cache.prefetch(tokens);
+            let end = keys.len() + items.len();
+            keys.extend(items.iter().map_while(|it| self.resident_key(it.key_id, &it.meta)));
+            if keys.len() < end {
+                break;
+            }
+        }
+        if let Some(missing) = items.get(keys.len()) {
+            let cut = self.truncate_step(ScanMode::Keys, from, &items, keys.len());
             let Some((count, token)) = cut else {
-                return Step::Loading(self.fetch_keys(from, items[missing].key_id, budget));
+                return Step::Loading(self.fetch_keys(from, missing.key_id, budget));
             };
-            items.truncate(count);
+            keys.truncate(count);
             next = Some(token);
         }
-        for ScanItem { key_id, meta } in &items {
-            if let Some(token) = self.range.token_at(key_id.position)
-                && let Some(key) = self.resident_key(*key_id, meta)
-            {
-                visit(scan_entry(token, key, meta));
-            }
+        for ((key, token), item) in keys.into_iter().zip(tokens).zip(&items) {
+            visit(scan_entry(token, key, &item.meta));
         }
         Step::Done(next)
     }
@@ -428,8 +478,9 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.index.free_retired(budget.div_ceil(SLOTS_PER_FREED_PARTITION));
         self.cache.collect_expired(budget / 2, now);
         let (mut remaining, mut collected) = (budget, 0);
-        while let Some(key_id) = self.index.next_expired(&mut remaining, now) {
-            self.expire(key_id);
+        while let Some(key_id) = self.index.next_expired(&mut remaining, now)
+            && self.expire(key_id)
+        {
             collected += 1;
         }
         collected
@@ -458,7 +509,11 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
-        let cached = self.cache.idle_time(token, key, now);
+        let dirty = self.dirty.get(token, key).filter(|it| it.meta.is_live(now));
+        let seconds =
+            |it: &Dirty| now.as_millis().saturating_sub(it.accessed_at.as_millis()) / 1_000;
+        let cached = (self.cache.idle_time(token, key, now))
+            .or_else(|| dirty.map(seconds).map(Duration::from_secs));
         // A record that is not cached has not been accessed for a long time.
         let idle_max = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
         cached.or_else(|| self.find_live(self.key_id(token, key), now).map(|_| idle_max))
@@ -470,7 +525,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
         let meta = self.find_live(self.key_id(token, key), now)?;
-        let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
+        let dirty = self.dirty.get(token, key).map(|it| record_bytes(it.payload_bytes()) as u64);
+        let cached = self.cache.record_bytes(token, key, now).or(dirty).unwrap_or(0);
         // Report the larger size rather than the sum, because both hold the same record.
         Some(cached.max(meta.record_bytes()))
     }
@@ -481,6 +537,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             self.cleared = self.cleared.max(version);
             return Ok(());
         }
+        self.log_deferred();
         let is_newest = version >= self.log.version_max;
         let location = self.append_clear(version)?;
         self.floor = self.floor.max(version);
@@ -488,6 +545,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.log.floor = self.floor;
         self.removal_position = self.log.appended();
         self.cache.remove_all();
+        self.dirty.clear(version);
         let remaining = self.index.clear(version);
         self.is_reclaiming_memory = true;
         let clear_segment = self.log.file(location.file).id;
@@ -503,6 +561,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.damaged_locations =
             locations.filter(|it| self.damaged_locations.contains(it)).collect();
         self.add_live_head_bytes();
+        self.add_live_delta_bytes();
         // Other shards may need the space.
         self.trigger_compaction();
         Ok(())
@@ -524,7 +583,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
                 Tombstones::Keep => self.index.tombstone_bytes(),
                 Tombstones::Drop => 0,
             },
-            payload_bytes: totals.payload_bytes,
+            payload_bytes: totals.payload_bytes.saturating_add_signed(self.dirty.growth()),
             memory_bytes: self.memory_bytes(),
             fragmentation_bytes: self.cache.fragmentation_bytes(),
             retired_bytes: self.cache.retired_bytes(),
@@ -542,6 +601,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         // The cache gets at most half, which leaves the rest to the index.
         let half = memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
         self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
+        self.deltas.memory_bytes_max = memory_bytes_max.map(|bytes| bytes / 16);
         self.is_reclaiming_memory = true;
     }
 }

@@ -364,7 +364,8 @@ impl LsmStorage {
             && !is_hidden(key)
             && let Some(observer) = &self.observer
         {
-            observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
+            let cause = RemovalCause::Expired;
+            observer(StoreEvent::Removed { token, key: Some(key), expires_at, cause });
         }
         // A cleared record needs no tombstone, because the floor covers it.
         if self.tombstones == Tombstones::Keep && !is_cleared {

@@ -151,8 +151,8 @@ impl MemoryStorage {
             RemovalCause::Evicted => self.counters.evicted_count += 1,
         }
         if let Some(observer) = &self.observer {
-            let Entry { token, key, .. } = self.entry(slot);
-            observer(StoreEvent::Removed { token, key: Some(key), cause });
+            let Entry { token, key, expires_at, .. } = self.entry(slot);
+            observer(StoreEvent::Removed { token, key: Some(key), expires_at, cause });
         }
     }
 
@@ -389,8 +389,10 @@ impl Records for MemoryStorage {
         now: WallTime,
     ) -> Option<Record<'_>> {
         let slot = self.touch(token, key, now).filter(|_| patch.value_len <= VALUE_LEN_MAX)?;
-        assert!(patch.version > self.table.item(slot).version(), "a patch is the newest write");
-        self.table.patch(slot, patch).then(|| record(self.table.item(slot)))
+        let item = self.table.item(slot);
+        assert!(patch.version > item.version(), "a patch is the newest write");
+        (item.expires_at() == patch.expires_at && self.table.patch(slot, patch))
+            .then(|| record(self.table.item(slot)))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -426,6 +428,9 @@ impl Records for MemoryStorage {
 
     #[inline]
     fn prefetch(&self, tokens: &[Token]) {
+        if let Some(lfu) = &self.lfu {
+            tokens.iter().for_each(|token| lfu.sketch.prefetch(*token));
+        }
         self.table.prefetch(tokens);
     }
 

@@ -102,6 +102,12 @@ impl MemoryStorage {
         }
     }
 
+    /// Returns true if other threads read the records.
+    #[inline]
+    pub(crate) const fn is_shared(&self) -> bool {
+        self.gate.is_some()
+    }
+
     /// Prepares other threads for a change of a key, which is durable at `position`.
     #[inline]
     pub(crate) fn before_write(&mut self, token: Token, position: impl FnOnce() -> LogPosition) {

@@ -452,7 +452,14 @@ fn shared_value_survives_every_change() {
     let changes: [&dyn Fn(&mut MemoryStorage); 4] = [
         &|store| set(store, 2, &vec![2; 100_000]),
         &|store| {
-            let patch = Patch { version: version(2), value_len: 100_000, apply: &|it| it.fill(2) };
+            let (expires_at, changed) = (None, std::slice::from_ref(&(0..100_000)));
+            let patch = Patch {
+                version: version(2),
+                value_len: 100_000,
+                expires_at,
+                changed,
+                apply: &|it| it.fill(2),
+            };
             assert_eq!(store.patch(token, b"k", patch, START), None);
         },
         &|store| store.clear(version(2)).unwrap(),

@@ -25,21 +25,25 @@
 //!   neither.
 
 mod comparison;
+mod databases;
 mod store;
 #[cfg(all(test, feature = "file"))]
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::once;
+use std::rc::Rc;
 
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
-use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime};
+use gridkv_cluster::{HybridClock, Mutation, ShardRange, Token, Version, WallTime};
 use rkyv::util::AlignedVec;
 
-use self::store::{ChangeConsumers, StoreView, WaitReason};
+pub use self::databases::Databases;
+use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
-    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
+    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve, Step,
     Storage, StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
@@ -97,6 +101,7 @@ pub struct ReplicaStore<S> {
 impl<S> ReplicaStore<S> {
     /// Creates a replica on a store that was just opened with the given durability.
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
+        let databases = Rc::new(Databases::new(&*store));
         Self {
             store,
             durability,
@@ -108,7 +113,7 @@ impl<S> ReplicaStore<S> {
             held: BTreeMap::new(),
             held_sequence: 0,
             replies: VecDeque::new(),
-            consumers: ChangeConsumers::default(),
+            consumers: ChangeConsumers { changes: None, observer: None, databases },
             rejected_bytes: None,
         }
     }
@@ -123,6 +128,17 @@ impl<S> ReplicaStore<S> {
     #[inline]
     pub fn store_mut(&mut self) -> &mut dyn Storage {
         &mut *self.store
+    }
+
+    /// Returns the counts of the numbered databases. They miss any write through
+    /// [`ReplicaStore::store_mut`].
+    pub fn databases(&self) -> &Databases {
+        &self.consumers.databases
+    }
+
+    /// Does a bounded part of the scan that [`Databases::divide`] needs, given the store's range.
+    pub fn count_databases(&mut self, range: ShardRange, now: WallTime) -> Step<()> {
+        self.consumers.databases.scan(&mut *self.store, range, now)
     }
 
     /// Sets the durability for all subsequent messages.
@@ -336,6 +352,7 @@ impl<S> ReplicaStore<S> {
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
+        self.databases().reset(&*self.store);
         self.consumers.notify(StoreEvent::Cleared);
         if let Some(changes) = &mut self.consumers.changes {
             changes.push_cleared(version);
@@ -352,11 +369,21 @@ impl<S> ReplicaStore<S> {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        let applied = self.store.apply(token, mutation, now)?;
-        if applied != Applied::Superseded {
-            self.consumers.on_applied(token, mutation);
-        }
-        Ok(applied)
+        self.consumers.write(&mut *self.store, token, mutation, |it| it.apply(token, mutation, now))
+    }
+
+    /// Writes a tombstone for a key that is absent at `now`, without notifying the consumers.
+    pub fn erase(
+        &mut self,
+        token: Token,
+        tombstone: &Mutation<'_>,
+        now: WallTime,
+    ) -> Result<(), Error> {
+        self.consumers.databases.track(&mut *self.store, once((token, tombstone.key)), |store| {
+            let result = store.apply(token, tombstone, now).map(drop);
+            let is_applied = result.is_ok();
+            (result, is_applied)
+        })
     }
 
     /// Like [`ReplicaStore::apply`], for a record that is already committed and may use the reserve.
@@ -367,32 +394,38 @@ impl<S> ReplicaStore<S> {
         now: WallTime,
         reserve: Reserve,
     ) -> Result<(), Error> {
-        if self.store.repair(token, mutation, now, reserve)? != Applied::Superseded {
-            self.consumers.on_applied(token, mutation);
-        }
-        Ok(())
+        let repair = |it: &mut dyn Storage| it.repair(token, mutation, now, reserve);
+        self.consumers.write(&mut *self.store, token, mutation, repair).map(drop)
     }
 
     /// Modifies a value in place, like [`Records::patch`](crate::Records::patch), and notifies the
     /// consumers. Returns true if the store applied the patch.
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
-        let Some(record) = self.store.patch(token, key, patch, now) else { return false };
-        self.consumers.on_applied(token, &record.mutation(key));
-        true
+        let ChangeConsumers { changes, observer, databases } = &mut self.consumers;
+        databases.track(&mut *self.store, once((token, key)), |store| {
+            let record = store.patch(token, key, patch, now);
+            record.inspect(|it| on_applied(observer.as_ref(), changes, token, &it.mutation(key)));
+            (record.is_some(), record.is_some())
+        })
     }
 
     /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
     /// See [`Records::apply_all`](crate::Records::apply_all).
     pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        self.store.apply_all(mutations, now);
-        mutations.iter().for_each(|(token, mutation)| self.consumers.on_applied(*token, mutation));
+        let ChangeConsumers { changes, observer, databases } = &mut self.consumers;
+        let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
+        databases.track(&mut *self.store, keys, |store| (store.apply_all(mutations, now), true));
+        for (token, mutation) in mutations {
+            on_applied(observer.as_ref(), changes, *token, mutation);
+        }
     }
 
     /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and
     /// notifies the observer.
     pub fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         self.consumers.notify(StoreEvent::Cleared);
+        self.databases().reset_range(first..=last);
         self.store.purge_range(first, last, budget)
     }
 
@@ -400,7 +433,11 @@ impl<S> ReplicaStore<S> {
     /// to the extent that the store reports them.
     pub fn set_observer(&mut self, observer: Observer) -> Reporting {
         self.consumers.observer = Some(Observer::clone(&observer));
-        self.store.set_observer(observer)
+        let databases = Rc::clone(&self.consumers.databases);
+        self.store.set_observer(Rc::new(move |event| {
+            databases.on_event(&event);
+            observer(event);
+        }))
     }
 
     /// Sets the change log that consumers read.

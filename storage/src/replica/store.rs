@@ -1,9 +1,13 @@
 //! Adapts a store to the [`RecordStore`] interface of a replica.
 
+use std::iter::once;
+use std::rc::Rc;
+
 use gridkv_cluster::quorum::{Applied, RecordError, RecordStore};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
+use super::Databases;
 use crate::backend::{
     self, Accepted, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
 };
@@ -19,20 +23,44 @@ pub(super) enum WaitReason {
 }
 
 /// The consumers of a store's changes.
-#[derive(Default)]
 pub(super) struct ChangeConsumers {
     /// The change log, read by other threads.
     pub(super) changes: Option<ChangeLog>,
     pub(super) observer: Option<Observer>,
+    pub(super) databases: Rc<Databases>,
+}
+
+#[inline]
+pub(super) fn on_applied(
+    observer: Option<&Observer>,
+    changes: &mut Option<ChangeLog>,
+    token: Token,
+    mutation: &Mutation<'_>,
+) {
+    observer.inspect(|it| it(StoreEvent::Applied(token, mutation)));
+    if let Some(changes) = changes {
+        changes.push(mutation);
+    }
 }
 
 impl ChangeConsumers {
-    #[inline]
-    pub(super) fn on_applied(&mut self, token: Token, mutation: &Mutation<'_>) {
-        self.notify(StoreEvent::Applied(token, mutation));
-        if let Some(changes) = &mut self.changes {
-            changes.push(mutation);
-        }
+    /// Has `apply` pass a mutation to the store, and notifies the consumers if it wins.
+    #[inline(always)]
+    pub(super) fn write(
+        &mut self,
+        store: &mut dyn Storage,
+        token: Token,
+        mutation: &Mutation<'_>,
+        apply: impl FnOnce(&mut dyn Storage) -> Result<backend::Applied, Error>,
+    ) -> Result<backend::Applied, Error> {
+        self.databases.track(store, once((token, mutation.key)), |store| {
+            let result = apply(store);
+            let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
+            if has_won {
+                on_applied(self.observer.as_ref(), &mut self.changes, token, mutation);
+            }
+            (result, has_won)
+        })
     }
 
     #[inline]
@@ -73,19 +101,13 @@ impl StoreView<'_> {
         })
     }
 
-    /// Notifies the consumers if the store has applied a mutation.
     #[inline]
     fn on_result(
         &mut self,
-        token: Token,
-        mutation: &Mutation<'_>,
         result: Result<backend::Applied, Error>,
     ) -> Result<Applied, RecordError> {
         match result {
-            Ok(backend::Applied::Won { replaced }) => {
-                self.consumers.on_applied(token, mutation);
-                Ok(Applied::Won { replaced })
-            }
+            Ok(backend::Applied::Won { replaced }) => Ok(Applied::Won { replaced }),
             Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
             Err(error) => Err(self.classify_error(error)),
         }
@@ -126,13 +148,15 @@ impl RecordStore for StoreView<'_> {
 
     #[inline]
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
-        let result = self.store.apply(token, mutation, self.now);
-        self.on_result(token, mutation, result)
+        let apply = |it: &mut dyn Storage| it.apply(token, mutation, self.now);
+        let result = self.consumers.write(self.store, token, mutation, apply);
+        self.on_result(result)
     }
 
     fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, RecordError> {
-        let result = self.store.repair(token, mutation, self.now, self.reserve);
-        self.on_result(token, mutation, result)
+        let repair = |it: &mut dyn Storage| it.repair(token, mutation, self.now, self.reserve);
+        let result = self.consumers.write(self.store, token, mutation, repair);
+        self.on_result(result)
     }
 
     #[inline]

@@ -1,6 +1,8 @@
 //! Bitmap commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP and BITFIELD. Bit 0 is the most
 //! significant bit of the first byte.
 
+use std::collections::BTreeMap;
+
 use super::strings::{check_len, clamp_range, len_to_i64};
 use crate::exec::key_use::{KeyUses, READS, UPDATES};
 use crate::exec::scope::TxnScope;
@@ -28,17 +30,15 @@ fn read_bit(value: &[u8], offset: u64) -> bool {
     byte >> (7 - offset % 8) & 1 == 1
 }
 
-fn write_bit(value: &mut [u8], offset: u64, is_set: bool) {
+fn with_bit(byte: u8, offset: u64, is_set: bool) -> u8 {
     let mask = 1 << (7 - offset % 8);
-    let byte = &mut value[byte_index(offset)];
-    *byte = if is_set { *byte | mask } else { *byte & !mask };
+    if is_set { byte | mask } else { byte & !mask }
 }
 
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
     let offset = parse_bit_offset(call.args[2])?;
-    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
-    call.reply.integer(i64::from(read_bit(value, offset)));
+    call.reply.integer(call.view.read_part(call.key, |value| read_bit(value, offset))?.into());
     Ok(())
 }
 
@@ -50,19 +50,14 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
         b"1" => true,
         _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
     };
-    let bytes_max = call.view.value_bytes_max();
-    let previous = call.view.rewrite(call.key, |value, _| {
-        let previous = read_bit(value, offset);
-        let len = byte_index(offset) + 1;
-        let grows = value.len() < len;
-        if grows {
-            check_len(len, bytes_max)?;
-            value.resize(len, 0);
-        }
-        write_bit(value, offset, is_set);
-        Ok::<_, Failure>((grows || previous != is_set, previous))
-    })?;
-    call.reply.integer(i64::from(previous));
+    let at = byte_index(offset);
+    let old = call.view.read_part(call.key, |value| value.get(at).copied())?;
+    let new = with_bit(old.unwrap_or(0), offset, is_set);
+    if old != Some(new) {
+        check_len(at + 1, call.view.value_bytes_max())?;
+        call.view.overwrite(call.key, at + 1, &[(at, &[new])])?;
+    }
+    call.reply.integer(read_bit(old.as_slice(), offset % 8).into());
     Ok(())
 }
 
@@ -108,13 +103,9 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
 /// Counts the set bits of the bytes that the range touches, minus those outside of the range.
 fn count_ones(value: &[u8], (first, last): BitRange) -> u64 {
     let bytes = &value[byte_index(first)..=byte_index(last)];
-    let (words, rest) = bytes.as_chunks();
-    let word_ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
-    let rest_ones = rest.iter().map(|byte| byte.count_ones());
-    let total: u64 = word_ones.chain(rest_ones).map(u64::from).sum();
     let before = bytes[0] & !(0xff_u8 >> (first % 8));
     let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
-    total - u64::from(before.count_ones() + after.count_ones())
+    simd_popcnt::popcnt(bytes) - u64::from(before.count_ones() + after.count_ones())
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
@@ -306,6 +297,22 @@ struct BitField {
     offset: u64,
 }
 
+/// A value that counts as padded with zeros, and the bytes that have been changed in it.
+struct Edited<'a> {
+    value: &'a [u8],
+    bytes: BTreeMap<usize, u8>,
+}
+
+impl<'a> Edited<'a> {
+    const fn new(value: &'a [u8]) -> Self {
+        Self { value, bytes: BTreeMap::new() }
+    }
+
+    fn get(&self, at: usize) -> u8 {
+        self.bytes.get(&at).or_else(|| self.value.get(at)).copied().unwrap_or(0)
+    }
+}
+
 /// How to handle a result that does not fit into the field.
 #[derive(Clone, Copy)]
 enum Overflow {
@@ -347,10 +354,10 @@ impl BitField {
         Ok(Self { is_signed, bit_count, offset })
     }
 
-    fn get(self, value: &[u8]) -> i64 {
+    fn get(self, value: &Edited<'_>) -> i64 {
         // Load the bytes that the field spans (at most nine) as one number.
         let (first, last) = (byte_index(self.offset), self.end_byte());
-        let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
+        let byte = |at: usize| u128::from(value.get(at));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
         let trailing_bits = (8 - (self.offset + u64::from(self.bit_count)) % 8) % 8;
         let mask = u128::MAX >> (u128::BITS - self.bit_count);
@@ -361,10 +368,11 @@ impl BitField {
         if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }
     }
 
-    fn set(self, value: &mut [u8], number: i64) {
+    fn set(self, value: &mut Edited<'_>, number: i64) {
         for at in 0..u64::from(self.bit_count) {
             let is_set = number >> (u64::from(self.bit_count) - 1 - at) & 1 == 1;
-            write_bit(value, self.offset + at, is_set);
+            let index = byte_index(self.offset + at);
+            value.bytes.insert(index, with_bit(value.get(index), self.offset + at, is_set));
         }
     }
 
@@ -447,10 +455,10 @@ pub(crate) fn bitfield_use(args: &[&[u8]]) -> KeyUses {
 /// SET type offset value | INCRBY type offset increment ...]`
 pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
     let ops = parse_field_ops(&call.args[2..])?;
-    let bytes_max = call.view.value_bytes_max();
-    let replies = call.view.rewrite(call.key, |value, _| {
-        let mut replies: Vec<Option<i64>> = Vec::with_capacity(ops.len());
-        let mut is_written = false;
+    let mut replies: Vec<Option<i64>> = Vec::with_capacity(ops.len());
+    let (old_len, len, bytes) = call.view.read_part(call.key, |old| {
+        let (mut edited, mut len) = (Edited::new(old), 0);
+        let value = &mut edited;
         for op in &ops {
             let (field, new) = match op {
                 FieldOp::Get(field) => {
@@ -470,18 +478,19 @@ pub(crate) fn bitfield(call: &mut KeyCall<'_, '_>) -> Result {
                 }
             };
             // As in Redis, the value grows even for a step that fails.
-            if value.len() < field.end_byte() {
-                check_len(field.end_byte(), bytes_max)?;
-                value.resize(field.end_byte(), 0);
-                is_written = true;
-            }
+            len = field.end_byte().max(len);
             if let Some(new) = new.filter(|new| *new != field.get(value)) {
                 field.set(value, new);
-                is_written = true;
             }
         }
-        Ok::<_, Failure>((is_written, replies))
+        (old.len(), len, edited.bytes)
     })?;
+    if len > old_len || !bytes.is_empty() {
+        check_len(len, call.view.value_bytes_max())?;
+        let edits: Vec<_> =
+            bytes.iter().map(|(at, byte)| (*at, std::slice::from_ref(byte))).collect();
+        call.view.overwrite(call.key, len, &edits)?;
+    }
     call.reply.array(replies.len());
     replies.into_iter().for_each(|number| call.reply.integer_or_null(number));
     Ok(())
@@ -496,7 +505,7 @@ pub(crate) fn bitfield_read_only(call: &mut KeyCall<'_, '_>) -> Result {
         };
         fields.push(field);
     }
-    let value = call.view.read(call.key)?.map_or(&[][..], |record| record.value);
+    let value = &Edited::new(call.view.read(call.key)?.map_or(&[][..], |record| record.value));
     call.reply.array(fields.len());
     fields.iter().for_each(|field| call.reply.integer(field.get(value)));
     Ok(())
@@ -514,14 +523,26 @@ mod tests {
             let is_signed = rng.bool();
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
             let field = BitField { is_signed, bit_count: bits, offset: rng.u64(..40) };
-            let mut value: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
-            let previous = value.clone();
+            let previous: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
+            let mut edited = Edited::new(&previous);
             let number = field.fit(i128::from(rng.i64(..)), Overflow::Wrap).unwrap();
-            field.set(&mut value, number);
-            assert_eq!(field.get(&value), number);
+            field.set(&mut edited, number);
+            assert_eq!(field.get(&edited), number);
+            let value: Vec<u8> = (0..14).map(|at| edited.get(at)).collect();
             let outside =
                 (0..112).filter(|at| !(field.offset..field.offset + u64::from(bits)).contains(at));
             assert!(outside.into_iter().all(|at| read_bit(&value, at) == read_bit(&previous, at)));
+        }
+    }
+
+    #[test]
+    fn count_matches_that_of_single_bits() {
+        let mut rng = fastrand::Rng::with_seed(7);
+        let value: Vec<u8> = (0..1_500).map(|_| rng.u8(..)).collect();
+        for _ in 0..100 {
+            let (first, last) = (rng.u64(..2_000), rng.u64(2_000..12_000));
+            let expected = (first..=last).filter(|at| read_bit(&value, *at)).count();
+            assert_eq!(count_ones(&value, (first, last)), expected as u64);
         }
     }
 

@@ -24,7 +24,7 @@ use crate::exec::{Command, Flag, is_keyword};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
-use crate::scan::{STEP_INDEX_SLOTS, ScanStep};
+use crate::scan::{SAMPLE_INDEX_SLOTS, STEP_INDEX_SLOTS, ScanStep};
 use crate::shard::View;
 use crate::shard::view::task_reads::Usage;
 
@@ -90,10 +90,9 @@ impl Listing<'_> {
         let (database, last) = (self.database, *self.tokens.end());
         let (mut keys, next) = self.view.query(from, Some(last), move |view| {
             let mut keys = Vec::new();
-            let next = view.scan(from, budget, &mut |entry| {
-                keys.extend(database.contains(entry.key).then(|| entry.key.to_vec()));
-            })?;
-            Ok((keys, next.or_else(|| view.shard.range().last().next()).filter(|it| *it <= last)))
+            let next =
+                view.scan_database(database, from, budget, &mut |it| keys.push(it.key.to_vec()))?;
+            Ok((keys, next.filter(|it| *it <= last)))
         })?;
         keys.retain(|key| !self.view.has_written(self.view.key(key)));
         let written = self.view.written_keys(from, next).into_iter();
@@ -126,25 +125,15 @@ impl Listing<'_> {
 
     fn count(&mut self) -> Result<u64> {
         let (mut count, mut next) = (0, Some(*self.tokens.start()));
-        let is_whole_node = self.tokens == (Token::MIN..=Token::MAX);
+        let (database, last) = (self.database, *self.tokens.end());
         while let Some(from) = next {
-            let mut counted = None;
-            if is_whole_node {
-                // A store that has only database 0 knows its number of keys.
-                counted = self.view.query(from, Some(Token::MAX), move |view| {
-                    let is_exact =
-                        view.shard.range().first() == from && view.shard.databases().is_empty();
-                    Ok(is_exact
-                        .then(|| (view.shard.stats().key_count, view.shard.range().last().next())))
-                })?;
-            }
-            if let Some((stored_count, end)) = counted {
+            let (counts, end) = self.view.query(from, Some(last), move |store| {
+                let end = store.shard.range().last().next().filter(|it| *it <= last);
+                Ok((store.count_databases()?.map(|it| it[database.index()].key_count), end))
+            })?;
+            if let Some(stored_count) = counts {
                 count += stored_count.saturating_add_signed(self.added_count(from, end)?);
                 next = end;
-            } else {
-                let keys;
-                (keys, next) = self.step(from, 16 * STEP_INDEX_SLOTS)?;
-                count += keys.len() as u64;
             }
         }
         Ok(count)
@@ -165,10 +154,11 @@ impl Listing<'_> {
         let mut rng = self.view.rng().fork();
         let start = Token(rng.u64(self.tokens.start().0..=self.tokens.end().0));
         for first in [start, *self.tokens.start()] {
-            let mut next = Some(first);
+            let (mut next, mut budget) = (Some(first), SAMPLE_INDEX_SLOTS);
             while let Some(from) = next.filter(|from| first == start || *from < start) {
                 let keys;
-                (keys, next) = self.step(from, STEP_INDEX_SLOTS)?;
+                (keys, next) = self.step(from, budget)?;
+                budget = STEP_INDEX_SLOTS.min(4 * budget);
                 if let Some(key) = rng.choice(keys) {
                     return Ok(Some(key));
                 }

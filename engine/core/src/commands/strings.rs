@@ -239,7 +239,7 @@ pub(super) fn append(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `STRLEN key`
 pub(super) fn len(call: &mut KeyCall<'_, '_>) -> Result {
-    let len = call.view.read(call.key)?.map_or(0, |record| record.value.len());
+    let len = call.view.read_part(call.key, <[u8]>::len)?;
     call.reply.integer(len_to_i64(len));
     Ok(())
 }
@@ -275,19 +275,13 @@ pub(super) fn set_range(call: &mut KeyCall<'_, '_>) -> Result {
     let Ok(offset) = usize::try_from(offset) else {
         return Err(Failure::text("ERR offset is out of range"));
     };
-    let bytes_max = call.view.value_bytes_max();
-    let len = call.view.rewrite(call.key, |value, _| {
-        if patch.is_empty() {
-            return Ok((false, value.len()));
-        }
+    let mut len = call.view.read_part(call.key, <[u8]>::len)?;
+    if !patch.is_empty() {
         let end = offset.saturating_add(patch.len());
-        check_len(end, bytes_max)?;
-        if value.len() < end {
-            value.resize(end, 0);
-        }
-        value[offset..end].copy_from_slice(patch);
-        Ok::<_, Failure>((true, value.len()))
-    })?;
+        check_len(end, call.view.value_bytes_max())?;
+        call.view.overwrite(call.key, end, &[(offset, patch)])?;
+        len = len.max(end);
+    }
     call.reply.integer(len_to_i64(len));
     Ok(())
 }

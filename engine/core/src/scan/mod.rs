@@ -8,14 +8,19 @@ pub mod replicated;
 
 use std::str::FromStr;
 
-use gridkv_cluster::Token;
-use gridkv_storage::KeyRange;
+use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::{Token, ValueType};
+use gridkv_storage::{KeyRange, Lookup};
 
 use crate::error::Error;
-use crate::shard::Shards;
+use crate::root::type_name;
+use crate::shard::{CURSOR_OMITTED_BITS as OMITTED_BITS, Shards};
 
 /// The number of index slots that one step examines.
 pub const STEP_INDEX_SLOTS: usize = 256;
+
+/// The number of index slots in the first step of a search for a random key.
+pub const SAMPLE_INDEX_SLOTS: usize = 8;
 
 /// A position in a scan over all keys (`Handle::scan`). Its text form is the cursor of the Redis
 /// `SCAN` command.
@@ -24,9 +29,6 @@ pub const STEP_INDEX_SLOTS: usize = 256;
 /// floating-point numbers (Lua, JavaScript). It therefore omits the lowest bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor(u64);
-
-/// The number of low token bits that a cursor omits.
-const OMITTED_BITS: u32 = 11;
 
 impl Cursor {
     /// The position before the first key.
@@ -81,6 +83,34 @@ pub fn by_token(
         }
     })?;
     Ok((keys, next.or_else(|| store.shard.range().last().next())))
+}
+
+/// Like [`by_token`], for the keys of one database that have a type, if one is given. The keys whose
+/// types are not in memory are returned separately.
+pub fn by_database(
+    shards: &mut Shards,
+    (database, value_type): (Database, Option<&str>),
+    from: Token,
+    budget: usize,
+    is_selected: impl Fn(&[u8]) -> bool,
+) -> Result<(ScanStep<Token>, Vec<Vec<u8>>), Error> {
+    let (store, mut found) = (shards.store(from), Vec::new());
+    let next = store.scan_database(database, from, budget, &mut |entry| {
+        found.extend(is_selected(entry.key).then(|| (entry.token, entry.key.to_vec())));
+    })?;
+    let (mut keys, mut undecided) = (Vec::new(), Vec::new());
+    for (token, key) in found {
+        let look_up = |_| store.shard.replica.store().peek(token, &key, store.shard.now);
+        match value_type.map(look_up) {
+            None => keys.push(key),
+            Some(Lookup::Found(it)) if it.value_type != ValueType::Legacy => {
+                let is_wanted = Some(type_name(it.value_type, it.value)) == value_type;
+                keys.extend(is_wanted.then_some(key));
+            }
+            Some(_) => undecided.push(key),
+        }
+    }
+    Ok(((keys, next), undecided))
 }
 
 /// Scans about `budget` keys of a range in byte order, in the shard that owns `token`. Returns

@@ -1,56 +1,67 @@
-//! Tracks which numbered databases may have keys in a shard.
-//!
-//! A store counts and clears all its keys together. That is exact for database 0 as long as the
-//! shard has no other database, and saves a scan.
+//! The keys of a shard by [database](Database).
 
-use std::cell::Cell;
-
+use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::Database;
-use gridkv_storage::StoreEvent;
+use gridkv_storage::{Entry, Reporting, Stats, Step};
 
-use super::Shard;
+use super::{Shard, Store};
+use crate::error::Result;
 
-/// Sets of databases, with one bit for each.
-pub(super) struct DatabaseUse {
-    /// Those that were written since the store was opened or cleared.
-    written: Cell<u16>,
-    /// Those that may have had keys when the store was opened.
-    recovered: Cell<u16>,
-}
+/// The bits of a token that the cursor of a client cannot represent.
+pub(crate) const CURSOR_OMITTED_BITS: u32 = 11;
 
-impl DatabaseUse {
-    pub(super) const fn new(key_count: u64) -> Self {
-        Self {
-            written: Cell::new(0),
-            recovered: Cell::new(if key_count > 0 { u16::MAX } else { 0 }),
-        }
-    }
-
-    #[inline]
-    pub(super) fn on_event(&self, event: &StoreEvent<'_>) {
-        if let StoreEvent::Applied(_, write) = event
-            && let [0xfe, ..] = write.key
-        {
-            self.written.update(|set| set | 1 << Database::of(write.key).index());
-        }
-    }
-
-    pub(super) fn clear(&self) {
-        self.written.set(0);
-        self.recovered.set(0);
-    }
-}
+/// The counts of keys and expiries, by database. They include expired keys that are still stored.
+pub type DatabaseCounts = [Stats; Database::COUNT];
 
 impl Shard {
-    /// Returns the databases other than 0 that may have keys here.
-    pub fn databases(&self) -> Vec<Database> {
-        let set = self.database_use.written.get() | self.database_use.recovered.get();
-        let is_local = |it: &Database| it.slot().is_some_and(|it| self.range.contains(it.first()));
-        Database::numbered().filter(|it| set & 1 << it.index() != 0).filter(is_local).collect()
+    /// Returns true if a database other than 0 may have keys here.
+    pub fn has_databases(&self) -> bool {
+        self.replica.databases().are_used(self.range)
     }
 
-    /// Records that a complete scan has found no key of `database`.
-    pub fn on_database_empty(&self, database: Database) {
-        self.database_use.recovered.update(|set| set & !(1 << database.index()));
+    /// Returns the counts in constant time, or `None` until [`Store::count_databases`] has done so.
+    pub fn database_counts(&self) -> Option<DatabaseCounts> {
+        let counts = self.replica.databases().divide(self.range, &self.replica.store().stats())?;
+        if self.reporting == Reporting::Nothing {
+            self.replica.databases().forget_expiring();
+        }
+        Some(counts)
+    }
+}
+
+impl Store {
+    /// Scans some of the keys that the numbered databases had when the store was opened. Returns the
+    /// counts once there are no more. Fails like [`Store::scan`].
+    pub fn count_databases(&mut self) -> Result<Option<DatabaseCounts>> {
+        self.hold_for_scan();
+        match self.shard.replica.count_databases(self.shard.range, self.shard.now) {
+            Step::Done(()) => Ok(self.shard.database_counts()),
+            Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
+        }
+    }
+
+    /// Like [`Store::scan`], for the keys of one database. The next token may be in another shard.
+    pub fn scan_database(
+        &mut self,
+        database: Database,
+        from: Token,
+        budget: usize,
+        visit: &mut dyn FnMut(Entry<'_>),
+    ) -> Result<Option<Token>> {
+        let next = self.scan(from, budget, &mut |entry| {
+            if database.contains(entry.key) {
+                visit(entry);
+            }
+        })?;
+        Ok(match next {
+            None => self.shard.range.last().next(),
+            Some(next) if database != Database::ZERO => Some(next),
+            Some(next) => self
+                .shard
+                .replica
+                .databases()
+                .skip(next)
+                .map(|it| Token(it.0 & u64::MAX << CURSOR_OMITTED_BITS).max(next)),
+        })
     }
 }

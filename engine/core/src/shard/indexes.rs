@@ -59,11 +59,12 @@ impl Indexes {
                 Some(_) => self.insert(token, mutation.key, mutation.expires_at),
                 None => self.remove(token, mutation.key),
             },
-            StoreEvent::Removed { token, key, cause } => {
+            StoreEvent::Removed { token, key, expires_at, cause } => {
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
                 if let (Some(changed), Some(_)) = (&self.changed_keys, &expiring_key) {
-                    changed.on_event(&StoreEvent::Removed { token, key: Some(key), cause });
+                    let key = Some(key);
+                    changed.on_event(&StoreEvent::Removed { token, key, expires_at, cause });
                 }
                 self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
@@ -142,10 +143,9 @@ const LOAD_STEP_SLOTS: usize = 4_096;
 impl Shard {
     /// Passes the events of the store to the shard's own indexes, and then to `observer`.
     pub(super) fn observe(&mut self, observer: impl Fn(StoreEvent<'_>) + 'static) -> Reporting {
-        let (owners, database_use) = (Rc::clone(&self.owners), Rc::clone(&self.database_use));
+        let owners = Rc::clone(&self.owners);
         self.replica.set_observer(Rc::new(move |event| {
             owners.on_event(&event);
-            database_use.on_event(&event);
             observer(event);
         }))
     }

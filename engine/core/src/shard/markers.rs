@@ -352,6 +352,7 @@ impl Store {
             }
             result => result?,
         }
+        self.shard.replica.databases().reset(self.shard.replica.store());
         self.shard.advance_clock(self.shard.replica.store().version_max().timestamp);
         self.write_durably(|it| it.log_horizon(horizon, None), run_disk)?;
 

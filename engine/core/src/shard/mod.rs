@@ -40,6 +40,8 @@ use gridkv_storage::replica::ReplicaStore;
 use gridkv_storage::{Durability, Eviction, LogPosition, Lookup, Stats, Storage};
 
 pub(crate) use self::admission::Role;
+pub(crate) use self::databases::CURSOR_OMITTED_BITS;
+pub use self::databases::DatabaseCounts;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 use self::indexes::Indexes;
@@ -89,7 +91,6 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     budget: WorkBudget,
     pub(crate) owners: Rc<Owners>,
-    database_use: Rc<databases::DatabaseUse>,
     pauses: durability::Pauses,
     head_bytes: Vec<u8>,
     markers: markers::Markers,
@@ -184,8 +185,6 @@ impl Shard {
             longest_value,
             budget,
             owners: Rc::default(),
-            database_use: Rc::new(databases::DatabaseUse::new(storage.stats().key_count)),
-
             flushed_at: Timestamp::ZERO,
             pauses: durability::Pauses::default(),
             head_bytes: Vec::new(),

@@ -42,8 +42,8 @@ impl Store {
     pub(crate) fn erase(&mut self, key: Key<'_>) -> Result<()> {
         let Shard { replica, clock, now, .. } = &mut self.shard;
         let tombstone = Mutation::new(key.bytes, None, clock.tick(*now));
-        let applied = replica.store_mut().apply(key.token, &tombstone, *now);
-        applied.map(|_| self.on_write()).map_err(|error| self.on_store_error(error))
+        let applied = replica.erase(key.token, &tombstone, *now);
+        applied.map(|()| self.on_write()).map_err(|error| self.on_store_error(error))
     }
 
     /// Returns true if the key has a value, without loading it. Counts as an access to the key.
@@ -206,7 +206,6 @@ impl Store {
         let version = self.shard.clock.tick(self.shard.now);
         self.shard.replica.clear(version).map_err(|error| self.on_store_error(error))?;
         self.shard.owners.on_cleared(..);
-        self.shard.database_use.clear();
         self.on_markers_cleared();
         self.on_write();
         Ok(())

@@ -17,6 +17,8 @@ use crate::shard::{Key, Role, Shard, Shards, Store};
 
 /// The number of new pages whose keys are looked up on disk together.
 const LOOKAHEAD_COUNT: usize = 1_024;
+/// The number of keys whose memory is prefetched together.
+pub(super) const PREFETCH_COUNT: usize = 16;
 
 /// The mutations for each shard of a core.
 type ShardMutations<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
@@ -72,7 +74,7 @@ impl Commit {
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<()> {
         if self.is_flush {
             for store in shards.stores().skip(self.done_count) {
-                if !self.spares_databases || store.shard.databases().is_empty() {
+                if !self.spares_databases || !store.shard.has_databases() {
                     store.clear()?;
                     // A crash between the syncs of two shards keeps half of the flush.
                     store.shard.request_sync();
@@ -181,7 +183,18 @@ impl Commit {
         markers: &'w [KeyWrite],
     ) -> Result<ShardMutations<'w>> {
         if shards.have_logs() {
-            try_map_all(markers.iter().chain(&self.writes), |write| exists(shards, write))?;
+            try_map_all(
+                [markers, &self.writes].into_iter().flat_map(|it| it.chunks(PREFETCH_COUNT)),
+                |writes| {
+                    shards.prefetch(
+                        &writes
+                            .iter()
+                            .map(|it| it.token)
+                            .collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
+                    );
+                    try_map_all(writes, |write| exists(shards, write)).map(drop)
+                },
+            )?;
         }
         let assign = |it: &mut Shard| {
             [it.assign_versions(markers), it.assign_versions(&self.writes)].concat()

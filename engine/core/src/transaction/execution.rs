@@ -23,7 +23,7 @@ use gridkv_cluster::{Token, WallTime};
 use rustc_hash::FxHashSet;
 use smallvec::SmallVec;
 
-use super::commit::Commit;
+use super::commit::{Commit, PREFETCH_COUNT};
 use super::locks::BranchId;
 use crate::error::Error;
 use crate::exec::attempt::Work;
@@ -346,7 +346,11 @@ impl Execution {
         shards: &mut Shards,
     ) -> Result<(), Failure> {
         let mut waiting_count = 0;
-        for _ in 0..wanted.len() {
+        for index in 0..wanted.len() {
+            if index % PREFETCH_COUNT == 0 {
+                let tokens = wanted.iter().take(PREFETCH_COUNT).map(|it| it.token);
+                shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
+            }
             // A task copies the rest, once it has a permit.
             self.is_large |= !self.has_run() && self.found_bytes > SMALL_TRANSACTION_BYTES;
             let Some(read) = wanted.pop_front().filter(|_| !self.is_large) else { break };

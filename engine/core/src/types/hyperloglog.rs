@@ -102,7 +102,21 @@ impl HyperLogLog {
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        other.for_each(|index, value| _ = self.raise(index, value));
+        match (&mut *self, other) {
+            (_, Self::Sparse(registers)) => {
+                registers.iter().for_each(|it| _ = self.raise(it.0, it.1));
+            }
+            (Self::Sparse(_), Self::Dense(_)) => {
+                let sparse = std::mem::replace(self, other.clone());
+                self.merge(&sparse);
+            }
+            (Self::Dense(own), Self::Dense(other)) => {
+                for (own, other) in own.as_chunks_mut().0.iter_mut().zip(other.as_chunks().0) {
+                    let [low @ .., _, _] = maxima(word_of(own), word_of(other)).to_le_bytes();
+                    *own = low;
+                }
+            }
+        }
     }
 
     fn raise(&mut self, index: u16, value: u8) -> bool {
@@ -130,25 +144,26 @@ impl HyperLogLog {
         true
     }
 
-    /// Visits the registers that are not zero.
-    fn for_each(&self, mut visit: impl FnMut(u16, u8)) {
+    /// Returns the number of registers with each value above zero.
+    fn histogram(&self) -> [u32; 64] {
+        // Consecutive increments of one counter would wait for each other.
+        let mut counts = [[0_u32; 64]; 8];
         match self {
-            Self::Sparse(registers) => registers.iter().for_each(|it| visit(it.0, it.1)),
+            Self::Sparse(registers) => {
+                registers.iter().for_each(|it| counts[0][usize::from(it.1)] += 1);
+            }
             Self::Dense(packed) => {
-                for (first, &[a, b, c]) in (0..).step_by(4).zip(packed.as_chunks().0) {
-                    let word = u32::from_le_bytes([a, b, c, 0]);
-                    let values = (0..4).map(|at| (first + at, (word >> (6 * at) & 63) as u8));
-                    values.filter(|it| it.1 > 0).for_each(|it| visit(it.0, it.1));
+                for word in packed.as_chunks().0.iter().map(word_of) {
+                    (0..8).for_each(|at| counts[at][(word >> (6 * at) & 63) as usize] += 1);
                 }
             }
         }
+        std::array::from_fn(|value| counts.iter().filter(|_| value > 0).map(|it| it[value]).sum())
     }
 
     /// Estimates the number of distinct elements.
     pub(crate) fn count(&self) -> i64 {
-        let mut histogram = [0_u32; 64];
-        self.for_each(|_, value| histogram[usize::from(value)] += 1);
-        let (m, histogram) = (REGISTER_COUNT as f64, histogram.map(f64::from));
+        let (m, histogram) = (REGISTER_COUNT as f64, self.histogram().map(f64::from));
         let saturated = m * tau(1.0 - histogram[VALUE_BITS + 1] / m);
         let z = histogram[1..=VALUE_BITS].iter().rfold(saturated, |z, count| (z + count) / 2.0);
         let z = z + m * sigma(1.0 - histogram.iter().sum::<f64>() / m);
@@ -156,16 +171,39 @@ impl HyperLogLog {
     }
 }
 
+/// Returns eight packed registers.
+#[inline]
+fn word_of(&[a, b, c, d, e, f]: &[u8; 6]) -> u64 {
+    u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
+}
+
+/// Returns the larger of each pair of packed registers.
+#[inline]
+fn maxima(a: u64, b: u64) -> u64 {
+    // Every other register, and the bit above each, which a subtraction borrows if it is the smaller.
+    const EVEN: u64 = 0x03f0_3f03_f03f;
+    const ABOVE: u64 = 0x0400_4004_0040;
+    let even = |a: u64, b: u64| {
+        let kept = ((a | ABOVE) - b) & ABOVE;
+        b ^ (a ^ b) & (kept - (kept >> 6))
+    };
+    even(a & EVEN, b & EVEN) | even(a >> 6 & EVEN, b >> 6 & EVEN) << 6
+}
+
 /// Corrects for the fraction `x` of registers that are zero. 64 terms exceed the precision of `f64`.
 fn sigma(x: f64) -> f64 {
     let powers = std::iter::successors(Some(x * x), |power| Some(power * power));
-    (0..64).zip(powers).fold(x, |sum, (k, power)| sum + power * 2_f64.powi(k))
+    (0..64)
+        .zip(powers.take_while(|it| *it > 0.0))
+        .fold(x, |sum, (k, power)| sum + power * 2_f64.powi(k))
 }
 
 /// Corrects for the fraction `1 - x` of registers that are saturated.
 fn tau(x: f64) -> f64 {
     let roots = std::iter::successors(Some(x.sqrt()), |root| Some(root.sqrt()));
-    (1..64).zip(roots).fold(1.0 - x, |sum, (k, root)| sum - (1.0 - root).powi(2) / 2_f64.powi(k))
+    (1..64)
+        .zip(roots.take_while(|it| *it < 1.0))
+        .fold(1.0 - x, |sum, (k, root)| sum - (1.0 - root).powi(2) / 2_f64.powi(k))
         / 3.0
 }
 
@@ -182,4 +220,24 @@ fn murmur_hash_64a(bytes: &[u8]) -> u64 {
         hash = multiply(hash ^ tail.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
     fold(multiply(fold(hash)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_equals_adding_all_elements() {
+        let sketch = |numbers: std::ops::Range<u32>| {
+            let mut sketch = HyperLogLog::EMPTY;
+            numbers.for_each(|number| _ = sketch.insert(&number.to_le_bytes()));
+            sketch
+        };
+        for middle in [100, 20_000, 39_900] {
+            let mut merged = sketch(0..middle);
+            merged.merge(&sketch(middle..40_000));
+            assert!(merged == sketch(0..40_000), "{middle}");
+            assert!((39_000..41_000).contains(&merged.count()));
+        }
+    }
 }

@@ -17,13 +17,14 @@ mod stream;
 use std::ops::Range;
 
 use gridkv_cluster::{ValueType, WallTime};
+use gridkv_storage::{Patch, Record};
 use smallvec::SmallVec;
 
 use self::btree::{Collection, Direction};
 pub(crate) use self::groups::{Consumer, Group, Pending};
 pub(crate) use self::hyperloglog::{HyperLogLog, InvalidSketch};
 pub(crate) use self::list::List;
-pub(crate) use self::set::{Members, Set};
+pub(crate) use self::set::{Members, Set, Strings};
 pub(crate) use self::sorted_set::{Cut, SortedSet};
 pub(crate) use self::stream::{EntryFields, Stream, StreamId, StreamState};
 use crate::error::Error;
@@ -132,7 +133,7 @@ pub fn write_as(
     }
 }
 
-/// Sets or removes the expiry by rewriting the value. Returns true if the key had a value. A
+/// Sets or removes the expiry. Returns true if the key had a value. A
 /// time in the past deletes the key.
 pub(crate) fn set_expiry(
     view: &mut View,
@@ -141,6 +142,13 @@ pub(crate) fn set_expiry(
 ) -> Result<bool, Error> {
     if expires_at.is_some_and(|time| time <= view.now()) {
         return view.remove(key);
+    }
+    let Some(Record { value, value_type, version, .. }) = view.peek(key)? else { return Ok(false) };
+    let value_len = value.len();
+    view.budget().refund(value_len);
+    let patch = Patch { version, value_len, expires_at, changed: &[], apply: &|_| {} };
+    if value_type == ValueType::String && key.check_writable().is_ok() && view.patch(key, patch) {
+        return Ok(true);
     }
     view.with_scratch(|view, scratch| {
         let Some(record) = view.peek(key)? else { return Ok(false) };

@@ -40,14 +40,21 @@ impl Reference {
     /// Returns `head`, followed by the encoded member.
     #[inline]
     pub(super) fn encode(&self, head: &[u8], member: &[u8]) -> Buffer {
+        let mut key = Buffer::new();
+        self.encode_to(head, member, |bytes| key.extend_from_slice(bytes));
+        key
+    }
+
+    /// Like [`Reference::encode`], in pieces.
+    #[inline(always)]
+    pub(super) fn encode_to(&self, head: &[u8], member: &[u8], mut write: impl FnMut(&[u8])) {
         let len = self.0.iter().zip(member).take_while(|(a, b)| a == b).count();
-        let mut key = Buffer::from_slice(head);
+        write(head);
         if !self.0.is_empty() {
             let [code, ..] = len.to_le_bytes();
-            key.push(if member.get(len) < self.0.get(len) { code } else { !code });
+            write(&[if member.get(len) < self.0.get(len) { code } else { !code }]);
         }
-        key.extend_from_slice(&member[len..]);
-        key
+        write(&member[len..]);
     }
 
     #[inline]

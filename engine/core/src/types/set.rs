@@ -27,8 +27,42 @@ pub(super) const MEMBERS: usize = 0;
 const VISIT_WORK: usize = 128;
 
 #[inline]
+fn hash(member: &[u8]) -> [u8; 4] {
+    ((xxh3_64(member) >> 32) as u32).to_be_bytes()
+}
+
+#[inline]
 pub(super) fn member_key(reference: &Reference, member: &[u8]) -> Buffer {
-    reference.encode(&xxh3_64(member).to_be_bytes()[..4], member)
+    reference.encode(&hash(member), member)
+}
+
+/// Byte strings in one buffer.
+#[derive(Default)]
+pub(crate) struct Strings {
+    bytes: Vec<u8>,
+    ranges: Vec<Range<usize>>,
+}
+
+impl Strings {
+    pub(crate) fn with_capacity(count: usize) -> Self {
+        Self { bytes: Vec::with_capacity(16 * count), ranges: Vec::with_capacity(count) }
+    }
+
+    #[inline]
+    pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        self.ranges.push(start..self.bytes.len());
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, index: usize) -> &[u8] {
+        &self.bytes[self.ranges[index].clone()]
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ranges.len()).map(|index| self.get(index))
+    }
 }
 
 pub(super) fn decode_score(kind: Kind, value: &[u8]) -> Result<f64> {
@@ -102,6 +136,24 @@ impl Members<'_, '_> {
             .get(MEMBERS, &member_key(&Reference::of(self.0)?, member))?
             .map(|it| decode_score(self.1, it))
             .transpose()
+    }
+
+    /// Calls `found` with the index and the score of each of `members` that exists. They must be in the
+    /// order of [`Members::for_each`], which is the same for all collections.
+    pub(crate) fn find_all<'m>(
+        &mut self,
+        members: impl ExactSizeIterator<Item = &'m [u8]>,
+        mut found: impl FnMut(usize, f64),
+    ) -> Result<()> {
+        let (reference, mut keys) = (Reference::of(self.0)?, Strings::with_capacity(members.len()));
+        for member in members {
+            keys.push_with(|out| {
+                reference.encode_to(&hash(member), member, |it| out.extend_from_slice(it));
+            });
+        }
+        self.0.get_sorted(MEMBERS, &keys.iter().collect::<Vec<_>>(), |index, value| {
+            decode_score(self.1, value).map(|score| found(index, score))
+        })
     }
 
     pub(crate) fn for_each<E: From<Error>>(

@@ -326,7 +326,15 @@ pub(crate) async fn step_local(
     budget: usize,
     filter: impl Fn(&[u8]) -> bool + Send + 'static,
 ) -> StepResult {
-    let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &filter);
+    step_at(handle, from, move |shards| scan::by_token(shards, from, budget, &filter)).await
+}
+
+/// Runs a scan step on the core that owns `from`.
+pub(crate) async fn step_at<T: Send + 'static>(
+    handle: &Handle,
+    from: Token,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     let receiver = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.caller().wait_for(receiver).await?
 }

@@ -24,23 +24,19 @@
 //!   once dead data exceeds 120% of the live data, clients may write only as much as compaction has
 //!   read, so space stays bounded under any load.
 
+mod copy;
 mod shortage;
 
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::{Instant, Mutation, Token};
+use gridkv_cluster::Instant;
 
+use super::FileStorage;
 use super::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Kind, LogLocation, Record, SegmentId, TocEntry,
-    peek_record, read_record, record_bytes, size_u32,
+    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, peek_record, read_record, size_u32,
 };
-use super::index::{KeyId, Location, RecordMeta};
-use super::log::{Append, AppendError, FileMeta, FileState, OldestSegments, Priority};
-use super::purge::Purge;
-use super::recovery::scan;
-use super::{FileStorage, is_expired};
+use super::log::{FileMeta, FileState, OldestSegments};
 use crate::backend::{LogPosition, Revocable};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
@@ -477,6 +473,7 @@ impl<D: Disk> FileStorage<D> {
     /// Excludes a corrupt file from compaction. Its readable records remain available.
     pub(super) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
         self.damaged_count += 1;
+        self.request_images();
         self.log.file_mut(file).state = FileState::Damaged;
         let file = self.log.disk.name(file);
         tracing::error!(
@@ -547,104 +544,6 @@ impl<D: Disk> FileStorage<D> {
         };
         self.index.prefetch(std::iter::from_fn(next).take(PREFETCH_COUNT));
         at.max(from + 1)
-    }
-
-    /// Copies a record if it is live, or a tombstone if it may still shadow an older record.
-    fn copy_record(&mut self, job: &Job, record: &Record<'_>, offset: u32) -> CopyOutcome {
-        let (kind, mutation) = (record.header.kind, &record.mutation);
-        let location = Location { file: job.file, offset };
-        match kind {
-            Kind::Promise => return CopyOutcome::Done,
-            Kind::Purge => {
-                let entry = scan::toc_entry(record, offset as usize, &self.token_key);
-                return self.copy_purge_record(job, &entry);
-            }
-            Kind::Head => {
-                let copied = self.copy_head(mutation, location);
-                return copied
-                    .map_or_else(|it| self.on_append_rejected(it), |()| CopyOutcome::Done);
-            }
-            Kind::Value | Kind::Tombstone | Kind::Expired | Kind::Clear => {}
-        }
-        let token = self.token_key.token(mutation.key);
-        if kind.has_key() && self.purges.is_purged(token, LogLocation::new(job.segment, offset)) {
-            return CopyOutcome::Done;
-        }
-        let key_id = self.key_id(token, mutation.key);
-        let meta = if kind.has_key() { self.index.find(key_id) } else { None };
-        if meta.is_some_and(|newest| newest.location != location) {
-            return CopyOutcome::Done;
-        }
-        let mut append = Append {
-            kind,
-            origin: None,
-            mutation,
-            token: if kind.has_key() { token } else { Token::MIN },
-            fingerprint: key_id.fingerprint,
-            priority: Priority::Compaction,
-        };
-        let mut tombstone = Mutation { value: None, expires_at: None, ..*mutation };
-        if let Some(meta) = meta {
-            if meta.is_tombstone {
-                // With `Tombstones::Keep`, an expired value is a tombstone only in the index.
-                tombstone.expires_at = meta.expires_at;
-                append.kind = Kind::from_mutation(&tombstone);
-                append.mutation = &tombstone;
-            }
-        } else {
-            // Without an index entry, the key was deleted, has expired or has moved to other nodes.
-            let was_value = matches!(kind, Kind::Value | Kind::Expired);
-            let shadows = kind != Kind::Value || is_expired(mutation.expires_at, self.now);
-            let origin = if was_value { job.segment } else { record.header.origin };
-            if !shadows || job.oldest_other >= origin {
-                return CopyOutcome::Done;
-            }
-            append.origin = Some(origin);
-            if was_value {
-                append.kind = Kind::Tombstone;
-                append.mutation = &tombstone;
-            }
-        }
-        let to = match self.log.append(&append) {
-            Ok(to) => to,
-            Err(error) => return self.on_append_rejected(error),
-        };
-        self.compacted_bytes += record.bytes as u64;
-        if let Some(meta) = meta {
-            self.relocate(key_id, meta, append.mutation, to);
-        }
-        CopyOutcome::Done
-    }
-
-    fn on_append_rejected(&mut self, error: AppendError) -> CopyOutcome {
-        self.compaction.is_stalled = true;
-        // Another file may have fewer records to copy.
-        if error == AppendError::Full { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
-    }
-
-    /// Copies a purge record, unless all segments that could contain the purged records are gone.
-    fn copy_purge_record(&mut self, job: &Job, entry: &TocEntry) -> CopyOutcome {
-        if job.oldest_other >= entry.origin {
-            return CopyOutcome::Done;
-        }
-        match self.append_purge(&Purge::from_entry(entry), Priority::Compaction) {
-            Ok(()) => CopyOutcome::Done,
-            Err(error) => self.on_append_rejected(error),
-        }
-    }
-
-    /// Updates a key's index entry to the new location of its record.
-    fn relocate(&mut self, key_id: KeyId, meta: RecordMeta, mutation: &Mutation<'_>, to: Location) {
-        let payload = payload_bytes(mutation);
-        self.mark_dead(&meta);
-        let moved = RecordMeta { location: to, payload_bytes: size_u32(payload), ..meta };
-        if moved.payload_bytes == meta.payload_bytes {
-            self.index.relocate(key_id, meta.location, to);
-        } else {
-            self.index.put(key_id, &moved);
-        }
-        assert_eq!(record_bytes(payload), record_bytes(moved.payload_bytes as usize));
-        self.mark_live(&moved);
     }
 }
 

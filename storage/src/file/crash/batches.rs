@@ -13,6 +13,9 @@ impl Simulation {
         for key in keys {
             let len = self.rng.usize(..self.value_bytes_max);
             let mut value: Vec<u8> = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
+            if self.edits_values && self.rng.u8(..4) > 0 {
+                value = self.edited_value(&key);
+            }
             if is_large {
                 value = [&value[..], &vec![7; self.rng.usize(..200_000)]].concat();
             }

@@ -9,6 +9,7 @@
 //! are kept.
 
 mod batches;
+mod deltas;
 mod heads;
 mod purge;
 
@@ -85,6 +86,8 @@ struct Coverage {
     damaged: u64,
     compacted: u64,
     purged: u64,
+    deltas: u64,
+    recovered_deltas: u64,
 }
 
 impl Coverage {
@@ -105,6 +108,8 @@ impl Coverage {
         self.damaged += other.damaged;
         self.compacted += other.compacted;
         self.purged += other.purged;
+        self.deltas += other.deltas;
+        self.recovered_deltas += other.recovered_deltas;
     }
 }
 
@@ -127,6 +132,8 @@ struct Simulation {
     /// One in this many batches is large.
     large_batch_period: u32,
     flips_bits: bool,
+    /// True if most writes change a value only a little.
+    edits_values: bool,
     coverage: Coverage,
 }
 
@@ -153,6 +160,7 @@ impl Simulation {
         let (store, _) = opened.expect("an empty, fault-free disk can be opened");
         let flips_bits = rng.u8(..10) == 0;
         Self {
+            edits_values: rng.bool(),
             key_count: rng.u32(1..60),
             value_bytes_max: [20, 300, 6_000][rng.usize(..3)],
             large_batch_period: if rng.u8(..8) == 0 { 8 } else { u32::MAX },
@@ -223,14 +231,14 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        match self.rng.u8(..22) {
+        match self.rng.u8(..if self.edits_values { 44 } else { 22 }) {
             0..9 => self.write(0..self.value_bytes_max),
             9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
             15..19 => (0..self.rng.u32(1..12)).for_each(|_| self.tick()),
             19..21 => self.put_head(),
-            _ => match self.rng.u8(..10) {
+            21 => match self.rng.u8(..10) {
                 0 => self.clear(),
                 4 => self.purge(),
 
@@ -242,6 +250,8 @@ impl Simulation {
                 }
                 _ => self.store.request_commit(),
             },
+            22..38 => self.edit(),
+            _ => self.patch(),
         }
     }
 
@@ -390,7 +400,9 @@ impl Simulation {
         let stats = self.store.log_stats().expect("a file store has a WAL");
         self.coverage.compacted += stats.compacted_bytes;
         self.coverage.failed_logs += stats.failed_count;
+        self.coverage.deltas += stats.delta_count;
         self.coverage.crashes += 1;
+        self.check_live_bytes();
         if self.rng.u8(..6) == 0 {
             self.disk.set_faults(Faults::NONE);
             self.store.close();
@@ -420,6 +432,7 @@ impl Simulation {
             Err(error) => panic!("{error}: {:?}", std::error::Error::source(&error)),
         };
         self.store = store;
+        self.coverage.recovered_deltas += self.store.dirty.links().count() as u64;
         assert!(is_flipped || recovered.damages.is_empty(), "{:?}", recovered.damages);
         // A flipped bit in the last commit is indistinguishable from a torn write.
         let is_truncated = is_flipped && recovered.torn_bytes > 0;
@@ -545,7 +558,10 @@ impl Simulation {
         self.store.index.scan(0, u64::MAX, usize::MAX, &mut |_, meta| {
             *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
         });
-        for meta in self.store.heads.values() {
+        for link in self.store.dirty.links() {
+            *live.entry(link.location.file.0).or_default() += u64::from(link.record_bytes);
+        }
+        for (_, meta) in self.store.heads.iter() {
             *live.entry(meta.location.file.0).or_default() += meta.record_bytes();
         }
         for (number, file) in self.store.log.files.iter().enumerate() {
@@ -610,6 +626,8 @@ fn acknowledged_writes_survive_crashes() {
             ("damaged logs", coverage.damaged),
             ("compacted bytes", coverage.compacted),
             ("purged keys", coverage.purged),
+            ("deltas", coverage.deltas),
+            ("recovered deltas", coverage.recovered_deltas),
             ("crashes before anything was read", coverage.unchecked),
             ("aborted opens", coverage.aborted_opens),
         ] {

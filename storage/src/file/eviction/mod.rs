@@ -28,7 +28,7 @@ use self::state::{Evictor, Victim};
 use super::FileStorage;
 use super::index::KeyId;
 use super::log::Priority;
-use super::reads::{LoadedRecord, Purpose, ReadRequest};
+use super::reads::{Purpose, ReadRequest};
 use crate::backend::{Error, RemovalCause, StoreEvent, Tombstones};
 use crate::disk::Disk;
 use crate::memory::{ALLOWANCE_BYTES, SAMPLE_LEN, hard_limit, is_volatile};
@@ -188,11 +188,13 @@ impl<D: Disk> FileStorage<D> {
         for (key_id, victim) in std::mem::take(&mut self.evictor.chosen) {
             let loaded =
                 self.index.find(key_id).and_then(|it| self.reads.loaded(key_id, it.location));
-            let Some(key) = loaded.and_then(LoadedRecord::key) else { continue };
-            let root = loaded.and_then(LoadedRecord::record).map(|record| record.mutation);
+            let dirty = self.dirty_record(key_id).map(|it| it.record().mutation(&it.key));
+            let Some(key) = dirty.map(|it| it.key).or_else(|| loaded?.key()) else { continue };
+            let root = dirty.or_else(|| Some(loaded?.record()?.mutation));
             should_pause |= has_collections
                 && root.is_none_or(|it| has_pages(it.value_type, it.value.unwrap_or_default()));
-            self.evictor.ready.push((key_id, Victim { key: key.to_vec(), ..victim }));
+            let key = key.to_vec();
+            self.evictor.ready.push((key_id, Victim { key, ..victim }));
         }
         self.evictor.has_failed = has_error && self.evictor.ready.is_empty();
         if should_pause {
@@ -214,6 +216,7 @@ impl<D: Disk> FileStorage<D> {
     fn delete_victims(&mut self) {
         while let Some((key_id, Victim { token, version, key, .. })) = self.next_victim() {
             let tombstone = Mutation::new(&key, None, version);
+            let expires_at = self.index.find(key_id).and_then(|it| it.expires_at);
             if let Err(error) =
                 self.apply_newer(key_id, &tombstone, token, self.now, Priority::Deletion)
             {
@@ -226,11 +229,8 @@ impl<D: Disk> FileStorage<D> {
             }
             self.counters.evicted_count += 1;
             if let Some(observer) = &self.observer {
-                observer(StoreEvent::Removed {
-                    token,
-                    key: Some(&key),
-                    cause: RemovalCause::Evicted,
-                });
+                let cause = RemovalCause::Evicted;
+                observer(StoreEvent::Removed { token, key: Some(&key), expires_at, cause });
             }
         }
         // A tombstone keeps its index entry until it is durable.

@@ -86,7 +86,7 @@ pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_valid
 use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
 /// The format version that this build writes, and the newest that it reads.
-pub(crate) const FORMAT: u32 = 7;
+pub(crate) const FORMAT: u32 = 8;
 /// The oldest readable format. Later formats only add value types and record kinds, which older
 /// builds would mistake for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
@@ -136,6 +136,8 @@ impl LogLocation {
 /// The type of a WAL record. The discriminant is its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// A [change](super::dirty) of the value. The other fields are those of the new record.
+    Delta = 0,
     Value = 1,
     Tombstone = 2,
     /// The removal of all keys up to this version.
@@ -165,7 +167,12 @@ impl Kind {
     }
 
     pub(crate) const fn has_key(self) -> bool {
-        matches!(self, Self::Value | Self::Tombstone | Self::Expired)
+        matches!(self, Self::Value | Self::Delta | Self::Tombstone | Self::Expired)
+    }
+
+    /// Returns true if the record has the expiry of its key, and no origin.
+    pub(crate) const fn has_expiry(self) -> bool {
+        matches!(self, Self::Value | Self::Delta | Self::Expired)
     }
 
     /// Returns true if the record's version field is the version of a write.
@@ -175,6 +182,7 @@ impl Kind {
 
     const fn from_code(code: u32) -> Option<Self> {
         match code {
+            0 => Some(Self::Delta),
             1 => Some(Self::Value),
             2 => Some(Self::Tombstone),
             3 => Some(Self::Clear),
@@ -499,7 +507,8 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     let kind = Kind::from_code(packed >> ARCHIVE_BITS & KIND_MASK)?;
     let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
     let is_consistent = mutation.key.len() == key_len(header)
-        && (mutation.value.is_some() == (kind == Kind::Value) || kind == Kind::Head);
+        && (mutation.value.is_some() == matches!(kind, Kind::Value | Kind::Delta)
+            || kind == Kind::Head);
     let origin = if end > archive_end { SegmentId(u32_at(encoded, archive_end)) } else { segment };
     let header = RecordHeader { kind, origin };
     let record = Record { header, mutation, bytes: end.next_multiple_of(GRANULE_BYTES) };
@@ -557,12 +566,8 @@ const _: () = assert!(FILE_BYTES_MAX <= IS_HIDDEN as usize);
 
 impl TocEntry {
     pub(crate) fn encode(&self) -> [u8; TOC_ENTRY_BYTES] {
-        let expiry_or_origin = match self.kind {
-            Kind::Value | Kind::Expired => self.expires_at.map_or(0, WallTime::as_millis),
-            Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge | Kind::Head => {
-                u64::from(self.origin.0)
-            }
-        };
+        let expiry = self.expires_at.map_or(0, WallTime::as_millis);
+        let expiry_or_origin = if self.kind.has_expiry() { expiry } else { self.origin.0.into() };
         let payload_high = self.payload_bytes >> PAYLOAD_BITS;
         assert!(payload_high <= PAYLOAD_HIGH_MASK);
         let expiry_flag = if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
@@ -592,7 +597,7 @@ impl TocEntry {
         let expiry_or_origin = u64_at(bytes, entry::EXPIRY_OR_ORIGIN) & ((1 << 48) - 1);
         let packed_size = u32_at(bytes, entry::SIZE_AND_KIND);
         let kind = Self::decode_kind(bytes)?;
-        let has_origin = !matches!(kind, Kind::Value | Kind::Expired);
+        let has_origin = !kind.has_expiry();
         let timestamp = Timestamp(u64_at(bytes, entry::TIMESTAMP));
         let offset = u32_at(bytes, entry::OFFSET);
         Some(Self {

@@ -35,6 +35,7 @@
 //! and the speed of the disk.
 
 mod admission;
+mod append;
 mod commit;
 mod disk_full;
 mod files;
@@ -50,8 +51,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::Duration;
 
-use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::commit::{Commit, InFlight};
@@ -61,13 +60,9 @@ use self::reserve::FileTotals;
 pub(super) use self::reserve::capacity;
 use self::seal::SealJob;
 use super::format::toc::TocBuilder;
-use super::format::{
-    COMMIT_HEADER_BYTES, DATA_START, Kind, LogLocation, RecordHeader, SegmentId, TocEntry,
-    append_record, record_bytes, record_bytes_max, size_u32,
-};
-use super::index::Location;
+use super::format::{DATA_START, Kind, LogLocation, SegmentId};
 use crate::backend::{Durability, LogPosition, LogStats};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, SpaceHandle};
+use crate::disk::{Buffer, Disk, FileId, Op, OpId, SpaceHandle};
 
 /// A commit is closed when another record would take it beyond this size.
 const COMMIT_BYTES_MAX: usize = 512 << 10;
@@ -245,6 +240,8 @@ pub(super) struct Wal<D> {
     pending_floor: Version,
     durable_floor: Version,
     batch: BatchState,
+    /// True while the open commit awaits records whose position has been assigned.
+    has_deferred: bool,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
     totals: FileTotals,
@@ -300,12 +297,11 @@ impl<D: Disk> Wal<D> {
         token_key_id: u64,
     ) -> Self {
         let (free, largest) = (recovered.free_files(), recovered.largest_file_bytes());
-        let RecoveredWal { files, segment_max, version_max, floor } = recovered;
         Self {
             disk,
             segment_bytes,
             durability,
-            files,
+            files: recovered.files,
             operations: BTreeMap::new(),
             active: None,
             spare: None,
@@ -315,7 +311,7 @@ impl<D: Disk> Wal<D> {
             waiting_record_bytes: None,
             oversized: Oversized::default(),
             next_file_bytes: largest.map_or(FIRST_FILE_BYTES, |size| size * 2).min(segment_bytes),
-            next_segment: SegmentId(segment_max.0 + 1),
+            next_segment: SegmentId(recovered.segment_max.0 + 1),
             open_commit: None,
             queue: VecDeque::new(),
             queue_bytes: 0,
@@ -329,13 +325,14 @@ impl<D: Disk> Wal<D> {
             unsynced: Vec::new(),
             sync_target: LogPosition(0),
             unsynced_since: None,
-            version_max,
-            floor,
+            version_max: recovered.version_max,
+            floor: recovered.floor,
             token_key_id,
             prior_end: None,
             pending_floor: Version::ZERO,
             durable_floor: Version::ZERO,
             batch: BatchState::default(),
+            has_deferred: false,
             full_until: None,
             totals: FileTotals::default(),
             cannot_resume: false,
@@ -394,117 +391,6 @@ impl<D: Disk> Wal<D> {
 
     pub(super) fn numbered_files(&self) -> impl Iterator<Item = (FileId, &FileMeta)> {
         (0..).zip(&self.files).filter_map(|(number, file)| Some((FileId(number), file.as_ref()?)))
-    }
-
-    /// Appends a record and returns its location.
-    pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Location, AppendError> {
-        let payload = payload_bytes(append.mutation);
-        let bytes = match append.origin {
-            Some(_) => record_bytes_max(payload),
-            None => record_bytes(payload),
-        };
-        if self.batch.is_appending {
-            self.continue_batch(bytes);
-        } else {
-            self.admit(bytes, append.priority)?;
-        }
-        if self.open_commit.is_none() {
-            self.begin_commit();
-        }
-        let active = self.active.as_mut().expect("the log has an active file");
-        let open = self.open_commit.as_mut().expect("a commit is open");
-        let offset = open.offset + open.bytes.len();
-        if bytes > COMMIT_BYTES_MAX {
-            // Otherwise the padding would copy the record again.
-            open.bytes.reserve(bytes + BLOCK_BYTES);
-        }
-        let origin = append.origin.unwrap_or(active.id);
-        let header = RecordHeader { kind: append.kind, origin };
-        append_record(active.id, header, append.mutation, &mut open.bytes);
-        assert!(open.offset + open.bytes.len() <= offset + bytes);
-        let offset = size_u32(offset);
-        let Mutation { version, expires_at, .. } = *append.mutation;
-        active.toc.push(&TocEntry {
-            token: append.token,
-            fingerprint: append.fingerprint,
-            is_hidden: is_hidden(append.mutation.key),
-            version,
-            expires_at,
-            kind: append.kind,
-            origin,
-            offset,
-            payload_bytes: size_u32(payload),
-        });
-        open.record_count += 1;
-        if append.priority != Priority::Compaction {
-            self.requested = open.position;
-        }
-        if append.kind.has_version() {
-            self.version_max = self.version_max.max(version);
-        }
-        let location = Location { file: active.file, offset };
-        if append.kind.shadows_older() {
-            let file = self.file_mut(location.file);
-            file.tombstone_bytes += bytes as u64;
-            file.tombstone_origin = file.tombstone_origin.max(origin);
-        }
-        Ok(location)
-    }
-
-    /// Returns the location after the last record, or `None` if no segment is active.
-    pub(super) fn next_location(&self) -> Option<LogLocation> {
-        let active = self.active.as_ref()?;
-        let end =
-            self.open_commit.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
-        Some(LogLocation::new(active.id, size_u32(end)))
-    }
-
-    /// Opens a new commit at the end of the active segment.
-    fn begin_commit(&mut self) {
-        let active = self.active.as_ref().expect("a commit is opened in the active segment");
-        assert!(active.end.is_multiple_of(BLOCK_BYTES), "a commit starts at a block boundary");
-        let mut bytes =
-            self.buffer_pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
-        bytes.clear();
-        bytes.resize(COMMIT_HEADER_BYTES, 0);
-        self.position.0 += u64::from(self.queue.back().is_none_or(|last| !last.is_continued));
-        self.open_commit = Some(Commit {
-            file: active.file,
-            segment: active.id,
-            offset: active.end,
-            index: active.commit_index,
-            record_count: 0,
-            bytes,
-            position: self.position,
-            is_continued: false,
-            opened_at: self.now,
-        });
-    }
-
-    /// Closes the open commit within a batch, if a record of `bytes` bytes would make it too large.
-    fn continue_batch(&mut self, bytes: usize) {
-        if let Some(open) = &mut self.open_commit
-            && open.bytes.len() + bytes > COMMIT_BYTES_MAX
-        {
-            open.is_continued = true;
-            self.close_commit();
-        }
-    }
-
-    /// Moves the open commit, if any, to the write queue.
-    fn close_commit(&mut self) {
-        let Some(commit) = self.open_commit.take() else { return };
-        let active = self.active.as_mut().expect("an open commit is in the active segment");
-        assert_eq!((commit.file, commit.offset), (active.file, active.end));
-        assert!(commit.record_count > 0, "a commit is opened for a record");
-        active.end += commit.bytes.len().next_multiple_of(BLOCK_BYTES);
-        active.commit_index += 1;
-        assert!(active.end <= active.bytes, "an admitted record fits its file");
-        let end = size_u32(active.end);
-        let file = active.file;
-        self.queue_bytes += commit.bytes.len();
-        self.queue.push_back(commit);
-        self.file_mut(file).data_end = end;
     }
 
     /// Rolls over to the next segment to make space for a record of `bytes` bytes.

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::contract::version;
-use crate::disk::{Faults, SimulatedDisk};
+use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk};
+use crate::file::format::COMMIT_HEADER_BYTES;
+use crate::file::index::Location;
 
 const SEGMENT_BYTES: usize = 256 << 10;
 /// Time between two event loop iterations.

@@ -8,8 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gridkv_cluster::model::mutation;
-use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::model::token::hidden::is_lane;
+use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{
     Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
@@ -23,8 +22,7 @@ use super::format::{
     read_toc, read_trailer, toc_bytes,
 };
 use super::index::Location;
-use super::log::FileMeta;
-use super::log::FileState;
+use super::log::{FileMeta, FileState};
 use super::recovery::inventory::read;
 use super::recovery::scan::{Scan, scan, scan_records};
 use super::recovery::{RecoveryOptions, RecoveryReport};
@@ -204,7 +202,7 @@ pub fn check_shard(
         damages: recovered.damages,
         version_max: store.log.version_max,
         key_count: totals.key_count - totals.hidden_count,
-        payload_bytes: totals.payload_bytes,
+        payload_bytes: store.stats().payload_bytes,
         live_bytes: stats.live_bytes,
         disk_bytes: stats.disk_bytes,
         record_count: 0,
@@ -392,7 +390,8 @@ impl<D: Disk> FileStorage<D> {
             let location = Location { file, offset };
             let stored = self.index.find(self.key_id(token, record.mutation.key));
             if stored.is_some_and(|stored| stored.location == location && !stored.is_tombstone) {
-                result = visit(&record.mutation);
+                let dirty = self.dirty.get(token, record.mutation.key);
+                result = visit(&dirty.map_or(record.mutation, |it| it.record().mutation(&it.key)));
             }
         });
         result

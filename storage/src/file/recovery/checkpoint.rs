@@ -133,7 +133,7 @@ fn apply_file_entry(entry: &[u8], files: &mut [Option<FileMeta>]) -> Option<()> 
     Some(())
 }
 
-fn encode_head_entry(key: HeadKey, meta: &HeadMeta) -> impl Iterator<Item = u8> {
+fn encode_head_entry(key: HeadKey, meta: HeadMeta) -> impl Iterator<Item = u8> {
     let Location { file, offset } = meta.location;
     [u32::from(key.part) << 16 | u32::from(key.slot.number()), file.0, offset, meta.payload_bytes]
         .into_iter()
@@ -260,7 +260,10 @@ impl<D: Disk> FileStorage<D> {
         let is_closed = |it: &FileMeta| {
             matches!(it.state, FileState::Sealed | FileState::Free | FileState::Spare)
         };
-        if !self.log.files.iter().flatten().all(is_closed) || self.log.has_failed() {
+        if !self.log.files.iter().flatten().all(is_closed)
+            || self.log.has_failed()
+            || self.dirty.len() > 0
+        {
             return;
         }
         if let Err(error) = self.try_write_checkpoint() {
@@ -283,7 +286,7 @@ impl<D: Disk> FileStorage<D> {
                 file_count += 1;
             }
         }
-        entries.extend(self.heads.iter().flat_map(|(key, meta)| encode_head_entry(*key, meta)));
+        entries.extend(self.heads.iter().flat_map(|(key, meta)| encode_head_entry(key, meta)));
         let body_bytes = entries.len() as u64 + self.index.dump_bytes();
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
@@ -297,7 +300,8 @@ impl<D: Disk> FileStorage<D> {
         let header = Header {
             segment_max,
             file_count,
-            head_count: u32::try_from(self.heads.len()).expect("there are fewer keys of heads"),
+            head_count: u32::try_from(self.heads.iter().count())
+                .expect("there are fewer keys of heads"),
             version_max: self.log.version_max,
             floor: self.floor,
             body_bytes,

@@ -3,7 +3,7 @@
 //! 1. A file's header identifies its segment, and its last block shows whether it is sealed.
 //! 2. Segments are read in order: only the table of contents of sealed segments, and all data of
 //!    the one or two unsealed ones.
-//! 3. The newest record of each key goes into the index. Older records are dead.
+//! 3. The newest image or tombstone of each key goes into the index, and later deltas are applied.
 //! 4. A new segment is started. The recovered segments are not appended to.
 //!
 //! # Torn writes and corruption
@@ -18,6 +18,7 @@
 //! end, and examines only the WAL after it for torn writes.
 
 mod checkpoint;
+mod deltas;
 pub(crate) mod inventory;
 pub(crate) mod read_ahead;
 mod rollback;
@@ -119,17 +120,18 @@ impl<D: Disk> FileStorage<D> {
             checkpoint::load(&mut disk, bytes, &mut files, segment_max, token_key_id)
         });
         let recovered = RecoveredWal { files, segment_max, version_max, floor };
-        let segment_bytes = file_options.segment_bytes as usize;
-        let mut log =
-            Wal::new(disk, segment_bytes, file_options.durability, recovered, token_key_id);
+        let (bytes, durability) = (file_options.segment_bytes as usize, file_options.durability);
+        let mut log = Wal::new(disk, bytes, durability, recovered, token_key_id);
         log.set_shared_space(file_options.space);
         log.pending_free = inventory.torn_files;
         let mut store = Self {
             log,
             index: Index::new(),
-            heads: HeadIndex::new(),
+            heads: HeadIndex::default(),
             recovered_heads: Vec::new(),
             cache: MemoryStorage::new_cache(options, file_options.cache_bytes_max),
+            dirty: Default::default(),
+            deltas: Default::default(),
             reads: Reads::default(),
             scan_reads: ScanReads::default(),
             compaction: Compaction::default(),
@@ -170,10 +172,14 @@ impl<D: Disk> FileStorage<D> {
         if !recovery.is_offline {
             store.load_heads(&mut report.damages)?;
         }
-        store.damaged_count = report.damages.len() as u64;
-        store.lost_count = report.damages.iter().filter(|it| it.loses_records()).count() as u64;
+        store.count_damages(&report.damages);
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         Ok((store, report))
+    }
+
+    fn count_damages(&mut self, damages: &[Damage]) {
+        self.damaged_count = (damages.len() + self.damaged_locations.len()) as u64;
+        self.lost_count = damages.iter().filter(|it| it.loses_records()).count() as u64;
     }
 
     fn load_checkpoint(&mut self, loaded: Checkpoint, report: RecoveryReport) -> RecoveryReport {
@@ -243,6 +249,9 @@ struct Recovery<'a, D> {
     is_truncated: bool,
     /// Records that are not in the index yet.
     batch: LoadBatch,
+    /// The deltas that no record in the index supersedes, and their number after the last merge.
+    deltas: Vec<(KeyId, RecordMeta)>,
+    merged_delta_count: usize,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
@@ -260,6 +269,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             durable_ends: BTreeMap::new(),
             is_truncated: false,
             batch: LoadBatch::with_capacity(0),
+            deltas: Vec::new(),
+            merged_delta_count: 0,
         }
     }
 
@@ -298,6 +309,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
             self.log_progress(done);
         }
         self.merge_batch();
+        self.drop_cleared_deltas();
+        self.store.recover_deltas(std::mem::take(&mut self.deltas))?;
         self.finish();
         Ok(self.report)
     }
@@ -467,11 +480,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut count = 0;
         for entry in entries {
             count += 1;
-            if let Some((key_id, meta)) = self.replay_entry(segment.file, segment.id, &entry) {
-                self.batch.add(key_id, &meta);
+            match self.replay_entry(segment.file, segment.id, &entry) {
+                Some(delta) if entry.kind == Kind::Delta => self.deltas.push(delta),
+                Some((key_id, meta)) => self.batch.add(key_id, &meta),
+                None => {}
             }
         }
-        if self.batch.len() >= BATCH_LEN_MAX {
+        if self.batch.len() + self.deltas.len() - self.merged_delta_count >= BATCH_LEN_MAX {
             self.merge_batch();
         }
         self.report.record_count += count;
@@ -582,20 +597,13 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if !entry.kind.has_key() {
             return None;
         }
-        if entry.version <= self.cleared || !store.range.contains(entry.token) {
+        // A cleared image may be the base of a later delta, so the clear is applied at the end.
+        if !store.range.contains(entry.token) {
             return None;
         }
         let position = store.range.position(entry.token);
         let key_id = KeyId { position, fingerprint: entry.fingerprint };
-        let meta = RecordMeta {
-            location: Location { file, offset: entry.offset },
-            version: entry.version,
-            expires_at: entry.expires_at,
-            payload_bytes: entry.payload_bytes,
-            is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Expired),
-            is_hidden: entry.is_hidden,
-        };
-        Some((key_id, meta))
+        Some((key_id, entry_meta(file, entry)))
     }
 
     /// Merges the batched records into the index, keeping the newest record of each key.
@@ -608,6 +616,19 @@ impl<'a, D: Disk> Recovery<'a, D> {
         });
         store.index = index;
         assert_eq!(self.batch.len(), 0, "the merge drains the batch");
+        self.deltas.retain(|(key_id, it)| {
+            store.index.find(*key_id).is_none_or(|newest| newest.version < it.version)
+        });
+        self.merged_delta_count = self.deltas.len();
+    }
+
+    /// Drops the chains that a clear has ended. Compaction may have removed parts of them.
+    fn drop_cleared_deltas(&mut self) {
+        if self.cleared > Version::ZERO {
+            let later = self.deltas.iter().filter(|(_, it)| it.version > self.cleared);
+            let surviving: BTreeSet<KeyId> = later.map(|it| it.0).collect();
+            self.deltas.retain(|it| surviving.contains(&it.0));
+        }
     }
 
     /// Applies the latest clear, drops tombstones if the store keeps none, and sets the floor.
@@ -621,6 +642,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             live.iter().for_each(|meta| store.add_live_bytes(meta));
         }
         store.add_live_head_bytes();
+        store.add_live_delta_bytes();
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
             store.index.scan(0, u64::MAX, usize::MAX, &mut |key_id, meta| {
@@ -638,6 +660,18 @@ impl<'a, D: Disk> Recovery<'a, D> {
         // may be corrupt, or was not durable when those segments began.
         store.cleared = self.cleared;
         store.log.floor = store.floor;
+    }
+}
+
+#[inline(always)]
+fn entry_meta(file: FileId, entry: &TocEntry) -> RecordMeta {
+    RecordMeta {
+        location: Location { file, offset: entry.offset },
+        version: entry.version,
+        expires_at: entry.expires_at,
+        payload_bytes: entry.payload_bytes,
+        is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Expired),
+        is_hidden: entry.is_hidden,
     }
 }
 

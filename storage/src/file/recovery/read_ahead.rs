@@ -11,6 +11,7 @@ use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 const IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// A part of a file. Offset and length are multiples of the block size.
+#[derive(Clone, Copy)]
 pub(crate) struct ByteRange {
     pub(crate) file: FileId,
     pub(crate) offset: u64,

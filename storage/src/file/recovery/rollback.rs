@@ -8,58 +8,74 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
 
+use gridkv_cluster::model::mutation;
 use gridkv_cluster::{Mutation, Timestamp, Token, Version};
 
+use super::deltas::rebuild;
+use super::entry_meta;
 use super::inventory::read;
 use super::scan::scan;
 use crate::backend::Error;
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::file::format::{
-    DATA_START, HeaderBlock, Kind, LogLocation, TocEntry, parse_header, read_record, read_toc,
-    read_trailer, record_bytes_max, toc_bytes,
+    DATA_START, HeaderBlock, Kind, LogLocation, TocEntry, parse_header, read_toc, read_trailer,
+    toc_bytes,
 };
+use crate::file::index::{KeyId, RecordMeta};
 use crate::file::log::{FileMeta, FileState, Priority};
 use crate::file::{FileStorage, RecoveryError};
 
-/// A record and its file.
-type Found = (FileId, TocEntry);
+/// A key that was written at an undone timestamp.
+struct Undone {
+    token: Token,
+    /// One of those writes.
+    write: RecordMeta,
+    /// The last image or tombstone before them, and the deltas in between.
+    base: Option<RecordMeta>,
+    deltas: BTreeMap<Version, RecordMeta>,
+}
 
 impl<D: Disk> FileStorage<D> {
     /// See [`Log::roll_back`](crate::Log::roll_back).
     pub(in crate::file) fn undo(&mut self, undone: &RangeInclusive<Timestamp>) -> io::Result<()> {
-        for (write, previous) in self.find_undone(undone).map_err(io::Error::other)? {
-            let (file, entry) = previous.unwrap_or(write);
-            let from = entry.offset as usize / BLOCK_BYTES * BLOCK_BYTES;
-            let end = entry.offset as usize + record_bytes_max(entry.payload_bytes as usize);
-            let FileMeta { id, bytes: file_bytes, .. } = *self.log.file(file);
-            let len = end.next_multiple_of(BLOCK_BYTES).min(file_bytes as usize) - from;
-            let bytes =
-                read(&mut self.log.disk, file, from as u64, len).map_err(io::Error::other)?;
-            let Some(record) = read_record(id, &bytes[entry.offset as usize - from..]) else {
-                tracing::error!(directory = %self.directory, "cannot roll back to a damaged record");
-                continue;
-            };
+        for Undone { token, write, base, deltas } in
+            self.find_undone(undone).map_err(io::Error::other)?
+        {
+            let records = deltas.values().copied().chain([base.unwrap_or(write)]).collect();
+            let archives = self.read_archives(records).map_err(io::Error::other)?;
+            // The hashes are computed from the key.
+            let unused = KeyId { position: 0, fingerprint: 0 };
+            let previous = base.and_then(|it| rebuild(unused, it, deltas.into_values(), &archives));
             let timestamp = Timestamp(self.log.version_max.timestamp.0 + 1);
             let version = Version { timestamp, ..Version::ZERO };
-            let mutation = match previous {
-                Some(_) => Mutation { version, ..record.mutation },
-                None => Mutation::new(record.mutation.key, None, version),
+            let written = archives.get(&write.location).and_then(|it| mutation::access(&it.1).ok());
+            let mutation = match (&previous, written) {
+                (Some(it), _) => Mutation { version, ..it.record().mutation(&it.key) },
+                (None, Some(written)) => Mutation::new(written.key, None, version),
+                (None, None) => {
+                    tracing::error!(directory = %self.directory, "cannot roll back to a damaged record");
+                    continue;
+                }
             };
-            self.append_blocking(entry.token, &mutation)?;
+            self.append_blocking(token, &mutation)?;
         }
         Ok(())
     }
 
-    /// Returns an undone write of each key, with the value that the key had before.
+    /// Returns the keys to undo. One that had no value before has no base.
     fn find_undone(
         &mut self,
         undone: &RangeInclusive<Timestamp>,
-    ) -> Result<Vec<(Found, Option<Found>)>, RecoveryError> {
+    ) -> Result<Vec<Undone>, RecoveryError> {
         let (mut keys, mut cleared) = (BTreeMap::new(), Version::ZERO);
         for file in self.segment_files() {
-            for entry in self.list_records(file)? {
+            for entry @ TocEntry { token, .. } in self.list_records(file)? {
                 if entry.kind.has_key() && undone.contains(&entry.version.timestamp) {
-                    keys.insert((entry.token, entry.fingerprint), ((file, entry), None));
+                    let (write, deltas) = (entry_meta(file, &entry), BTreeMap::new());
+                    keys.insert(
+                        (token, entry.fingerprint),
+                        Undone { token, write, base: None, deltas },
+                    );
                 }
             }
         }
@@ -70,16 +86,29 @@ impl<D: Disk> FileStorage<D> {
                     cleared = cleared.max(entry.version);
                 } else if entry.kind.has_key()
                     && entry.version.timestamp < *undone.start()
-                    && let Some((_, previous)) = keys.get_mut(&(entry.token, entry.fingerprint))
-                    && previous.is_none_or(|(_, it): Found| it.version <= entry.version)
+                    && let Some(key) = keys.get_mut(&(entry.token, entry.fingerprint))
+                    && key.base.is_none_or(|it| it.version <= entry.version)
                     && !self.purges.is_purged(entry.token, LogLocation::new(id, entry.offset))
                 {
-                    *previous = Some((file, entry));
+                    if entry.kind == Kind::Delta {
+                        key.deltas.insert(entry.version, entry_meta(file, &entry));
+                    } else {
+                        key.base = Some(entry_meta(file, &entry));
+                    }
+                    let base = key.base.map(|it| it.version);
+                    while let Some(oldest) =
+                        key.deltas.first_entry().filter(|it| Some(*it.key()) <= base)
+                    {
+                        oldest.remove();
+                    }
                 }
             }
         }
-        let is_value = |(_, it): &Found| it.kind == Kind::Value && it.version > cleared;
-        Ok(keys.into_values().map(|(write, previous)| (write, previous.filter(is_value))).collect())
+        for Undone { base, deltas, .. } in keys.values_mut() {
+            let last = deltas.last_key_value().map(|it| *it.0);
+            base.take_if(|it| it.is_tombstone || last.unwrap_or(it.version) <= cleared);
+        }
+        Ok(keys.into_values().collect())
     }
 
     /// Returns the table of contents of a segment. Without a usable one, the segment is scanned.

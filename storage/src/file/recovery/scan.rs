@@ -149,7 +149,7 @@ pub(crate) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
     let (token, fingerprint) = match record.header.kind {
         // The WAL never writes a malformed purge key. If one occurs, purge as little as possible.
         Kind::Purge => Purge::read_key(mutation.key).unwrap_or((Token::MAX, 0)),
-        Kind::Value | Kind::Tombstone | Kind::Expired => {
+        Kind::Value | Kind::Delta | Kind::Tombstone | Kind::Expired => {
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }
         // With a malformed key, the record is reported as corrupt when the heads are loaded.
@@ -165,10 +165,7 @@ pub(crate) fn toc_entry(record: &Record<'_>, offset: usize, token_key: &TokenKey
         expires_at: mutation.expires_at,
         kind: record.header.kind,
         // Entries of values have no space for an origin, and values shadow no other record.
-        origin: match record.header.kind {
-            Kind::Value | Kind::Expired => SegmentId(0),
-            _ => record.header.origin,
-        },
+        origin: if record.header.kind.has_expiry() { SegmentId(0) } else { record.header.origin },
         offset: size_u32(offset),
         payload_bytes: size_u32(payload_bytes(mutation)),
     }

@@ -38,7 +38,9 @@ use self::chunk::{Chunk, ChunkRecord};
 pub(super) use self::window::ScanMode;
 use self::window::{PendingRead, ScanWindow};
 use super::FileStorage;
-use super::format::{RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max};
+use super::format::{
+    Kind, RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max,
+};
 use super::index::{KeyId, RecordMeta};
 use super::replication::ScanItem;
 use crate::backend::{ReadError, Ticket};
@@ -346,7 +348,10 @@ impl<D: Disk> FileStorage<D> {
             };
             let wanted =
                 ChunkRecord { item_index: item, key_id, meta, needed_bytes: bytes, needs_value };
-            if let Some(staged) = self.log.staged(meta.location) {
+            if let Some(dirty) = self.dirty_record(key_id) {
+                let value = needs_value.then_some(&dirty.value[..]);
+                window.put(item, &Mutation { value, ..dirty.record().mutation(&dirty.key) });
+            } else if let Some(staged) = self.log.staged(meta.location) {
                 let segment = self.log.file(meta.location.file).id;
                 self.extract(window, segment, &wanted, staged);
             } else if let Some(chunk) = &mut chunk {
@@ -375,7 +380,8 @@ impl<D: Disk> FileStorage<D> {
     ) -> bool {
         let version = wanted.meta.version;
         let record = if wanted.needs_value {
-            read_record(segment, bytes).map(|it| it.mutation).filter(|it| it.version == version)
+            let record = read_record(segment, bytes).filter(|it| it.header.kind != Kind::Delta);
+            record.map(|it| it.mutation).filter(|it| it.version == version)
         } else {
             read_key(bytes).map(|key| Mutation::new(key, None, version))
         };
@@ -427,7 +433,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
     fn read_error(&mut self, wanted: &ChunkRecord, result: &io::Result<()>) -> Option<ReadError> {
-        self.index.find(wanted.key_id).filter(|it| it.location == wanted.meta.location)?;
+        self.index.find(wanted.key_id).filter(|it| *it == wanted.meta)?;
         if let Err(error) = result {
             return Some(self.report_read_error(wanted.meta.location, error));
         }

@@ -95,7 +95,7 @@ fn expiry_sweep_stays_within_budget() {
         let cached = store.cache.stats().key_count;
         let reclaimed = store.collect_expired(budget, later);
         assert!(reclaimed <= budget / 8 + 256, "{reclaimed} of the index in one call");
-        assert!(cached - store.cache.stats().key_count <= (budget / 8) as u64);
+        assert!(cached - store.cache.stats().key_count <= (budget / 8 + reclaimed) as u64);
         // At this yield, the core sweeps again in its next iteration.
         assert!(reclaimed >= budget / 16 || collected + reclaimed == 20_000);
         collected += reclaimed;

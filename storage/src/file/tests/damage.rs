@@ -341,7 +341,7 @@ fn file_of_another_format_is_refused() {
     disk.crash();
     HEADER_OFFSETS.into_iter().for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
     let expected =
-        "has format 9, but this version reads formats 3 to 7: use the version that wrote it";
+        "has format 9, but this version reads formats 3 to 8: use the version that wrote it";
     assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 

@@ -28,6 +28,7 @@ const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
 const SLOT: Slot = Slot::new(300).unwrap();
 /// Older fixtures have a promise record in place of the head.
 const FIRST_FORMAT_WITH_HEADS: u32 = 6;
+const FIRST_FORMAT_WITH_DELTAS: u32 = 8;
 
 fn fixture_path(format: u32) -> PathBuf {
     let name = format!("tests/fixtures/format-{format}.txt");
@@ -38,9 +39,13 @@ fn long_key() -> Vec<u8> {
     (0..1_500_u32).map(|number| (number % 251) as u8).collect()
 }
 
+fn edited_value() -> Vec<u8> {
+    [&[0xa5; 1_000][..], b"inserted", &[0xa5; 2_000]].concat()
+}
+
 /// Creates a directory with one sealed and one unsealed segment.
 fn write_directory() -> SimulatedDisk {
-    let (mut fx, disk) = Fixture::new(1);
+    let (mut fx, disk) = Fixture::with_options(1, file_options(SEGMENT_BYTES, 1 << 20));
     fx.set(b"cleared", b"gone");
     fx.commit();
     let cleared = contract::version(2);
@@ -62,6 +67,7 @@ fn write_directory() -> SimulatedDisk {
     fx.commit();
     fx.delete(b"deleted");
     fx.set(b"unsealed", b"in the last segment");
+    fx.set(&long_key(), &edited_value());
     fx.commit();
     while fx.store.log.file(FileId(0)).state != FileState::Sealed {
         fx.tick();
@@ -136,11 +142,15 @@ fn fixtures_of_all_formats_are_read() {
 
 fn read_fixture(format: u32) {
     let mut fx = Fixture::open(fixture(format), small_options());
+    let delta_count = u64::from(format >= FIRST_FORMAT_WITH_DELTAS);
+    assert_eq!(fx.store.dirty.links().count() as u64, delta_count);
+    let (long_value, long_version) =
+        if delta_count > 0 { (edited_value(), 12) } else { (vec![0xa5; 3_000], 7) };
     let expected = RecoveryReport {
         has_checkpoint: false,
         segment_count: 2,
         scanned_count: 1,
-        record_count: 12,
+        record_count: 12 + delta_count,
         torn_bytes: 0,
         damages: Vec::new(),
     };
@@ -150,7 +160,7 @@ fn read_fixture(format: u32) {
     let records: [Expected<'_>; 6] = [
         (b"value", b"kept", 3, None),
         (b"expiring", b"for an hour", 6, Some(expires_at)),
-        (&long_key, &[0xa5; 3_000], 7, None),
+        (&long_key, &long_value, long_version, None),
         (b"overwritten", b"after", 8, None),
         (b"empty", b"", 9, None),
         (b"unsealed", b"in the last segment", 11, None),
@@ -165,7 +175,7 @@ fn read_fixture(format: u32) {
     }
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));
     fx.assert_contents(&model.into());
-    assert_eq!(fx.store.version_max(), contract::version(11));
+    assert_eq!(fx.store.version_max(), contract::version(11 + delta_count));
     let head = (format >= FIRST_FORMAT_WITH_HEADS).then(|| (SLOT.into(), b"head".to_vec()));
     assert_eq!(fx.store.take_heads(), head.as_slice());
     fx.now = expires_at;

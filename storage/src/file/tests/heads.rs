@@ -30,8 +30,9 @@ fn with_heads() -> (Fixture, SimulatedDisk) {
 fn heads_survive_compaction_clears_and_restarts() {
     let (mut fx, disk) = with_heads();
     for round in 0..6 {
-        let segment =
-            |fx: &Fixture| fx.store.log.file(fx.store.heads[&KEPT.into()].location.file).id;
+        let segment = |fx: &Fixture| {
+            fx.store.log.file(fx.store.heads.get(KEPT.into()).unwrap().location.file).id
+        };
         let before = segment(&fx);
         overwrite(&mut fx, &disk);
         fx.store.clear(fx.store.version_max()).unwrap();
@@ -63,7 +64,7 @@ fn heads_survive_another_token_key() {
 fn damaged_head_is_reported_until_replaced() {
     for is_compacted in [false, true] {
         let (mut fx, disk) = with_heads();
-        let Location { file, offset } = fx.store.heads[&KEPT.into()].location;
+        let Location { file, offset } = fx.store.heads.get(KEPT.into()).unwrap().location;
         // Live data keeps compaction away from the file.
         fx.set(b"large", &[7; 40_000]);
         fx.store.close();

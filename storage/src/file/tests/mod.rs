@@ -4,6 +4,7 @@ mod bounds;
 mod commits;
 mod compaction;
 mod damage;
+mod deltas;
 mod disk_full;
 mod eviction;
 mod faults;

@@ -416,7 +416,7 @@ fn observer_learns_of_every_change() {
         fixture.run_until_idle();
         fixture.shard.apply(token, &write(1).with_expiry(Some(START)), START).unwrap();
         let (sender, events) = crossbeam_channel::unbounded();
-        fixture.shard.set_observer(std::rc::Rc::new(move |_| sender.send(()).unwrap()));
+        fixture.shard.set_observer(Rc::new(move |_| sender.send(()).unwrap()));
         change(&mut fixture, token, write(2));
         assert_eq!(events.len(), 1);
     }

@@ -6,17 +6,16 @@
 use super::sets::Scores;
 use super::*;
 use crate::root::Kind;
-use crate::types::btree::PRELOAD_KEY_COUNT;
 use crate::types::btree::open::collection_kind;
-use crate::types::{Members, Set, SortedSet};
+use crate::types::{Members, Set, SortedSet, Strings};
 
 /// The operation, as a parameter of a handler.
 pub(crate) const UNION: u8 = 0;
 pub(crate) const INTERSECTION: u8 = 1;
 pub(crate) const DIFFERENCE: u8 = 2;
 
-/// The number of members that a count examines at a time.
-const COUNT_STEP: u64 = 1_024;
+/// The number of members that are looked up together.
+const STEP_COUNT: u64 = 1_024;
 
 /// A member and its score.
 type Scored = (Vec<u8>, f64);
@@ -97,50 +96,64 @@ impl<'a> Operation<'a> {
         Ok(())
     }
 
-    fn load(
-        &mut self,
-        scope: &mut TxnScope<'_>,
-        index: usize,
-        positions: Range<u64>,
-        out: &mut Vec<Scored>,
-    ) -> Result {
+    fn load(&mut self, scope: &mut TxnScope<'_>, index: usize, out: &mut Vec<Scored>) -> Result {
         let Input { key, kind, weight, .. } = self.inputs[index];
         let mut collect = collector(out, &mut self.quota);
         Members::read(&mut *scope.view, key, kind, |members| {
-            members.for_each(positions, |member, score| collect(member, or_zero(score * weight)))
+            members.for_each(0..u64::MAX, |member, score| collect(member, or_zero(score * weight)))
         })
     }
 
-    /// Returns the members at `positions` of the first input that are in the intersection or difference.
-    fn filter(&mut self, scope: &mut TxnScope<'_>, positions: Range<u64>) -> Result<Vec<Scored>> {
-        let mut result = Vec::new();
-        self.load(scope, 0, positions, &mut result)?;
-        for &Input { key, kind, weight, .. } in &self.inputs[1..] {
-            Members::read(&mut *scope.view, key, kind, |members| -> Result {
-                let mut rest = std::mem::take(&mut result).into_iter();
-                for index in 0.. {
-                    if index % PRELOAD_KEY_COUNT == 0 {
-                        members.preload(
-                            rest.as_slice().iter().take(PRELOAD_KEY_COUNT).map(|it| &it.0),
-                        )?;
-                    }
-                    let Some((member, score)) = rest.next() else { break };
-                    self.quota.charge(&member)?;
-                    match (self.operator, members.score(&member)?) {
-                        (INTERSECTION, Some(other)) => {
-                            result.push((member, (self.aggregate)(score, other * weight)));
-                        }
-                        (DIFFERENCE, None) => result.push((member, score)),
-                        _ => {}
-                    }
-                }
-                Ok(())
+    /// Passes the members of the intersection or difference to `keep`, until that returns false.
+    fn filter(
+        &self,
+        scope: &mut TxnScope<'_>,
+        mut keep: impl FnMut(&[u8], f64) -> Result<bool>,
+    ) -> Result {
+        let Input { key, kind, weight, len } = self.inputs[0];
+        for start in (0..len).step_by(STEP_COUNT as usize) {
+            let count = (len - start).min(STEP_COUNT) as usize;
+            let (mut members, mut kept) =
+                (Strings::with_capacity(count), Vec::with_capacity(count));
+            let mut quota = scope.view.quota();
+            Members::read(&mut *scope.view, key, kind, |it| {
+                it.for_each(start..start + STEP_COUNT, |member, score| -> Result {
+                    quota.charge(member)?;
+                    members.push_with(|out| out.extend_from_slice(member));
+                    kept.push((kept.len(), or_zero(score * weight)));
+                    Ok(())
+                })
             })?;
+            for &Input { key, kind, weight, .. } in &self.inputs[1..] {
+                let (mut scores, names) =
+                    (vec![None; kept.len()], kept.iter().map(|it| members.get(it.0)));
+                Members::read(&mut *scope.view, key, kind, |it| {
+                    it.find_all(names, |index, score| scores[index] = Some(score * weight))
+                })?;
+                let mut scores = scores.into_iter();
+                kept.retain_mut(|(_, score)| {
+                    let other = scores.next().flatten();
+                    *score = other.map_or(*score, |other| (self.aggregate)(*score, other));
+                    other.is_some() == (self.operator == INTERSECTION)
+                });
+            }
+            for (index, score) in kept {
+                if !keep(members.get(index), score)? {
+                    return Ok(());
+                }
+            }
         }
-        Ok(result)
+        Ok(())
     }
 
     /// Returns the result, ordered by score and name.
+    fn sorted(self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
+        let mut result = self.run(scope)?;
+        result.iter_mut().for_each(|(_, score)| *score += 0.0);
+        sort_by(&mut result, |a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
+        Ok(result)
+    }
+
     fn run(mut self, scope: &mut TxnScope<'_>) -> Result<Vec<Scored>> {
         let mut quota = scope.view.quota();
         if self.operator != DIFFERENCE {
@@ -152,8 +165,7 @@ impl<'a> Operation<'a> {
             let len: u64 = self.inputs.iter().map(|input| input.len).sum();
             quota.charge_count(len)?;
             result.reserve(len as usize);
-            (0..self.inputs.len())
-                .try_for_each(|it| self.load(scope, it, 0..u64::MAX, &mut result))?;
+            (0..self.inputs.len()).try_for_each(|it| self.load(scope, it, &mut result))?;
             sort_by(&mut result, |a, b| a.0.cmp(&b.0));
             result.dedup_by(|next, kept| {
                 checkpoint();
@@ -164,23 +176,21 @@ impl<'a> Operation<'a> {
                 is_same
             });
         } else {
-            result = self.filter(scope, 0..u64::MAX)?;
+            let mut collect = collector(&mut result, &mut quota);
+            self.filter(scope, |member, score| collect(member, score).map(|()| true))?;
         }
-        result.iter_mut().for_each(|(_, score)| *score += 0.0);
-        sort_by(&mut result, |a, b| a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0)));
         Ok(result)
     }
 
     /// Returns the size of the intersection, up to `limit`.
     fn count(mut self, scope: &mut TxnScope<'_>, limit: u64) -> Result<u64> {
         self.inputs.sort_by_key(|input| input.len);
-        let (mut count, mut start) = (0, 0);
-        while count < limit && start < self.inputs[0].len {
-            let end = start.saturating_add(COUNT_STEP);
-            count += self.filter(scope, start..end)?.len() as u64;
-            start = end;
-        }
-        Ok(count.min(limit))
+        let mut count = 0;
+        self.filter(scope, |_, _| {
+            count += 1;
+            Ok(count < limit)
+        })?;
+        Ok(count)
     }
 }
 
@@ -225,7 +235,7 @@ pub(crate) fn sorted_sets<const OPERATOR: u8>(
             option => operation.parse_option(option, &mut options)?,
         }
     }
-    let result = operation.run(scope)?;
+    let result = operation.sorted(scope)?;
     scores.write_header(reply, result.len() as u64);
     let mut write = scores.writer(scope.view.quota(), reply);
     paced(result).try_for_each(|(member, score)| write(&member, score))
@@ -242,7 +252,7 @@ pub(crate) fn store_sorted_sets<const OPERATOR: u8>(
     while let Some(option) = options.keyword() {
         operation.parse_option(&option, &mut options)?;
     }
-    let result = operation.run(scope)?;
+    let result = operation.sorted(scope)?;
     store_scored(scope, args[1], result, reply)
 }
 

@@ -1,20 +1,34 @@
 //! HyperLogLog commands.
 
+use std::cell::RefCell;
+
+use xxhash_rust::xxh3::xxh3_128;
+
 use super::*;
 use crate::exec::KeyCall;
 use crate::types::{HyperLogLog, InvalidSketch};
 
 /// The approximate work of merging a sketch.
-const SKETCH_WORK: usize = 32 << 10;
+const SKETCH_WORK: usize = 8 << 10;
+
+thread_local! {
+    /// Recent counts by the hash of their sketch. Valkey stores the count in the value instead, which
+    /// would make `PFCOUNT` a write.
+    static COUNTS: RefCell<Vec<(u128, i64)>> = RefCell::new(vec![(0, 0); 256]);
+}
+
+fn decode(value: &[u8]) -> Result<HyperLogLog> {
+    HyperLogLog::decode(value).map_err(|invalid| {
+        Failure::text(match invalid {
+            InvalidSketch::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
+            InvalidSketch::Registers => "INVALIDOBJ Corrupted HLL object detected",
+        })
+    })
+}
 
 /// Returns the sketch under a key, with the key's expiry.
 fn load(view: &mut View, key: Key<'_>) -> Result<Option<(HyperLogLog, Option<WallTime>)>> {
-    let Some(record) = view.read(key)? else { return Ok(None) };
-    let sketch = HyperLogLog::decode(record.value).map_err(|invalid| match invalid {
-        InvalidSketch::Header => "WRONGTYPE Key is not a valid HyperLogLog string value.",
-        InvalidSketch::Registers => "INVALIDOBJ Corrupted HLL object detected",
-    });
-    Ok(Some((sketch.map_err(Failure::text)?, record.expires_at)))
+    view.read(key)?.map(|record| Ok((decode(record.value)?, record.expires_at))).transpose()
 }
 
 /// Returns the union of the sketches under `keys`, with the expiry of the first key.
@@ -49,7 +63,22 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `PFCOUNT key [key ...]`
 pub(crate) fn count(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    union(scope, &args[1..]).map(|(sketch, _)| reply.integer(sketch.count()))
+    let [_, key] = args else {
+        return union(scope, &args[1..]).map(|(sketch, _)| reply.integer(sketch.count()));
+    };
+    let (view, key) = locate(scope, key);
+    let count = view.read(key)?.map_or(Ok(0), |record| -> Result<i64> {
+        let hash = xxh3_128(record.value);
+        COUNTS.with_borrow_mut(|counts| {
+            let entry = &mut counts[usize::from(hash.to_le_bytes()[0])];
+            if entry.0 != hash {
+                *entry = (hash, decode(record.value)?.count());
+            }
+            Ok(entry.1)
+        })
+    })?;
+    reply.integer(count);
+    Ok(())
 }
 
 /// `PFMERGE destination [source ...]`

@@ -1,11 +1,13 @@
 //! Records as commands see them: optionally filtered by type, with the expiry of the key itself.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use gridkv_cluster::{Mutation, NodeId, Token, TokenKey, ValueType, Version, WallTime};
 use gridkv_storage::{Patch, Record};
+use smallvec::SmallVec;
 
 use super::task_reads::Usage;
 use super::{Overlay, Source, View};
@@ -120,26 +122,78 @@ impl View {
         self.source.store().apply(token, mutation, self.role)
     }
 
-    /// Returns true if [`Self::patch`] may be called.
+    /// Returns true if the store is in memory, and [`Self::patch`] can succeed.
     #[inline]
-    pub(crate) fn may_patch(&self) -> bool {
+    pub(crate) fn may_patch_freely(&self) -> bool {
         self.overlay.is_none() && self.shard().is_some_and(|it| !it.has_log)
     }
 
-    /// Changes a value in place. Returns false if the store needs a newly written value instead.
-    pub(crate) fn patch(
+    /// Changes a value in place, under a new version. Returns false if it must be written instead.
+    pub(crate) fn patch(&mut self, key: Key<'_>, patch: Patch<'_>) -> bool {
+        if self.overlay.is_some() {
+            return false;
+        }
+        let store = self.store();
+        let Shard { clock, now, .. } = &mut store.shard;
+        let (version, now) = (clock.tick(*now), *now);
+        let is_patched = store.shard.check_condemned().is_ok()
+            && store.shard.replica.patch(key.token, key.bytes, Patch { version, ..patch }, now);
+        if is_patched {
+            store.on_write();
+        }
+        is_patched
+    }
+
+    /// Passes the string under `key`, or an empty one, to a function that reads only a little of it.
+    #[inline]
+    pub(crate) fn read_part<T>(
         &mut self,
         key: Key<'_>,
-        value_len: usize,
-        apply: &dyn Fn(&mut [u8]),
-    ) -> bool {
-        let Shard { replica, clock, now, .. } = &mut self.store().shard;
-        replica.patch(
-            key.token,
-            key.bytes,
-            Patch { version: clock.tick(*now), value_len, apply },
-            *now,
-        )
+        read: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T> {
+        let value = self.read(key)?.map_or(&[][..], |record| record.value);
+        let (len, result) = (value.len(), read(value));
+        self.budget.refund(len);
+        Ok(result)
+    }
+
+    /// Pads a string with zeros to at least `len` bytes, and puts bytes at ascending offsets within it.
+    /// Keeps the expiry. The cost is that of the edits, except that a transaction copies the value once.
+    pub(crate) fn overwrite(
+        &mut self,
+        key: Key<'_>,
+        len: usize,
+        edits: &[(usize, &[u8])],
+    ) -> Result<()> {
+        let apply = |value: &mut [u8]| {
+            edits.iter().for_each(|(at, bytes)| value[*at..][..bytes.len()].copy_from_slice(bytes));
+        };
+        let max_bytes = self.value_bytes_max();
+        if len > max_bytes {
+            return Err(Error::ValueTooLarge { bytes: len, max_bytes });
+        }
+        key.check_writable()?;
+        if let Some(Record { value, version, expires_at, .. }) = require_string(self.peek(key)?)? {
+            let (old_len, value_len) = (value.len(), len.max(value.len()));
+            self.budget.refund(old_len);
+            let changed: SmallVec<[_; 2]> =
+                edits.iter().map(|(at, it)| *at..at + it.len()).collect();
+            let patch = Patch { version, value_len, expires_at, changed: &changed, apply: &apply };
+            if self.patch(key, patch) || self.edit_staged(key, len, edits) {
+                self.budget
+                    .add(value_len - old_len + changed.iter().map(Range::len).sum::<usize>());
+                self.on_long_value(value_len);
+                return Ok(());
+            }
+        }
+        self.with_scratch(|view, value| {
+            let current = view.peek(key)?;
+            let expires_at = current.and_then(|record| record.expires_at);
+            value.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
+            value.resize(len.max(value.len()), 0);
+            apply(value);
+            view.write(key, value, expires_at).map(drop)
+        })
     }
 
     /// Records the length of a value, by which sessions limit their pipelines.
@@ -252,15 +306,8 @@ impl View {
 
     /// Appends to the value of `key`, or sets it if there is none. Returns the new length.
     pub(crate) fn append_value(&mut self, key: Key<'_>, suffix: &[u8]) -> Result<usize> {
-        let max_bytes = self.value_bytes_max();
-        self.rewrite(key, |value, _| {
-            let bytes = value.len() + suffix.len();
-            if bytes > max_bytes {
-                return Err(Error::ValueTooLarge { bytes, max_bytes });
-            }
-            value.extend_from_slice(suffix);
-            Ok((true, bytes))
-        })
+        let len = self.read_part(key, <[u8]>::len)?;
+        self.overwrite(key, len + suffix.len(), &[(len, suffix)]).map(|()| len + suffix.len())
     }
 
     /// Rewrites a string, keeping its expiry. `change` receives a copy of the value and whether the

@@ -81,27 +81,32 @@ impl Collection<'_> {
     /// Finds the cell of `key`, or else the position for it. Returns true if it exists.
     pub(super) fn descend_to_key(&mut self, part: usize, key: &[u8]) -> Result<bool> {
         self.pager.start_search(self.source)?;
-        let (mut frame, prefix) = (part, key_prefix(key));
+        let mut frame = part;
         loop {
-            let is_inner = self.pager[frame].level() > 0;
-            let Range { start: mut low, end: mut high } =
-                self.pager[frame].narrow(usize::from(is_inner), prefix);
-            let mut is_found = false;
-            while low < high {
-                let middle = low.midpoint(high);
-                match self.compare(frame, middle, key)? {
-                    Ordering::Less => low = middle + 1,
-                    Ordering::Greater => high = middle,
-                    Ordering::Equal => (low, high, is_found) = (middle, middle, true),
-                }
-            }
-            let index = low - usize::from(is_inner && !is_found);
+            let (index, is_found) = self.search(frame, key)?;
             self.pager.path.push((frame, index));
-            if !is_inner {
+            if self.pager[frame].level() == 0 {
                 return Ok(is_found);
             }
             frame = self.load_child(frame, index)?;
         }
+    }
+
+    /// Returns the child for `key` in an inner node, or its position in a leaf and whether it is there.
+    #[inline(always)]
+    pub(super) fn search(&mut self, frame: usize, key: &[u8]) -> Result<(usize, bool)> {
+        let is_inner = self.pager[frame].level() > 0;
+        let Range { start: mut low, end: mut high } =
+            self.pager[frame].narrow(usize::from(is_inner), key_prefix(key));
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.compare(frame, middle, key)? {
+                Ordering::Less => low = middle + 1,
+                Ordering::Greater => high = middle,
+                Ordering::Equal => return Ok((middle, true)),
+            }
+        }
+        Ok((low - usize::from(is_inner), false))
     }
 
     /// Finds the cell with this rank in a part, or the position after the last cell.

@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use super::Collection;
 use super::node::{Cell, Node, intact};
 use crate::error::Result;
@@ -10,6 +12,8 @@ use crate::root::Link;
 
 /// A task reads longer overflow pages one at a time.
 const READ_AHEAD_PAGE_BYTES_MAX: u32 = 32 << 10;
+/// The approximate time of a search in one node, in nanoseconds.
+const LEAF_SEARCH_WORK: usize = 64;
 
 /// The order of a visit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +105,55 @@ impl Collection<'_> {
             if visit.is_done {
                 break;
             }
+        }
+        Ok(())
+    }
+
+    /// Calls `found` with the index and the value of each of the ascending `keys` that exists. Reads
+    /// each page once. Not for the first tree of a list or stream.
+    pub(crate) fn get_sorted(
+        &mut self,
+        tree: usize,
+        keys: &[&[u8]],
+        mut found: impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        self.find_in(tree, keys, 0..keys.len(), &mut found)
+    }
+
+    fn find_in(
+        &mut self,
+        frame: usize,
+        keys: &[&[u8]],
+        mut range: Range<usize>,
+        found: &mut impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let first_unused = self.pager.next_frame();
+        if self.pager[frame].level() == 0 {
+            self.source.charge(range.len() * LEAF_SEARCH_WORK)?;
+            for at in range {
+                if let (index, true) = self.search(frame, keys[at])? {
+                    found(at, self.field((frame, index), |it| it.value)?)?;
+                }
+                self.pager.release_from(first_unused);
+            }
+            return Ok(());
+        }
+        let mut children = SmallVec::<[_; 32]>::new();
+        while !range.is_empty() {
+            let (index, start) = (self.search(frame, keys[range.start])?.0, range.start);
+            let is_last = index + 1 == self.pager[frame].count();
+            let bound = self.field((frame, index + usize::from(!is_last)), |it| it.key)?;
+            let later = &keys[start + 1..range.end];
+            range.start += 1 + later.partition_point(|key| is_last || *key < bound);
+            children.push((index, start..range.start));
+        }
+        self.read_ahead(frame, 0..children.len(), |node, at| {
+            [node.child(children[at].0).ok(), None]
+        });
+        for (index, range) in children {
+            let child = self.load_child(frame, index)?;
+            self.find_in(child, keys, range, found)?;
+            self.pager.release_from(first_unused);
         }
         Ok(())
     }

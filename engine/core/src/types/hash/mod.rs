@@ -7,8 +7,8 @@ mod small;
 #[cfg(test)]
 mod tests;
 
-use gridkv_cluster::{ValueType, WallTime};
-use gridkv_storage::Record;
+use gridkv_cluster::{ValueType, Version, WallTime};
+use gridkv_storage::{Patch, Record};
 use smallvec::{SmallVec, smallvec};
 
 pub use self::edit::{Edit, Splice};
@@ -142,7 +142,7 @@ pub(crate) fn next_field_expiry(view: &mut View, key: Key<'_>) -> Result<Option<
 /// fields is deleted. Returns the absolute change in the number of live fields.
 pub(crate) fn edit_hash(view: &mut View, key: Key<'_>, edits: &mut Edits<'_>) -> Result<usize> {
     key.check_writable()?;
-    let may_patch = view.may_patch();
+    let may_patch = view.may_patch_freely();
     let now = view.now();
     if may_patch
         && let [edit] = edits[..]
@@ -166,7 +166,10 @@ fn edit_in_place(view: &mut View, key: Key<'_>, splice: &Splice<'_>) -> bool {
     if value_len > SMALL_HASH_BYTES.min(view.value_bytes_max()) {
         return false;
     }
-    view.patch(key, value_len, &|bytes| splice.apply(bytes))
+    let (version, expires_at, whole) =
+        (Version::ZERO, view.store().known_expiry(key), 0..value_len);
+    let (changed, apply) = (std::slice::from_ref(&whole), &|bytes: &mut [u8]| splice.apply(bytes));
+    view.patch(key, Patch { version, value_len, expires_at, changed, apply })
 }
 
 /// Applies `edits` to a copy of the hash in `scratch`, and writes the result.

@@ -14,14 +14,14 @@ use gridkv_core::error::Error;
 use gridkv_core::exec::is_keyword;
 use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::scan::STEP_INDEX_SLOTS;
+use gridkv_core::scan::{SAMPLE_INDEX_SLOTS, STEP_INDEX_SLOTS, by_database};
 use gridkv_core::shard::{Shards, View};
 use gridkv_storage::Stats;
 
 use super::reads::{join_all, type_of};
 use crate::api::census::{self, CHEAP_COUNT_MAX};
 use crate::api::handle::Handle;
-use crate::api::scan::step_local;
+use crate::api::scan::step_at;
 use crate::peers::redis_view::slot_map::SlotScope;
 use crate::peers::scan as replicated;
 use crate::server::commands::reply::ReplyExt as _;
@@ -36,28 +36,28 @@ pub(crate) async fn list_keys(call: TaskCall) -> Result {
     let next_in_scope = |from| scope.as_ref().map_or(Some(from), |it| it.seek(from));
     while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
-        let ((mut keys, next), cost) = if handle.is_replicated() {
+        let value_type = scan.type_filter();
+        let (((mut keys, next), undecided), cost) = if handle.is_replicated() {
             let (mut keys, next) =
                 replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
             // The step stops at the first slot that is outside the scope, so charge only for the
             // keys it returned.
             let cost = keys.len().clamp(1, budget);
             keys.retain(|key| database.contains(key) && pattern.matches(key));
-            ((keys, next), cost)
+            (((Vec::new(), next), keys), cost)
         } else {
             // A step stays within one shard, and the scope of a port consists of whole shards.
-            (
-                step_local(handle, from, budget, move |key| {
-                    database.contains(key) && pattern.matches(key)
+            let step = move |shards: &mut Shards| {
+                by_database(shards, (database, value_type), from, budget, |key| {
+                    pattern.matches(key)
                 })
-                .await?,
-                budget,
-            )
+            };
+            (step_at(handle, from, step).await?, budget)
         };
+        keys.extend(filter_by_type(handle, undecided, value_type).await?);
         if let Some(slot) = scan.slot_filter() {
             keys.retain(|key| handle.token_of(key).slot() == slot);
         }
-        let keys = filter_by_type(handle, keys, scan.type_filter()).await?;
         scan.on_step((keys, next), cost)?;
     }
     let mut chunks = scan.into_reply();
@@ -89,6 +89,8 @@ struct DatabaseScan<'a> {
     next: Option<Token>,
     /// No step starts after this token.
     last: Token,
+    /// The number of index slots in the next step. It grows, because a caller may need only one key.
+    budget: usize,
 }
 
 impl<'a> DatabaseScan<'a> {
@@ -99,21 +101,31 @@ impl<'a> DatabaseScan<'a> {
         slots: Option<&'a SlotSet>,
         tokens: RangeInclusive<Token>,
     ) -> Self {
-        Self { call, slots, next: Some(*tokens.start()), last: *tokens.end() }
+        Self {
+            call,
+            slots,
+            next: Some(*tokens.start()),
+            last: *tokens.end(),
+            budget: SAMPLE_INDEX_SLOTS,
+        }
     }
 
     /// Returns the stored keys of the next step, or `None` at the end.
     async fn step(&mut self) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let from = self.next.and_then(|from| self.slots.map_or(Some(from), |it| it.seek(from)));
         let Some(from) = from.filter(|it| *it <= self.last) else { return Ok(None) };
-        let handle = &self.call.handle;
+        let (handle, database, budget) =
+            (&self.call.handle, self.call.client.database, self.budget);
+        self.budget = STEP_INDEX_SLOTS.min(4 * budget);
         let mut keys;
         (keys, self.next) = if handle.is_replicated() {
             replicated::step_by_token(handle, from, STEP_INDEX_SLOTS, self.slots).await?
         } else {
-            step_local(handle, from, STEP_INDEX_SLOTS, |_| true).await?
+            let step =
+                move |it: &mut Shards| by_database(it, (database, None), from, budget, |_| true);
+            step_at(handle, from, step).await?.0
         };
-        keys.retain(|key| self.call.client.database.contains(key));
+        keys.retain(|key| database.contains(key));
         Ok(Some(keys))
     }
 }
@@ -206,8 +218,7 @@ const EXACT_RECORD_COUNT_MAX: u64 = 2_000;
 /// `DBSIZE`
 pub(crate) async fn db_size(call: TaskCall) -> Result {
     let (handle, scope) = (&call.handle, slot_scope(&call));
-    let is_one_slot = handle.is_replicated() && database_slot(&call).is_some();
-    let key_count = if call.client.database != Database::ZERO || is_one_slot {
+    let key_count = if handle.is_replicated() && database_slot(&call).is_some() {
         count_keys(&call, scope).await?
     } else if handle.is_replicated() {
         // The estimate includes replicas that lag. As a share, the results of all masters add up.
@@ -222,7 +233,7 @@ pub(crate) async fn db_size(call: TaskCall) -> Result {
         let mut shards = census::current(handle).await?;
         shards
             .retain(|shard| scope.as_ref().is_none_or(|it| it.slots.contains(shard.range.first())));
-        shards.iter().map(|it| it.databases[0].key_count).sum()
+        shards.iter().map(|it| it.databases[call.client.database.index()].key_count).sum()
     };
     call.reply(|reply| reply.number(key_count));
     Ok(())
@@ -270,7 +281,7 @@ pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
     if call.client.database == Database::ZERO && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
         census::recent(handle).await?;
-        let shared = |it: &mut View| (!it.store().shard.databases().is_empty()).then(|| it.range());
+        let shared = |it: &mut View| it.store().shard.has_databases().then(|| it.range());
         let before = handle.run_on_all(shared).await?;
         handle.transact(call.core, Core::flush_unshared).await?;
         let after = handle.run_on_all(shared).await?;

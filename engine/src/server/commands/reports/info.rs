@@ -221,7 +221,7 @@ fn info_persistence(report: &mut String, call: &TaskCall, data: &InfoData) {
 
 /// Writes the write-ahead log statistics, which have no Redis equivalent.
 fn info_wal(report: &mut String, log: &LogStats) {
-    let counts: [(&str, u64); 17] = [
+    let counts: [(&str, u64); 18] = [
         ("disk_bytes", log.disk_bytes),
         ("live_bytes", log.live_bytes),
         ("segments", log.segment_count),
@@ -236,6 +236,7 @@ fn info_wal(report: &mut String, log: &LogStats) {
         ("scrubbed_bytes", log.scrubbed_bytes),
         ("index_bytes", log.index_bytes),
         ("cache_bytes", log.cache_bytes),
+        ("dirty_bytes", log.dirty_bytes),
         ("buffer_bytes", log.buffer_bytes),
         ("failed_shards", log.failed_count),
         ("full_shards", log.full_count),

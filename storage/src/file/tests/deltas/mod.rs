@@ -1,0 +1,174 @@
+//! Changes that are logged as deltas. The crash tests combine them with all faults.
+
+use gridkv_cluster::model::token::hidden;
+
+use super::*;
+use crate::backend::Marker;
+
+const KEY: &[u8] = b"page";
+
+fn fixture() -> (Fixture, SimulatedDisk) {
+    Fixture::with_options(1, file_options(SEGMENT_BYTES, 1 << 20))
+}
+
+/// Returns a value of 2 KB that differs from the others only in its `number`.
+fn page(number: u16) -> Vec<u8> {
+    let mut rng = Rng::with_seed(1);
+    let mut value: Vec<u8> = (0..2_000).map(|_| rng.u8(..)).collect();
+    value[1_000..1_002].copy_from_slice(&number.to_le_bytes());
+    value
+}
+
+/// Writes the pages from 0 to `last`, each in a commit of its own.
+fn write_pages(fx: &mut Fixture, last: u16) {
+    for number in 0..=last {
+        fx.set(KEY, &page(number));
+        fx.commit();
+    }
+}
+
+/// Writes unrelated data of this many segments.
+fn write_segments(fx: &mut Fixture, count: u32) {
+    (0..count * 32).for_each(|number| fx.set(b"other", &[number.to_le_bytes()[0]; 2 << 10]));
+    fx.commit();
+}
+
+#[test]
+fn small_change_costs_its_own_size() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 10);
+    assert_eq!((fx.stats().delta_count, fx.store.log.client_bytes / 1_000), (10, 2));
+    let mut fx = fx.crash(&disk);
+    assert_eq!((fx.read(KEY), fx.stats().read_count), (Ok(Some(page(10))), 0));
+}
+
+#[test]
+fn changes_of_one_iteration_share_a_delta() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 1);
+    (2..50).for_each(|number| fx.set(KEY, &page(number)));
+    assert_eq!(fx.store.pending_position(contract::token_of(KEY), KEY), Some(fx.store.appended()));
+    fx.commit();
+    assert_eq!(fx.stats().delta_count, 2);
+    assert_eq!(fx.crash(&disk).read(KEY), Ok(Some(page(49))));
+}
+
+#[test]
+fn image_ends_a_long_or_old_chain() {
+    let (mut fx, _) = Fixture::with_options(1, file_options(4 << 20, 1 << 20));
+    for number in 0..400 {
+        fx.set(KEY, &page(number));
+        fx.commit();
+        assert!(fx.store.dirty.links().count() < 200);
+    }
+    let (mut fx, _) = fixture();
+    write_pages(&mut fx, 1);
+    // A live neighbour in each segment keeps compaction away.
+    (0..100).for_each(|number| fx.set(&key(number), &page(0)));
+    fx.commit();
+    assert_eq!((fx.stats().dirty_bytes, fx.stats().compacted_bytes), (0, 0));
+}
+
+#[test]
+fn dirty_records_stay_within_their_budget() {
+    let (mut fx, disk) = Fixture::with_options(1, file_options(4 << 20, 1 << 20));
+    for round in 0..2 {
+        (0..200).for_each(|number| fx.set(&key(number), &page(round)));
+    }
+    assert!((100_000..=1 << 17).contains(&fx.stats().dirty_bytes));
+    fx.store.set_memory_limit(Some(1 << 19), Eviction::Refuse);
+    fx.run_by_deadlines(&disk);
+    assert!(fx.stats().dirty_bytes <= 1 << 16);
+    fx.store.close();
+    let mut fx = fx.crash(&disk);
+    assert!(fx.recovered.has_checkpoint && fx.stats().dirty_bytes == 0);
+    fx.assert_contents(&(0..200).map(|number| (key(number), page(1))).collect());
+}
+
+#[test]
+fn damaged_chain_is_an_error() {
+    for damaged in 0..3 {
+        let (mut fx, disk) = fixture();
+        write_pages(&mut fx, 2);
+        let deltas = fx.store.dirty.links().map(|it| (it.location.file, it.location.offset.into()));
+        let (file, offset) = [fx.location_of(KEY)].into_iter().chain(deltas).nth(damaged).unwrap();
+        fx.roll();
+        fx.set(b"later", b"");
+        fx.run_by_deadlines(&disk);
+        disk.flip_bit(file, offset + 20, 0);
+        let mut fx = fx.crash(&disk);
+        assert_eq!(fx.stats().unrepaired_count, 1);
+        assert!(matches!(fx.read(KEY), Err(ReadError::Damaged { .. })), "{damaged}");
+        fx.set(KEY, &page(3));
+        assert_eq!((fx.read(KEY), fx.stats().unrepaired_count), (Ok(Some(page(3))), 0));
+    }
+}
+
+#[test]
+fn lost_delta_leaves_no_wrong_value() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 1);
+    let lost = fx.store.dirty.links().next().unwrap().location;
+    let mut value = page(1);
+    for at in 0..3 {
+        value[at] ^= 1;
+        fx.set(KEY, &value);
+        fx.commit();
+    }
+    // The segment has no table of contents yet, so recovery does not learn of the delta.
+    disk.flip_bit(lost.file, u64::from(lost.offset) + 20, 0);
+    assert!(fx.crash(&disk).read(KEY).is_err());
+}
+
+#[test]
+fn expiry_in_a_delta_is_final() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 0);
+    fx.apply(KEY, Some(&page(0)), Some(START + Duration::from_secs(1)));
+    fx.now = START + Duration::from_secs(2);
+    assert_eq!((fx.stats().delta_count, fx.store.collect_expired(10_000, fx.now)), (1, 1));
+    fx.commit();
+    assert_eq!(fx.stats().dirty_bytes, 0);
+    write_segments(&mut fx, 4);
+    let mut fx = fx.crash(&disk);
+    assert_eq!((fx.read(KEY), fx.stats().damaged_count), (Ok(None), 0));
+}
+
+#[test]
+fn delta_outlasts_the_clear_of_its_image() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 2);
+    fx.store.clear(contract::version(2)).unwrap();
+    fx.commit();
+    assert_eq!(fx.crash(&disk).read(KEY), Ok(Some(page(2))));
+}
+
+#[test]
+fn rollback_finds_the_version_before_a_marker() {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 1);
+    fx.set(KEY, &page(2));
+    let marker = Marker::key(ShardRange::new(0, 1), 1);
+    assert!(hidden::is_lane(&marker));
+    fx.set(&marker, b"");
+    fx.set(KEY, &page(3));
+    fx.commit();
+    let mut fx = fx.crash(&disk);
+    fx.store.roll_back(contract::version(4).timestamp..=contract::version(5).timestamp).unwrap();
+    assert_eq!(fx.read(KEY), Ok(Some(page(2))));
+}
+
+#[test]
+fn snapshot_finds_the_version_at_its_cut() {
+    let (mut fx, disk) = fixture();
+    let cut = Timestamp::last_of(START);
+    for (number, timestamp) in (0..4).zip(cut.0 - 2..) {
+        set(&mut fx.store, KEY, &page(number), timestamp);
+    }
+    fx.commit();
+    let options = contract::options(Tombstones::Drop);
+    let (copy, mut found) = (ShardCopy { disk, setup: fx.config.clone(), options }, Vec::new());
+    let mut visit = |it: &Mutation<'_>| found.extend(it.value.map(<[u8]>::to_vec));
+    read_copies(&[copy], RestoreWindow::up_to(cut), &mut visit).unwrap();
+    assert!(found == [page(2)]);
+}

@@ -1,0 +1,256 @@
+//! Counts the keys of each [numbered database](Database). A store keeps only their total.
+//!
+//! Each write to the slot of such a database is counted by a lookup before and after it. The keys
+//! that a store has when it is opened are added by a scan, on first use.
+//!
+//! # Invariants
+//!
+//! - A counter includes exactly the stored values that it [covers](Counter::covers).
+//! - It knows the covered keys of database 0 that share its slot, because a store may report the
+//!   removal of a key only by its token.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use gridkv_cluster::model::token::database::Database;
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::model::token::slot_set::SlotSet;
+use gridkv_cluster::{ShardRange, Slot, Token, WallTime};
+
+use crate::backend::{Lookup, Stats, Step, Storage, StoreEvent};
+
+/// The number of index slots that one step of a scan examines.
+const STEP_INDEX_SLOTS: usize = 1_024;
+
+type Expiry = Option<WallTime>;
+
+struct Counter {
+    database: Database,
+    slot: Slot,
+    /// Only the counts of keys and expiries are used.
+    stats: Stats,
+    foreign: BTreeSet<Token>,
+    /// The first token that remains to be scanned.
+    next: Option<Token>,
+    /// The times of the scan, each with the first token that it applies to.
+    times: Vec<(Token, WallTime)>,
+}
+
+impl Counter {
+    fn new(database: Database, slot: Slot, is_empty: bool) -> Self {
+        let ((stats, foreign, times), next) =
+            (Default::default(), (!is_empty).then(|| slot.first()));
+        Self { database, slot, stats, foreign, next, times }
+    }
+
+    fn reset(&mut self) {
+        *self = Self::new(self.database, self.slot, false);
+    }
+
+    /// Returns false if the scan has yet to reach a value, or would have skipped it as expired.
+    fn covers(&self, token: Token, expires_at: Expiry) -> bool {
+        let scanned_at = || self.times[..self.times.partition_point(|it| it.0 <= token)].last();
+        self.next.is_none_or(|next| token < next)
+            && expires_at.is_none_or(|at| scanned_at().is_none_or(|it| at > it.1))
+    }
+
+    fn add(&mut self, token: Token, key: &[u8], expires_at: Expiry) {
+        if Database::of(key) == self.database {
+            self.stats.key_count += 1;
+            self.stats.expiring_key_count += u64::from(expires_at.is_some());
+            self.stats.expiry_sum_ms += u128::from(expires_at.map_or(0, WallTime::as_millis));
+        } else {
+            self.foreign.insert(token);
+        }
+    }
+
+    fn remove(&mut self, token: Token, expires_at: Expiry) {
+        if self.covers(token, expires_at) && !self.foreign.remove(&token) {
+            let expiry_sum_ms = expires_at.map_or(0, WallTime::as_millis).into();
+            let expiring_key_count = expires_at.is_some().into();
+            subtract(
+                &mut self.stats,
+                &Stats { key_count: 1, expiring_key_count, expiry_sum_ms, ..Stats::default() },
+            );
+        }
+    }
+}
+
+/// A scan skips damaged records, so a count may be too low.
+fn subtract(total: &mut Stats, part: &Stats) {
+    total.key_count = total.key_count.saturating_sub(part.key_count);
+    total.expiring_key_count = total.expiring_key_count.saturating_sub(part.expiring_key_count);
+    total.expiry_sum_ms = total.expiry_sum_ms.saturating_sub(part.expiry_sum_ms);
+}
+
+/// The numbered databases of one store.
+pub struct Databases {
+    slots: SlotSet,
+    counters: RefCell<Vec<Counter>>,
+    /// During a write: the values that the store has removed meanwhile.
+    removed: RefCell<Option<BTreeMap<Token, Expiry>>>,
+}
+
+impl Databases {
+    pub(super) fn new(store: &dyn Storage) -> Self {
+        let mut slots = SlotSet::default();
+        Database::numbered().filter_map(Database::slot).for_each(|it| _ = slots.set(it, true));
+        let databases = Self { slots, counters: RefCell::default(), removed: RefCell::default() };
+        databases.reset(store);
+        databases
+    }
+
+    /// Starts over, after `store` has changed in unknown ways.
+    pub fn reset(&self, store: &dyn Storage) {
+        let is_empty = store.stats().key_count == 0;
+        let new = |it: Database| Some(Counter::new(it, it.slot()?, is_empty));
+        self.counters.replace(Database::numbered().filter_map(new).collect());
+    }
+
+    pub(super) fn reset_range(&self, tokens: RangeInclusive<Token>) {
+        let slots = tokens.start().slot()..=tokens.end().slot();
+        let mut counters = self.counters.borrow_mut();
+        counters.iter_mut().filter(|it| slots.contains(&it.slot)).for_each(Counter::reset);
+    }
+
+    fn with_counter<T>(&self, token: Token, work: impl FnOnce(&mut Counter) -> T) -> Option<T> {
+        self.counters.borrow_mut().iter_mut().find(|it| it.slot == token.slot()).map(work)
+    }
+
+    pub(super) fn on_event(&self, event: &StoreEvent<'_>) {
+        if let StoreEvent::Removed { token, expires_at, .. } = *event
+            && self.slots.contains(token)
+        {
+            match &mut *self.removed.borrow_mut() {
+                Some(removed) => _ = removed.entry(token).or_insert(expires_at),
+                None => _ = self.with_counter(token, |it| it.remove(token, expires_at)),
+            }
+        }
+    }
+
+    /// Runs a `write` that may change these distinct keys.
+    #[inline(always)]
+    pub(super) fn track<'k, T>(
+        &self,
+        store: &mut dyn Storage,
+        keys: impl Iterator<Item = (Token, &'k [u8])> + Clone,
+        write: impl FnOnce(&mut dyn Storage) -> (T, bool),
+    ) -> T {
+        let mut keys = keys.filter(|(token, key)| self.slots.contains(*token) && !is_hidden(key));
+        let before = keys.clone().next().map(|_| self.before_write(store, &mut keys.clone()));
+        let (result, is_applied) = write(store);
+        if let Some(was_known) = before {
+            self.after_write(store, &mut keys, was_known, is_applied);
+        }
+        result
+    }
+
+    /// Removes the keys from the counts. Returns false if that would need a read from disk.
+    fn before_write(
+        &self,
+        store: &dyn Storage,
+        keys: &mut dyn Iterator<Item = (Token, &[u8])>,
+    ) -> bool {
+        self.removed.replace(Some(BTreeMap::new()));
+        keys.fold(true, |is_known, (token, key)| {
+            let stored = stored(store, token, key);
+            stored.flatten().and_then(|at| self.with_counter(token, |it| it.remove(token, at)));
+            is_known && stored.is_some()
+        })
+    }
+
+    fn after_write(
+        &self,
+        store: &dyn Storage,
+        keys: &mut dyn Iterator<Item = (Token, &[u8])>,
+        was_known: bool,
+        is_applied: bool,
+    ) {
+        let mut removed = self.removed.take().unwrap_or_default();
+        for (token, key) in keys {
+            removed.remove(&token);
+            self.with_counter(token, |counter| match (stored(store, token, key), was_known) {
+                (Some(Some(at)), true) if counter.covers(token, at) => counter.add(token, key, at),
+                (Some(_), true) => {}
+                (None, false) if !is_applied => {}
+                _ => counter.reset(),
+            });
+        }
+        for (token, expires_at) in removed {
+            self.with_counter(token, |it| it.remove(token, expires_at));
+        }
+    }
+
+    /// Returns true if a numbered database may have keys in `range`.
+    pub fn are_used(&self, range: ShardRange) -> bool {
+        let is_used = |it: &Counter| it.next.is_some() || it.stats.key_count > 0;
+        self.counters.borrow().iter().any(|it| range.contains(it.slot.first()) && is_used(it))
+    }
+
+    /// Divides the `total` of a store among the databases, or returns `None` until the scan is
+    /// complete. The result has only the counts of keys and expiries. Takes constant time.
+    pub fn divide(&self, range: ShardRange, total: &Stats) -> Option<[Stats; Database::COUNT]> {
+        let mut all = [Stats::default(); Database::COUNT];
+        all[0] = *total;
+        for counter in self.counters.borrow().iter().filter(|it| range.contains(it.slot.first())) {
+            all[counter.database.index()] = counter.next.is_none().then_some(counter.stats)?;
+            subtract(&mut all[0], &counter.stats);
+        }
+        Some(all)
+    }
+
+    /// Has the databases with expiring keys counted again, for a store that reports no removals.
+    pub fn forget_expiring(&self) {
+        let mut counters = self.counters.borrow_mut();
+        counters.iter_mut().filter(|it| it.stats.expiring_key_count > 0).for_each(Counter::reset);
+    }
+
+    /// Runs a step of the scan of a store with this `range`, if any remains.
+    pub(super) fn scan(
+        &self,
+        store: &mut dyn Storage,
+        range: ShardRange,
+        now: WallTime,
+    ) -> Step<()> {
+        let pending = |it: &Counter| it.next.filter(|next| range.contains(*next));
+        let Some(from) = self.counters.borrow().iter().find_map(pending) else {
+            return Step::Done(());
+        };
+        let step = store.scan(from, STEP_INDEX_SLOTS, now, &mut |entry| {
+            if entry.token.slot() == from.slot() {
+                self.with_counter(from, |it| it.add(entry.token, entry.key, entry.expires_at));
+            }
+        });
+        match step {
+            Step::Loading(ticket) => return Step::Loading(ticket),
+            Step::Done(next) => self.with_counter(from, |counter| {
+                if counter.times.last().is_none_or(|it| it.1 != now) {
+                    counter.times.push((from, now));
+                }
+                counter.next = next.filter(|it| it.slot() == counter.slot);
+            }),
+        };
+        Step::Done(())
+    }
+
+    /// Returns a token from `from` on before which database 0 has no key, or `None` if it has no more.
+    pub fn skip(&self, from: Token) -> Option<Token> {
+        let next = self.with_counter(from, |it| match it.foreign.range(from..).next() {
+            None if it.next.is_none() => it.slot.last().next(),
+            next => Some(next.copied().or(it.next).unwrap_or(from).max(from)),
+        });
+        next.unwrap_or(Some(from))
+    }
+}
+
+/// Returns the expiry of a key's value, even if that has passed. The outer `None` stands for unknown.
+#[expect(clippy::option_option, reason = "unknown, absent or present")]
+fn stored(store: &dyn Storage, token: Token, key: &[u8]) -> Option<Option<Expiry>> {
+    match store.peek(token, key, WallTime::EPOCH) {
+        Lookup::Found(record) => Some(Some(record.expires_at)),
+        Lookup::Absent => Some(None),
+        Lookup::OnDisk => store.expiry_on_disk(token, key).map(Some),
+        Lookup::Unknown => None,
+    }
+}
