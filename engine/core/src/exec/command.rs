@@ -278,8 +278,8 @@ impl Command {
     pub(crate) fn usage(&self, arg_count: usize) -> Usage {
         match self.run {
             Run::PerKey(KeyOp::Count(_)) => Usage::Touch,
-            Run::PerKey(KeyOp::Set) => Usage::Version,
-            _ if arg_count == 3 && self.has(Flag::BlindWrite) => Usage::Version,
+            Run::PerKey(KeyOp::Set) => Usage::Overwrite,
+            _ if arg_count == 3 && self.has(Flag::BlindWrite) => Usage::Overwrite,
             _ => Usage::Access,
         }
     }

@@ -34,9 +34,6 @@ use crate::transaction::execution::{
 use crate::transaction::locks::{BranchId, Locks, Waiter};
 use crate::wait::{DurablePoint, DurablePoints, Wait, Waits};
 
-/// The number of keys whose records a new branch prefetches.
-const PREFETCH_COUNT_MAX: usize = 32;
-
 /// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
@@ -242,7 +239,6 @@ impl Core {
         if must_wait && let Some((core, id)) = execution.back_off(self.id, &self.shards) {
             self.send(core, TxnMessage::Commit(id, Commit::default()));
         }
-        self.shards.prefetch(&tokens[..tokens.len().min(PREFETCH_COUNT_MAX)]);
         let id = self.branches.next_id();
         execution.participant(self.id).branch = Some(id);
         let waiter = if execution.is_exclusive { Waiter::AllKeys(id) } else { Waiter::Keys(id) };

@@ -182,29 +182,24 @@ impl Commit {
         shards: &mut Shards,
         markers: &'w [KeyWrite],
     ) -> Result<ShardMutations<'w>> {
-        if shards.have_logs() {
-            try_map_all(
-                [markers, &self.writes].into_iter().flat_map(|it| it.chunks(PREFETCH_COUNT)),
-                |writes| {
-                    shards.prefetch(
-                        &writes
-                            .iter()
-                            .map(|it| it.token)
-                            .collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
-                    );
-                    try_map_all(writes, |write| exists(shards, write)).map(drop)
-                },
-            )?;
+        if self.writes.len() <= PREFETCH_COUNT {
+            shards.prefetch(
+                &self.writes.iter().map(|it| it.token).collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
+            );
         }
         let assign = |it: &mut Shard| {
             [it.assign_versions(markers), it.assign_versions(&self.writes)].concat()
         };
         let by_shard: ShardMutations<'_> = shards.iter_mut().map(assign).collect();
         let role = Role::of_all(self.writes.iter().map(|it| it.role));
-        for (store, mutations) in shards.stores().zip(&by_shard) {
-            if self.is_prepared { store.readmit(mutations) } else { store.admit(mutations, role) }?;
+        let admitted = shards.stores().zip(&by_shard).try_for_each(|(store, mutations)| {
+            if self.is_prepared { store.readmit(mutations) } else { store.admit(mutations, role) }
+        });
+        if admitted == Err(Error::Busy) {
+            // All shards read together, and keep what they have read until the commit.
+            try_map_all(markers.iter().chain(&self.writes), |write| exists(shards, write))?;
         }
-        Ok(by_shard)
+        admitted.map(|()| by_shard)
     }
 
     /// Admits the writes, and applies them if they must be applied together or fit into this

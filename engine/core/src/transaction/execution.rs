@@ -348,7 +348,8 @@ impl Execution {
         let mut waiting_count = 0;
         for index in 0..wanted.len() {
             if index % PREFETCH_COUNT == 0 {
-                let tokens = wanted.iter().take(PREFETCH_COUNT).map(|it| it.token);
+                let next = wanted.iter().take(PREFETCH_COUNT);
+                let tokens = next.filter(|it| it.usage != Usage::Overwrite).map(|it| it.token);
                 shards.prefetch(&tokens.collect::<SmallVec<[_; PREFETCH_COUNT]>>());
             }
             // A task copies the rest, once it has a permit.
@@ -358,7 +359,7 @@ impl Execution {
             if !is_hidden(&read.key) {
                 self.copied_at = self.copied_at.max(shard.now());
             }
-            match read.copy(shard) {
+            match if read.usage == Usage::Overwrite { Ok(None) } else { read.copy(shard) } {
                 Err(Error::Busy) => {
                     wanted.push_back(read);
                     waiting_count += 1;

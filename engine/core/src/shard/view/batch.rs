@@ -194,7 +194,7 @@ impl View {
         for (key, usage) in keys {
             // Unlike a task, an inline attempt would go through all keys again after each round.
             self.charge_work(PART_WORK / 4)?;
-            let (key, is_read) = (self.key(key), usage != Usage::Version);
+            let (key, is_read) = (self.key(key), usage < Usage::Version);
             match self.batch.check(key, is_read) {
                 Err(Error::Busy) => result = Err(Error::Busy),
                 Ok(())

@@ -138,7 +138,7 @@ impl View {
             && self.task().is_some_and(|it| it.isolation == Isolation::Locks)
         {
             // A key that was only written has not been locked yet.
-            let keys = writes.iter().map(|it| (&it.key[..], Usage::Version));
+            let keys = writes.iter().map(|it| (&it.key[..], Usage::Overwrite));
             self.read_ahead_keys(keys.filter(|(key, _)| !is_hidden(key)))?;
         }
         self.task_mut().into_iter().for_each(|it| it.reads.clear());

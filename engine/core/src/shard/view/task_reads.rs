@@ -33,6 +33,8 @@ pub(crate) enum Usage {
     Touch,
     /// Its existence, version and expiry.
     Version,
+    /// Only its lock, because it is overwritten. A leader still needs its version.
+    Overwrite,
 }
 
 /// A record that a task needs.
@@ -62,7 +64,7 @@ impl Read {
         Ok(match self.usage {
             Usage::Access => view.read_any(self.key())?.map(Versioned::from),
             Usage::Value => view.peek(self.key())?.map(Versioned::from),
-            Usage::Touch | Usage::Version => {
+            Usage::Touch | Usage::Version | Usage::Overwrite => {
                 let version = view.version_of(self.key())?;
                 version
                     .map(|it| Versioned::new(Vec::new(), it, view.store().known_expiry(self.key())))
@@ -136,7 +138,8 @@ impl Link {
 
 struct RecordCopy {
     found: Found,
-    has_value: bool,
+    /// The broadest usage that it serves.
+    usage: Usage,
 }
 
 pub(crate) struct TaskReads {
@@ -158,7 +161,7 @@ impl TaskReads {
     fn find(&self, key: &[u8], usage: Usage) -> Option<&Found> {
         let maps = if is_hidden(key) { &self.copies[1..] } else { &self.copies[..1] };
         let copy = maps.iter().find_map(|it| it.get(key))?;
-        (copy.has_value || usage > Usage::Value).then_some(&copy.found)
+        (copy.usage <= usage).then_some(&copy.found)
     }
 
     pub(crate) fn has_copy(&self, key: &[u8], usage: Usage) -> bool {
@@ -228,8 +231,12 @@ impl TaskReads {
             let is_hidden = is_hidden(&read.key);
             let bytes = if is_hidden { &mut self.generation_bytes } else { &mut self.key_bytes };
             *bytes += copy_bytes(&read, &found);
-            let has_value = read.usage <= Usage::Value || !matches!(found, Ok(Some(_)));
-            self.copies[usize::from(is_hidden)].insert(read.key, RecordCopy { found, has_value });
+            let usage = match read.usage {
+                Usage::Overwrite => Usage::Overwrite,
+                Usage::Touch | Usage::Version if matches!(found, Ok(Some(_))) => Usage::Touch,
+                _ => Usage::Access,
+            };
+            self.copies[usize::from(is_hidden)].insert(read.key, RecordCopy { found, usage });
         }
     }
 
