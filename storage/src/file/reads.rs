@@ -202,6 +202,11 @@ impl<D: Disk> FileStorage<D> {
             return true;
         }
         let Some(staged) = self.log.staged(meta.location) else { return false };
+        // Compaction has copied the end of a broken chain. A read from disk reports the damage.
+        let segment = self.log.file(meta.location.file).id;
+        if parse_record(segment, staged).is_some_and(|it| it.header.kind == Kind::Delta) {
+            return false;
+        }
         let mut bytes = Buffer::new();
         let len = record_bytes_max(meta.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);

@@ -1,4 +1,4 @@
-//! Logs a small change of a long value as a [delta](gridkv_cluster::model::delta), instead of a full
+//! Logs a small change of a long value as a [delta], instead of a full
 //! *image*.
 //!
 //! ```text

@@ -126,7 +126,8 @@ fn c6_fetch_reads_only_newer_records() {
     let mut trio = Trio::led();
     trio.members[1].host.bytes_on_disk = 100 << 20;
     let (term, stored) = (trio.head(1).promised, trio.members[1].host.record.clone().unwrap().0);
-    let responses = [stored, Version::ZERO].map(|version| {
+    let older = Version { timestamp: Timestamp(1), ..stored };
+    let responses = [stored, older].map(|version| {
         let mut known = Vec::new();
         Mutation::new(KEY, None, version).pack(&mut known);
         trio.ask(0, 1, &Message::Fetch { term, history: List::EMPTY, known: List::new(&known) })

@@ -33,6 +33,17 @@ fn write_segments(fx: &mut Fixture, count: u32) {
     fx.commit();
 }
 
+/// Compaction has no reason to touch the segment of the image.
+fn with_delta_in_its_own_segment() -> (Fixture, SimulatedDisk) {
+    let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 0);
+    (0..20).for_each(|number| fx.set(&key(number), &page(0)));
+    fx.roll();
+    fx.set(KEY, &page(1));
+    fx.commit();
+    (fx, disk)
+}
+
 #[test]
 fn small_change_costs_its_own_size() {
     let (mut fx, disk) = fixture();
@@ -105,6 +116,21 @@ fn damaged_chain_is_an_error() {
 }
 
 #[test]
+fn copied_delta_is_not_a_value() {
+    let (fx, disk) = with_delta_in_its_own_segment();
+    let (file, offset) = fx.location_of(KEY);
+    disk.flip_bit(file, offset + 20, 0);
+    let mut fx = fx.crash(&disk);
+    let delta = fx.location_of(KEY);
+    fx.store.trigger_compaction();
+    let is_copied = (0..1_000).any(|_| {
+        fx.tick();
+        fx.location_of(KEY) != delta
+    });
+    assert!(is_copied && fx.read(KEY).is_err());
+}
+
+#[test]
 fn lost_delta_leaves_no_wrong_value() {
     let (mut fx, disk) = fixture();
     write_pages(&mut fx, 1);
@@ -135,12 +161,22 @@ fn expiry_in_a_delta_is_final() {
 }
 
 #[test]
+fn compaction_of_a_delta_writes_the_image() {
+    let (fx, disk) = with_delta_in_its_own_segment();
+    let mut fx = fx.crash(&disk);
+    fx.store.trigger_compaction();
+    fx.run_by_deadlines(&disk);
+    assert_eq!(fx.stats().dirty_bytes, 0);
+    assert_eq!(fx.crash(&disk).read(KEY), Ok(Some(page(1))));
+}
+
+#[test]
 fn delta_outlasts_the_clear_of_its_image() {
     let (mut fx, disk) = fixture();
     write_pages(&mut fx, 2);
     fx.store.clear(contract::version(2)).unwrap();
     fx.commit();
-    assert_eq!(fx.crash(&disk).read(KEY), Ok(Some(page(2))));
+    assert!(fx.crash(&disk).read(KEY) == Ok(Some(page(2))));
 }
 
 #[test]
@@ -161,14 +197,16 @@ fn rollback_finds_the_version_before_a_marker() {
 #[test]
 fn snapshot_finds_the_version_at_its_cut() {
     let (mut fx, disk) = fixture();
+    write_pages(&mut fx, 1);
     let cut = Timestamp::last_of(START);
-    for (number, timestamp) in (0..4).zip(cut.0 - 2..) {
+    for (number, timestamp) in (2..5).zip(cut.0 - 1..) {
         set(&mut fx.store, KEY, &page(number), timestamp);
     }
     fx.commit();
+    assert_eq!(fx.stats().delta_count, 3);
     let options = contract::options(Tombstones::Drop);
     let (copy, mut found) = (ShardCopy { disk, setup: fx.config.clone(), options }, Vec::new());
     let mut visit = |it: &Mutation<'_>| found.extend(it.value.map(<[u8]>::to_vec));
     read_copies(&[copy], RestoreWindow::up_to(cut), &mut visit).unwrap();
-    assert!(found == [page(2)]);
+    assert!(found == [page(3)]);
 }
