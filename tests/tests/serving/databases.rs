@@ -6,7 +6,7 @@ use gridkv_core::commands::table;
 use gridkv_core::exec::{Flag, KeySearch};
 use gridkv_tests::assert_contains;
 use gridkv_tests::checks::{check_databases, check_replies};
-use gridkv_tests::client::{encode, flatten, variadic};
+use gridkv_tests::client::{encode, flatten, items, variadic};
 use gridkv_tests::data::{on_disk, temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::server::run_cli;
@@ -16,6 +16,20 @@ use gridkv_tests::server::run_cli;
 fn databases_are_separate() {
     for node in Node::of_each_shape() {
         check_databases(&mut node.connect(), &mut node.connect());
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn small_database_is_listed_beside_large_one() {
+    for node in Node::of_each_shape() {
+        let mut client = node.connect();
+        check_replies(&mut client, "MSET {db1}a 1 s 2 => OK; SELECT 1");
+        client.pipeline((0..5_000).map(|number| format!("SET key{number} 1")));
+        check_replies(&mut client, "DBSIZE => 5000; SELECT 0; DBSIZE => 2");
+        assert_eq!(items(&client.cmd("KEYS *")).len(), 2);
+        let count = (0..400).filter(|_| client.cmd_text("RANDOMKEY") == "s").count();
+        assert!((100..300).contains(&count), "{count}");
     }
 }
 

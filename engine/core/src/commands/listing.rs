@@ -9,6 +9,7 @@
 //!
 //! The [anchor](super::databases) is a key that selects the database, and in a cluster its slot.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use gridkv_cluster::Token;
@@ -24,7 +25,7 @@ use crate::exec::{Command, Flag, is_keyword};
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 use crate::root::type_name;
-use crate::scan::{SAMPLE_INDEX_SLOTS, STEP_INDEX_SLOTS, ScanStep};
+use crate::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, ScanStep};
 use crate::shard::View;
 use crate::shard::view::task_reads::Usage;
 
@@ -153,17 +154,18 @@ impl Listing<'_> {
     fn choose(&mut self) -> Result<Option<Vec<u8>>> {
         let mut rng = self.view.rng().fork();
         let start = Token(rng.u64(self.tokens.start().0..=self.tokens.end().0));
+        let mut candidates = BTreeSet::new();
         for first in [start, *self.tokens.start()] {
-            let (mut next, mut budget) = (Some(first), SAMPLE_INDEX_SLOTS);
-            while let Some(from) = next.filter(|from| first == start || *from < start) {
+            let (mut next, mut budget) = (Some(first), SAMPLE_COUNT);
+            while candidates.len() < SAMPLE_COUNT
+                && let Some(from) = next.filter(|from| first == start || *from < start)
+            {
                 let keys;
                 (keys, next) = self.step(from, budget)?;
                 budget = STEP_INDEX_SLOTS.min(4 * budget);
-                if let Some(key) = rng.choice(keys) {
-                    return Ok(Some(key));
-                }
+                candidates.extend(keys);
             }
         }
-        Ok(None)
+        Ok(rng.choice(candidates))
     }
 }

@@ -19,8 +19,9 @@ use crate::shard::{CURSOR_OMITTED_BITS as OMITTED_BITS, Shards};
 /// The number of index slots that one step examines.
 pub const STEP_INDEX_SLOTS: usize = 256;
 
-/// The number of index slots in the first step of a search for a random key.
-pub const SAMPLE_INDEX_SLOTS: usize = 8;
+/// A random key is chosen from at least this many consecutive ones, so that a key after a long gap
+/// between tokens is not preferred.
+pub const SAMPLE_COUNT: usize = 8;
 
 /// A position in a scan over all keys (`Handle::scan`). Its text form is the cursor of the Redis
 /// `SCAN` command.

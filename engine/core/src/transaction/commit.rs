@@ -19,6 +19,8 @@ use crate::shard::{Key, Role, Shard, Shards, Store};
 const LOOKAHEAD_COUNT: usize = 1_024;
 /// The number of keys whose memory is prefetched together.
 pub(super) const PREFETCH_COUNT: usize = 16;
+/// The keys of further rounds would displace those of the first from the CPU cache.
+const PREFETCH_ROUND_COUNT_MAX: usize = 32;
 
 /// The mutations for each shard of a core.
 type ShardMutations<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
@@ -182,9 +184,9 @@ impl Commit {
         shards: &mut Shards,
         markers: &'w [KeyWrite],
     ) -> Result<ShardMutations<'w>> {
-        if self.writes.len() <= PREFETCH_COUNT {
+        for writes in self.writes.chunks(PREFETCH_COUNT).take(PREFETCH_ROUND_COUNT_MAX) {
             shards.prefetch(
-                &self.writes.iter().map(|it| it.token).collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
+                &writes.iter().map(|it| it.token).collect::<SmallVec<[_; PREFETCH_COUNT]>>(),
             );
         }
         let assign = |it: &mut Shard| {

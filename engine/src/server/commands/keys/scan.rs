@@ -14,7 +14,7 @@ use gridkv_core::error::Error;
 use gridkv_core::exec::is_keyword;
 use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::scan::{SAMPLE_INDEX_SLOTS, STEP_INDEX_SLOTS, by_database};
+use gridkv_core::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, by_database};
 use gridkv_core::shard::{Shards, View};
 use gridkv_storage::Stats;
 
@@ -101,13 +101,7 @@ impl<'a> DatabaseScan<'a> {
         slots: Option<&'a SlotSet>,
         tokens: RangeInclusive<Token>,
     ) -> Self {
-        Self {
-            call,
-            slots,
-            next: Some(*tokens.start()),
-            last: *tokens.end(),
-            budget: SAMPLE_INDEX_SLOTS,
-        }
+        Self { call, slots, next: Some(*tokens.start()), last: *tokens.end(), budget: SAMPLE_COUNT }
     }
 
     /// Returns the stored keys of the next step, or `None` at the end.
@@ -170,14 +164,20 @@ pub(crate) async fn random_key(call: TaskCall) -> Result {
     let (first, last) =
         database_slot(&call).map_or((Token::MIN, Token::MAX), |it| (it.first(), it.last()));
     let start = Token(fastrand::u64(first.0..=last.0));
+    let mut candidates = Vec::from_iter(random);
+    let wanted_count = if candidates.is_empty() { SAMPLE_COUNT } else { 1 };
     for tokens in [start..=last, first..=start] {
         let mut scan = DatabaseScan::new(&call, slots.as_ref(), tokens);
-        while random.is_none()
+        while candidates.len() < wanted_count
             && let Some(keys) = scan.step().await?
         {
-            random = fastrand::choice(keys);
+            candidates.extend(keys);
+            // The second range may overlap the first by a step.
+            candidates.sort_unstable();
+            candidates.dedup();
         }
     }
+    let random = fastrand::choice(candidates);
     call.reply(|reply| reply.bulk_or_null(random.as_deref().map(name_of)));
     Ok(())
 }
