@@ -23,7 +23,7 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::WallTime;
-use crate::model::aligned;
+use crate::model::archive::read_owned;
 
 /// A delta takes no further entries once it has this many bytes.
 const DELTA_BYTES: usize = 256 << 10;
@@ -243,7 +243,7 @@ impl Catalog {
     pub fn decode_users(bytes: &[u8]) -> Option<Vec<Entry>> {
         let parts = bytes.split_first_chunk();
         let (_, bytes) = parts.filter(|(sum, rest)| **sum == xxh3_64(rest).to_le_bytes())?;
-        rkyv::from_bytes::<_, rancor::Error>(&aligned(bytes)).ok()
+        read_owned(bytes)
     }
 }
 

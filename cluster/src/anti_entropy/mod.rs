@@ -405,12 +405,12 @@ impl AntiEntropy {
         let request =
             PeerRequest { id: self.request_id, epoch: pass.epoch, kind: PeerRequestKind::Merge };
         if pass.is_fetching_heads {
-            let heads = records.iter().map_while(Result::ok).map(|(archive, _)| archive.to_vec());
+            let heads = records.iter().map(|(archive, _)| archive.to_vec());
             self.outputs.extend(heads.map(|it| AntiEntropyOutput::MergeHead(request.id, from, it)));
             return;
         }
         let may_skip = self.may_skip_tombstones(versions);
-        for (archive, mutation) in records.iter().map_while(Result::ok) {
+        for (archive, mutation) in records.iter() {
             // A tombstone or expired record may already be purged here but not yet on the peer.
             let is_expired = mutation.expires_at.is_some_and(|at| at <= now.wall);
             let is_purged = mutation.version <= purged_through
@@ -433,7 +433,7 @@ impl AntiEntropy {
     fn merge(&mut self, request: PeerRequest, archive: &[u8]) {
         self.stats.records += 1;
         self.stats.record_bytes += archive.len() as u64;
-        let record = Rc::new(crate::model::aligned(archive));
+        let record = Rc::new(crate::model::archive::aligned(archive));
         self.outputs.push_back(AntiEntropyOutput::Merge { request, record });
     }
 

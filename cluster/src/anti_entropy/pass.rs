@@ -224,12 +224,7 @@ impl Pass {
                         self.has_failed = true;
                     }
                 }
-                for record in records.iter() {
-                    match record {
-                        Ok(_) => self.merge_count += 1,
-                        Err(_) => self.has_failed = true,
-                    }
-                }
+                self.merge_count += records.iter().count();
                 return self.merge_count;
             }
         }
@@ -286,7 +281,7 @@ pub fn compare(
     newer_than: Timestamp,
     remote: Digest,
 ) -> ComparisonReply<'static> {
-    let (mut local, mut subranges) = (Digest::default(), vec![Digest::default(); SUBRANGE_COUNT]);
+    let (mut local, mut subranges) = (Digest::default(), [Digest::default(); SUBRANGE_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
     // keys, the requester compares smaller ranges instead.
     let next = versions.scan_versions(range, 4 * DIGEST_KEY_COUNT, &mut |token, version| {

@@ -9,7 +9,7 @@ use crate::model::token::Slot;
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
-use crate::wire::anti_entropy::{ComparisonRequest, ReplyWriter, Summary};
+use crate::wire::anti_entropy::{ComparisonRequest, RecordsWriter, Summary};
 use crate::wire::message::Leadership;
 
 const CONFIG: Config = Config {
@@ -76,13 +76,11 @@ fn respond(
 ) -> rkyv::util::AlignedVec {
     let ComparisonRequest { range, newer_than, summary: local } = query;
     match local {
-        Summary::Digest(digest) => {
-            ReplyWriter::digests(&compare(replicas, *range, *newer_than, *digest)).finish(None)
-        }
+        Summary::Digest(digest) => compare(replicas, *range, *newer_than, *digest).encode(),
         Summary::Versions(known) => {
             let mut deleted = known.clone();
             deleted.retain(|(token, _)| !replicas.0.contains_key(token));
-            let mut writer = ReplyWriter::records(&deleted);
+            let mut writer = RecordsWriter::new(&deleted);
             let is_new = |(token, version): &(&Token, &Version)| {
                 version.timestamp > *newer_than && !known.contains(&(**token, **version))
             };

@@ -113,11 +113,11 @@ fn leadership(source: &mut Source<'_>) -> Leadership {
 
 fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
-        2 => ReplyKind::Omitted { version: version(source, wall).into() },
+        2 => ReplyKind::Omitted { version: version(source, wall) },
         0 => ReplyKind::Written { replaced: source.flag(), leadership: leadership(source) },
-        1 => ReplyKind::Found { pending: Version::ZERO.into() },
-        3 => ReplyKind::Found { pending: version(source, wall).into() },
-        4 => ReplyKind::Preempted { by: version(source, wall).into() },
+        1 => ReplyKind::Found { pending: Version::ZERO },
+        3 => ReplyKind::Found { pending: version(source, wall) },
+        4 => ReplyKind::Preempted { by: version(source, wall) },
         5 => ReplyKind::Clock,
         _ => ReplyKind::Refused { epoch: source.number(), reason: source.pick(&REASONS) },
     };
@@ -128,8 +128,7 @@ fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
 fn transmit(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
     source.maybe_corrupt(&mut damaged);
-    let body = crate::model::aligned(&damaged);
-    if let Some(Ok(message)) = message::read(&body).next() {
+    if let Some(Ok(message)) = message::read(&damaged).next() {
         deliver(message);
     }
 }

@@ -1,10 +1,13 @@
 //! Sends and logs the changed pages of a batch as [deltas](crate::model::delta) (D1, D2).
 
-use super::message::{HeadState, LeaderBatch, Records};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::legacy;
+use super::message::{HeadState, Records};
+use crate::model::archive::{self, List, Nested, Packed};
 use crate::model::delta::{self, MOVABLE_BYTES_MAX, VALUE_BYTES_MIN};
 use crate::model::mutation::Mutation;
 use crate::model::token::hidden::is_hidden;
-use crate::wire::codec::{List, Packed};
 use crate::wire::frame::BODY_BYTES_MAX;
 
 /// The records of a batch, in the form in which they are first sent and logged.
@@ -95,40 +98,48 @@ pub(super) fn apply(
 }
 
 /// A head in the write-ahead log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StoredHead<'a> {
     /// The head.
     pub state: HeadState<'a>,
-    /// See [`Changes::are_deltas`]. It takes the rest of the bytes.
+    /// See [`Changes::are_deltas`].
+    #[rkyv(with = Nested)]
     pub are_deltas: &'a [u8],
 }
 
 impl<'a> Packed<'a> for StoredHead<'a> {
     #[inline]
-    fn pack(&self, out: &mut Vec<u8>) {
-        self.state.pack(out);
-        out.extend_from_slice(self.are_deltas);
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&Self::MARK);
+        archive::write(self, out);
     }
 
-    fn unpack(rest: &mut &'a [u8]) -> Option<Self> {
-        Some(Self { state: HeadState::unpack(rest)?, are_deltas: std::mem::take(rest) })
+    fn read(bytes: &'a [u8]) -> Option<Self> {
+        archive::read(bytes.strip_prefix(&Self::MARK)?)
     }
 }
 
-impl<'a> StoredHead<'a> {
-    /// Returns the packed head with whole records, or `None` if `recover` fails for a delta. That must
-    /// call [`StoredHead::recover_record`].
+impl StoredHead<'_> {
+    /// A head of release 0.3.0 starts with an epoch instead.
+    const MARK: [u8; 8] = [0xff; 8];
+
+    /// Converts a recovered head of any release to one with whole records. Returns `None` if it is
+    /// invalid, or if `recover` fails for a delta. That must call [`StoredHead::recover_record`].
     pub fn expand(
-        self,
-        recover: impl FnMut(Mutation<'a>, &mut Vec<u8>) -> bool,
+        bytes: Vec<u8>,
+        recover: impl FnMut(Mutation<'_>, &mut Vec<u8>) -> bool,
     ) -> Option<Vec<u8>> {
-        let Self { state, are_deltas } = self;
+        let bytes = if bytes.starts_with(&Self::MARK) { bytes } else { legacy::upgrade(&bytes)? };
+        let StoredHead { mut state, are_deltas } = StoredHead::read(&bytes)?;
+        if are_deltas.is_empty() {
+            return Some(bytes);
+        }
+        crate::probe!(true, "a head with deltas is recovered");
         let (mut records, mut head) = (Vec::new(), Vec::new());
-        Changes { records: state.batch.records, are_deltas }
-            .expand(&mut records, recover)
-            .then_some(())?;
-        let batch = LeaderBatch { records: List::new(&records), ..state.batch };
-        HeadState { batch, ..state }.pack(&mut head);
+        let changes = Changes { records: state.batch.records, are_deltas };
+        changes.expand(&mut records, recover).then_some(())?;
+        state.batch.records = List::new(&records);
+        StoredHead { state, are_deltas: &[] }.write(&mut head);
         Some(head)
     }
 

@@ -4,11 +4,11 @@ use smallvec::SmallVec;
 
 use super::message::{Ballot, HeadState, LeaderBatch, Term};
 use super::parts::PartList;
+use crate::model::archive::List;
 use crate::model::mutation::Mutation;
 use crate::model::time::{Instant, WallTime};
 use crate::model::token::Token;
 use crate::model::{Timestamp, Version};
-use crate::wire::codec::List;
 
 /// An idle head keeps a buffer of up to this many bytes.
 const IDLE_BYTES_MAX: usize = 256;

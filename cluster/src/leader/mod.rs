@@ -82,6 +82,7 @@
 mod changes;
 mod head;
 mod lease;
+mod legacy;
 mod message;
 mod parts;
 mod route;
@@ -94,7 +95,7 @@ pub use self::head::Head;
 pub use self::lease::{Lease, LeaseGrant};
 pub use self::message::{
     Argument, Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Decline, Group,
-    HeadState, LeaderBatch, Message, Receipt, Records, Term, Witnesses,
+    HeadState, LeaderBatch, Message, Receipt, Records, SlotMessage, Term, Witnesses,
 };
 pub use self::parts::{PartList, Parts, StoredPart};
 pub use self::route::{Hint, Next, Route, TENURE};

@@ -1,60 +1,49 @@
 //! The records of a large batch, or a long reply, in parts that each take one event loop iteration to handle.
 
+use rkyv::{Archive, Deserialize, Serialize};
+
 use super::message::Records;
 use crate::model::Version;
+use crate::model::archive::{List, Nested, Packed, Unaligned, packed};
 use crate::model::mutation::{Mutation, encode_root};
 use crate::model::token::Token;
-use crate::wire::codec::{List, Packed, packed};
 
 /// Describes the parts of a batch or reply. Records have distinct keys, and the versions with which they are packed mean nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Parts {
     /// A random number that identifies their contents.
+    #[rkyv(with = Unaligned)]
     pub id: u64,
     /// Their number.
+    #[rkyv(with = Unaligned)]
     pub count: u16,
     /// The size of the largest, in bytes.
+    #[rkyv(with = Unaligned)]
     pub largest_bytes: usize,
     /// The version of all their records. The other records of the batch are older.
     pub version: Version,
 }
-packed!(Parts { id, count, largest_bytes, version });
+packed!(Parts where |it| (1..=Self::COUNT_MAX).contains(&it.count));
 
 impl Parts {
     /// A replica numbers the parts of several batches together.
     pub const COUNT_MAX: u16 = u16::MAX / 2;
-    /// No list of records has this length, so a batch without parts needs no byte to say so.
-    const MARK: [u8; 4] = [0xff; 4];
-}
-
-impl<'a> Packed<'a> for Option<Parts> {
-    #[inline]
-    fn pack(&self, out: &mut Vec<u8>) {
-        if let Some(parts) = self {
-            Parts::MARK.pack(out);
-            parts.pack(out);
-        }
-    }
-
-    #[inline]
-    fn unpack(rest: &mut &'a [u8]) -> Option<Self> {
-        let Some(after) = rest.strip_prefix(&Parts::MARK) else { return Some(None) };
-        *rest = after;
-        Parts::unpack(rest).filter(|it| (1..=Parts::COUNT_MAX).contains(&it.count)).map(Some)
-    }
 }
 
 /// A part in the write-ahead log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StoredPart<'a> {
     /// See [`Parts::id`].
+    #[rkyv(with = Unaligned)]
     pub id: u64,
     /// Its position among the parts.
+    #[rkyv(with = Unaligned)]
     pub index: u16,
     /// Its packed records, or its share of a reply.
+    #[rkyv(with = Nested)]
     pub bytes: &'a [u8],
 }
-packed!(StoredPart<'a> { id, index, bytes });
+packed!(StoredPart<'a>);
 
 /// A part in memory. It is empty if it was applied before a restart.
 #[derive(Debug, Default)]

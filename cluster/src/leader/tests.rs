@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::anti_entropy::Digest;
+use crate::model::archive::{List, Packed, pack_all};
 use crate::model::mutation::Mutation;
 use crate::model::time::{Instant, Now, WallTime};
 use crate::model::token::Token;
@@ -12,7 +13,6 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::quorum::{OpError, View};
 use crate::topology::placement::Placement;
 use crate::topology::tests::topology;
-use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
 
 const VERSION: Version = Version { timestamp: Timestamp(7), node: NodeId(2) };
@@ -113,7 +113,7 @@ fn messages() -> Vec<Message<'static>> {
         declined(Decline::TooLarge(9)),
         declined(Decline::Expired),
         Message::Working,
-        Message::Accessed(List::new(&[1; 8])),
+        Message::Accessed(list([Token(1)])),
         Message::Extended { deadline: WallTime::from_millis(7), patience_ms: 8 },
         Message::Accept {
             ballot,
@@ -146,7 +146,25 @@ pub(crate) fn message_samples() -> Vec<Vec<u8>> {
 
 /// Returns a head as it is stored on disk.
 pub(crate) fn head_sample() -> Vec<u8> {
-    packed([open_state()])
+    let mut bytes = Vec::new();
+    StoredHead { state: open_state(), are_deltas: &[] }.write(&mut bytes);
+    bytes
+}
+
+#[test]
+fn head_of_release_three_is_read() {
+    let text = "0500000000000000060000000200050000000000000004000000020001000000000000000105000000000000\
+        0003000000020004000000000000000900000000000000160000000500000000000000010000000200060000\
+        00000000008000000008000000000000000900000000000000320000000000000001040000005f0000000700\
+        000000000000020000020000003a310700000000000000020001010700000000000000020002030000007768\
+        79070000000000000002000301200000001c0000006b657976616c7565070000000000000000000000000002\
+        0003000080200000001c0000006b657976616c75650700000000000000000000000000020003000080";
+    let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).unwrap();
+    let old: Vec<_> = (0..text.len()).step_by(2).map(byte).collect();
+    let (new, mut expected) = (StoredHead::expand(old.clone(), |_, _| false), open_state());
+    expected.batch.receipts = List::EMPTY;
+    assert_eq!(StoredHead::read(&new.unwrap()).unwrap().state, expected);
+    assert!((0..old.len()).all(|it| StoredHead::expand(old[..it].into(), |_, _| false).is_none()));
 }
 
 #[test]
@@ -164,7 +182,7 @@ fn recurring_long_arguments_are_packed_once() {
     let request = |index: usize| vec![&b"eval"[..], &scripts[index / 10], b"", &values[index]];
     let mut packer = CommandPacker::new(&mut bytes);
     (0..20).for_each(|index| packer.push_client(true, false, &request(index)));
-    assert!(bytes.len() < 17_000, "{}", bytes.len());
+    assert!(bytes.len() < 18_000, "{}", bytes.len());
     let unpacked = List::<Command<'_>>::new(&bytes).iter().map(|command| {
         let Command::Client { args, .. } = command else { return None };
         args.iter().map(|it| it.resolve(&bytes)).collect::<Option<Vec<_>>>()

@@ -3,7 +3,9 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::Version;
+use crate::model::archive::Unaligned;
 use crate::model::token::Token;
+use rkyv::{Archive, Deserialize, Serialize};
 
 /// Number of subranges into which a range is split when the replicas differ.
 pub const SUBRANGE_COUNT: usize = 16;
@@ -55,11 +57,13 @@ impl TokenRange {
 /// A sum is used because equal pairs would cancel out under XOR. Clients choose keys but cannot
 /// predict their tokens, which come from a keyed hash, so they cannot construct two ranges with the
 /// same digest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Digest {
     /// Number of keys, including tombstones.
+    #[rkyv(with = Unaligned)]
     pub count: u64,
     /// Sum of the hashes.
+    #[rkyv(with = Unaligned)]
     pub sum: u64,
 }
 

@@ -2,12 +2,14 @@
 //!
 //! - [`token`]: key placement with slots, tokens and shard ranges
 //! - [`mutation`]: the form in which a write is sent and stored
+//! - [`archive`]: the form in which messages are sent
 //! - [`delta`]: the difference between two versions of a value
 //! - [`time`]: instants and wall times, which callers pass in
 //! - [`hlc`]: the hybrid logical clock, the source of versions
 //! - [`digest`]: summaries of token ranges
 //! - [`endpoint`]: the addresses that members announce to clients
 
+pub mod archive;
 pub mod delta;
 pub mod digest;
 pub mod endpoint;
@@ -20,7 +22,7 @@ pub mod token;
 use std::fmt;
 use std::time::Duration;
 
-use rkyv::util::AlignedVec;
+use rkyv::{Archive, Deserialize, Serialize};
 
 use self::time::WallTime;
 
@@ -75,7 +77,20 @@ impl Timestamp {
 }
 
 /// Orders the writes to a key across all nodes. The higher version wins.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Archive,
+    Serialize,
+    Deserialize,
+)]
 pub struct Version {
     /// Time at which the write was accepted.
     pub timestamp: Timestamp,
@@ -101,11 +116,4 @@ impl fmt::Display for Version {
         let fraction = self.timestamp.0 & Timestamp::FRACTION_MASK;
         write!(f, "{}+{fraction}@{}", self.timestamp.wall(), self.node.0)
     }
-}
-
-/// Copies `bytes` into a buffer that is aligned for rkyv archives.
-pub(crate) fn aligned(bytes: &[u8]) -> AlignedVec {
-    let mut buffer = AlignedVec::with_capacity(bytes.len());
-    buffer.extend_from_slice(bytes);
-    buffer
 }

@@ -1,5 +1,7 @@
 //! Single-key operations, their outcomes, and the status of their requests to each replica.
 
+use crate::model::archive::Unaligned;
+use rkyv::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::account::Charge;
@@ -74,23 +76,29 @@ pub enum Outcome {
 }
 
 /// The reason why an operation failed or has an unknown outcome.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, rkyv::Archive, Serialize, Deserialize,
+)]
 #[non_exhaustive]
 pub enum OpError {
     /// Too few replicas are reachable.
     #[error("{reachable} replicas can be reached and {needed} are needed")]
     TooFew {
         /// Number of reachable replicas.
+        #[rkyv(with = Unaligned)]
         reachable: usize,
         /// Number of replicas required.
+        #[rkyv(with = Unaligned)]
         needed: usize,
     },
     /// Too few replicas replied in time.
     #[error("{answered} replicas replied in time and {needed} are needed")]
     TimedOut {
         /// Number of replicas that replied.
+        #[rkyv(with = Unaligned)]
         answered: usize,
         /// Number of replicas required.
+        #[rkyv(with = Unaligned)]
         needed: usize,
     },
     /// A replica rejected the request.

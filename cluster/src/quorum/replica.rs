@@ -245,9 +245,9 @@ fn read(
         && let version = store.version(token, known.key)?
         && (pending..=known.version).contains(&version)
     {
-        (ReplyKind::Omitted { version: version.into() }, None)
+        (ReplyKind::Omitted { version }, None)
     } else {
-        let (key, pending) = (known.key, pending.into());
+        let key = known.key;
         let is_short = |it: &Mutation<'_>| it.value.is_none_or(|value| value.len() <= bytes_max);
         let stored = store
             .latest(token, key)
@@ -373,7 +373,7 @@ fn lost_write_refusal(
 
 impl Response {
     fn preempted(id: RequestId, by: Version) -> Self {
-        Self::immediate(id, ReplyKind::Preempted { by: by.into() })
+        Self::immediate(id, ReplyKind::Preempted { by })
     }
 
     const fn immediate(id: RequestId, kind: ReplyKind) -> Self {

@@ -91,7 +91,7 @@ impl Swim {
     }
 
     /// Handles a packet with this node's own identity.
-    pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet) {
+    pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet<'_>) {
         let header = &packet.header;
         // The address breaks the tie between processes that started in the same millisecond.
         let other = (header.started_ms, header.sender.address);

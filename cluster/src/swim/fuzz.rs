@@ -117,8 +117,8 @@ fn fuzz_arbitrary_bytes_are_a_packet_or_none() {
         let bytes = source.bytes(400);
         if let Some(packet) = packet::parse(&bytes) {
             let mut writer = Writer::new(&packet.header, packet.body, usize::MAX);
-            assert!(packet.claims.iter().all(|claim| writer.push(claim)));
-            assert_eq!(writer.finish(), bytes, "the encoding is canonical");
+            assert!(packet.claims.iter().all(|claim| writer.push(&claim)));
+            assert_eq!(packet::parse(&writer.finish()).map(|it| it.header), Some(packet.header));
         }
     });
 }

@@ -6,13 +6,21 @@
 //!   node keeps the greatest, so all nodes converge on the same claim regardless of arrival order.
 //! - Only the member itself raises its run or incarnation. Other nodes can only worsen its state.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+
+use rkyv::rancor::{Failure, Panic};
+use rkyv::rend::unaligned::u16_ule;
+use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
+use rkyv::{Archive, Deserialize, Place, Serialize};
 
 use crate::model::MemberId;
+use crate::model::archive::{Reader, Unaligned, Writer};
 
 /// The state of a member as seen by this node, ordered from best to worst. The discriminants are
 /// part of the packet format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Archive, Serialize, Deserialize,
+)]
 pub enum State {
     /// The member responds to probes.
     Alive = 0,
@@ -32,18 +40,21 @@ impl State {
 }
 
 /// A member as seen by this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SwimMember {
     /// Identity of the node.
     pub id: MemberId,
     /// Address of the member.
+    #[rkyv(with = Address)]
     pub address: SocketAddr,
     /// The member's state.
     pub state: State,
     /// Incarnation number, which the member itself raises to refute a claim.
+    #[rkyv(with = Unaligned)]
     pub incarnation: u32,
     /// Identifies the process, like Cassandra's generation: its wall-clock start time in
     /// milliseconds, raised if necessary to supersede an earlier process.
+    #[rkyv(with = Unaligned)]
     pub run: u64,
 }
 
@@ -71,10 +82,10 @@ impl Rank {
 }
 
 /// A membership update: a member's state and the member that asserts it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(super) struct Claim {
     pub(super) member: SwimMember,
-    /// The member that raised the suspicion. Transmitted only with suspicions.
+    /// The member that raised the suspicion.
     pub(super) accuser: MemberId,
 }
 
@@ -82,6 +93,45 @@ impl Claim {
     /// Creates a claim made by the member itself, or one whose origin is irrelevant.
     pub(super) const fn new(member: SwimMember) -> Self {
         Self { member, accuser: member.id }
+    }
+}
+
+/// Archives an address at which a member can be reached: the bytes of the IP address before the root,
+/// which has their number and the port.
+#[derive(Debug)]
+#[expect(unnameable_types, reason = "only derived code names it")]
+pub struct Address;
+
+impl ArchiveWith<SocketAddr> for Address {
+    type Archived = [u16_ule; 2];
+    type Resolver = ();
+
+    fn resolve_with(address: &SocketAddr, (): (), out: Place<Self::Archived>) {
+        out.write([if address.is_ipv4() { 4 } else { 16 }, address.port()].map(Into::into));
+    }
+}
+
+impl SerializeWith<SocketAddr, Writer> for Address {
+    fn serialize_with(address: &SocketAddr, out: &mut Writer) -> Result<(), Panic> {
+        match address.ip() {
+            IpAddr::V4(ip) => out.extend(ip.octets()),
+            IpAddr::V6(ip) => out.extend(ip.octets()),
+        }
+        Ok(())
+    }
+}
+
+impl DeserializeWith<[u16_ule; 2], SocketAddr, Reader<'_>> for Address {
+    fn deserialize_with(
+        root: &[u16_ule; 2],
+        reader: &mut Reader<'_>,
+    ) -> Result<SocketAddr, Failure> {
+        let [length, port] = root.map(u16_ule::to_native);
+        let bytes = reader.take(length.into())?;
+        let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+        let ip = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok();
+        let ip = ip.filter(|it| port != 0 && !it.is_unspecified()).ok_or(Failure)?;
+        Ok(SocketAddr::new(ip, port))
     }
 }
 

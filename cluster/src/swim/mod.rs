@@ -271,7 +271,12 @@ impl Swim {
 
     /// Parses a packet. Returns `None` if it is corrupt, belongs to another cluster, arrived over
     /// the wrong transport, or names a sender other than the authenticated one.
-    fn parse_packet(&mut self, sender: Sender, bytes: &[u8], is_exchange: bool) -> Option<Packet> {
+    fn parse_packet<'a>(
+        &mut self,
+        sender: Sender,
+        bytes: &'a [u8],
+        is_exchange: bool,
+    ) -> Option<Packet<'a>> {
         let packet = packet::parse(bytes).filter(|it| it.body.is_exchange() == is_exchange);
         let Some(packet) = packet else {
             self.stats.bad_packet_count += 1;
@@ -399,7 +404,7 @@ impl Swim {
         let suspicion = self.suspicions.get(&member.id);
         let accuser =
             suspicion.filter(|it| !it.is_local).map_or(self.local.id, Suspicion::any_accuser);
-        Claim { member, accuser }
+        if member.state == State::Suspect { Claim { member, accuser } } else { Claim::new(member) }
     }
 
     fn assert_invariants(&self) {

@@ -40,7 +40,7 @@ impl Reaction {
 }
 
 impl Swim {
-    pub(super) fn on_datagram(&mut self, from: SocketAddr, packet: &Packet) {
+    pub(super) fn on_datagram(&mut self, from: SocketAddr, packet: &Packet<'_>) {
         let header = &packet.header;
         if header.sender.id == self.local.id {
             self.on_duplicate(from, packet);
@@ -72,7 +72,7 @@ impl Swim {
         }
     }
 
-    pub(super) fn on_exchange(&mut self, packet: &Packet) {
+    pub(super) fn on_exchange(&mut self, packet: &Packet<'_>) {
         let sender = &packet.header.sender;
         if sender.id == self.local.id {
             self.on_duplicate(sender.address, packet);
@@ -125,16 +125,16 @@ impl Swim {
     }
 
     /// Handles the claims and the header of a packet.
-    fn receive(&mut self, packet: &Packet, origin: Origin) -> Reaction {
+    fn receive(&mut self, packet: &Packet<'_>, origin: Origin) -> Reaction {
         let mut reaction = Reaction::default();
         self.receive_epoch(&packet.header);
         let sender = Claim::new(packet.header.sender);
         self.receive_claim(&sender, Origin::Direct, &mut reaction);
-        for claim in &packet.claims {
+        for claim in packet.claims.iter() {
             if claim.member.id == self.local.id {
                 reaction.is_accused |= self.receive_local_claim(&claim.member);
             } else if claim.member.id != sender.member.id {
-                self.receive_claim(claim, origin, &mut reaction);
+                self.receive_claim(&claim, origin, &mut reaction);
             }
         }
         self.compare_live_digest(packet.header.live_digest);

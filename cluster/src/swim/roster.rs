@@ -15,16 +15,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use rkyv::{Archive, Deserialize, Serialize};
+
 use super::config::MEMBERS_MAX;
 use super::member::{Rank, State, SwimMember};
 use crate::model::MemberId;
+use crate::model::archive::Unaligned;
 use crate::model::time::Instant;
 
 /// Digest of a set of live members. Equal sets have equal digests.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(super) struct LiveDigest {
+    #[rkyv(with = Unaligned)]
     pub(super) count: u32,
     /// Sum of the hashes of their identities.
+    #[rkyv(with = Unaligned)]
     pub(super) sum: u64,
 }
 

@@ -21,7 +21,6 @@ use std::net::SocketAddr;
 
 use rkyv::api::high::{HighDeserializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
-use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 pub(crate) use self::change::placeholder_address;
@@ -30,6 +29,7 @@ use self::gc::GcState;
 use self::replica_set::{REPLICA_COUNT_MAX, majority};
 use self::slots::SlotRun;
 pub use self::survey::Survey;
+use crate::model::archive::read_owned;
 use crate::model::endpoint::Endpoint;
 use crate::model::token::SLOT_COUNT;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
@@ -272,7 +272,7 @@ impl Topology {
 
     /// Serializes the topology for a file or a message.
     #[must_use]
-    pub fn encode(&self) -> AlignedVec {
+    pub fn encode(&self) -> rkyv::util::AlignedVec {
         rkyv::to_bytes::<rancor::Error>(self).expect("writing into memory does not fail")
     }
 
@@ -316,9 +316,7 @@ where
     T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>>
         + Deserialize<T, HighDeserializer<rancor::Error>>,
 {
-    let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
-    aligned.extend_from_slice(bytes);
-    rkyv::from_bytes::<T, rancor::Error>(&aligned).ok().filter(is_valid).ok_or(DecodeError)
+    read_owned(bytes).filter(is_valid).ok_or(DecodeError)
 }
 
 /// Returns true if `nodes` is strictly ascending and contains only members.

@@ -4,14 +4,12 @@
 //!   | id 8 | call or reply (rkyv) |
 //! ```
 
-#![allow(missing_docs, reason = "rkyv generates undocumented items")]
-
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::Malformed;
 use super::ports::PortAnnouncement;
 use crate::catalog::Delta;
-use crate::model::aligned;
+use crate::model::archive::read_owned;
 
 const MALFORMED: Malformed = Malformed("malformed remote call");
 
@@ -138,8 +136,7 @@ macro_rules! impl_codec {
             /// Returns [`Malformed`] for any other input.
             pub fn decode(bytes: &[u8]) -> Result<(u64, Self), Malformed> {
                 let (id, bytes) = bytes.split_first_chunk::<8>().ok_or(MALFORMED)?;
-                let decoded = rkyv::from_bytes::<Self, rancor::Error>(&aligned(bytes));
-                Ok((u64::from_le_bytes(*id), decoded.map_err(|_| MALFORMED)?))
+                Ok((u64::from_le_bytes(*id), read_owned(bytes).ok_or(MALFORMED)?))
             }
         }
     )*};

@@ -5,7 +5,7 @@
 //!  | GKVF | format | kind | zero | body | zero | wall | counter | check | body ... |
 //! ```
 //!
-//! Integers are little-endian. `body` is the body length in bytes, a multiple of 8. `wall` is the
+//! Integers are little-endian. `body` is the body length in bytes. `wall` is the
 //! sender's clock in milliseconds since the Unix epoch. `counter` numbers the frames of one
 //! direction from 0. Each frame is zero-padded to a multiple of 16 bytes.
 //!
@@ -30,8 +30,6 @@ pub const HEADER_BYTES: usize = 48;
 pub const BODY_BYTES_MAX: usize = 513 << 20;
 /// Maximum body length in bytes before the sender has authenticated.
 pub const PRE_AUTH_BODY_BYTES_MAX: usize = 4 << 10;
-/// The length of a body is a multiple of this.
-pub(super) const BODY_UNIT_BYTES: usize = 8;
 
 const MAGIC: [u8; 4] = *b"GKVF";
 const FORMAT: u8 = 1;
@@ -61,14 +59,18 @@ pub enum Kind {
     Handshake = 1,
     /// Replication messages between coordinators and replicas.
     Messages = 2,
-    /// A topology consensus request or reply.
+    /// A topology consensus request.
     Consensus = 3,
     /// A full exchange of membership state.
     Exchange = 4,
-    /// A command forwarded to another node, or its reply.
-    Command = 5,
+    /// A [remote call](super::call).
+    Call = 5,
     /// Pub/sub messages and subscription updates.
     PubSub = 6,
+    /// The reply to a topology consensus request.
+    ConsensusReply = 7,
+    /// The reply to a remote call.
+    CallReply = 8,
 }
 
 /// The integrity check applied to the frames of one direction.
@@ -167,7 +169,7 @@ impl FrameWriter {
     ///
     /// # Panics
     ///
-    /// Panics if the body length is not a multiple of 8 or exceeds [`BODY_BYTES_MAX`].
+    /// Panics if the body exceeds [`BODY_BYTES_MAX`].
     pub fn write(&mut self, kind: Kind, wall_ms: u64, body: &[u8], out: &mut Vec<u8>) {
         let start = begin(out);
         out.extend_from_slice(body);
@@ -182,7 +184,6 @@ impl FrameWriter {
     /// Panics under the same conditions as [`FrameWriter::write`].
     pub fn finish(&mut self, kind: Kind, wall_ms: u64, start: usize, out: &mut Vec<u8>) {
         let (header, body) = out[start..].split_at_mut(HEADER_BYTES);
-        assert!(body.len().is_multiple_of(BODY_UNIT_BYTES));
         assert!(body.len() <= BODY_BYTES_MAX);
         put(header, 0, MAGIC);
         header[FORMAT_OFFSET] = FORMAT;
@@ -265,9 +266,6 @@ impl FrameReader {
         if bytes > max {
             return Err(FrameError::TooLong { bytes, max });
         }
-        if !bytes.is_multiple_of(BODY_UNIT_BYTES) {
-            return Err(FrameError::InvalidHeader);
-        }
         let wall_ms = u64::from_le_bytes(field(header, WALL_OFFSET));
         let end = HEADER_BYTES + bytes;
         if rest.len() < padded(end) {
@@ -299,8 +297,10 @@ const fn decode_kind(byte: u8) -> Option<Kind> {
         2 => Kind::Messages,
         3 => Kind::Consensus,
         4 => Kind::Exchange,
-        5 => Kind::Command,
+        5 => Kind::Call,
         6 => Kind::PubSub,
+        7 => Kind::ConsensusReply,
+        8 => Kind::CallReply,
         _ => return None,
     })
 }
@@ -336,7 +336,7 @@ mod tests {
             has_key: bool,
         ) {
             let integrity = if has_key { KEY } else { Integrity::Checksum };
-            let bodies: Vec<Vec<u8>> = (0_u8..).zip(&lens).map(|(it, len)| vec![it; len * 8]).collect();
+            let bodies: Vec<Vec<u8>> = (0_u8..).zip(&lens).map(|(it, len)| vec![it; len * 7]).collect();
             let bytes = frames(integrity, &bodies);
             let (mut reader, mut found) = (reader(integrity), Vec::new());
             for piece in bytes.chunks(cut) {

@@ -2,12 +2,12 @@
 
 use super::anti_entropy::{ComparisonReply, ComparisonRequest};
 use super::call::{Call, CallReply};
-use super::codec::Packed;
 use super::frame::FrameReader;
 use super::message::{self, Message};
-use super::{body, preamble};
+use super::preamble;
 use crate::fuzz::{self, Corpus, Source};
 use crate::leader;
+use crate::model::archive::Packed;
 use crate::model::mutation::{self, Mutation};
 
 /// Returns the bytes of each sample message.
@@ -33,7 +33,7 @@ fn run_decoders(bytes: &[u8]) {
     if let Some(bytes) = bytes.first_chunk() {
         let _ = preamble::Preamble::decode(bytes);
     }
-    let _ = (Call::decode(bytes), CallReply::decode(bytes), body::read(bytes));
+    let _ = (Call::decode(bytes), CallReply::decode(bytes));
     let mut rest = bytes;
     if let Some(message) = leader::Message::unpack(&mut rest) {
         let mut packed = Vec::new();
@@ -41,9 +41,10 @@ fn run_decoders(bytes: &[u8]) {
         assert_eq!(packed.len(), bytes.len() - rest.len());
         assert_eq!(leader::Message::unpack(&mut &packed[..]), Some(message));
     }
-    let _ = leader::HeadState::unpack(&mut &bytes[..]);
-    let aligned = crate::model::aligned(bytes);
-    for message in message::read(&aligned) {
+    let _ = leader::StoredHead::expand(bytes.to_vec(), |_, _| true);
+    let aligned = crate::model::archive::aligned(bytes);
+    let _ = (super::pubsub::PeerMessage::access(&aligned), super::pubsub::Entry::read(bytes));
+    for message in message::read(bytes) {
         if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {
             decode_comparison(&mutation);
         }

@@ -9,16 +9,19 @@
 //! |---|---|
 //! | [`preamble`] | the first bytes of a connection |
 //! | [`frame`] | the envelope of a body: kind, integrity check, sequence number |
-//! | [`body`] | bodies other than messages: a length and a request or reply tag |
 //! | [`message`] | replication requests and replies between coordinators and replicas |
 //! | [`anti_entropy`] | anti-entropy requests and replies |
-//! | [`codec`] | the encoding of the messages of [slot leaders](crate::leader) |
+//! | [`leader`](crate::leader) | the messages of slot leaders |
 //! | [`call`] | remote calls other than replication |
 //! | [`ports`] | the client ports of a node |
 //! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
 //! | [`consensus`](crate::topology::consensus) | topology consensus requests and replies |
 //! | [`swim`](crate::swim) | failure detection: state exchanges in frames, and datagrams |
+//!
+//! After the handshake, every message is an rkyv archive, and is validated in the receive buffer.
+//! Those on the path of requests, and gossip, [borrow from it](crate::model::archive). Calls and
+//! topology messages are deserialized, because their receivers keep them.
 //!
 //! # Versions
 //!
@@ -37,10 +40,10 @@
 //! Frames, introductions and datagrams also have their own format byte, because they are parsed
 //! before the sender is known.
 
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
+
 pub mod anti_entropy;
-pub mod body;
 pub mod call;
-pub mod codec;
 pub mod frame;
 #[cfg(test)]
 mod fuzz;
@@ -52,10 +55,10 @@ pub mod pubsub;
 mod samples;
 
 /// The latest inter-node protocol version that this build supports.
-pub const VERSION: u16 = 25;
+pub const VERSION: u16 = 26;
 
 /// The oldest inter-node protocol version that this build supports.
-pub const VERSION_MIN: u16 = 25;
+pub const VERSION_MIN: u16 = 26;
 
 /// The first version in which members with one virtual node each divide the ring evenly.
 /// A topology that release 0.2.0 has stored is older, and keeps its layout.
@@ -86,10 +89,4 @@ fn put<const N: usize>(header: &mut [u8], offset: usize, field: [u8; N]) {
 /// Removes and returns the first `N` bytes, or returns `None` if there are fewer.
 pub(crate) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     rest.split_off(..N)?.try_into().ok()
-}
-
-/// Removes a little-endian `u32` length and returns that many following bytes.
-fn take_prefixed<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u32::from_le_bytes(take(rest)?) as usize;
-    rest.split_off(..len)
 }

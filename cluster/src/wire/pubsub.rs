@@ -1,25 +1,13 @@
 //! Pub/sub messages and key invalidations between cores and between nodes, and the subscription
 //! updates that route them.
 //!
-//! ```text
-//!   entry:  | kind 1 | name len 4 | payload len 4 | name | payload |
-//!   frame:  | PeerMessage (rkyv) |
-//! ```
-
-#![allow(missing_docs, reason = "rkyv generates undocumented items")]
+//! The body of a frame is an rkyv archive of a [`PeerMessage`]. A batch is a
+//! [list](crate::model::archive) of [`Entry`].
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::Malformed;
-use crate::model::aligned;
-
-// The kind byte of an entry.
-const MESSAGE: u8 = 0;
-const SHARD_MESSAGE: u8 = 1;
-const CHANGED: u8 = 2;
-const FLUSHED: u8 = 3;
-const KEY_MESSAGE: u8 = 4;
-const EVENT_MESSAGE: u8 = 5;
+use crate::model::archive::{List, Nested, Packed, Rest, Unaligned, packed};
 
 /// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -47,15 +35,30 @@ pub struct Topic {
 }
 
 /// One item of a batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Entry<'a> {
     /// A message on a topic of any kind but [`TopicKind::Pattern`] and [`TopicKind::Changes`].
-    Message { kind: TopicKind, channel: &'a [u8], payload: &'a [u8] },
+    Message {
+        kind: TopicKind,
+        #[rkyv(with = Nested)]
+        channel: &'a [u8],
+        #[rkyv(with = Rest)]
+        payload: &'a [u8],
+    },
     /// Invalidates cached values of a key. `writer` is the local client that changed the key, or 0.
-    Changed { key: &'a [u8], writer: u64 },
+    Changed {
+        #[rkyv(with = Rest)]
+        key: &'a [u8],
+        #[rkyv(with = Unaligned)]
+        writer: u64,
+    },
     /// Any key may have changed.
     Flushed,
 }
+
+packed!(Entry<'a> where |it| {
+    !matches!(it, Entry::Message { kind: TopicKind::Pattern | TopicKind::Changes, .. })
+});
 
 impl<'a> Entry<'a> {
     /// Appends the entry to a batch.
@@ -64,59 +67,18 @@ impl<'a> Entry<'a> {
     ///
     /// Panics if the name or payload is 4 GiB or larger.
     pub fn encode(&self, batch: &mut Vec<u8>) {
-        let writer_bytes;
-        let (kind, name, payload): (u8, &[u8], &[u8]) = match *self {
-            Self::Message { kind, channel, payload } => {
-                let kind = match kind {
-                    TopicKind::Shard => SHARD_MESSAGE,
-                    TopicKind::Key => KEY_MESSAGE,
-                    TopicKind::Events => EVENT_MESSAGE,
-                    _ => MESSAGE,
-                };
-                (kind, channel, payload)
-            }
-            Self::Changed { key, writer } => {
-                writer_bytes = writer.to_le_bytes();
-                (CHANGED, key, if writer == 0 { &[] } else { &writer_bytes })
-            }
-            Self::Flushed => (FLUSHED, &[], &[]),
-        };
-        let len = |it: &[u8]| u32::try_from(it.len()).expect("a name or payload is below 4 GiB");
-        batch.push(kind);
-        batch.extend_from_slice(&len(name).to_le_bytes());
-        batch.extend_from_slice(&len(payload).to_le_bytes());
-        batch.extend_from_slice(name);
-        batch.extend_from_slice(payload);
+        self.pack(batch);
     }
 
     /// Parses the first entry of a batch and advances past it. Returns `None` at the end or on
     /// invalid bytes.
     pub fn decode(batch: &mut &'a [u8]) -> Option<Self> {
-        let (kind, rest) = batch.split_first()?;
-        let (name_len, rest) = rest.split_first_chunk()?;
-        let (payload_len, rest) = rest.split_first_chunk()?;
-        let (name, rest) = rest.split_at_checked(u32::from_le_bytes(*name_len) as usize)?;
-        let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*payload_len) as usize)?;
-        let entry = match *kind {
-            MESSAGE => Self::Message { kind: TopicKind::Channel, channel: name, payload },
-            SHARD_MESSAGE => Self::Message { kind: TopicKind::Shard, channel: name, payload },
-            KEY_MESSAGE => Self::Message { kind: TopicKind::Key, channel: name, payload },
-            EVENT_MESSAGE => Self::Message { kind: TopicKind::Events, channel: name, payload },
-            // The payload is empty without a writer.
-            CHANGED => Self::Changed {
-                key: name,
-                writer: payload.try_into().map_or(0, u64::from_le_bytes),
-            },
-            FLUSHED => Self::Flushed,
-            _ => return None,
-        };
-        *batch = rest;
-        Some(entry)
+        Self::unpack(batch)
     }
 
     /// Iterates over the entries of a batch, stopping at the first invalid one.
-    pub fn decode_all(mut batch: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || Self::decode(&mut batch))
+    pub fn decode_all(batch: &'a [u8]) -> impl Iterator<Item = Self> {
+        List::new(batch).iter()
     }
 }
 
@@ -166,15 +128,22 @@ impl PeerMessage {
             .expect("writing into memory does not fail")
     }
 
-    /// Parses a message. The bytes need not be aligned.
+    /// Reads the aligned body of a frame in place.
     ///
     /// # Errors
     ///
     /// Returns [`Malformed`] for any other input.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        rkyv::from_bytes::<Self, rancor::Error>(&aligned(bytes))
-            .map_err(|_| Malformed("malformed pub/sub message"))
+    pub fn access(body: &[u8]) -> Result<&ArchivedPeerMessage, Malformed> {
+        rkyv::access::<_, rancor::Failure>(body).map_err(|_| Malformed("malformed pub/sub message"))
     }
+}
+
+/// Copies a field of an [`ArchivedPeerMessage`] that its receiver keeps.
+pub fn keep<T: Archive>(field: &T::Archived) -> T
+where
+    T::Archived: Deserialize<T, rkyv::api::high::HighDeserializer<rancor::Panic>>,
+{
+    rancor::ResultExt::always_ok(rkyv::deserialize(field))
 }
 
 /// Returns one message and one entry of each kind.
@@ -218,12 +187,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::model::archive::aligned;
 
     #[test]
     fn messages_and_entries_round_trip() {
         let (messages, entries) = samples();
         for message in &messages {
-            assert_eq!(PeerMessage::decode(&message.encode()).as_ref(), Ok(message));
+            let body = aligned(&message.encode());
+            assert_eq!(PeerMessage::access(&body).map(keep).as_ref(), Ok(message));
         }
         let PeerMessage::Messages(batch) = &messages[0] else { panic!("expected a batch") };
         assert!(Entry::decode_all(batch).eq(entries));
@@ -232,11 +203,11 @@ mod tests {
     proptest! {
         #[test]
         fn damaged_message_is_read_without_a_panic(which in 0_usize..4, at: prop::sample::Index, flip in 1_u8..) {
-            let mut bytes = samples().0[which].encode();
+            let mut bytes = aligned(&samples().0[which].encode());
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
-            if let Ok(PeerMessage::Messages(batch)) = PeerMessage::decode(&bytes) {
-                prop_assert!(Entry::decode_all(&batch).count() <= batch.len() / 9);
+            if let Ok(ArchivedPeerMessage::Messages(batch)) = PeerMessage::access(&bytes) {
+                prop_assert!(Entry::decode_all(batch).count() <= batch.len() / 9);
             }
         }
     }

@@ -8,15 +8,15 @@
 use std::fmt::Write;
 use std::num::NonZeroU8;
 
-use super::anti_entropy::{ComparisonReply, ComparisonRequest, ReplyWriter, Summary};
+use super::VERSION_MIN;
+use super::anti_entropy::{ComparisonReply, ComparisonRequest, RecordsWriter, Summary};
 use super::call::{Call, CallReply, Report};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
-    Leadership, PeerRequest, REQUEST_KINDS, Reason, Reply, ReplyKind, push_reply, push_request,
+    Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
 };
 use super::ports::{NodePorts, PortAnnouncement, PortSet};
 use super::preamble::Preamble;
-use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, SUBRANGE_COUNT, TokenRange};
 use crate::catalog::{self, Catalog, Delta};
 use crate::model::mutation::{self, Mutation};
@@ -32,6 +32,23 @@ use crate::topology::{Change, Member, Refusal, Topology};
 const VERSION_7: Version = Version { timestamp: Timestamp(7 << 16), node: NodeId(2) };
 const BALLOT: Ballot = Ballot { timestamp: 9 << 16, proposer: 3 };
 const STAMP: Stamp = Stamp { epoch: 5, hash: 6 };
+
+pub(super) const REQUEST_KINDS: [PeerRequestKind; 11] = {
+    use PeerRequestKind::*;
+    [
+        Write,
+        Read,
+        Repair,
+        Merge,
+        Clock,
+        StoreWatermark,
+        ReadWatermark,
+        Compare,
+        Heads,
+        Slots,
+        ReadLong,
+    ]
+};
 
 fn small_member(number: u16) -> Member {
     Member { weight: 1, version: VERSION_MIN, ..member(number) }
@@ -111,15 +128,15 @@ pub(super) fn reply_kinds() -> [ReplyKind; 14] {
         written(Leadership::Outdated),
         written(Leadership::Promised(4, 3)),
         written(Leadership::Serving(4, 3)),
-        ReplyKind::Found { pending: VERSION_7.into() },
-        ReplyKind::Preempted { by: VERSION_7.into() },
+        ReplyKind::Found { pending: VERSION_7 },
+        ReplyKind::Preempted { by: VERSION_7 },
         ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
         ReplyKind::Clock,
-        ReplyKind::StoredWatermark { mark: VERSION_7.into() },
+        ReplyKind::StoredWatermark { mark: VERSION_7 },
         ReplyKind::Compared { is_complete: true },
         ReplyKind::Slots,
-        ReplyKind::Omitted { version: VERSION_7.into() },
-        ReplyKind::Long { pending: VERSION_7.into() },
+        ReplyKind::Omitted { version: VERSION_7 },
+        ReplyKind::Long { pending: VERSION_7 },
     ]
 }
 
@@ -136,16 +153,16 @@ fn comparisons() -> Vec<Vec<u8>> {
     let range = TokenRange { first: Token(3), last: Token(9) };
     let request =
         |summary| ComparisonRequest { range, newer_than: Timestamp(4), summary }.encode().to_vec();
-    let reply = |reply| ReplyWriter::digests(&reply).finish(None).to_vec();
+    let reply = |reply: ComparisonReply<'_>| reply.encode().to_vec();
     let digest = Digest { count: 2, sum: 6 };
-    let mut records = ReplyWriter::records(&[(Token(5), VERSION_7)]);
+    let mut records = RecordsWriter::new(&[(Token(5), VERSION_7)]);
     records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
         request(Summary::Digest(digest)),
         request(Summary::Versions(vec![(Token(5), VERSION_7)])),
         reply(ComparisonReply::Equal),
         reply(ComparisonReply::TooMany),
-        reply(ComparisonReply::Subranges(vec![digest; SUBRANGE_COUNT])),
+        reply(ComparisonReply::Subranges([digest; SUBRANGE_COUNT])),
         records.finish(Some(Token(7))).to_vec(),
     ]
 }
@@ -207,7 +224,7 @@ fn catalog() -> Vec<Vec<u8>> {
 
 fn samples() -> String {
     let mut frame = Vec::new();
-    body::write(&mut FrameWriter::default(), Kind::Command, 5, b"body", &mut frame);
+    FrameWriter::default().write(Kind::Call, 5, b"body", &mut frame);
     let preamble = Preamble { version: 11, version_min: 10, ..Preamble::new(4, true) };
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),

@@ -13,7 +13,6 @@ use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::{OpError, ReplicaState};
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
 use gridkv_cluster::topology::{Change, Survey};
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
@@ -87,8 +86,7 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             let link = context.links.dial(target);
             let deadline = context.now.at + CALL_TIMEOUT;
             control.calls.pending.insert(id, PendingCall { deadline, reply_to: sender, link });
-            let request = body::tagged(body::REQUEST, &call.encode(id));
-            context.links.send_frame(link, Kind::Command, request);
+            context.links.send_frame(link, Kind::Call, call.encode(id));
         });
     };
     handle.caller().on_core(CONTROL_CORE, start).await?;
@@ -156,7 +154,7 @@ impl PeerHost {
                 let link = context.links.dial(target);
                 // No pending call has the ID 0. The router retries on its own.
                 let call = Call::Ports(Box::new(router.announcement())).encode(0);
-                context.links.send_frame(link, Kind::Command, body::tagged(body::REQUEST, &call));
+                context.links.send_frame(link, Kind::Call, call);
             }
             context.links.flush(context.ring, context.now.wall);
         });
@@ -174,10 +172,10 @@ impl Control {
         &mut self,
         context: &mut ControlContext<'_>,
         link: LinkId,
+        kind: Kind,
         bytes: &[u8],
     ) -> Result<(), &'static str> {
-        let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
-        if *tag == body::REPLY {
+        if kind == Kind::CallReply {
             let (id, reply) = CallReply::decode(bytes)?;
             if let Some(node) = context.links.node_of(link)
                 && let CallReply::Ports(sequence, announcement) = reply
@@ -227,7 +225,7 @@ impl Control {
 }
 
 fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &CallReply) {
-    context.links.send_frame(link, Kind::Command, body::tagged(body::REPLY, &reply.encode(id)));
+    context.links.send_frame(link, Kind::CallReply, reply.encode(id));
 }
 
 /// Serves a call from this node's local data.

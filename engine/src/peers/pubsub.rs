@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::frame::Kind;
+use gridkv_cluster::wire::pubsub::{ArchivedPeerMessage, keep};
 use gridkv_cluster::{NodeId, Now, ShardRange};
 use gridkv_core::machine::Core;
 use gridkv_core::pubsub::PeerMessage;
@@ -112,25 +113,30 @@ impl PeerHost {
     }
 
     /// Handles a pub/sub message from the member `from`.
-    pub(super) fn on_pubsub_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
+    pub(super) fn on_pubsub_message(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        message: &ArchivedPeerMessage,
+    ) {
         let (state, Some(cluster), _) = self.peer_parts() else { return };
         let CoreState { core, routing, node, .. } = state;
         match (message, &mut cluster.announcer) {
-            (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
-            (PeerMessage::Changes(head, entries), _) => {
-                let has_gap = node.gap_detector().on_batch(now.wall, from, head);
-                routing.router.invalidate((!has_gap).then_some(&entries));
+            (ArchivedPeerMessage::Messages(entries), _) => routing.router.on_peer_messages(entries),
+            (ArchivedPeerMessage::Changes(head, entries), _) => {
+                let has_gap = node.gap_detector().on_batch(now.wall, from, keep(head));
+                routing.router.invalidate((!has_gap).then_some(entries));
             }
-            (PeerMessage::Interest(position, topics), Some(announcer)) => {
-                let reply =
-                    announcer.on_interest(now.at, &node.pubsub.directory, from, position, topics);
+            (ArchivedPeerMessage::Interest(position, topics), Some(announcer)) => {
+                let (directory, position) = (&node.pubsub.directory, keep(position));
+                let reply = announcer.on_interest(now.at, directory, from, position, keep(topics));
                 if let Some(reply) = reply {
                     send(&mut cluster.links, core, from, &reply);
                 }
                 cluster.has_announcer_input = true;
             }
-            (PeerMessage::InterestAck(position, is_accepted), Some(announcer)) => {
-                announcer.on_ack(now.at, from, position, is_accepted);
+            (ArchivedPeerMessage::InterestAck(position, is_accepted), Some(announcer)) => {
+                announcer.on_ack(now.at, from, keep(position), *is_accepted);
                 cluster.has_announcer_input = true;
             }
             // Peers send interests to the control core, which has the announcer.

@@ -7,7 +7,7 @@
 use gridkv_cluster::anti_entropy::{TokenRange, Versions, compare};
 use gridkv_cluster::quorum::{Context, Hold, Response, admit_anti_entropy};
 use gridkv_cluster::wire::anti_entropy::VERSION_COUNT_MAX;
-use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, Summary};
+use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, RecordsWriter, Summary};
 use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};
 
@@ -61,9 +61,7 @@ pub(super) fn handle(
     };
     let response = match &query.summary {
         Summary::Digest(remote) => {
-            let (range, newer_than) = (query.range, query.newer_than);
-            let response = compare(&StoreVersions(store), range, newer_than, *remote);
-            ReplyWriter::digests(&response).finish(None)
+            compare(&StoreVersions(store), query.range, query.newer_than, *remote).encode()
         }
         Summary::Versions(remote) => {
             let gc_horizon = context.view.topology.gc.horizon();
@@ -111,8 +109,7 @@ fn missing_records(
             && version.timestamp > *newer_than
             && peer_versions.binary_search(&(token, version)).is_err()
     };
-    let mut writer = ReplyWriter::records(deleted);
-    let empty_len = writer.len();
+    let mut writer = RecordsWriter::new(deleted);
     let mut from = range.first;
     let mut examined = 0;
     loop {
@@ -120,7 +117,7 @@ fn missing_records(
         let next = match store.scan_accepted(from, SCAN_BUDGET, &mut is_missing, &mut push) {
             Step::Done(next) => next.filter(|next| range.contains(*next)),
             // Send the records found so far. The rest will be in memory when the peer asks again.
-            Step::Loading(_) if writer.len() > empty_len => return Ok(writer.finish(Some(from))),
+            Step::Loading(_) if !writer.is_empty() => return Ok(writer.finish(Some(from))),
             Step::Loading(ticket) => return Err(WaitReason::Ticket(ticket)),
         };
         examined += SCAN_BUDGET;

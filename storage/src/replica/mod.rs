@@ -212,7 +212,7 @@ impl<S> ReplicaStore<S> {
             .execute(clock, context, token, request, &Mutation::new(key, None, Version::ZERO))
             .ok()?;
         match (response.reply?.kind, durable_at) {
-            (ReplyKind::Found { pending }, None) => Some((pending.into(), response.record)),
+            (ReplyKind::Found { pending }, None) => Some((pending, response.record)),
             _ => None,
         }
     }

@@ -13,8 +13,8 @@ use crate::leader::{
     Ballot, Changes, Head, HeadState, LeaderBatch, Message, Receipt, Records, StoredHead, TENURE,
     Term, Witnesses, changes,
 };
+use crate::model::archive::{List, Packed};
 use crate::quorum::{RecordError, ReplicaState};
-use crate::wire::codec::{List, Packed};
 use crate::wire::message::Reason;
 use crate::{Mutation, NodeId, Timestamp, Token, Version, WallTime, probe};
 

@@ -10,8 +10,8 @@ use super::{Current, Host, SlotDriver};
 use crate::leader::{
     Ballot, Changes, Decline, Group, HeadState, LeaderBatch, Message, Receipt, Term,
 };
+use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::{Level, OpError, RecordError};
-use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, probe};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::outbox::Address;
 use super::{Attempt, Current, Effects, Host, Ran, Request, SlotDriver, Step};
 use crate::leader::{Command, CommandOutcome, CommandResult};
-use crate::wire::codec::{List, Packed};
+use crate::model::archive::{List, Packed};
 use crate::{Version, probe};
 
 /// If the first command has to wait for a record, this many more run only to request theirs.

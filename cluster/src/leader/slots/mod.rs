@@ -52,9 +52,9 @@ use std::time::Duration;
 
 use self::state::{SlotRequests, SlotState};
 use crate::leader::{Decline, Lease, Message};
+use crate::model::archive::Packed;
 use crate::quorum::{OpError, RecordError, View};
 use crate::topology::replica_set::ReplicaSet;
-use crate::wire::codec::Packed;
 use crate::wire::message::Reason;
 use crate::{NodeId, Now, Slot};
 

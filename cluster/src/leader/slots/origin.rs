@@ -7,8 +7,8 @@ use super::outbox::{Address, Sender};
 use super::state::{Origin, PendingGroup, SentGroup};
 use super::{Failure, Host, Request, SlotDriver};
 use crate::leader::{CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route};
+use crate::model::archive::{List, pack_all};
 use crate::quorum::OpError;
-use crate::wire::codec::{List, pack_all};
 use crate::{Instant, NodeId, WallTime, probe};
 
 /// Limits of a group. A larger command is sent alone.

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 
 use super::SyncPoint;
-use crate::leader::Message;
+use crate::leader::{Message, SlotMessage};
+use crate::model::archive::Packed;
 use crate::quorum::View;
-use crate::wire::codec::Packed;
 use crate::{NodeId, ShardRange, Slot};
 
 /// The request ID of all envelopes. It lies between those of the coordinator and of anti-entropy.
@@ -85,10 +85,7 @@ impl Outbox {
                 queue.push_back(Envelope { to, hold, bytes: self.spare.pop().unwrap_or_default() });
                 queue.len() - 1
             });
-        let bytes = &mut queue[index].bytes;
-        slot.pack(bytes);
-        id.pack(bytes);
-        message.pack(bytes);
+        SlotMessage { slot, id, message: *message }.pack(&mut queue[index].bytes);
     }
 
     /// Returns true if a vote is waiting for a write-ahead log.

@@ -17,9 +17,11 @@ use super::state::{Phase, SlotState};
 use super::transfer::Window;
 use super::{Attempt, Host, Request, SlotDriver};
 use crate::leader::parts::Part;
-use crate::leader::{HeadState, LeaderBatch, Message, PartList, Parts, Records, StoredPart, Term};
+use crate::leader::{
+    HeadState, LeaderBatch, Message, PartList, Parts, Records, StoredHead, StoredPart, Term,
+};
+use crate::model::archive::Packed;
 use crate::quorum::RecordError;
-use crate::wire::codec::Packed;
 use crate::wire::message::Reason;
 use crate::{Instant, Mutation, NodeId, Token, probe};
 
@@ -103,7 +105,7 @@ impl<R: Request> SlotState<R> {
         parts: &[(u16, Vec<u8>)],
         token: impl Fn(&[u8]) -> Token,
     ) -> bool {
-        let state = head.and_then(|mut it| HeadState::unpack(&mut it));
+        let state = head.and_then(StoredHead::read).map(|it| it.state);
         let batch = state.map(|it| it.batch);
         let empty_list = |Parts { id, count, version, .. }| {
             let parts = (0..count).map(|_| Part::default()).collect();
@@ -113,7 +115,7 @@ impl<R: Request> SlotState<R> {
         let staged = batch.iter().flat_map(long_replies).map(empty_list).collect();
         let mut loose = LooseParts { staged, ..LooseParts::default() };
         for (number, bytes) in parts {
-            let found = StoredPart::unpack(&mut &bytes[..]).and_then(|stored| {
+            let found = StoredPart::read(bytes).and_then(|stored| {
                 let list =
                     open.iter_mut().chain(&mut loose.staged).find(|it| it.id == stored.id)?;
                 Some((list.parts.get_mut(usize::from(stored.index))?, stored.bytes))

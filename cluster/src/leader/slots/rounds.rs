@@ -6,8 +6,8 @@ use super::outbox::Address;
 use super::state::{InFlight, Phase};
 use super::{Attempt, Current, Host, SlotDriver};
 use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Records, Witnesses};
+use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::{OpError, RecordError};
-use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
 use crate::{Mutation, NodeId, Token, probe};
 

@@ -15,9 +15,9 @@ use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
 use crate::leader::changes::ChangesWriter;
 use crate::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
+use crate::model::archive::Packed;
 use crate::model::token::slot_set::SlotSet;
 use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
-use crate::wire::codec::Packed;
 use crate::wire::message::Leadership;
 use crate::{Instant, NodeId, Now, Slot, Timestamp, Token, Version, WallTime};
 

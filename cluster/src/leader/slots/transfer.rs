@@ -15,7 +15,7 @@ use super::outbox::{Address, Sender};
 use super::state::{PendingGroup, Phase};
 use super::{Host, Request, SlotDriver};
 use crate::leader::{Argument, Command, Message, Parts};
-use crate::wire::codec::{List, Packed};
+use crate::model::archive::{List, Packed, packed_bytes, start_packing};
 use crate::wire::message::Reason;
 use crate::{Instant, NodeId, WallTime, probe};
 
@@ -107,9 +107,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let (mut bytes, is_packed) = (request.packed().len(), !request.packed().is_empty());
         if !is_packed && request.memory_bytes() > piece_bytes {
             let args = (0..).map_while(|index| request.argument(index));
-            bytes = args.map(|it| Argument::HEADER_BYTES + it.len()).sum();
+            bytes = args.map(|it| packed_bytes::<Argument<'_>>(it.len())).sum();
         }
-        if bytes <= piece_bytes || u32::try_from(bytes).is_err() {
+        if bytes <= piece_bytes || u32::try_from(packed_bytes::<Command<'_>>(bytes)).is_err() {
             return false;
         }
         probe!(true, "a command is sent in pieces");
@@ -252,22 +252,26 @@ impl<H: Host> SlotDriver<'_, H> {
             (_, None) => return,
             (Source::Packed, Some(request)) => append(out, request.packed()),
             (Source::Command { is_resp3, bytes, argument }, Some(request)) => {
+                let start = |argument: &[u8], out: &mut Vec<u8>| {
+                    start_packing::<Argument<'_>>(argument.len(), out);
+                };
                 if is_first {
-                    Command::Client { is_resp3: *is_resp3, is_call: false, args: List::EMPTY }
-                        .pack(out);
-                    out.truncate(out.len() - size_of::<u32>());
-                    bytes.pack(out);
-                    Argument::pack_header(request.argument(0).unwrap_or_default(), out);
+                    start_packing::<Command<'_>>(*bytes, out);
+                    start(request.argument(0).unwrap_or_default(), out);
                 }
                 while let Some(current) = request.argument(*argument)
                     && out.len() < size
                     && append(out, current)
                 {
+                    Argument::Bytes(&[]).write(out);
                     *argument += 1;
-                    request
-                        .argument(*argument)
-                        .into_iter()
-                        .for_each(|it| Argument::pack_header(it, out));
+                    match request.argument(*argument) {
+                        Some(next) => start(next, out),
+                        None => {
+                            let (is_resp3, args) = (*is_resp3, List::EMPTY);
+                            Command::Client { is_resp3, is_call: false, args }.write(out);
+                        }
+                    }
                 }
                 request.argument(*argument).is_none()
             }

@@ -97,7 +97,7 @@ impl Coordinator {
         match reply.kind {
             ReplyKind::Written { .. } => return,
             // Only advances the clock, because a decided write is not retried.
-            ReplyKind::Preempted { by } => drop(self.on_preempted(now, by.into())),
+            ReplyKind::Preempted { by } => drop(self.on_preempted(now, by)),
             _ => {}
         }
         self.catch_up.record_miss(from, sequence);
@@ -132,7 +132,7 @@ impl Coordinator {
                     mutation.map(mutation::archive)
                 });
             }
-            ReplyKind::Omitted { version } => read.add_omitted(from, version.into()),
+            ReplyKind::Omitted { version } => read.add_omitted(from, version),
             ReplyKind::Refused { reason, .. } => {
                 read.targets.set_status(from, Status::for_refusal(reason));
             }

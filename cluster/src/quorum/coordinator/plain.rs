@@ -120,7 +120,7 @@ impl Coordinator {
                 Status::Preempted => (Status::Superseded, false),
                 too_far_ahead => (too_far_ahead, false),
             },
-            (ReplyKind::Preempted { by }, _) => (self.on_preempted(now, by.into()), false),
+            (ReplyKind::Preempted { by }, _) => (self.on_preempted(now, by), false),
             (ReplyKind::Refused { reason, .. }, _) => (Status::for_refusal(reason), false),
             _ => return,
         };
@@ -209,7 +209,7 @@ impl Coordinator {
                 );
             }
             ReplyKind::Found { pending } | ReplyKind::Long { pending } => {
-                read.pending = read.pending.max(pending.into());
+                read.pending = read.pending.max(pending);
                 // A later write by this client must get a higher version. A timestamp too far ahead
                 // is ignored, because no replica would accept it.
                 let observed = mutation.map_or(Timestamp::ZERO, |it| it.version.timestamp);
@@ -221,7 +221,7 @@ impl Coordinator {
                     mutation.filter(|_| !is_long).map(mutation::archive)
                 });
             }
-            ReplyKind::Omitted { version } => read.add_omitted(from, version.into()),
+            ReplyKind::Omitted { version } => read.add_omitted(from, version),
             ReplyKind::Refused { reason, .. } => {
                 return self.on_read_failure(now, id, from, Status::for_refusal(reason));
             }

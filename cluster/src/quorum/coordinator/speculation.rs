@@ -32,10 +32,9 @@ impl Speculation {
     #[inline]
     pub fn is_confirmed(&self, reply: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
         match reply {
-            ReplyKind::Omitted { version } => Version::from(version) == self.version,
+            ReplyKind::Omitted { version } => version == self.version,
             ReplyKind::Found { pending } => {
-                expiry::rank_of(record).version == self.version
-                    && Version::from(pending) <= self.version
+                expiry::rank_of(record).version == self.version && pending <= self.version
             }
             _ => false,
         }

@@ -14,7 +14,7 @@ fn read(script: &mut Script, level: Level, pending: u64) -> OpId {
 }
 
 fn omitted(version: u64) -> ReplyKind {
-    ReplyKind::Omitted { version: record(b"k", b"", version).version.into() }
+    ReplyKind::Omitted { version: record(b"k", b"", version).version }
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn value_is_requested_elsewhere_after_a_failure() {
 
 #[test]
 fn long_value_is_read_by_the_leader() {
-    let (long, version) = (ReplyKind::Long { pending: Version::ZERO.into() }, record(b"", b"", 6));
+    let (long, version) = (ReplyKind::Long { pending: Version::ZERO }, record(b"", b"", 6));
     let version = crate::Mutation { value: None, ..version };
     let mut script = Script::new(3);
     let op = read(&mut script, Level::Quorum, 0);

@@ -241,7 +241,7 @@ fn late_preemption_advances_the_clock() {
     script.reply_majority(WRITTEN, None);
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.reply_to(3, id, ReplyKind::Preempted { by: by.into() }, None);
+    script.reply_to(3, id, ReplyKind::Preempted { by }, None);
     assert_eq!(script.lag(3), Some(1), "it does not hold it");
     assert_eq!(script.coordinator.clock_mut().latest(), larger);
 }

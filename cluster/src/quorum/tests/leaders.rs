@@ -78,7 +78,7 @@ fn failed_leader_is_replaced_at_once() {
 /// Rule R3.
 #[test]
 fn read_below_open_batch_is_in_doubt() {
-    let pending = record(b"k", b"v", 7).version.into();
+    let pending = record(b"k", b"v", 7).version;
     for (level, other, expected) in [
         (Level::Quorum, 6, OpResult::InDoubt),
         (Level::Quorum, 7, text("new")),
@@ -101,7 +101,7 @@ fn await_polls_replicas_that_lack_the_version() {
     assert!(!script.results.contains_key(&op));
     script.run_until_sent(Read);
     script.assert_sent(Read, &[3]);
-    script.reply(3, ReplyKind::Found { pending: record(b"k", b"", 9).version.into() }, Some(&new));
+    script.reply(3, ReplyKind::Found { pending: record(b"k", b"", 9).version }, Some(&new));
     assert_eq!(script.results[&op], text("new"));
 }
 

@@ -168,7 +168,7 @@ fn preempted_write_is_retried_above() {
     let first = script.last().id;
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.reply_majority(ReplyKind::Preempted { by: by.into() }, None);
+    script.reply_majority(ReplyKind::Preempted { by }, None);
     let retry = script.last();
     assert_eq!((retry.to.len(), retry.kind), (3, Write));
     let version = retry.record().version;

@@ -93,7 +93,7 @@ fn bare_key(number: u64) -> Mutation<'static> {
 }
 
 fn preempted(number: u64) -> ReplyKind {
-    ReplyKind::Preempted { by: version(number).into() }
+    ReplyKind::Preempted { by: version(number) }
 }
 
 /// The reply to a write waits for the appended record, or for the newer record that superseded it.
@@ -117,7 +117,7 @@ fn write_losing_to_future_record_is_refused() {
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
     let token = Slot::for_key(ahead.key).first();
     assert!(matches!(one.store.apply(token, &ahead), Ok(Applied::Won { .. })));
-    let by = ReplyKind::Preempted { by: ahead.version.into() };
+    let by = ReplyKind::Preempted { by: ahead.version };
     assert_eq!(one.reply_and_hold(Write, &put(b"a", 5)), (by, Hold::Nothing));
     // A record within the drift limit counts as a concurrent write.
     let mut one = Fixture::new();
@@ -140,7 +140,7 @@ fn plain_write_yields_to_batch_and_flush() {
         node.send(Write, &put(b"d", 9)),
         ReplyKind::Written { replaced: true, leadership: Leadership::None }
     );
-    assert_eq!(node.read(), (ReplyKind::Found { pending: version(5).into() }, Some(b"d".to_vec())));
+    assert_eq!(node.read(), (ReplyKind::Found { pending: version(5) }, Some(b"d".to_vec())));
 }
 
 /// A repair with request ID 0 is applied without a reply.
@@ -225,7 +225,7 @@ fn versions_advance_the_clock_unless_too_far() {
     let mut node = Fixture::new();
     assert_eq!(
         node.send(Read, &Mutation { version: far, ..bare_key(0) }),
-        ReplyKind::Omitted { version: Version::ZERO.into() }
+        ReplyKind::Omitted { version: Version::ZERO }
     );
     assert_eq!(node.clock.latest(), Timestamp::ZERO, "a read does not advance the clock");
 }
@@ -268,7 +268,7 @@ fn slot_status_affects_writes_but_not_repairs() {
 fn record_is_omitted_unless_something_is_newer() {
     let mut node = Fixture::new();
     node.send(Write, &put(b"a", 5));
-    let omitted = ReplyKind::Omitted { version: version(5).into() };
+    let omitted = ReplyKind::Omitted { version: version(5) };
     for (known, pending, is_omitted) in [(4, 0, false), (5, 0, true), (6, 5, true), (5, 6, false)] {
         node.status.pending = version(pending);
         let Response { reply, record, hold } = node.response_to(Read, &bare_key(known));

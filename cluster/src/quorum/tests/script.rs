@@ -250,7 +250,7 @@ impl Script {
 }
 
 pub(super) fn found() -> ReplyKind {
-    ReplyKind::Found { pending: Version::ZERO.into() }
+    ReplyKind::Found { pending: Version::ZERO }
 }
 
 /// A record of a key, with a small version number.

@@ -78,9 +78,22 @@ fn changes(outputs: &[SwimOutput]) -> Vec<SwimMember> {
     changed.collect()
 }
 
+/// An owned [`super::Packet`].
+#[derive(Debug, PartialEq)]
+struct Packet {
+    header: Header,
+    body: Body,
+    claims: Vec<Claim>,
+}
+
+fn parse(bytes: &[u8]) -> Packet {
+    let super::Packet { header, body, claims } = packet::parse(bytes).unwrap();
+    Packet { header, body, claims: claims.iter().collect() }
+}
+
 fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
     let datagrams = outputs.iter().filter_map(|it| match it {
-        SwimOutput::Datagram { to, bytes } => Some((*to, packet::parse(bytes).unwrap())),
+        SwimOutput::Datagram { to, bytes } => Some((*to, parse(bytes))),
         _ => None,
     });
     datagrams.collect()
@@ -199,7 +212,7 @@ fn stale_alive_claim_is_corrected_to_sender() {
     let request = packet(two, Body::ExchangeRequest, &[]);
     swim.handle(START, Input::Exchange { sender: Sender::Unverified, bytes: &request });
     let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no reply") };
-    assert_eq!(packet::parse(&bytes).unwrap().claims, [Claim::new(two)]);
+    assert_eq!(parse(&bytes).claims, [Claim::new(two)]);
 }
 
 #[test]

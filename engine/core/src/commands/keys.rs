@@ -1,6 +1,6 @@
 //! Single-key commands that apply to any value type: expiry, TYPE, OBJECT and MEMORY USAGE.
 
-use gridkv_cluster::wire::codec::Packed as _;
+use gridkv_cluster::model::archive::Packed as _;
 use gridkv_cluster::{ValueType, Version, WallTime};
 
 use super::strings::TimeUnit;

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use gridkv_cluster::Version;
 use gridkv_cluster::leader::Parts;
 use gridkv_cluster::leader::slots::LargeWrite;
-use gridkv_cluster::wire::codec::Packed;
+use gridkv_cluster::model::archive::Packed;
 
 use super::attempt::batch_work;
 use crate::KEY_BYTES_MAX;

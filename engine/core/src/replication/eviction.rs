@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use gridkv_cluster::model::archive::Packed as _;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::wire::codec::Packed as _;
 use gridkv_cluster::{Instant, Now, Token};
 use rustc_hash::FxHashMap;
 

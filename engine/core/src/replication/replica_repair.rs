@@ -73,7 +73,7 @@ impl Replication {
         record: Option<&Mutation<'_>>,
     ) {
         if let ReplyKind::StoredWatermark { mark } = reply.kind {
-            self.watermarks.on_stored_watermark(from, reply.id, mark.into());
+            self.watermarks.on_stored_watermark(from, reply.id, mark);
         } else if AntiEntropy::owns_request(reply.id) {
             self.anti_entropy.on_reply(now, &ShardVersions(shards), from, reply, record);
         } else {

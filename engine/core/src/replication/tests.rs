@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use gridkv_cluster::model::archive::List;
 use gridkv_cluster::quorum::QuorumConfig;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Member, Topology};
-use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{self, Message, PeerRequestKind};
-use gridkv_cluster::{Mutation, Slot, TokenKey, leader};
+use gridkv_cluster::{Mutation, TokenKey, leader};
 use gridkv_storage::{MemoryStorage, Options, Tombstones};
 
 use super::*;
@@ -195,15 +195,8 @@ impl Trio {
             else {
                 return false;
             };
-            let entries = &mut carrier.value.unwrap_or_default();
-            let next = || {
-                Some((
-                    Slot::unpack(entries)?,
-                    u64::unpack(entries)?,
-                    leader::Message::unpack(entries)?,
-                ))
-            };
-            std::iter::from_fn(next).any(|(.., it)| (self.is_lost)(from, to, &it))
+            let envelope = List::<leader::SlotMessage<'_>>::new(carrier.value.unwrap_or_default());
+            envelope.iter().any(|it| (self.is_lost)(from, to, &it.message))
         });
         if self.frozen != Some(to) && !is_lost {
             self.cores[usize::from(to) - 1].with_replication(|it, shards| {

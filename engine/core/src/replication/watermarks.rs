@@ -301,7 +301,7 @@ impl Replication {
             self.watermarks.peers.insert((from, shard), StoreWatermark { shard, store, version });
             return;
         }
-        let kind = ReplyKind::StoredWatermark { mark: stored.into() };
+        let kind = ReplyKind::StoredWatermark { mark: stored };
         let reply = Reply::new(request.id, kind);
         self.outputs.push_back(ReplicationOutput::PeerReply { link, reply, record: None });
     }

@@ -2,8 +2,8 @@
 
 use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::StoredHead;
+use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::quorum::{Archive, Context, RecordError};
-use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version};
 use gridkv_storage::replica::Response;
@@ -270,7 +270,7 @@ impl Store {
         }
         let Shard { replica, head_bytes, .. } = &mut self.shard;
         head_bytes.clear();
-        head.iter().for_each(|head| head.pack(head_bytes));
+        head.iter().for_each(|head| head.write(head_bytes));
         let result = replica.store_mut().put_head(key, head.map(|_| &head_bytes[..]));
         if head_bytes.capacity() > HEAD_BYTES_KEPT {
             *head_bytes = Vec::new();
@@ -282,12 +282,6 @@ impl Store {
     /// Replaces the deltas in a recovered head with whole records, blocking the core. The result is
     /// empty, and thus invalid, if that fails.
     pub(crate) fn expand_head(&mut self, head: Vec<u8>) -> Vec<u8> {
-        let Some(stored) =
-            StoredHead::unpack(&mut &head[..]).filter(|it| !it.are_deltas.is_empty())
-        else {
-            return head;
-        };
-        gridkv_cluster::probe!(true, "a head with deltas is recovered");
         let recover = |change: Mutation<'_>, out: &mut Vec<u8>| {
             let (key, flushed) = (self.shard.key(change.key), self.shard.replica.store().floor());
             self.shard.range.contains(key.token)
@@ -298,7 +292,7 @@ impl Store {
                         })
                 })
         };
-        stored.expand(recover).unwrap_or_default()
+        StoredHead::expand(head, recover).unwrap_or_default()
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {

@@ -26,7 +26,6 @@ use gridkv_cluster::model::token::SLOT_COUNT;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo, Request, Response, Tag};
 use gridkv_cluster::topology::{Epoch, Topology};
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{Instant, Now, swim};
 use gridkv_core::reply_to::LinkId;
@@ -250,13 +249,11 @@ impl Control {
                 }
                 MemberOutput::PeerRequest(to, request) => {
                     let link = context.links.dial(Target::any_node_at(to));
-                    let request = body::tagged(body::REQUEST, &request.encode());
-                    context.links.send_frame(link, Kind::Consensus, request);
+                    context.links.send_frame(link, Kind::Consensus, request.encode());
                 }
                 MemberOutput::Response(reply_to, response) => {
                     let Some(link) = self.reply_links.remove(&reply_to) else { continue };
-                    let response = body::tagged(body::REPLY, &response.encode());
-                    context.links.send_frame(link, Kind::Consensus, response);
+                    context.links.send_frame(link, Kind::ConsensusReply, response.encode());
                 }
                 MemberOutput::Survey(reply_to) => survey_cores(context.node, reply_to),
                 MemberOutput::State(state) => self.on_state(context.node, state),
@@ -409,19 +406,18 @@ impl Control {
             self.notify_member(context, Input::Exchange { sender, bytes: body });
             return Ok(());
         }
-        if kind == Kind::Command {
-            return self.on_call_frame(context, link, body);
+        if matches!(kind, Kind::Call | Kind::CallReply) {
+            return self.on_call_frame(context, link, kind, body);
         }
         let malformed = "the peer sent a malformed topology message";
-        let (tag, bytes) = body.split_first().ok_or(malformed)?;
-        if *tag == body::REPLY {
+        if kind == Kind::ConsensusReply {
             let Some(target) = context.links.get_mut(link).and_then(|link| link.target) else {
                 return Err("the peer sent an unexpected reply");
             };
-            let response = Response::decode(bytes).map_err(|_| malformed)?;
+            let response = Response::decode(body).map_err(|_| malformed)?;
             self.notify_member(context, Input::Response(target.address, sender, response));
         } else {
-            let request = Request::decode(bytes).map_err(|_| malformed)?;
+            let request = Request::decode(body).map_err(|_| malformed)?;
             let reply_to = ReplyTo(self.next_reply_to);
             self.next_reply_to += 1;
             self.reply_links.insert(reply_to, link);

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::model::MemberId;
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Integrity, Kind};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
@@ -228,7 +227,7 @@ impl Link {
     pub(super) fn write_handshake(&mut self, wall_ms: u64, out: &mut Vec<u8>) {
         let queued = self.other_frames.extract_if(.., |(kind, _)| *kind == Kind::Handshake);
         for body in queued.map(|(_, body)| body).chain(self.final_handshake_message.take()) {
-            body::write(&mut self.writer, Kind::Handshake, wall_ms, &body, out);
+            self.writer.write(Kind::Handshake, wall_ms, &body, out);
         }
         if let Some(integrity) = self.next_send_integrity.take() {
             self.writer.set_integrity(integrity);
@@ -248,7 +247,7 @@ impl Link {
     /// largest, becomes the send buffer without a copy.
     pub(super) fn write_frames(&mut self, wall_ms: u64, out: &mut Vec<u8>, frame_count: &mut u64) {
         for (kind, body) in std::mem::take(&mut self.other_frames) {
-            body::write(&mut self.writer, kind, wall_ms, &body, out);
+            self.writer.write(kind, wall_ms, &body, out);
             *frame_count += 1;
         }
         for mut frame in self.messages.take() {

@@ -5,7 +5,6 @@ use std::os::fd::OwnedFd;
 
 use gridkv_cluster::member::Input;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
 use gridkv_cluster::wire::preamble::{self, Preamble};
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime};
@@ -156,7 +155,7 @@ impl PeerHost {
                 }
                 continue;
             }
-            let body = body::read(frame.body).filter(|_| frame.kind == Kind::Handshake);
+            let body = (frame.kind == Kind::Handshake).then_some(frame.body);
             let body = body.ok_or("the peer has not identified itself")?;
             let change = links.on_handshake(id, body)?;
             if let Some(LinkChange::Opened(_)) = change {
@@ -169,7 +168,6 @@ impl PeerHost {
 
     /// Handles a frame from an authenticated peer. Returns the number of messages in it.
     fn on_frame(&mut self, now: Now, id: LinkId, frame: &Frame<'_>) -> Result<u64, String> {
-        let body = || body::read(frame.body).ok_or("frame body has an invalid length");
         let links = self.links();
         match frame.kind {
             Kind::Messages => {
@@ -186,7 +184,7 @@ impl PeerHost {
                 read.unwrap_or(Ok(0)).map_err(|error| error.to_string())
             }
             Kind::PubSub => {
-                let message = PeerMessage::decode(body()?).map_err(|error| error.to_string())?;
+                let message = PeerMessage::access(frame.body).map_err(|error| error.to_string())?;
                 // This node may not know yet that the peer is a member.
                 if let Some(node) = links.node_of(id) {
                     self.on_pubsub_message(now, node, message);
@@ -194,8 +192,12 @@ impl PeerHost {
                 Ok(1)
             }
             Kind::Handshake => Err("the peer repeated its handshake".to_owned()),
-            kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
-                let body = body()?;
+            Kind::Consensus
+            | Kind::ConsensusReply
+            | Kind::Exchange
+            | Kind::Call
+            | Kind::CallReply => {
+                let Frame { kind, body, .. } = *frame;
                 let result = self.with_control(|it, context| it.on_frame(context, id, kind, body));
                 let unexpected = "the peer sent a control message to a data core";
                 result.unwrap_or(Err(unexpected))?;

@@ -43,8 +43,7 @@ fn comparison_finds_exactly_the_missing_records() {
             compare(&mut fixture, range, newer_than, Summary::Versions(peer_versions.clone()));
         let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap());
         let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
-        for record in records.iter() {
-            let (_, record) = record.unwrap();
+        for (_, record) in records.iter() {
             assert!(received.insert((token_of(record.key), record.version)), "duplicate record");
         }
         let Some(next) = records.next else { break };

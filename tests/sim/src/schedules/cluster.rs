@@ -624,7 +624,7 @@ fn unbatch(output: ReplicationOutput) -> Vec<ReplicationOutput> {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_cluster::wire::codec::Packed;
+    use gridkv_cluster::model::archive::{List, Packed};
     use gridkv_cluster::wire::message::{Message as Outer, ReplyKind};
 
     use super::*;
@@ -642,14 +642,7 @@ mod tests {
             (envelope.as_ptr().addr() - body.as_ptr().addr(), envelope.to_vec());
         let byte = &mut changed[rng.usize(..envelope.len())];
         *byte = [0, 0xff, byte.wrapping_add(1), byte.wrapping_sub(1), rng.u8(..17)][rng.usize(..5)];
-        let mut rest = &changed[..];
-        while !rest.is_empty() {
-            _ = (
-                gridkv_cluster::Slot::unpack(&mut rest)?,
-                u64::unpack(&mut rest)?,
-                Message::unpack(&mut rest)?,
-            );
-        }
+        List::<gridkv_cluster::leader::SlotMessage<'_>>::read(&changed)?;
         body[start..][..changed.len()].copy_from_slice(&changed);
         Some(())
     }

@@ -5,7 +5,7 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::wire::codec::Packed;
+use gridkv_cluster::model::archive::List;
 use gridkv_cluster::wire::message::{self, Message, PeerRequestKind, ReplyKind};
 use gridkv_cluster::{Slot, leader};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -80,9 +80,7 @@ pub(crate) fn describe_messages(body: &[u8]) -> String {
 
 /// Iterates over the messages for slot leaders in an envelope.
 pub(crate) fn envelope_entries(
-    mut bytes: &[u8],
+    bytes: &[u8],
 ) -> impl Iterator<Item = (Slot, u64, leader::Message<'_>)> {
-    std::iter::from_fn(move || {
-        Some((Slot::unpack(&mut bytes)?, u64::unpack(&mut bytes)?, Packed::unpack(&mut bytes)?))
-    })
+    List::<leader::SlotMessage<'_>>::new(bytes).iter().map(|it| (it.slot, it.id, it.message))
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::replica::{Client, Op, Replica, TOKEN};
-use crate::leader::Head;
 use crate::leader::slots::*;
+use crate::leader::{Head, SlotMessage};
+use crate::model::archive::List;
 use crate::quorum::{Config, Coordinator, QuorumConfig, ReplicaState};
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
@@ -139,10 +140,9 @@ impl Trio {
                 Address::Link(link) => link as usize,
                 Address::Local | Address::AntiEntropy => from,
             };
-            let mut rest = &envelope[..];
-            while let Some((_, id)) = Slot::unpack(&mut rest).zip(u64::unpack(&mut rest)) {
+            for SlotMessage { id, message, .. } in List::read(&envelope).unwrap().iter() {
                 let mut bytes = Vec::new();
-                Message::unpack(&mut rest).unwrap().pack(&mut bytes);
+                message.pack(&mut bytes);
                 self.in_flight.push_back(Sent { from, to, id, bytes });
             }
         }

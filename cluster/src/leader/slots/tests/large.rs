@@ -5,8 +5,8 @@ use super::ok;
 use super::replica::{Op, PART_COUNT, TOKEN, WORDS};
 use crate::leader::slots::{Address, Event, Failure, Sender};
 use crate::leader::{Decline, Group, Message};
+use crate::model::archive::{List, Packed};
 use crate::quorum::OpError;
-use crate::wire::codec::{List, Packed};
 use crate::wire::message::Reason;
 use crate::{Timestamp, Version};
 

@@ -11,10 +11,10 @@ use self::kit::{KEY, SLOT, Sent, Trio, without};
 use self::replica::Op;
 use super::{Address, Event, Failure, Sender};
 use crate::leader::{Ballot, Decline, Group, LeaderBatch, Message, Term};
+use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::ReplicaState;
 use crate::topology::Change;
 use crate::topology::tests::topology;
-use crate::wire::codec::{List, Packed, pack_all};
 use crate::wire::message::Reason;
 use crate::{Mutation, Timestamp, Version};
 

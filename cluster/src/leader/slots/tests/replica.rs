@@ -12,7 +12,6 @@ use crate::leader::slots::*;
 use crate::leader::{
     Ballot, Command, CommandOutcome, CommandPacker, CommandResult, Records, StoredHead, StoredPart,
 };
-use crate::wire::codec::pack_all;
 use crate::{Instant, Mutation, Token, Version};
 
 pub(super) const TOKEN: Token = Token(1);
@@ -180,6 +179,11 @@ pub(super) struct Replica {
 }
 
 impl Replica {
+    fn put<'a>(&mut self, number: u16, value: Option<&impl Packed<'a>>) {
+        self.log.remove(&number);
+        value.into_iter().for_each(|it| it.write(self.log.entry(number).or_default()));
+    }
+
     fn run(&mut self, (op, steps): (Op, &mut Steps), step: Step, reply: &mut Vec<u8>) -> Ran {
         if matches!(&self.current, Current::Fetched(tokens) if !tokens.contains(&TOKEN)) {
             KEY.pack(&mut self.effects.missing);
@@ -280,13 +284,12 @@ impl Store for Replica {
     }
 
     fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Outcome {
-        pack_all(self.log.entry(0).or_default(), head.copied());
+        self.put(0, head);
         Ok(())
     }
 
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Outcome {
-        pack_all(self.log.entry(number).or_default(), part.copied());
-        self.log.retain(|_, it| !it.is_empty());
+        self.put(number, part);
         Ok(())
     }
 

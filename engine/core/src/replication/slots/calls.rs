@@ -10,8 +10,8 @@
 
 use gridkv_cluster::leader::slots::Current;
 use gridkv_cluster::leader::{Command, CommandOutcome, CommandPacker, CommandResult, Records};
+use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::quorum::OpError;
-use gridkv_cluster::wire::codec::{List, Packed, pack_all};
 use gridkv_cluster::{Instant, Mutation, Version};
 use gridkv_storage::Record;
 use smallvec::SmallVec;

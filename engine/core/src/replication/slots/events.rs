@@ -9,11 +9,11 @@ use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::slots::{
     Address, ENVELOPE_BYTES, ENVELOPE_ID, Event, Node, Sender, SyncPoint,
 };
-use gridkv_cluster::leader::{Decline, Head, HeadState, LeaderBatch, Message};
+use gridkv_cluster::leader::{Decline, Head, HeadState, LeaderBatch, Message, SlotMessage};
+use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{OpError, admit_anti_entropy};
-use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, ReplyWriter, first_token};
-use gridkv_cluster::wire::codec::{List, Packed, pack_all};
+use gridkv_cluster::wire::anti_entropy::{ComparisonRequest, RecordsWriter, first_token};
 use gridkv_cluster::wire::message::{
     DecodeError, Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, carrier,
 };
@@ -170,8 +170,8 @@ impl Replication {
                 self.on_envelope(now, shards, sender, bytes).expect("a local envelope is valid");
             }
             Address::AntiEntropy => {
-                while let Some((_, id, response)) = unpack_entry(&mut bytes) {
-                    let kind = match response {
+                while let Some(SlotMessage { id, message, .. }) = Packed::unpack(&mut bytes) {
+                    let kind = match message {
                         Message::Refused(reason) => ReplyKind::Refused { epoch: 0, reason },
                         _ => {
                             ReplyKind::Written { replaced: false, leadership: Leadership::Unknown }
@@ -215,7 +215,8 @@ impl Replication {
         while !bytes.is_empty() {
             entries.clear();
             while !bytes.is_empty() && !entries.is_full() {
-                let (slot, id, message) = unpack_entry(&mut bytes).ok_or(DecodeError)?;
+                let SlotMessage { slot, id, message } =
+                    Packed::unpack(&mut bytes).ok_or(DecodeError)?;
                 if matches!(
                     message,
                     Message::Accepted
@@ -260,7 +261,7 @@ impl Replication {
         message: &Message<'_>,
     ) {
         if let Message::Accessed(tokens) = message {
-            for token in tokens.iter().map(Token) {
+            for token in tokens.iter() {
                 if shards.owns(token) {
                     shards.shard(token).store_mut().record_access(token, now.wall);
                 }
@@ -298,7 +299,7 @@ impl Replication {
                     reports.push((to, token.slot(), Vec::new()));
                     reports.len() - 1
                 });
-                token.0.pack(&mut reports[index].2);
+                token.pack(&mut reports[index].2);
             }
         }
         for (to, slot, bytes) in reports {
@@ -367,7 +368,7 @@ impl Replication {
             probe!(true, "a move waits for leases");
             return Err(refused(Reason::Frozen));
         }
-        let (mut writer, mut head, mut next) = (ReplyWriter::records(&[]), Vec::new(), None);
+        let (mut writer, mut head, mut next) = (RecordsWriter::new(&[]), Vec::new(), None);
         for slot in (first.slot().number()..=last.slot().number()).filter_map(Slot::new) {
             if writer.len() >= ENVELOPE_BYTES {
                 next = Some(slot.first());
@@ -407,9 +408,4 @@ impl Replication {
             ));
         }
     }
-}
-
-#[inline]
-fn unpack_entry<'a>(bytes: &mut &'a [u8]) -> Option<(Slot, u64, Message<'a>)> {
-    Some((Slot::unpack(bytes)?, u64::unpack(bytes)?, Message::unpack(bytes)?))
 }

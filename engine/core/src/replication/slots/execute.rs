@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gridkv_cluster::leader::slots::{Attempt as _, Ran, Step};
 use gridkv_cluster::leader::{Argument, Command, CommandOutcome, CommandResult, Records};
-use gridkv_cluster::wire::codec::{List, Packed};
+use gridkv_cluster::model::archive::{List, Packed};
 use gridkv_cluster::{Mutation, Timestamp, Token, Version};
 use smallvec::SmallVec;
 

@@ -8,8 +8,8 @@ use gridkv_cluster::leader::slots::{
 use gridkv_cluster::leader::{
     Ballot, Command, CommandPacker, CommandResult, Lease, Records, StoredHead, StoredPart,
 };
+use gridkv_cluster::model::archive::List;
 use gridkv_cluster::quorum::{OpError, RecordError};
-use gridkv_cluster::wire::codec::List;
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Instant, Mutation, NodeId, Slot, Token, Version};
 use gridkv_storage::sync_log::SyncLog;

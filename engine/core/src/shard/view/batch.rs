@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use gridkv_cluster::leader::Ballot;
 use gridkv_cluster::leader::slots::{Current, KeyList};
+use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::model::token::hidden;
 use gridkv_cluster::model::token::hidden::is_hidden;
-use gridkv_cluster::wire::codec::Packed;
 use gridkv_cluster::{Mutation, Slot, Token, Version, WallTime};
 use gridkv_storage::{Accepted, Record};
 use rustc_hash::FxHashMap;
