@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::cohort::Attachment;
 use super::legacy;
 use super::message::{HeadState, Records};
 use crate::model::archive::{self, List, Nested, Packed};
@@ -105,6 +106,8 @@ pub struct StoredHead<'a> {
     /// See [`Changes::are_deltas`].
     #[rkyv(with = Nested)]
     pub are_deltas: &'a [u8],
+    /// The shared head that continues it, if any.
+    pub attached: Option<Attachment>,
 }
 
 impl<'a> Packed<'a> for StoredHead<'a> {
@@ -130,7 +133,7 @@ impl StoredHead<'_> {
         recover: impl FnMut(Mutation<'_>, &mut Vec<u8>) -> bool,
     ) -> Option<Vec<u8>> {
         let bytes = if bytes.starts_with(&Self::MARK) { bytes } else { legacy::upgrade(&bytes)? };
-        let StoredHead { mut state, are_deltas } = StoredHead::read(&bytes)?;
+        let StoredHead { mut state, are_deltas, attached } = StoredHead::read(&bytes)?;
         if are_deltas.is_empty() {
             return Some(bytes);
         }
@@ -139,7 +142,7 @@ impl StoredHead<'_> {
         let changes = Changes { records: state.batch.records, are_deltas };
         changes.expand(&mut records, recover).then_some(())?;
         state.batch.records = List::new(&records);
-        StoredHead { state, are_deltas: &[] }.write(&mut head);
+        StoredHead { state, are_deltas: &[], attached }.write(&mut head);
         Some(head)
     }
 

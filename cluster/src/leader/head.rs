@@ -38,6 +38,12 @@ pub struct Head {
 }
 
 impl Head {
+    /// Returns the head of a term that needs no opening batch.
+    pub fn started(term: Term) -> Self {
+        let id = Ballot::opening(term);
+        Self { promised: term, accepted: id, id, ..Self::default() }
+    }
+
     /// Returns the state to send.
     pub fn state(&self) -> HeadState<'_> {
         let Self { promised, accepted, is_open, .. } = *self;
@@ -132,7 +138,7 @@ impl Head {
     ) {
         let HeadState { promised, accepted, is_open, batch } = *state;
         // An opening batch settles nothing: the batch that it replaces may still be adopted.
-        if !is_open || accepted.sequence > 0 {
+        if !is_open || !accepted.is_opening() {
             self.unsettled_since = None;
         }
         if is_open {

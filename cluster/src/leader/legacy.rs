@@ -9,14 +9,23 @@ use rkyv::{Archive, Deserialize};
 use super::changes::StoredHead;
 use super::message::{Ballot, HeadState, LeaderBatch, Records, Term};
 use crate::model::Timestamp;
-use crate::model::archive::{self, List, Packed};
+use crate::model::archive::{self, List, Packed, Unaligned};
+
+#[derive(Archive, Deserialize)]
+struct OldBallot(Term, #[rkyv(with = Unaligned)] u64);
+
+impl From<OldBallot> for Ballot {
+    fn from(OldBallot(term, sequence): OldBallot) -> Self {
+        Self { term, sequence, shared: 0 }
+    }
+}
 
 #[derive(Archive, Deserialize)]
 struct FixedFields {
     promised: Term,
-    accepted: Ballot,
+    accepted: OldBallot,
     is_open: bool,
-    id: Ballot,
+    id: OldBallot,
     time: Timestamp,
 }
 
@@ -26,12 +35,13 @@ pub(super) fn upgrade(head: &[u8]) -> Option<Vec<u8>> {
     let FixedFields { promised, accepted, is_open, id, time } = archive::read(fixed)?;
     let (ballots, _receipts) = (<&[u8]>::unpack(&mut rest)?, <&[u8]>::unpack(&mut rest)?);
     let (mut history, mut stored) = (Vec::new(), Vec::new());
-    for ballot in ballots.chunks(size_of::<rkyv::Archived<Ballot>>()) {
-        Ballot::read(ballot)?.pack(&mut history);
+    for ballot in ballots.chunks(size_of::<ArchivedOldBallot>()) {
+        Ballot::from(archive::read::<OldBallot>(ballot)?).pack(&mut history);
     }
     let (history, records) = (List::new(&history), Records::unpack(&mut rest)?);
+    let (id, accepted) = (id.into(), accepted.into());
     let batch = LeaderBatch { id, time, history, receipts: List::EMPTY, parts: None, records };
     let state = HeadState { promised, accepted, is_open, batch };
-    StoredHead { state, are_deltas: rest }.write(&mut stored);
+    StoredHead { state, are_deltas: rest, attached: None }.write(&mut stored);
     Some(stored)
 }

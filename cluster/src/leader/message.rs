@@ -8,6 +8,7 @@ use std::ops::Range;
 use rkyv::with::Map;
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::cohort::{Base, FirstTerm, Instance, SlotList};
 use super::parts::Parts;
 use crate::model::archive::{List, Nested, Packed, Rest, Unaligned, pack_with, packed};
 use crate::model::digest::Digest;
@@ -46,12 +47,41 @@ pub struct Ballot {
     /// Counts the proposals of the term. The opening batch has 0.
     #[rkyv(with = Unaligned)]
     pub sequence: u64,
+    /// The number of the shared batch that continues that proposal, or 0 (S2).
+    #[rkyv(with = Unaligned)]
+    pub shared: u64,
 }
 
 impl Ballot {
+    /// Returns the ballot of the opening batch of `term`.
+    pub const fn opening(term: Term) -> Self {
+        Self { term, sequence: 0, shared: 0 }
+    }
+
+    /// Returns true for the ballot of an opening batch.
+    pub const fn is_opening(self) -> bool {
+        self.sequence == 0 && self.shared == 0
+    }
+
+    /// Returns the ballot of the next proposal.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self { term: self.term, sequence: self.sequence.saturating_add(1), shared: 0 }
+    }
+
+    /// Returns a ballot that covers exactly the earlier ones of the term, if there are any.
+    pub fn previous(self) -> Option<Self> {
+        match self.shared.checked_sub(1) {
+            Some(shared) => Some(Self { shared, ..self }),
+            None => {
+                Some(Self { sequence: self.sequence.checked_sub(1)?, shared: u64::MAX, ..self })
+            }
+        }
+    }
+
     /// Returns true if `other` must be committed when this ballot is.
     pub fn covers(self, other: Self) -> bool {
-        self.term == other.term && other.sequence <= self.sequence
+        self.term == other.term && other <= self
     }
 }
 
@@ -107,6 +137,9 @@ pub struct Receipt<'a> {
     /// Their results. Empty if the origin was the leader, and so already has them.
     #[rkyv(with = Nested)]
     pub results: List<'a, CommandResult<'a>>,
+    /// The slots of a shared group. A skipped command counts as run, but has no result.
+    #[rkyv(with = Nested)]
+    pub slots: SlotList<'a>,
 }
 
 impl Receipt<'_> {
@@ -128,6 +161,7 @@ impl Receipt<'_> {
         is_new: true,
         count: 0,
         results: List::EMPTY,
+        slots: SlotList(&[]),
     };
 }
 
@@ -174,6 +208,9 @@ pub struct Group<'a> {
     /// The commands.
     #[rkyv(with = Nested)]
     pub commands: List<'a, Command<'a>>,
+    /// Their slots, if the group is shared.
+    #[rkyv(with = Nested)]
+    pub slots: SlotList<'a>,
 }
 
 /// A forwarded command.
@@ -340,6 +377,8 @@ pub enum Message<'a> {
         batch: LeaderBatch<'a>,
         #[rkyv(with = Nested)]
         are_deltas: &'a [u8],
+        #[rkyv(with = Nested)]
+        bases: List<'a, Base>,
     },
     /// The ballot is committed. There is no response.
     Commit(Ballot),
@@ -350,6 +389,8 @@ pub enum Message<'a> {
         witnesses: Witnesses<'a>,
         #[rkyv(with = Nested)]
         absent: List<'a, &'a [u8]>,
+        #[rkyv(with = Nested)]
+        bases: List<'a, Base>,
     },
     /// Promise the term, apply the open batch if `history` covers it, and return the records that
     /// are newer than the `known` ones, which have no values.
@@ -362,6 +403,12 @@ pub enum Message<'a> {
     },
     /// Merge a peer's head. Valid only from the replica's own anti-entropy.
     Merge(#[rkyv(with = Nested)] HeadState<'a>),
+    /// Promise a first term of the leader of this shared term for each slot (S6).
+    PrepareFirst {
+        term: Term,
+        #[rkyv(with = Nested)]
+        slots: List<'a, FirstTerm>,
+    },
     /// Run these commands as the leader.
     Forward(Group<'a>),
 
@@ -386,6 +433,10 @@ pub enum Message<'a> {
     },
     /// The replica needs the whole values of the witnesses, or of the batch.
     ValuesMissing,
+    /// The response to `PrepareFirst`.
+    PromisedExcept(#[rkyv(with = Nested)] List<'a, Slot>),
+    /// The replica rejects a shared request because of these slots (S2).
+    Excluded(#[rkyv(with = Nested)] List<'a, Slot>),
     /// The replica has promised this higher term.
     Preempted(Term),
     /// The replica rejects the request.
@@ -397,6 +448,8 @@ pub enum Message<'a> {
         count: usize,
         #[rkyv(with = Nested)]
         results: List<'a, CommandResult<'a>>,
+        #[rkyv(with = Nested)]
+        slots: SlotList<'a>,
     },
     /// The group did not complete. It is in doubt if it is part of a batch that may yet commit.
     Declined { reason: Decline, is_in_doubt: bool },
@@ -442,8 +495,8 @@ pub enum Message<'a> {
 /// A message in an envelope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SlotMessage<'a> {
-    /// The slot that it is about.
-    pub slot: Slot,
+    /// The slot or cohort that it is about.
+    pub instance: Instance,
     /// The ID of a request, which its response repeats.
     #[rkyv(with = Unaligned)]
     pub id: u64,
@@ -459,6 +512,7 @@ impl Message<'_> {
     pub const fn term(&self) -> Option<Term> {
         match *self {
             Self::Prepare(term)
+            | Self::PrepareFirst { term, .. }
             | Self::Confirm { term, .. }
             | Self::Fetch { term, .. }
             | Self::Accept { ballot: Ballot { term, .. }, .. } => Some(term),

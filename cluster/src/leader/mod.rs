@@ -46,7 +46,7 @@
 //! - **F3.** A core that lacks the outcome sends the ID without commands. The leader returns the
 //!   receipt, or commits an empty one.
 //! - **F4.** A leader that makes progress extends the deadline of a group that could still run, and
-//!   reports that. It declines such a group when its term ends. A core keeps the deadline of a group
+//!   reports that. So does a candidate that waits for a lease. It declines such a group when its term ends. A core keeps the deadline of a group
 //!   that is in doubt, because the receipt that it asks for is not extended.
 //!
 //! # Large batches
@@ -67,6 +67,26 @@
 //! - **D2.** A replica logs those deltas in its head, and applies them to its store's pages after a
 //!   restart. If a base is gone without having been replaced or flushed, the head counts as damaged.
 //!
+//! # Shared batches
+//!
+//! A busy core runs the short commands of a whole [cohort](Instance) of slots in one *shared term*,
+//! with one group, batch, head and vote for all. To each slot that it uses, a shared batch is a batch
+//! of the slot's own term, so the other rules hold unchanged.
+//!
+//! - **S1.** A shared batch uses only slots that its leader serves, and that have no round of their own.
+//!   It *skips* any other command, or one that has to wait, and the later ones of that slot. Their
+//!   origin submits those to the slot. A slot starts no batch while a shared one of it is open.
+//! - **S2.** A shared request names the [`Base`] of each slot. A replica accepts it only if each has
+//!   committed that batch, and has promised no higher term. One base is used in one shared term only.
+//! - **S3.** The head of such a slot is durably *attached* to the shared head, which then continues it.
+//!   The slot takes its ballot, records and receipts from there before it does anything else.
+//! - **S4.** An origin that lacks the outcome of a shared group asks each slot for its part (F3). It
+//!   sends no shared group meanwhile, because that would replace the receipt.
+//! - **S5.** A shared term has no successor. When it ends, or its batch stays unsettled, a replica
+//!   detaches all slots. Those of an open batch end their terms, and settle it one by one.
+//! - **S6.** One request starts the *first terms* of many slots. If a quorum had promised nothing before
+//!   and has equal stores, no batch can exist, and the leader serves without an opening one.
+//!
 //! # Membership, garbage collection and snapshots
 //!
 //! - **M1.** During a migration, a quorum is a majority of both replica sets. A recovering replica
@@ -80,6 +100,7 @@
 //!   above the cut. A superseded record is not logged, so the snapshot would lack part of the batch.
 
 mod changes;
+mod cohort;
 mod head;
 mod lease;
 mod legacy;
@@ -91,6 +112,7 @@ pub mod slots;
 pub(crate) mod tests;
 
 pub use self::changes::{Changes, StoredHead};
+pub use self::cohort::{Attachment, Base, FirstTerm, Instance, SlotList};
 pub use self::head::Head;
 pub use self::lease::{Lease, LeaseGrant};
 pub use self::message::{

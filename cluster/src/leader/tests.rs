@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_millis(100);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 const fn ballot(counter: u32, sequence: u64) -> Ballot {
-    Ballot { term: Term { epoch: 5, counter, leader: NodeId(2) }, sequence }
+    Ballot { term: Term { epoch: 5, counter, leader: NodeId(2) }, sequence, shared: 0 }
 }
 
 fn at(millis: u64) -> Instant {
@@ -57,6 +57,7 @@ fn open_state() -> HeadState<'static> {
         is_new: true,
         count: 4,
         results: results(),
+        slots: SlotList(&[7, 0]),
     };
     let batch = LeaderBatch {
         id: ballot(3, 4),
@@ -89,13 +90,16 @@ fn messages() -> Vec<Message<'static>> {
         needs_space: false,
         excluded: list(NODES),
         commands,
+        slots: SlotList(&[7, 0]),
     };
+    let slot = Token(0).slot();
+    let bases = list([Base { slot, counter: 2, sequence: 3, is_first: true }]);
     let declined = |reason| Message::Declined { reason, is_in_doubt: true };
     vec![
         Message::Prepare(term),
-        Message::Accept { ballot, batch, are_deltas: &[] },
+        Message::Accept { ballot, batch, are_deltas: &[], bases },
         Message::Commit(ballot),
-        Message::Confirm { term, wants_lease: true, witnesses, absent: keys },
+        Message::Confirm { term, wants_lease: true, witnesses, absent: keys, bases },
         Message::Fetch { term, history: batch.history, known: batch.records },
         Message::Merge(head),
         Message::Forward(group),
@@ -107,7 +111,7 @@ fn messages() -> Vec<Message<'static>> {
         Message::ValuesMissing,
         Message::Preempted(term),
         Message::Refused(Reason::TooLarge),
-        Message::Done { committed: ballot, count: 4, results: results() },
+        Message::Done { committed: ballot, count: 4, results: results(), slots: group.slots },
         declined(Decline::Redirect(NodeId(3))),
         declined(Decline::Failed(OpError::TooFew { reachable: 1, needed: 2 })),
         declined(Decline::TooLarge(9)),
@@ -122,10 +126,12 @@ fn messages() -> Vec<Message<'static>> {
                 ..batch
             },
             are_deltas: &[1],
+            bases: List::EMPTY,
         },
         Message::Done {
             committed: ballot,
             count: 1,
+            slots: SlotList::default(),
             results: list([CommandResult {
                 version: VERSION,
                 outcome: CommandOutcome::LongReply {
@@ -137,6 +143,12 @@ fn messages() -> Vec<Message<'static>> {
         Message::Offer { transfer: 6, bytes: 9 },
         Message::Pull { transfer: 6, index: 1 },
         Message::Piece { transfer: 6, index: 1, bytes: b"end", message: &[17] },
+        Message::PrepareFirst {
+            term,
+            slots: list([FirstTerm { slot, digest: Digest::default() }]),
+        },
+        Message::PromisedExcept(list([slot])),
+        Message::Excluded(list([slot])),
     ]
 }
 
@@ -147,7 +159,7 @@ pub(crate) fn message_samples() -> Vec<Vec<u8>> {
 /// Returns a head as it is stored on disk.
 pub(crate) fn head_sample() -> Vec<u8> {
     let mut bytes = Vec::new();
-    StoredHead { state: open_state(), are_deltas: &[] }.write(&mut bytes);
+    StoredHead { state: open_state(), are_deltas: &[], attached: None }.write(&mut bytes);
     bytes
 }
 

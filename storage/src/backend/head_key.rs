@@ -11,6 +11,11 @@ pub struct HeadKey {
     pub slot: Slot,
 }
 
+impl HeadKey {
+    /// The part that is the shared head of the cohort which starts with the slot.
+    pub const SHARED: u16 = u16::MAX;
+}
+
 impl From<Slot> for HeadKey {
     fn from(slot: Slot) -> Self {
         Self { part: 0, slot }

@@ -3,8 +3,8 @@
 use crate::history::Milestone;
 use crate::omission::Omission::*;
 use crate::state::{
-    Ballot, Body, Head, Leader, LeaderBatch, NodeId, Phase, Record, Records, Set, Term, UNTAGGED,
-    World,
+    Ballot, Body, Head, Leader, LeaderBatch, NodeId, Phase, Record, Records, Set, SharedHead, Term,
+    UNTAGGED, World,
 };
 
 impl World {
@@ -13,13 +13,14 @@ impl World {
         self.can_vote(me) && self.nodes[me].raise_promise(term)
     }
 
-    fn leader_in(&self, me: NodeId, term: Term) -> Option<Leader> {
+    pub(crate) fn leader_in(&self, me: NodeId, term: Term) -> Option<Leader> {
         self.nodes[me].leader.filter(|_| self.nodes[me].head.promised == term)
     }
 
     pub(crate) fn restart(&mut self, me: NodeId) {
         let node = &mut self.nodes[me];
         (node.leader, node.pass, node.abandoned) = (None, None, None);
+        self.recover_from_shared_head(me);
         if self.omits(ForgetPromise) {
             self.nodes[me].head.promised = Term::default();
         }
@@ -53,15 +54,15 @@ impl World {
             return;
         }
         let Head { accepted, is_open, mut batch, .. } = leader.highest;
-        let id = Ballot { term: head.promised, sequence: 0 };
+        let id = Ballot { term: head.promised, ..Ballot::default() };
         let may_abandon = self.nodes[me].abandoned == Some(accepted) || self.omits(NoAdoption);
         let is_abandoned = is_open && may_abandon && batch.id == accepted;
         self.history.reach(Milestone::BatchAbandoned, is_abandoned);
         leader.has_adopted = is_open && !is_abandoned;
         if !leader.has_adopted {
-            let sequence = batch.id.sequence.saturating_sub(u16::from(is_abandoned));
+            let last = if is_abandoned { batch.id.previous() } else { Some(batch.id) };
             let mut history = self.ballots[batch.history].clone();
-            history.extend((sequence > 0).then_some(Ballot { sequence, ..batch.id }));
+            history.extend(last.filter(|it| !it.is_opening()));
             self.nodes[me].observe(batch.version);
             let (version, history) = (self.new_version(me), self.intern(history));
             batch = LeaderBatch { id, version, history, ..LeaderBatch::default() };
@@ -106,6 +107,24 @@ impl World {
     /// C4, C5 and R2. Runs a transaction that reads all keys, and writes or deletes `keys`.
     pub(crate) fn execute(&mut self, me: NodeId, keys: Set, is_live: bool) {
         let Some(leader) = self.ready_leader(me) else { return };
+        let accepted = self.nodes[me].head.accepted;
+        let id = Ballot { sequence: accepted.sequence + 1, shared: 0, ..accepted };
+        self.execute_as(me, leader, id, (keys, is_live));
+    }
+
+    /// Like [`World::execute`], in a shared batch.
+    pub(crate) fn execute_shared(&mut self, me: NodeId, keys: Set) {
+        let Some(mut leader) = self.ready_leader(me) else { return };
+        let Some(id) = self.next_shared_ballot(me, &mut leader) else { return };
+        self.execute_as(me, leader, id, (keys, true));
+        if self.nodes[me].head.accepted == id {
+            let run = (id.term, leader.run);
+            self.attach(me, SharedHead { run, number: id.shared, ballot: Some(id) });
+            self.send_round(me);
+        }
+    }
+
+    fn execute_as(&mut self, me: NodeId, leader: Leader, id: Ballot, (keys, is_live): (Set, bool)) {
         let Head { accepted, batch: previous, .. } = self.nodes[me].head;
         let mut history = self.ballots[previous.history].clone();
         history.extend((previous.id.term != accepted.term).then_some(previous.id));
@@ -120,7 +139,6 @@ impl World {
         };
         let store = self.nodes[me].store;
         let witness = if keys.has(UNTAGGED) { Record::default() } else { store[UNTAGGED] };
-        let id = Ballot { sequence: accepted.sequence + 1, ..accepted };
         let batch =
             LeaderBatch { id, version, history: self.intern(history), keys, is_live, witness };
         self.history.executed(batch, store);
@@ -135,7 +153,14 @@ impl World {
 
     pub(crate) fn send_round(&mut self, me: NodeId) {
         let head = self.nodes[me].head;
-        match self.nodes[me].leader.map(|it| it.phase) {
+        let (leader, shared) = (self.nodes[me].leader, self.nodes[me].shared);
+        match leader.map(|it| it.phase) {
+            Some(Phase::Proposing) if head.accepted.shared > 0 => {
+                let is_first = leader.is_some_and(|it| it.is_first) && head.accepted.sequence == 0;
+                if shared.ballot == Some(head.accepted) {
+                    self.broadcast(me, Body::Shared(shared, head.batch, is_first));
+                }
+            }
             Some(Phase::Opening | Phase::Proposing) => {
                 self.broadcast(me, Body::Accept(head.accepted, head.batch));
             }
@@ -151,13 +176,13 @@ impl World {
     }
 
     /// G2. Returns true if the replica votes, which it does even if it has missed batches.
-    fn accept(&mut self, me: NodeId, ballot: Ballot, batch: LeaderBatch) -> bool {
+    pub(crate) fn accept(&mut self, me: NodeId, ballot: Ballot, batch: LeaderBatch) -> bool {
         let accepted = self.nodes[me].head.accepted;
         if ballot <= accepted {
             return ballot == accepted;
         }
-        if let Some(sequence) = ballot.sequence.checked_sub(1) {
-            self.on_commit(me, Ballot { sequence, ..ballot });
+        if let Some(previous) = ballot.previous() {
+            self.on_commit(me, previous);
         }
         if batch.id == ballot && batch.keys != Set(0) && batch.version <= self.nodes[me].view.fence
         {
@@ -174,9 +199,9 @@ impl World {
     pub(crate) fn replace_head(&mut self, me: NodeId, head: Head) {
         self.apply_if_committed(me, self.nodes[me].head, head);
         let node = &mut self.nodes[me];
-        let earlier = node.unsettled_since.filter(|_| head.accepted.sequence == 0);
+        let earlier = node.unsettled_since.filter(|_| head.accepted.is_opening());
         node.unsettled_since = head.is_open.then_some(earlier.unwrap_or(self.now));
-        node.head = head;
+        (node.head, node.is_attached) = (head, false);
         if head.is_open {
             node.observe(head.batch.version);
         }
@@ -204,7 +229,7 @@ impl World {
             leader.votes.insert(from);
             leader.digests[from] = store;
             let equal = leader.votes.filter(|it| leader.digests[it] == leader.digests[me]);
-            if ballot.sequence == 0 && equal.has(me) && self.is_quorum(me, equal) {
+            if ballot.is_opening() && equal.has(me) && self.is_quorum(me, equal) {
                 (leader.is_current, leader.is_history_obsolete) = (true, true);
             }
             if self.is_quorum(me, leader.votes) {
@@ -214,6 +239,7 @@ impl World {
                 self.broadcast(me, Body::Commit(ballot));
                 self.history
                     .reach(Milestone::AdoptedAcrossEpochs, head.batch.id.term.epoch < view.epoch);
+                self.history.reach(Milestone::SharedBatchChosen, ballot.shared > 0);
                 self.history.reach(Milestone::ChosenWhileMigrating, view.is_migrating());
             }
         }

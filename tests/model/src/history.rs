@@ -54,6 +54,9 @@ pub(crate) enum Milestone {
     RecoveredWhileMigrating,
     SnapshotWaits,
     SnapshotExcludesBatch,
+    FirstTermServes,
+    SharedBatchChosen,
+    RecoveredFromSharedHead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Hash)]

@@ -18,7 +18,7 @@
 //!
 //! # Scope
 //!
-//! The model has one slot on three or five replicas, with majority quorums, one spare member and
+//! The model has one slot, alone or in shared batches, on three or five replicas, with majority quorums, one spare member and
 //! skewed clocks. Messages are lost, duplicated, delayed and reordered. Schedules are random,
 //! because counterexamples are too deep for an exhaustive search: a pass is evidence, not proof.
 //!
@@ -48,6 +48,7 @@ mod omission;
 mod progress;
 mod repair;
 mod schedule;
+mod sharing;
 mod snapshots;
 mod state;
 #[cfg(test)]

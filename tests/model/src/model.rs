@@ -45,10 +45,14 @@ pub(crate) enum Kind {
     StartSnapshot,
     RollLog,
     CheckProgress,
+    FirstTerm,
+    SharedUpdate,
+    SharedOther,
+    EndShared,
 }
 
 /// All kinds of action, with their typical relative frequency in a schedule.
-pub(crate) const KINDS: [(Kind, u32); 26] = [
+pub(crate) const KINDS: [(Kind, u32); 30] = [
     (Kind::Deliver, 300),
     (Kind::Duplicate, 4),
     (Kind::Lose, 10),
@@ -75,6 +79,10 @@ pub(crate) const KINDS: [(Kind, u32); 26] = [
     (Kind::StartSnapshot, 3),
     (Kind::RollLog, 20),
     (Kind::CheckProgress, 1),
+    (Kind::FirstTerm, 10),
+    (Kind::SharedUpdate, 40),
+    (Kind::SharedOther, 20),
+    (Kind::EndShared, 2),
 ];
 
 impl World {
@@ -83,7 +91,7 @@ impl World {
         let nodes = self.nodes.len();
         match kind {
             Kind::Deliver | Kind::Duplicate | Kind::Lose => (1, self.network.len()),
-            Kind::Update | Kind::Delete => (nodes, 1 << KEY_COUNT),
+            Kind::Update | Kind::Delete | Kind::SharedUpdate => (nodes, 1 << KEY_COUNT),
             Kind::DeliverAll => (1, 1 << nodes),
             Kind::TakeOver | Kind::PlainWrite | Kind::QuorumRead => (nodes, 1 << nodes),
             Kind::ReadRepair => (nodes, nodes * KEY_COUNT),
@@ -126,6 +134,10 @@ impl World {
             Kind::StartSnapshot => self.start_snapshot(),
             Kind::RollLog => self.roll_log(node),
             Kind::CheckProgress => self.check_progress(node),
+            Kind::FirstTerm => self.start_first_term(node),
+            Kind::SharedUpdate => self.execute_shared(node, set),
+            Kind::SharedOther => self.share_without_slot(node),
+            Kind::EndShared => self.end_shared_term(node),
         }
         self.check_disks();
     }
@@ -147,6 +159,9 @@ impl World {
             Body::Accept(ballot, batch) => self.on_accept(to, ballot, batch),
             Body::Accepted(ballot, store) => self.on_accepted(to, from, ballot, store),
             Body::Commit(ballot) => self.on_commit(to, ballot),
+            Body::PrepareFirst(term, digest) => self.on_prepare_first(to, term, digest),
+            Body::PromisedFirst(term) => self.on_promised_first(to, from, term),
+            Body::Shared(shared, batch, is_first) => self.on_shared(to, shared, batch, is_first),
             Body::Fetch(head) => self.on_fetch(to, head),
             Body::Fetched(term, records) => self.on_fetched(to, from, term, records),
             Body::Confirm(index) => self.on_confirm(to, index),
@@ -209,7 +224,8 @@ impl Model for SlotLeaders {
             PlainWriteWithoutLeader, StaleLeaderReads, ReadOfUnacknowledgedWrite,
             QuorumReadAfterPurge, ChosenWhileMigrating, MigrationCancelled, MigratedWithLeader,
             MigratedWithoutLeader, RecoveredWithLeader, RecoveredWhileMigrating, SnapshotWaits,
-            SnapshotExcludesBatch
+            SnapshotExcludesBatch, FirstTermServes, SharedBatchChosen,
+                RecoveredFromSharedHead
         }
     }
 }

@@ -53,4 +53,10 @@ pub(crate) enum Omission {
     NoFence,
     /// A member rolls its log as soon as its own head is settled.
     RollBeforeOthersSettle,
+    /// S2: a replica accepts a shared batch although the slot has promised a higher term.
+    SharedIgnoresPromise,
+    /// S3: a restart forgets the shared batches of a slot.
+    NoProjection,
+    /// S6: a replica that has promised a lower term takes part in a first term.
+    FirstTermAfterPromise,
 }

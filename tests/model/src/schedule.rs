@@ -31,8 +31,8 @@ pub(crate) struct Schedule {
 impl Schedule {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let [plain, repair, loss, migration, gc, snapshots] =
-            [(); 6].map(|()| u32::from(rng.bool()));
+        let [plain, repair, loss, migration, gc, snapshots, sharing] =
+            [(); 7].map(|()| u32::from(rng.bool()));
         let base_weights = KINDS.map(|(kind, weight)| {
             weight
                 * match kind {
@@ -43,6 +43,8 @@ impl Schedule {
                     Kind::Migrate => migration * rng.u32(1..3),
                     Kind::RunRound | Kind::ReportFloor | Kind::Purge => gc * rng.u32(1..5),
                     Kind::StartSnapshot | Kind::RollLog => snapshots,
+                    Kind::FirstTerm | Kind::SharedUpdate | Kind::SharedOther => sharing,
+                    Kind::EndShared => sharing * rng.u32(0..3),
                     Kind::Campaign | Kind::Delete => rng.u32(1..4),
                     Kind::Deliver | Kind::DeliverAll | Kind::TakeOver => rng.u32(0..3),
                     Kind::Duplicate | Kind::Lose | Kind::Restart | Kind::Resend => rng.u32(0..3),

@@ -66,11 +66,26 @@ pub(crate) struct Term {
 pub(crate) struct Ballot {
     pub term: Term,
     pub sequence: u16,
+    pub shared: u16,
 }
 
 impl Ballot {
     pub(crate) fn covers(self, other: Self) -> bool {
-        self.term == other.term && other.sequence <= self.sequence
+        self.term == other.term && other <= self
+    }
+
+    pub(crate) fn is_opening(self) -> bool {
+        (self.sequence, self.shared) == (0, 0)
+    }
+
+    /// Returns a ballot that covers exactly the earlier ones of the term.
+    pub(crate) fn previous(self) -> Option<Self> {
+        match self.shared.checked_sub(1) {
+            Some(shared) => Some(Self { shared, ..self }),
+            None => {
+                Some(Self { sequence: self.sequence.checked_sub(1)?, shared: u16::MAX, ..self })
+            }
+        }
     }
 }
 
@@ -111,7 +126,23 @@ pub(crate) struct Head {
     pub batch: LeaderBatch,
 }
 
+/// The latest shared batch that a replica has accepted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Hash)]
+pub(crate) struct SharedHead {
+    /// Identifies the shared term.
+    pub run: (Term, u16),
+    pub number: u16,
+    /// The ballot of the slot, if the batch uses it.
+    pub ballot: Option<Ballot>,
+}
+
 impl Head {
+    pub(crate) fn started(term: Term) -> Self {
+        let id = Ballot { term, ..Ballot::default() };
+        let batch = LeaderBatch { id, ..LeaderBatch::default() };
+        Self { promised: term, accepted: id, is_open: false, batch }
+    }
+
     pub(crate) fn rank(self) -> (Ballot, bool) {
         (self.accepted, !self.is_open)
     }
@@ -129,6 +160,10 @@ pub(crate) struct Leader {
     pub has_adopted: bool,
     pub is_history_obsolete: bool,
     pub is_current: bool,
+    pub is_first: bool,
+    /// Counts its shared terms, and the batches of the latest.
+    pub run: u16,
+    pub shared_count: u16,
 }
 
 impl Leader {
@@ -181,6 +216,8 @@ impl Topology {
 pub(crate) struct Node {
     pub store: Records,
     pub head: Head,
+    pub shared: SharedHead,
+    pub is_attached: bool,
     pub clock: Version,
     /// The latest topology that this node has learned.
     pub view: Topology,
@@ -274,6 +311,10 @@ pub(crate) enum Body {
     Accept(Ballot, LeaderBatch),
     Accepted(Ballot, Records),
     Commit(Ballot),
+    PrepareFirst(Term, Records),
+    PromisedFirst(Term),
+    /// The flag is set if the base is the start of a first term.
+    Shared(SharedHead, LeaderBatch, bool),
     Fetch(Head),
     Fetched(Term, Records),
     /// An index into [`World::reads`].

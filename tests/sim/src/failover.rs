@@ -19,7 +19,18 @@ const COUNTER: usize = 0;
 const SHARED: usize = 2;
 
 fn cluster(node_count: usize, backend: Backend, delay: Duration, has_read_leases: bool) -> World {
+    sharing_cluster(node_count, backend, delay, has_read_leases, 8)
+}
+
+fn sharing_cluster(
+    node_count: usize,
+    backend: Backend,
+    delay: Duration,
+    has_read_leases: bool,
+    shared_load_min: usize,
+) -> World {
     let mut options = Options {
+        shared_load_min,
         backend,
         durability: Durability::Commit,
         has_read_leases,
@@ -122,12 +133,13 @@ impl World {
 
 #[test]
 fn leader_commits_in_one_round_trip() {
-    for has_leases in [false, true] {
-        let mut world = cluster(3, Backend::Memory, Duration::from_millis(5), has_leases);
+    for (has_leases, load_min, first) in [(false, 8, 30), (true, 8, 30), (false, 0, 20)] {
+        let delay = Duration::from_millis(5);
+        let mut world = sharing_cluster(3, Backend::Memory, delay, has_leases, load_min);
         let [leader, follower, _] = world.replicas_of(COUNTER)[..] else { panic!() };
         let increments = [leader, leader, follower]
             .map(|it| world.latency(it, OpKind::Increment, Level::Quorum));
-        assert_eq!(increments, [30, 10, 20], "the first includes the election");
+        assert_eq!(increments, [first, 10, 20], "the first includes the election");
         let reads = [leader, leader].map(|it| world.latency(it, OpKind::Read, Level::Linearizable));
         assert_eq!(reads, [10, if has_leases { 0 } else { 10 }]);
         let plain =
@@ -209,13 +221,16 @@ const FAULTS: [(&str, Fault); 10] = [
 #[ignore = "slow"]
 fn faulty_node_causes_only_a_pause() {
     let mut failures = Vec::new();
-    for (node_count, backend, has_leases) in
-        [(3, Backend::Memory, false), (3, Backend::File, true), (5, Backend::Memory, false)]
+    let setups =
+        [(3, Backend::Memory, false), (3, Backend::File, true), (5, Backend::Memory, false)];
+    for ((node_count, backend, has_leases), load_min) in
+        setups.into_iter().flat_map(|it| [(it, 8), (it, 0)])
     {
         for ((name, fault), victim) in
             FAULTS.into_iter().flat_map(|it| (0..node_count).map(move |node| (it, node)))
         {
-            let mut world = cluster(node_count, backend, Duration::from_millis(1), has_leases);
+            let delay = Duration::from_millis(1);
+            let mut world = sharing_cluster(node_count, backend, delay, has_leases, load_min);
             let nodes: Vec<usize> = (0..node_count).map(|it| (victim + it) % node_count).collect();
             // After a single cut, every node still reaches a majority.
             let clients = if name == "cut from one peer" { &nodes[..] } else { &nodes[1..] };
@@ -224,8 +239,9 @@ fn faulty_node_causes_only_a_pause() {
             world.load(clients, Duration::from_millis(20), 400);
             match world.finish_load(nodes[1]) {
                 Ok(millis) if millis <= if has_leases { 1_000 } else { 500 } => {}
-                result => failures
-                    .push(format!("n{victim} of {node_count} {backend:?} {name}: {result:?}")),
+                result => failures.push(format!(
+                    "n{victim} of {node_count} {backend:?} {load_min} {name}: {result:?}"
+                )),
             }
         }
     }

@@ -169,6 +169,8 @@ pub struct Options {
     /// Maximum number of slots in an anti-entropy section. Must be a power of two. With sections as
     /// small as those of real nodes, anti-entropy dominates the cost of a run.
     pub section_slots: u16,
+    /// The number of busy slots from which on they share batches. Real nodes use 8.
+    pub shared_load_min: usize,
     /// Size of a core's sync log, in bytes.
     pub sync_log_bytes: usize,
     /// Cache size of a disk-backed store, in bytes.
@@ -239,6 +241,7 @@ impl Options {
             request_timeout: Duration::from_millis(rng.u64(500..3_000)),
             repair_interval: Duration::from_secs(repair_seconds),
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
+            shared_load_min: [0, 0, 2, 8][stream(seed, "sharing").usize(..4)],
             sync_log_bytes: if rng.bool() { 64 << 10 } else { 256 << 10 },
             cache_bytes_max: if rng.bool() { 16 << 10 } else { 1 << 20 },
             persist_failure_percent: 0,

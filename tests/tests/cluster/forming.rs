@@ -178,11 +178,8 @@ fn member_handshake_prevents_a_second_cluster() {
     };
     let hello = Hello { address: free_address(), store: 1, epoch: 3, started_ms: 1, cluster_id: 5 };
     let (_, introduction) = Handshake::initiate(&local, hello, [7; 32], 0);
-    let len = u32::try_from(introduction.len()).unwrap();
-    let mut body = [&len.to_le_bytes()[..], &introduction].concat();
-    body.resize(body.len().next_multiple_of(8), 0);
     let mut bytes = Preamble::new(0, false).encode().to_vec();
-    FrameWriter::default().write(Kind::Handshake, 0, &body, &mut bytes);
+    FrameWriter::default().write(Kind::Handshake, 0, &introduction, &mut bytes);
     let mut stream = TcpStream::connect(node.address).unwrap();
     stream.write_all(&bytes).unwrap();
     node.wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);

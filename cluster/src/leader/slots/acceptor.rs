@@ -16,18 +16,18 @@ use crate::leader::{
 use crate::model::archive::{List, Packed};
 use crate::quorum::{RecordError, ReplicaState};
 use crate::wire::message::Reason;
-use crate::{Mutation, NodeId, Timestamp, Token, Version, WallTime, probe};
+use crate::{Mutation, NodeId, Slot, Timestamp, Token, Version, WallTime, probe};
 
 /// A slot with more entries gets no digest. Its new leader relies on anti-entropy instead.
-const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
+pub(super) const DIGEST_ENTRY_COUNT_MAX: usize = 4_096;
 /// A response to `Fetch` ends once it has this many keys or bytes.
 const FETCH_COUNT_MAX: usize = 8_192;
 const FETCH_BYTES_MAX: usize = 1 << 20;
 const PAGE_BYTES_GUESS: usize = 2 << 10;
 /// A replica asks for a leader if the fate of its batch has been unknown for this long.
-const SETTLE_DELAY: Duration = Duration::from_millis(500);
+pub(super) const SETTLE_DELAY: Duration = Duration::from_millis(500);
 
-const MALFORMED: RecordError = RecordError::Refused(Reason::Failed);
+pub(super) const MALFORMED: RecordError = RecordError::Refused(Reason::Failed);
 const DRIFT: RecordError = RecordError::Refused(Reason::Drift);
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
@@ -38,8 +38,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let to = sender.reply_to;
         self.finish_applying()?;
         let term = match *request {
+            Message::Commit(_) if self.state.sharing.has_ended => return Ok(()),
             Message::Commit(ballot) => return self.on_commit(ballot),
-            Message::Merge(head) if to == Address::AntiEntropy => {
+            Message::Merge(head) if to == Address::AntiEntropy && !self.is_shared => {
                 self.merge_head(sender.node, head)?;
                 self.vote(to, id, &Message::Accepted);
                 return Ok(());
@@ -53,6 +54,9 @@ impl<H: Host> SlotDriver<'_, H> {
             return Err(RecordError::Refused(Reason::Epoch));
         }
         self.check_voter().map_err(RecordError::Refused)?;
+        if self.is_shared && !self.admit_shared_request((to, id), term, request)? {
+            return Ok(());
+        }
         let mut fetched = Vec::new();
         let response = match *request {
             _ if term < self.state.head.promised => Message::Preempted(self.state.head.promised),
@@ -63,8 +67,10 @@ impl<H: Host> SlotDriver<'_, H> {
             Message::Accept { ballot, .. } if ballot < self.state.head.accepted() => {
                 return Err(MALFORMED);
             }
-            Message::Accept { ballot, batch, are_deltas } => {
-                self.on_accept((sender.node, ballot), batch, are_deltas)?
+            Message::Accept { ballot, batch, are_deltas, bases } => {
+                let vote = self.on_accept((sender.node, ballot), batch, are_deltas);
+                self.on_shared_batch(ballot, bases);
+                vote?
             }
             Message::Confirm { wants_lease, absent, .. } => {
                 self.confirm(term, wants_lease, absent)?
@@ -72,16 +78,17 @@ impl<H: Host> SlotDriver<'_, H> {
             Message::Fetch { history, known, .. } => {
                 self.fetch((to, id), term, history, known, &mut fetched)?
             }
-            _ => return self.prepare(to, id, term),
+            Message::Prepare(_) => return self.prepare(to, id, term),
+            _ => return Err(MALFORMED),
         };
         self.vote(to, id, &response);
         Ok(())
     }
 
     /// Sends a response once the state on which it depends is durable.
-    fn vote(&mut self, to: Address, id: u64, response: &Message<'_>) {
+    pub(super) fn vote(&mut self, to: Address, id: u64, response: &Message<'_>) {
         let hold = self.host.take_hold();
-        self.slots.outbox.push_held(to, hold, self.slot, id, response);
+        self.slots.outbox.push_held(to, hold, self.instance(), id, response);
     }
 
     /// Checks that this replica counts for the slot's quorums (M1).
@@ -89,13 +96,15 @@ impl<H: Host> SlotDriver<'_, H> {
         match self.node.replica_state {
             ReplicaState::Frozen | ReplicaState::Verifying => Err(Reason::Frozen),
             ReplicaState::Empty => Err(Reason::Empty),
-            ReplicaState::Recovering if !self.host.is_recovered() => Err(Reason::Recovering),
+            ReplicaState::Recovering if self.is_shared || !self.host.is_recovered() => {
+                Err(Reason::Recovering)
+            }
             _ if !self.is_replica() => Err(Reason::NotReplica),
             ReplicaState::Serving | ReplicaState::Recovering => Ok(()),
         }
     }
 
-    fn is_replica(&self) -> bool {
+    pub(super) fn is_replica(&self) -> bool {
         self.replicas.nodes().contains(&self.local)
     }
 
@@ -114,12 +123,8 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Writes the head if it has changed.
     pub(super) fn write_head(&mut self) -> Result {
-        if self.state.is_dirty {
-            let state = self.state.head.stored_state();
-            self.host.put_head(Some(&StoredHead { state, are_deltas: &[] }))?;
-            self.state.is_dirty = false;
-        }
-        Ok(())
+        let instance = self.instance();
+        self.state.write_head(instance, self.host)
     }
 
     /// Makes the next vote wait until the head and all applied records are durable.
@@ -137,7 +142,7 @@ impl<H: Host> SlotDriver<'_, H> {
         self.raise_promise(term);
         self.sync_head()?;
         let (hold, promise) = (self.host.take_hold(), Message::Promised(self.state.head.state()));
-        self.slots.outbox.push_held(to, hold, self.slot, id, &promise);
+        self.slots.outbox.push_held(to, hold, self.instance(), id, &promise);
         Ok(())
     }
 
@@ -152,7 +157,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if are_deltas.is_empty() || ballot == self.state.head.accepted() {
             return self.accept((from, ballot), (&batch, changes), &self.index(batch.records)?);
         }
-        self.on_commit(Ballot { sequence: ballot.sequence.saturating_sub(1), ..ballot })?;
+        self.commit_previous(ballot)?;
         let mut whole =
             Vec::with_capacity(are_deltas.len().min(FETCH_COUNT_MAX) * PAGE_BYTES_GUESS);
         let has_bases = changes.expand(&mut whole, |change, out| {
@@ -181,11 +186,8 @@ impl<H: Host> SlotDriver<'_, H> {
         self.raise_promise(ballot.term);
         self.finish_applying()?;
         if ballot != self.state.head.accepted() {
-            if let Some(sequence) = ballot.sequence.checked_sub(1) {
-                self.on_commit(Ballot { sequence, ..ballot })?;
-            }
-            let last = self.state.head.accepted();
-            if ballot.sequence > 0 && last != (Ballot { sequence: ballot.sequence - 1, ..ballot }) {
+            self.commit_previous(ballot)?;
+            if !ballot.is_opening() && self.state.head.accepted().next() != ballot {
                 self.state.lagged_at = self.now.at;
             }
             self.observe(batch.time)?;
@@ -219,7 +221,8 @@ impl<H: Host> SlotDriver<'_, H> {
             self.replace_head(&state, changes, records)?;
         }
         self.sync_head()?;
-        let digest = if ballot.sequence == 0 { self.digest() } else { None };
+        let digest =
+            if ballot.is_opening() { self.digest(self.slot, DIGEST_ENTRY_COUNT_MAX) } else { None };
         Ok(digest.map_or(Message::Accepted, Message::Opened))
     }
 
@@ -237,14 +240,21 @@ impl<H: Host> SlotDriver<'_, H> {
                 self.apply_open_batch()?;
             }
         }
-        let mut stored = StoredHead { state: *state, are_deltas: changes.are_deltas };
+        let mut stored =
+            StoredHead { state: *state, are_deltas: changes.are_deltas, attached: None };
         stored.state.batch.records = changes.records;
-        self.host.put_head(Some(&stored))?;
+        self.host.put_head(self.instance(), Some(&stored))?;
+        self.state.sharing.detach();
         self.state.head.install(self.now.at, state, records);
         self.replace_parts(state.batch.parts);
         self.state.accepted_at = self.now.at;
         self.state.is_dirty = false;
         Ok(())
+    }
+
+    /// Applies the open batch if it precedes `ballot` in the same term.
+    pub(super) fn commit_previous(&mut self, ballot: Ballot) -> Result {
+        ballot.previous().map_or(Ok(()), |it| self.on_commit(it))
     }
 
     /// Applies the open batch if the commit of `ballot` implies its own.
@@ -400,9 +410,13 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Does the periodic work for a head that is unsettled, unwritten or large.
     pub(super) fn maintain_head(&mut self) -> Result {
+        if self.is_shared && self.end_stale_shared_term() {
+            return Ok(());
+        }
         if self.view.local.is_some() && !self.is_replica() {
             self.work.fetch.iter_mut().for_each(|it| it.error = Some(Reason::NotReplica));
-            self.host.put_head(None)?;
+            self.host.put_head(self.instance(), None)?;
+            self.state.sharing.detach();
             let parts = self.state.head.parts.take();
             (self.state.head, self.state.is_dirty) = (Head::default(), false);
             self.state.head.parts = parts;
@@ -411,6 +425,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if let Some(since) = self.state.head.unsettled_since()
             && since + SETTLE_DELAY <= self.now.at
             && self.check_voter().is_ok()
+            && !self.is_shared
         {
             self.request_sync();
         }
@@ -433,10 +448,11 @@ impl<H: Host> SlotDriver<'_, H> {
         self.node.coordinator.clock_mut().observe(timestamp, self.now.wall).map_err(|_| DRIFT)
     }
 
-    fn digest(&mut self) -> Option<Digest> {
-        let range = TokenRange { first: self.slot.first(), last: self.slot.last() };
+    /// Returns the digest of a slot, unless it has more than about `count_max` entries.
+    pub(super) fn digest(&mut self, slot: Slot, count_max: usize) -> Option<Digest> {
+        let range = TokenRange { first: slot.first(), last: slot.last() };
         let mut digest = Digest::default();
-        let next = self.host.scan_versions(range, DIGEST_ENTRY_COUNT_MAX, &mut |token, version| {
+        let next = self.host.scan_versions(range, count_max, &mut |token, version| {
             digest.add(token, version);
         });
         next.is_none_or(|next| !range.contains(next)).then_some(digest)
@@ -459,7 +475,13 @@ impl<H: Host> SlotDriver<'_, H> {
 
     pub(super) fn checked_token(&self, key: &[u8]) -> Result<Token> {
         let token = self.host.token(key);
-        if token.slot() == self.slot && key.len() <= H::KEY_BYTES_MAX {
+        let slot = Some(token.slot());
+        let slot = if self.is_shared {
+            slot.and_then(|it| self.slots.sharing.cohorts.of(it))
+        } else {
+            slot
+        };
+        if slot == Some(self.slot) && key.len() <= H::KEY_BYTES_MAX {
             Ok(token)
         } else {
             Err(MALFORMED)

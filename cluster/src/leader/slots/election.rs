@@ -40,7 +40,11 @@ impl<H: Host> SlotDriver<'_, H> {
         group: &Group<'_>,
         command_count: usize,
     ) -> &mut PendingGroup<H::Request> {
-        let Group { origin, deadline, needs_receipt, needs_space, excluded, commands, .. } = *group;
+        let Group {
+            origin, deadline, needs_receipt, needs_space, excluded, commands, slots, ..
+        } = *group;
+        // A batch of its own lets the slot take part in shared ones again.
+        let needs_receipt = needs_receipt || self.state.sharing.is_excluded;
         let groups = &mut self.work.groups;
         // The origin no longer waits for its earlier group.
         let mut waiting = self.work.executed_count..groups.len();
@@ -69,6 +73,7 @@ impl<H: Host> SlotDriver<'_, H> {
             commands: packed,
             long_command: None,
             command_count,
+            slots: slots.0.to_vec(),
             attempt: Default::default(),
             run_count: 0,
             results,
@@ -222,7 +227,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let HeadState { accepted, is_open, mut batch, .. } =
             HeadState::unpack(&mut &*packed).expect("the head was validated");
         self.on_head_transfer(packed.len(), batch.parts);
-        let ballot = Ballot { term: self.leader().term, sequence: 0 };
+        let ballot = Ballot::opening(self.leader().term);
         let is_abandoned = is_open && accepted == self.state.abandoned && batch.id == accepted;
         let is_adopted = is_open && !is_abandoned;
         probe!(is_abandoned, "a batch is abandoned");
@@ -230,9 +235,9 @@ impl<H: Host> SlotDriver<'_, H> {
         probe!(is_adopted && batch.parts.is_some(), "a large batch is adopted");
         let (mut history, mut receipts) = (Vec::new(), Vec::new());
         if !is_adopted {
-            let sequence = batch.id.sequence.saturating_sub(is_abandoned.into());
-            // The batch with the sequence number 0 has no records.
-            let last = (sequence > 0).then_some(Ballot { sequence, ..batch.id });
+            let last = if is_abandoned { batch.id.previous() } else { Some(batch.id) };
+            // An opening batch has no records.
+            let last = last.filter(|it| !it.is_opening());
             pack_all(&mut history, batch.history.iter().chain(last));
             pack_all(
                 &mut receipts,
@@ -270,7 +275,7 @@ impl<H: Host> SlotDriver<'_, H> {
         self.state.leader.as_mut().expect("this node has a term")
     }
 
-    /// Ends the term if it has been superseded (C1).
+    /// Ends the term if it has been superseded (C1), or a shared one has left it an open batch (S5).
     #[inline]
     pub(super) fn check_term(&mut self) {
         let Some(&Leader { term, is_serving, .. }) = self.state.leader.as_deref() else { return };
@@ -284,6 +289,15 @@ impl<H: Host> SlotDriver<'_, H> {
             } else {
                 self.resign(Decline::Redirect(promised.leader));
             }
+        } else if self.state.sharing.has_ended {
+            self.resign(Decline::Failed(OpError::Refused(Reason::Epoch)));
+        } else if is_serving
+            && self.state.head.is_open()
+            && self.work.round.is_none()
+            && self.state.sharing.attached.is_none()
+        {
+            probe!(true, "a slot settles its part of a shared batch");
+            self.end_term(Decline::Redirect(self.local));
         }
     }
 
@@ -291,6 +305,7 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn end_term(&mut self, reason: Decline) {
         self.share_lease(None);
         let term = self.state.leader.take().map(|leader| leader.term);
+        self.state.sharing.has_ended |= self.is_shared && term.is_some();
         self.work.reservation = None;
         let accepted = self.state.head.accepted();
         if let Some(InFlight { phase: Phase::Accept(_), votes, .. }) = self.work.round.take()

@@ -7,14 +7,14 @@ use smallvec::SmallVec;
 
 use super::state::{SlotRequests, SlotState};
 use super::{Host, Request, Sender, SlotDriver, Slots};
-use crate::leader::{Head, Lease, Message};
+use crate::leader::{Head, Instance, Lease, Message};
 use crate::quorum::{Config, Coordinator, OpId, ReplicaState, View};
 use crate::{Instant, NodeId, Now, Slot, Token, probe};
 
 /// Interval between checks of the timeouts of slots with work in flight.
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between visits of the heads that need maintenance.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a node is not asked to lead after it has failed to. Longer than a link takes to
 /// fail.
 const AVOIDANCE_PERIOD: Duration = Duration::from_secs(5);
@@ -75,6 +75,7 @@ impl<R: Request> SlotState<R> {
             || self.head.unsettled_since().is_some()
             || self.head.is_large()
             || self.loose.is_some()
+            || self.sharing.has_ended
     }
 }
 
@@ -87,14 +88,15 @@ impl<R: Request> Slots<R> {
         now: Now,
         node: Node<'_>,
         host: &mut H,
-        slot: Slot,
+        instance: Instance,
         event: Event<'_>,
     ) -> bool {
+        let Instance { slot, is_shared } = instance;
         let view = Rc::clone(node.coordinator.view().expect("slots are used only with a view"));
         let (replicas, local) =
             (view.placement.replica_set(slot.first()), view.local.unwrap_or_default());
         let is_replica = replicas.nodes().contains(&local);
-        let is_obsolete = match (event, self.get(slot)) {
+        let is_obsolete = match (event, self.get(instance)) {
             (Event::Tick, state) => state.is_none_or(|it| it.work.is_none()),
             (Event::Maintenance, Some(state)) => is_replica && !state.needs_maintenance(),
             (Event::Renewal(_), state) => state.is_none(),
@@ -102,17 +104,19 @@ impl<R: Request> Slots<R> {
         };
         if is_obsolete {
             return self
-                .get(slot)
+                .get(instance)
                 .and_then(|it| it.work.as_ref())
                 .is_some_and(|it| it.needs_loaded());
         }
-        let mut state = self.entry(slot).take().unwrap_or_default();
+        let mut state = self.entry(instance).take().unwrap_or_default();
+        self.follow_shared_head(now.at, slot, &mut state);
         let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
         work.is_deferred = false;
         let (view, slots) = (&*view, &mut *self);
         let mut driver = SlotDriver {
             now,
             slot,
+            is_shared,
             view,
             replicas,
             local,
@@ -128,24 +132,36 @@ impl<R: Request> Slots<R> {
         // A step that has failed may have left a hold behind.
         host.take_hold();
         if state.needs_maintenance() {
-            self.watched.insert(slot, || now.at + MAINTENANCE_INTERVAL);
+            self.watched.insert(instance, || now.at + MAINTENANCE_INTERVAL);
         } else if is_replica {
-            self.watched.remove(slot);
+            self.watched.remove(instance);
         }
+        self.put_back(now, instance, state, work)
+    }
+
+    /// Stores the state of a slot after an event. Returns the result of [`Slots::handle`].
+    #[inline]
+    fn put_back(
+        &mut self,
+        now: Now,
+        instance: Instance,
+        mut state: Box<SlotState<R>>,
+        mut work: Box<SlotRequests<R>>,
+    ) -> bool {
         let needs_loaded = work.needs_loaded();
         work.disk.has_failed &= needs_loaded;
         work.is_runnable = false;
         if work.is_idle() {
-            self.active.remove(slot);
+            self.active.remove(instance);
             if self.spare.len() < SPARE_WORK_COUNT_MAX {
                 work.reset();
                 self.spare.push(work);
             }
         } else {
             state.work = Some(work);
-            self.active.insert(slot, || now.at + TICK_INTERVAL);
+            self.active.insert(instance, || now.at + TICK_INTERVAL);
         }
-        *self.entry(slot) = Some(state);
+        *self.entry(instance) = Some(state);
         needs_loaded
     }
 
@@ -155,7 +171,7 @@ impl<R: Request> Slots<R> {
         &mut self,
         now: Instant,
         may_renew: bool,
-        slots: &mut Vec<Slot>,
+        slots: &mut Vec<Instance>,
     ) -> Option<Event<'static>> {
         slots.clear();
         if self.active.take_due(now, slots) {
@@ -168,7 +184,7 @@ impl<R: Request> Slots<R> {
         } else {
             let renewal = *self.renewals.front().filter(|it| may_renew && it.due_at <= now)?;
             self.renewals.pop_front();
-            slots.push(renewal.slot);
+            slots.push(renewal.slot.into());
             Some(Event::Renewal(renewal.lease))
         }
     }
@@ -192,21 +208,23 @@ impl<R: Request> Slots<R> {
         self.clock_check = None;
     }
 
-    /// Queues a request for the leader of `slot`.
-    pub fn submit(&mut self, slot: Slot, request: R) {
-        self.schedule_slot(slot).origin.requests.push_back(request);
+    /// Queues a request for the leader of its slot.
+    #[inline]
+    pub fn submit(&mut self, now: Now, coordinator: &Coordinator, config: &Config, request: R) {
+        let instance = self.choose_instance(now, coordinator, config, &request);
+        self.schedule_slot(instance).origin.requests.push_back(request);
     }
 
     /// Finds a serving leader for the plain write `op` (P1). See [`Slots::found_leaders`].
     pub fn find_leader(&mut self, now: Now, op: OpId, slot: Slot) {
         probe!(true, "a plain write needs a leader");
-        let origin = &mut self.schedule_slot(slot).origin;
+        let origin = &mut self.schedule_slot(slot.into()).origin;
         origin.plain_writes.push(op);
         origin.sync_requested_at.get_or_insert(now.at);
     }
 
     /// Returns the work of a slot, which is advanced after all queued requests have been submitted.
-    fn schedule_slot(&mut self, slot: Slot) -> &mut SlotRequests<R> {
+    pub(super) fn schedule_slot(&mut self, slot: Instance) -> &mut SlotRequests<R> {
         let mut state = self.entry(slot).take().unwrap_or_default();
         let mut work = state.work.take().or_else(|| self.spare.pop()).unwrap_or_default();
         if !std::mem::replace(&mut work.is_runnable, true) {
@@ -221,10 +239,11 @@ impl<R: Request> Slots<R> {
     }
 
     /// Installs a head and the numbered parts of its slot from the write-ahead log, given the function
-    /// that computes tokens. Returns false if the head is invalid or incomplete.
+    /// that computes tokens. Returns false if the head is invalid or incomplete. After the last one, call
+    /// [`Slots::recover_shared_heads`].
     pub fn load_head(
         &mut self,
-        slot: Slot,
+        slot: Instance,
         head: Option<&[u8]>,
         parts: &[(u16, Vec<u8>)],
         token: impl Fn(&[u8]) -> Token,
@@ -232,13 +251,13 @@ impl<R: Request> Slots<R> {
         self.entry(slot).insert(Box::default()).load(head, parts, token)
     }
 
-    /// Returns the head of a slot, if it has one.
-    pub fn head(&self, slot: Slot) -> Option<&Head> {
+    /// Returns the head of a slot, if it has one. It may lag behind a shared head (see [`Slots::refresh`]).
+    pub fn head(&self, slot: impl Into<Instance>) -> Option<&Head> {
         self.get(slot).map(|state| &state.head)
     }
 
     /// Returns the slots that have work in flight.
-    pub fn active(&self) -> Vec<Slot> {
+    pub fn active(&self) -> Vec<Instance> {
         self.active.iter().collect()
     }
 
@@ -249,16 +268,15 @@ impl<R: Request> Slots<R> {
 
     /// Has every head checked against a new placement.
     pub fn watch_all_heads(&mut self, now: Now) {
-        for (slot, state) in Slot::all().zip(&self.table) {
+        for (slot, state) in Slot::all()
+            .map(Instance::from)
+            .chain(Slot::all().map(Instance::shared))
+            .zip(&self.table)
+        {
             if state.is_some() {
                 self.watched.insert(slot, || now.at);
             }
         }
-    }
-
-    /// Makes the active slots react to a new view at once.
-    pub fn expedite(&mut self, now: Now) {
-        self.active.due_at = self.active.due_at.map(|_| now.at);
     }
 
     /// Prefetches what a new request needs to know about its slot.
@@ -272,12 +290,12 @@ impl<R: Request> Slots<R> {
     pub fn prefetch(
         &self,
         view: &View,
-        slots: impl Iterator<Item = Slot>,
+        slots: impl Iterator<Item = Instance>,
         prefetch_records: impl FnOnce(&[Token]),
     ) {
         let mut states = SmallVec::<[_; 16]>::new();
         for slot in slots {
-            R::prefetch(view.placement.replica_set(slot.first()));
+            R::prefetch(view.placement.replica_set(slot.slot.first()));
             states.extend(self.get(slot));
         }
         states.iter().copied().for_each(R::prefetch);

@@ -41,6 +41,7 @@ impl<H: Host> SlotDriver<'_, H> {
             current = Current::Fetched(Default::default());
             self.share_lease(None);
         }
+        self.work.bases.clear();
         self.host.begin_batch(current, self.state.head.accepted(), self.announced_work());
         let mut execution =
             Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };
@@ -62,7 +63,7 @@ impl<H: Host> SlotDriver<'_, H> {
             }
         }
         let (current, mut effects) = self.host.end_batch();
-        self.leader().current = current;
+        self.leader().current = if self.is_shared { Current::All } else { current };
         (effects.version, effects.is_blocked) = (execution.version, execution.is_blocked);
         effects
     }
@@ -85,12 +86,16 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         execution.has_task = is_suspended;
         let Execution { version, is_blocked, count, .. } = *execution;
-        Some(Step { version, is_first: count == 0, is_lookahead: is_blocked })
+        let is_first = count == 0 && !self.is_shared;
+        Some(Step { slot: self.slot, version, is_first, is_lookahead: is_blocked })
     }
 
     /// Counts a command of the group `index`.
     fn end_command(&mut self, index: usize, execution: &mut Execution, ran: Ran) {
-        let must_wait = ran == Ran::Waiting;
+        let must_wait = ran == Ran::Waiting && !self.is_shared;
+        if ran == Ran::Waiting && self.is_shared {
+            self.skip_command(index);
+        }
         execution.is_blocked |= must_wait && execution.count == 0 && self.work.executed_count == 0;
         execution.is_closed |= must_wait && (!execution.is_blocked || execution.has_task);
         execution.count += 1;
@@ -103,7 +108,9 @@ impl<H: Host> SlotDriver<'_, H> {
         for position in 0..self.work.groups[index].command_count {
             let is_suspended = self.work.origin.requests[position].attempt().is_suspended();
             let Some(step) = self.start_command(execution, is_suspended) else { return };
-            let ran = self.host.run_local(&mut self.work.origin.requests[position], step);
+            let ran = self.enter_slot(index, step).map_or(Ran::Waiting, |step| {
+                self.host.run_local(&mut self.work.origin.requests[position], step)
+            });
             self.end_command(index, execution, ran);
         }
     }
@@ -133,6 +140,11 @@ impl<H: Host> SlotDriver<'_, H> {
             let group = &self.work.groups[index];
             let is_suspended = group.run_count == 0 && group.attempt.is_suspended();
             let Some(step) = self.start_command(execution, is_suspended) else { break };
+            let may_run = !self.is_shared || matches!(command, Command::Client { .. });
+            let Some(step) = self.enter_slot(index, step).filter(|_| may_run) else {
+                self.end_command(index, execution, Ran::Waiting);
+                continue;
+            };
             reply.clear();
             let attempt = &mut self.work.groups[index].attempt;
             let (ran, CommandResult { version, mut outcome }) = self.host.run_remote(

@@ -8,11 +8,11 @@ use smallvec::SmallVec;
 
 use crate::anti_entropy::TokenRange;
 use crate::leader::{
-    Ballot, Command, CommandPacker, CommandResult, Lease, Records, StoredHead, StoredPart,
+    Ballot, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead, StoredPart,
 };
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
-use crate::{Instant, Mutation, NodeId, Token, Version};
+use crate::{Instant, Mutation, NodeId, Slot, Token, Version};
 
 type Result<T = ()> = std::result::Result<T, RecordError>;
 
@@ -81,8 +81,8 @@ pub trait Store {
     /// Like [`Store::apply`], for the records of another replica. They may be rejected for lack of space.
     fn repair(&mut self, records: &[(Token, Mutation<'_>)], horizon: Version) -> Result;
 
-    /// Appends the head to the write-ahead log, if there is one. `None` removes the head.
-    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Result;
+    /// Appends a head of this shard to the write-ahead log, if there is one. `None` removes the head.
+    fn put_head(&mut self, instance: Instance, head: Option<&StoredHead<'_>>) -> Result;
 
     /// Like [`Store::put_head`], for the part with a `number` above 0.
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result;
@@ -221,6 +221,12 @@ pub trait Request {
     /// Returns the time from which its timeout counts.
     fn arrived_at(&self) -> Instant;
 
+    /// Returns the slot of its keys.
+    fn slot(&self) -> Slot;
+
+    /// Returns true if it is a command, and not a closure, so that it may run in a shared batch.
+    fn is_command(&self) -> bool;
+
     /// Returns false if it only reads.
     fn may_write(&self) -> bool;
 
@@ -328,6 +334,8 @@ pub enum Current {
 /// The place of a command in its batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
+    /// The slot to which it is confined.
+    pub slot: Slot,
     /// The version of its writes.
     pub version: Version,
     /// True for the first command, the only one whose [`Attempt`] is kept.

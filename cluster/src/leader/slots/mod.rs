@@ -13,6 +13,7 @@
 //! - `progress`: keeps the origins from timing out while the leader works
 //! - `renewal`: renews the leases that other threads use
 //! - `acceptor`: votes, and maintains the head
+//! - `sharing`, `shared_head`: what these roles do differently for a cohort of slots
 //! - `parts`: stores, fetches and applies a large batch in steps
 //! - `transfer`: sends long commands and replies in pieces
 //! - `events`: the entry points and timers
@@ -35,6 +36,8 @@ mod progress;
 mod propose;
 mod renewal;
 mod rounds;
+mod shared_head;
+mod sharing;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -51,17 +54,19 @@ pub use self::state::Slots;
 use std::time::Duration;
 
 use self::state::{SlotRequests, SlotState};
-use crate::leader::{Decline, Lease, Message};
+use crate::leader::{Decline, Instance, Lease, Message};
 use crate::model::archive::Packed;
 use crate::quorum::{OpError, RecordError, View};
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Reason;
 use crate::{NodeId, Now, Slot};
 
-/// One slot and its surroundings, for the duration of one event.
+/// One slot or cohort and its surroundings, for the duration of one event.
 struct SlotDriver<'a, H: Host> {
     now: Now,
+    /// For a cohort, its lowest slot.
     slot: Slot,
+    is_shared: bool,
     view: &'a View,
     replicas: &'a ReplicaSet,
     /// Zero, which is no replica, if this node is not a member.
@@ -74,9 +79,15 @@ struct SlotDriver<'a, H: Host> {
 }
 
 impl<H: Host> SlotDriver<'_, H> {
-    /// Grants or revokes linearizable reads by other threads (R1).
+    const fn instance(&self) -> Instance {
+        Instance { slot: self.slot, is_shared: self.is_shared }
+    }
+
+    /// Grants or revokes linearizable reads by other threads (R1). A cohort has no lease.
     fn share_lease(&mut self, lease: Option<Lease>) {
-        self.host.share_lease(lease.filter(|it| it.is_valid(self.now)));
+        if !self.is_shared {
+            self.host.share_lease(lease.filter(|it| it.is_valid(self.now)));
+        }
     }
 
     /// Handles a message, or queues it while the slot waits.
@@ -115,6 +126,7 @@ impl<H: Host> SlotDriver<'_, H> {
     fn try_handle(&mut self, sender: Sender, id: u64, message: &Message<'_>) -> bool {
         let result = match *message {
             Message::Prepare(_)
+            | Message::PrepareFirst { .. }
             | Message::Accept { .. }
             | Message::Commit(_)
             | Message::Confirm { .. }
@@ -149,7 +161,7 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     fn send(&mut self, to: Address, id: u64, message: &Message<'_>) {
-        self.slots.outbox.push(to, self.slot, id, message);
+        self.slots.outbox.push(to, self.instance(), id, message);
     }
 
     /// Makes the slot wait for parts or a busy store. Returns the reason if the step has failed instead.
@@ -187,6 +199,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 Some(_) if self.work.round.is_some() => self.advance_round(),
                 _ if self.work.groups.is_empty() => break,
                 Some(_) => self.start_batch(),
+                None if self.is_shared => self.start_shared_term(),
                 None => self.redirect_or_campaign(),
             };
             match result {
@@ -201,5 +214,9 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         self.work.fetch.take_if(|it| it.error.is_some());
         self.announce_commit();
+        // After a failure, the next maintenance tries again.
+        if self.state.sharing.has_ended && !self.work.is_waiting() && self.detach_all().is_err() {
+            self.host.discard_waits();
+        }
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::outbox::{Address, Sender};
 use super::state::{Origin, PendingGroup, SentGroup};
 use super::{Failure, Host, Request, SlotDriver};
-use crate::leader::{CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route};
+use crate::leader::{
+    CommandOutcome, CommandPacker, Decline, Group, Hint, Message, Next, Route, SlotList,
+};
 use crate::model::archive::{List, pack_all};
 use crate::quorum::OpError;
 use crate::{Instant, NodeId, WallTime, probe};
@@ -53,8 +55,13 @@ impl<H: Host> SlotDriver<'_, H> {
             if origin.is_idle()
                 || origin.group.is_some_and(|it| it.target.is_some())
                 || origin.retry_at > self.now.at
+                // Its earlier requests are in a shared group.
+                || self.state.sharing.request_count > 0
             {
                 return;
+            }
+            if self.is_shared {
+                return self.send_shared_group();
             }
             let hint = self.state.hint.get(self.now.at);
             match origin.route.next(self.view, self.replicas.current(), hint) {
@@ -75,7 +82,7 @@ impl<H: Host> SlotDriver<'_, H> {
         }
     }
 
-    fn send_group(&mut self, target: NodeId) {
+    pub(super) fn send_group(&mut self, target: NodeId) {
         let is_local = target == self.local;
         let mut commands = if is_local { Vec::new() } else { self.slots.outbox.buffer() };
         let (mut sent, is_offered) = match self.work.origin.group {
@@ -85,8 +92,12 @@ impl<H: Host> SlotDriver<'_, H> {
         (sent.target, sent.was_responsive, sent.sent_at) =
             (Some(target), self.view.is_responsive(target), self.now.at);
         self.work.origin.group = Some(sent);
-        let mut excluded = Vec::new();
-        let group = self.sent_group(&mut excluded, &commands);
+        let (mut excluded, mut slots) = (Vec::new(), Vec::new());
+        if self.is_shared {
+            let requests = self.work.origin.requests.iter().take(sent.count);
+            requests.for_each(|it| SlotList::push(it.slot(), &mut slots));
+        }
+        let group = self.sent_group(&mut excluded, &commands, &slots);
         if is_local {
             let count = if sent.is_in_doubt { 0 } else { sent.count };
             self.queue_group(
@@ -108,6 +119,7 @@ impl<H: Host> SlotDriver<'_, H> {
         &mut self,
         excluded: &'g mut Vec<u8>,
         commands: &'g [u8],
+        slots: &'g [u8],
     ) -> Group<'g> {
         let Origin { group, route, .. } = &self.work.origin;
         let sent = group.expect("a group is in flight");
@@ -123,6 +135,7 @@ impl<H: Host> SlotDriver<'_, H> {
             needs_space: route.needs_space() && !sent.is_in_doubt,
             excluded: List::new(excluded),
             commands: List::new(commands),
+            slots: SlotList(slots),
         }
     }
 
@@ -144,7 +157,8 @@ impl<H: Host> SlotDriver<'_, H> {
             sent_at: self.now.at,
         };
         let mut packer = CommandPacker::new(commands);
-        let is_offered = target != self.local && self.offer_command(target, group.id);
+        let is_offered =
+            target != self.local && !self.is_shared && self.offer_command(target, group.id);
         let is_alone = is_offered || self.work.origin.route.needs_space();
         let count_max = if is_alone { 1 } else { GROUP_COUNT_MAX };
         for request in self.work.origin.requests.iter_mut().take(count_max) {
@@ -168,7 +182,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Completes the requests that have run, given the start of the first `reply` if it is long. The
     /// others join the next group.
     pub(super) fn on_done(&mut self, sender: Sender, id: u64, done: &Message<'_>, reply: Vec<u8>) {
-        let (&Message::Done { committed, count, results }, from) = (done, sender.node) else {
+        let (&Message::Done { committed, count, results, slots }, from) = (done, sender.node)
+        else {
             return;
         };
         // Lets the client read its write from the local replica.
@@ -185,6 +200,9 @@ impl<H: Host> SlotDriver<'_, H> {
         else {
             return;
         };
+        if self.is_shared {
+            return self.on_shared_done(from, count, results, slots);
+        }
         if group.target == Some(from) {
             self.remember_leader(from);
         }
@@ -248,6 +266,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     fn remember_leader(&mut self, node: NodeId) {
         self.state.hint.confirm(self.now.at, node);
+        self.state.sharing.is_avoided = self.replicas.current().first() != Some(&node);
         self.slots.has_avoided_changed |= self.slots.avoided.remove(&node).is_some();
     }
 
@@ -271,6 +290,8 @@ impl<H: Host> SlotDriver<'_, H> {
         origin.group.take_if(|it| !it.is_in_doubt);
         self.node.coordinator.stats_mut().retries += 1;
         match reason {
+            Decline::Failed(OpError::NoLeader) if self.is_shared => self.split(Some(from)),
+            _ if self.is_shared => self.split(None),
             Decline::TooLarge(bytes) if has_commands => {
                 self.finish_first(Failure::TooLarge(bytes));
                 self.reset_route();
@@ -311,10 +332,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if let Some(SentGroup { target: Some(node), was_responsive, sent_at, bytes, .. }) =
             self.work.origin.group
         {
-            let config = &self.node.config;
-            let lease = if config.has_read_leases { config.drift_max / 2 } else { Duration::ZERO };
             let timeout = self.node.coordinator.leader_timeout(node, ROUND_TRIP_COUNT)
-                + lease
                 + Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
             // After a pause of this process, the response may be waiting in a socket.
             let since = sent_at.max(self.node.resumed_at);
@@ -332,6 +350,9 @@ impl<H: Host> SlotDriver<'_, H> {
         while self.deadline().is_some_and(|deadline| deadline <= self.now.at) {
             if let Some(node) = self.work.origin.group.and_then(|it| it.target) {
                 self.give_up_on(node);
+            }
+            if self.is_shared {
+                return self.split(None);
             }
             self.fail_first(self.work.origin.error.unwrap_or(OpError::NoLeader));
         }

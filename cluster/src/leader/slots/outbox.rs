@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use super::SyncPoint;
-use crate::leader::{Message, SlotMessage};
+use crate::leader::{Instance, Message, SlotMessage};
 use crate::model::archive::Packed;
 use crate::quorum::View;
 use crate::{NodeId, ShardRange, Slot};
@@ -65,8 +65,8 @@ pub struct Outbox {
 
 impl Outbox {
     /// Adds a message.
-    pub fn push(&mut self, to: Address, slot: Slot, id: u64, message: &Message<'_>) {
-        self.push_held(to, None, slot, id, message);
+    pub fn push(&mut self, to: Address, instance: Instance, id: u64, message: &Message<'_>) {
+        self.push_held(to, None, instance, id, message);
     }
 
     /// Adds a message that may be sent only once `hold` is durable.
@@ -74,7 +74,7 @@ impl Outbox {
         &mut self,
         to: Address,
         hold: Option<SyncPoint>,
-        slot: Slot,
+        instance: Instance,
         id: u64,
         message: &Message<'_>,
     ) {
@@ -85,7 +85,7 @@ impl Outbox {
                 queue.push_back(Envelope { to, hold, bytes: self.spare.pop().unwrap_or_default() });
                 queue.len() - 1
             });
-        SlotMessage { slot, id, message: *message }.pack(&mut queue[index].bytes);
+        SlotMessage { instance, id, message: *message }.pack(&mut queue[index].bytes);
     }
 
     /// Returns true if a vote is waiting for a write-ahead log.

@@ -105,7 +105,8 @@ impl<R: Request> SlotState<R> {
         parts: &[(u16, Vec<u8>)],
         token: impl Fn(&[u8]) -> Token,
     ) -> bool {
-        let state = head.and_then(StoredHead::read).map(|it| it.state);
+        let stored = head.and_then(StoredHead::read);
+        let state = stored.map(|it| it.state);
         let batch = state.map(|it| it.batch);
         let empty_list = |Parts { id, count, version, .. }| {
             let parts = (0..count).map(|_| Part::default()).collect();
@@ -141,6 +142,7 @@ impl<R: Request> SlotState<R> {
             let state = HeadState { is_open: state.is_open || open.is_some(), ..state };
             self.head.install(Instant::ZERO, &state, &records);
             self.head.parts = open.map(Box::new);
+            self.sharing.attached = stored.and_then(|it| it.attached);
         } else {
             loose = LooseParts {
                 obsolete: parts.iter().map(|it| it.0).collect(),
@@ -246,7 +248,9 @@ impl<H: Host> SlotDriver<'_, H> {
         let used = head.parts.as_deref().into_iter().chain(&loose.staged).chain([&*list]);
         let unused = || used.flat_map(PartList::numbers).max().unwrap_or(0).checked_add(1);
         let number = loose.obsolete.last().copied().or_else(unused);
-        let number = number.ok_or(RecordError::Refused(Reason::TooLarge))?;
+        // The highest number is that of a shared head.
+        let number =
+            number.filter(|it| *it < u16::MAX).ok_or(RecordError::Refused(Reason::TooLarge))?;
         self.host
             .put_part(number, Some(&StoredPart { id: list.id, index: list.count(), bytes }))?;
         loose.obsolete.pop();

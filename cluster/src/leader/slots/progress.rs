@@ -72,7 +72,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if self.state.loose.as_ref().is_some_and(|it| self.now.at < it.used_at + REPORT_INTERVAL) {
             for &(Sender { reply_to, .. }, id, _) in &self.work.disk.parked {
                 if id != 0 && matches!(reply_to, Address::Link(_)) {
-                    self.slots.outbox.push(reply_to, self.slot, id, &Message::Working);
+                    self.slots.outbox.push(reply_to, self.instance(), id, &Message::Working);
                 }
             }
         }

@@ -6,7 +6,7 @@ use super::outbox::{Address, ENVELOPE_BYTES};
 use super::state::{PendingGroup, Phase, SPARE_BYTES_MAX, Scratch};
 use super::{Attempt, Effects, Host, KeyList, SlotDriver, Writes};
 use crate::leader::changes::ChangesWriter;
-use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Parts, Receipt, Records};
+use crate::leader::{Changes, Decline, LeaderBatch, Message, Parts, Receipt, Records, SlotList};
 use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::frame::BODY_BYTES_MAX;
@@ -33,14 +33,21 @@ impl<H: Host> SlotDriver<'_, H> {
         if !self.check_eligible() {
             return Ok(true);
         }
+        if self.state.head.is_open() {
+            probe!(true, "a slot waits for a shared batch");
+            self.slots.sharing.blocked.push(self.instance());
+            return Ok(false);
+        }
         self.on_progress(0);
         if self.host.is_budget_spent() {
-            self.slots.deferred.push(self.slot);
+            self.slots.deferred.push(self.instance());
             self.work.is_deferred = true;
             return Ok(false);
         }
         let version = self.next_version();
-        if (0..self.work.groups.len()).any(|index| self.dismiss(index, version.timestamp)) {
+        if (0..self.work.groups.len()).any(|index| self.dismiss(index, version.timestamp))
+            || (self.is_shared && self.prepare_first_terms())
+        {
             return Ok(true);
         }
         if let Some((origin, _)) = self.work.reservation {
@@ -85,11 +92,13 @@ impl<H: Host> SlotDriver<'_, H> {
         let is_withdrawn = group.sender.reply_to == Address::Local && !self.awaits_local(group);
         if is_withdrawn || receipt.is_some_and(|it| it.id > group.id) {
             self.work.groups.remove(index);
-        } else if let Some(Receipt { count, results, .. }) = receipt {
+        } else if let Some(Receipt { count, results, slots, .. }) = receipt {
             probe!(count > 0, "a receipt answers a group");
-            let (results, committed) = (results.bytes().to_vec(), self.state.head.accepted());
+            let (results, slots) = (results.bytes().to_vec(), slots.0.to_vec());
+            let (results, slots) = (List::new(&results), SlotList(&slots));
             let group = self.work.groups.remove(index).expect("the group is queued");
-            self.respond(&group, &Message::Done { committed, count, results: List::new(&results) });
+            let committed = self.state.head.accepted();
+            self.respond(&group, &Message::Done { committed, count, results, slots });
         } else if self.is_expired(group, time) {
             self.decline(index, Decline::Expired);
         } else {
@@ -168,6 +177,9 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Completes commands that have not written, once the term is known to be current (R1).
     fn confirm_reads(&mut self) {
         let now = self.now;
+        if self.is_shared && self.work.bases.is_empty() {
+            return self.complete_groups();
+        }
         if self.leader().lease.is_valid(now)
             && self.work.witnesses.is_empty()
             && self.work.keys.is_empty()
@@ -204,8 +216,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if writes.is_consumer() && write.map_or_else(has_value, |it| it.is_consumer) {
             Receipt::CONSUMER_MARK.pack(receipts);
         }
-        let previous = self.state.head.accepted();
-        let id = Ballot { sequence: previous.sequence + 1, ..previous };
+        let id = self.state.head.accepted().next();
         let batch = LeaderBatch {
             id,
             time,
@@ -253,6 +264,8 @@ impl<H: Host> SlotDriver<'_, H> {
     /// Handles the failure to store a batch of about `bytes`, of which nothing has been sent.
     fn on_store_error(&mut self, error: RecordError, bytes: usize) -> Result {
         let reason = match error {
+            // Each slot deals with it.
+            _ if self.is_shared => return Err(error),
             RecordError::Refused(Reason::TooLarge) => {
                 let work = self.work.first_attempt().map_or(0, Attempt::pending_work);
                 Decline::TooLarge(bytes.max(work) as u64)
@@ -307,6 +320,7 @@ impl<H: Host> SlotDriver<'_, H> {
                 is_new: true,
                 count: group.run_count,
                 results,
+                slots: SlotList(&group.slots),
             }
             .pack(out);
         }

@@ -33,6 +33,7 @@ impl<H: Host> SlotDriver<'_, H> {
         if is_current
             && self.host.take_lease_use()
             && self.work.is_idle()
+            && !self.state.head.is_open()
             && !self.node.is_draining
             && self.check_voter().is_ok()
         {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::outbox::Address;
-use super::state::{InFlight, Phase};
+use super::state::{InFlight, PendingGroup, Phase};
 use super::{Attempt, Current, Host, SlotDriver};
-use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Records, Witnesses};
+use crate::leader::{Ballot, Changes, Decline, LeaderBatch, Message, Records, SlotList, Witnesses};
 use crate::model::archive::{List, Packed, pack_all};
 use crate::quorum::{OpError, RecordError};
 use crate::wire::message::Reason;
@@ -49,17 +49,22 @@ impl<H: Host> SlotDriver<'_, H> {
         );
         assert_eq!(
             self.leader().is_serving,
-            ballot.sequence > 0,
+            !ballot.is_opening(),
             "a term starts with its opening batch (C2)"
         );
-        let vote = self.accept((from, ballot), (batch, changes), records)?;
+        let vote = self.with_bases(|driver, bases| {
+            driver.attach(ballot.term, bases)?;
+            let vote = driver.accept((from, ballot), (batch, changes), records);
+            driver.on_shared_batch(ballot, bases);
+            vote
+        })?;
         // The new batch implies the commit of its predecessor.
         self.work.committed = None;
         let id = self.new_round(Phase::Accept(Vec::new()));
         self.send_request(false, Some(changes));
         match self.host.take_hold() {
             None => return self.on_response(self.local, id, &vote),
-            hold => self.slots.outbox.push_held(Address::Local, hold, self.slot, id, &vote),
+            hold => self.slots.outbox.push_held(Address::Local, hold, self.instance(), id, &vote),
         }
         Ok(())
     }
@@ -71,6 +76,7 @@ impl<H: Host> SlotDriver<'_, H> {
 
     fn send_request(&mut self, is_retry: bool, changes: Option<Changes<'_>>) {
         self.announce_commit();
+        let instance = self.instance();
         let (Some(round), Some(leader)) = (&mut self.work.round, &self.state.leader) else {
             return;
         };
@@ -86,20 +92,22 @@ impl<H: Host> SlotDriver<'_, H> {
             );
             witnesses = Witnesses { has_values: false, records: List::new(&versions) };
         }
-        let wants_lease = self.node.config.has_read_leases;
+        let wants_lease = self.node.config.has_read_leases && !self.is_shared;
+        let bases = List::new(&self.work.bases);
         let (request, skips_local) = match round.phase {
             Phase::Prepare(_) => (Message::Prepare(term), false),
+            Phase::PrepareFirst(_) => {
+                (Message::PrepareFirst { term, slots: List::new(&self.work.bases) }, false)
+            }
             Phase::Accept(_) => {
                 let (ballot, batch) = (head.accepted(), head.batch());
                 let Changes { records, are_deltas } =
                     changes.unwrap_or_else(|| Changes::whole(batch.records));
-                (
-                    Message::Accept { ballot, batch: LeaderBatch { records, ..batch }, are_deltas },
-                    true,
-                )
+                let batch = LeaderBatch { records, ..batch };
+                (Message::Accept { ballot, batch, are_deltas, bases }, true)
             }
             Phase::Confirm { .. } => {
-                (Message::Confirm { term, wants_lease, witnesses, absent: keys }, false)
+                (Message::Confirm { term, wants_lease, witnesses, absent: keys, bases }, false)
             }
             Phase::Fetch { .. } => {
                 round.votes.on_vote(self.local);
@@ -121,7 +129,7 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         for node in unsent.into_iter().filter(|node| !skips_local || *node != self.local) {
             let to = Address::of_replica(self.view, node, self.slot);
-            self.slots.outbox.push(to, self.slot, round.votes.id, &request);
+            self.slots.outbox.push(to, instance, round.votes.id, &request);
         }
     }
 
@@ -145,10 +153,15 @@ impl<H: Host> SlotDriver<'_, H> {
         let is_current = self.work.round.as_ref().is_some_and(|round| round.votes.id == id);
         let mut response = response;
         match *response {
+            Message::Preempted(_) if self.is_shared && is_current => {
+                return Err(RecordError::Refused(Reason::Frozen));
+            }
+            Message::Preempted(_) if self.is_shared => {}
             Message::Preempted(term) if term.epoch == self.replicas.epoch() => {
                 self.raise_promise(term);
             }
             Message::Accepted | Message::Opened(_) => self.count_voter(from, id),
+            Message::Excluded(slots) => self.on_excluded(slots),
             // Also after the round, or a replica that lags would never vote again.
             Message::ValuesMissing => {
                 let until = self.now.at + WHOLE_RECORDS_PERIOD;
@@ -179,6 +192,9 @@ impl<H: Host> SlotDriver<'_, H> {
         };
         match (phase, *response) {
             (Phase::Accept(_), Message::Accepted) => {}
+            (Phase::PrepareFirst(excluded), Message::PromisedExcept(slots)) => {
+                slots.iter().for_each(|it| _ = excluded.set(it, true));
+            }
             (Phase::Accept(digests), Message::Opened(digest)) => digests.push((from, digest)),
             (Phase::Prepare(heads), Message::Promised(head)) => {
                 let mut bytes = Vec::new();
@@ -202,11 +218,23 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     fn on_rejection(&mut self, from: NodeId, response: &Message<'_>) -> Result {
-        let Some(InFlight { votes, .. }) = &mut self.work.round else { return Ok(()) };
+        let Some(InFlight { votes, phase, started, .. }) = &mut self.work.round else {
+            return Ok(());
+        };
+        let config = self.node.config;
+        let may_await_lease = matches!(phase, Phase::Prepare(_))
+            && config.has_read_leases
+            && self.now.at < started.at + config.drift_max;
         match *response {
+            // Waiting for the end of a lease is progress (F4).
+            Message::Refused(Reason::Frozen) if may_await_lease => {
+                votes.on_refusal(from, Reason::Frozen);
+                self.on_progress(0);
+            }
             Message::Refused(reason) if from == self.local && reason != Reason::Frozen => {
                 return Err(RecordError::Refused(reason));
             }
+            Message::Excluded(_) => votes.on_refusal(from, Reason::Failed),
             Message::Refused(reason) => votes.on_refusal(from, reason),
             Message::ValuesMissing => {
                 votes.on_lost(from);
@@ -242,6 +270,9 @@ impl<H: Host> SlotDriver<'_, H> {
                 };
                 self.open_term(from, &head)?;
             }
+            Phase::PrepareFirst(_) if has_quorum && round.votes.has_voted(self.local) => {
+                self.start_first_terms();
+            }
             Phase::Accept(_) if has_quorum => self.commit()?,
             &Phase::Confirm { lease_ms, has_value } if has_quorum => {
                 if self.work.keys.is_empty() || (round.votes.is_unanimous() && !has_value) {
@@ -272,7 +303,7 @@ impl<H: Host> SlotDriver<'_, H> {
     }
 
     fn fail_round(&mut self, error: OpError) {
-        if !error.is_lack_of_space() || self.work.executed_count == 0 {
+        if !error.is_lack_of_space() || self.is_shared || self.work.executed_count == 0 {
             return self.resign(Decline::Failed(error));
         }
         // The next term abandons the batch. Some of its commands may fit when they run alone.
@@ -287,7 +318,14 @@ impl<H: Host> SlotDriver<'_, H> {
 
     /// Returns the number of commands in the current batch.
     pub(super) fn run_count(&self) -> usize {
-        self.work.groups.iter().take(self.work.executed_count).map(|it| it.run_count).sum()
+        let count = |it: &PendingGroup<_>| {
+            if self.is_shared {
+                SlotList(&it.slots).iter(it.run_count).count()
+            } else {
+                it.run_count
+            }
+        };
+        self.work.groups.iter().take(self.work.executed_count).map(count).sum()
     }
 
     /// Applies the batch that a quorum has accepted, and replies to its commands.
@@ -315,6 +353,10 @@ impl<H: Host> SlotDriver<'_, H> {
             self.node.coordinator.on_batch_logged(self.now, &round.votes, first);
         }
         self.close_batch();
+        if self.is_shared {
+            probe!(true, "a shared batch commits");
+            self.slots.wake_blocked();
+        }
         self.work.committed = Some(self.state.head.accepted());
         self.complete_groups();
         Ok(())
@@ -352,7 +394,7 @@ impl<H: Host> SlotDriver<'_, H> {
         for _ in 0..std::mem::take(&mut self.work.executed_count) {
             let mut group = self.work.groups.pop_front().expect("the group is queued");
             let (count, results) = (group.run_count, List::new(&group.results));
-            let done = Message::Done { committed, count, results };
+            let done = Message::Done { committed, count, results, slots: SlotList(&group.slots) };
             match group.attempt.take_reply().filter(|_| count > 0 && !group.has_receipt) {
                 Some(reply) => self.offer_reply(&group, reply, &done),
                 None => self.respond(&group, &done),

@@ -10,12 +10,14 @@ use smallvec::SmallVec;
 
 use super::outbox::{Address, Outbox, Sender};
 use super::parts::{LooseParts, PartsFetch};
+use super::sharing::{CoreSharing, Sharing};
 use super::transfer::{Download, Upload};
 use super::{Attempt, Current, Request};
 use crate::anti_entropy::Digest;
 use crate::leader::changes::ChangesWriter;
-use crate::leader::{Ballot, Head, Hint, Lease, LeaseGrant, Message, Route, Term};
+use crate::leader::{Ballot, Head, Hint, Instance, Lease, LeaseGrant, Message, Route, Term};
 use crate::model::archive::Packed;
+use crate::model::token::SLOT_COUNT;
 use crate::model::token::slot_set::SlotSet;
 use crate::quorum::{Coordinator, OpError, OpId, Round, SlotStatus, View};
 use crate::wire::message::Leadership;
@@ -31,13 +33,13 @@ const BUFFER_COUNT_MAX: usize = 2_048;
 
 /// The slots of one core.
 pub struct Slots<R: Request> {
-    /// Indexed by slot number. Empty until a slot is first used.
+    /// Indexed by [`position`]. Empty until a slot is first used.
     pub(super) table: Vec<Option<Box<SlotState<R>>>>,
     #[expect(clippy::vec_box, reason = "the boxes move between slots")]
     pub(super) spare: Vec<Box<SlotRequests<R>>>,
     /// Slots to advance in this event, and in the next event loop iteration.
-    pub(super) runnable: Vec<Slot>,
-    pub(super) deferred: Vec<Slot>,
+    pub(super) runnable: Vec<Instance>,
+    pub(super) deferred: Vec<Instance>,
     /// The slots that have work in flight.
     pub(super) active: Periodic,
     /// The slots whose heads may need to be settled, written or trimmed.
@@ -66,6 +68,7 @@ pub struct Slots<R: Request> {
     /// The cut of this node's latest snapshot (G3).
     pub snapshot_cut: Timestamp,
     pub(super) scratch: Option<Box<Scratch>>,
+    pub(super) sharing: CoreSharing,
 }
 
 /// The time at which to renew a lease.
@@ -79,29 +82,36 @@ pub(super) struct Renewal {
 /// Slots that are visited together by a timer, which runs only while there are any.
 #[derive(Default)]
 pub(super) struct Periodic {
-    slots: SlotSet,
-    count: usize,
+    /// Indexed by [`Instance::is_shared`].
+    slots: [SlotSet; 2],
+    pub(super) count: usize,
     pub(super) due_at: Option<Instant>,
 }
 
 impl Periodic {
     #[inline]
-    pub(super) fn insert(&mut self, slot: Slot, due_at: impl FnOnce() -> Instant) {
-        self.count += usize::from(self.slots.set(slot, true));
+    pub(super) fn insert(&mut self, instance: Instance, due_at: impl FnOnce() -> Instant) {
+        self.count += self.set(instance, true);
         self.due_at.get_or_insert_with(due_at);
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, slot: Slot) {
-        self.count -= usize::from(self.slots.set(slot, false));
+    pub(super) fn remove(&mut self, instance: Instance) {
+        self.count -= self.set(instance, false);
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Slot> {
-        self.slots.iter().take(self.count)
+    #[inline]
+    fn set(&mut self, Instance { slot, is_shared }: Instance, is_member: bool) -> usize {
+        self.slots[usize::from(is_shared)].set(slot, is_member).into()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Instance> {
+        let [own, shared] = &self.slots;
+        shared.iter().map(Instance::shared).chain(own.iter().map(Instance::from)).take(self.count)
     }
 
     /// Moves all slots to the empty `due` if their timer has expired. Returns true if it has.
-    pub(super) fn take_due(&mut self, now: Instant, due: &mut Vec<Slot>) -> bool {
+    pub(super) fn take_due(&mut self, now: Instant, due: &mut Vec<Instance>) -> bool {
         let is_due = self.due_at.take_if(|at| *at <= now).is_some();
         if is_due {
             due.extend(self.iter());
@@ -141,6 +151,7 @@ pub(super) struct SlotState<R: Request> {
     pub(super) is_short_of_space: bool,
     /// Until when this node counts as making progress, although it sends no response.
     pub(super) busy_until: Instant,
+    pub(super) sharing: Sharing,
     pub(super) work: Option<Box<SlotRequests<R>>>,
 }
 
@@ -159,6 +170,7 @@ impl<R: Request> Default for SlotState<R> {
             hint: Hint::default(),
             is_short_of_space: false,
             busy_until: Instant::ZERO,
+            sharing: Sharing::default(),
             work: None,
         }
     }
@@ -169,6 +181,8 @@ impl<R: Request> Default for SlotState<R> {
 pub(super) struct Leader {
     pub(super) term: Term,
     pub(super) is_serving: bool,
+    /// True if the term had no opening batch (S6).
+    pub(super) is_first: bool,
     /// The ID of the term's first round.
     pub(super) first_round: u64,
     /// The replicas that have accepted a batch of this term, all of them by `voted_at`.
@@ -193,6 +207,8 @@ pub(super) struct SlotRequests<R: Request> {
     /// The packed witnesses of the round, and the keys that it fetches or expects to be absent.
     pub(super) witnesses: Vec<u8>,
     pub(super) keys: Vec<u8>,
+    /// The packed bases of a shared round, or its first terms.
+    pub(super) bases: Vec<u8>,
     /// A committed ballot of which the replicas have not been notified.
     pub(super) committed: Option<Ballot>,
     /// The only origin whose commands may run, and until when.
@@ -218,6 +234,7 @@ impl<R: Request> Default for SlotRequests<R> {
             round: None,
             witnesses: Vec::new(),
             keys: Vec::new(),
+            bases: Vec::new(),
             committed: None,
             reservation: None,
             needs_tombstones: false,
@@ -256,6 +273,8 @@ impl InFlight {
 pub(super) enum Phase {
     /// Has the packed head of each replica.
     Prepare(Vec<(NodeId, Vec<u8>)>),
+    /// Has the slots that a voter has excluded from their first terms.
+    PrepareFirst(SlotSet),
     /// Has the digests that came with the votes for an opening batch.
     Accept(Vec<(NodeId, Digest)>),
     Confirm {
@@ -285,6 +304,8 @@ pub(super) struct PendingGroup<R: Request> {
     /// Replaces `commands` if they have arrived in pieces.
     pub(super) long_command: Option<Bytes>,
     pub(super) command_count: usize,
+    /// A [`SlotList`](crate::leader::SlotList).
+    pub(super) slots: Vec<u8>,
     /// The state of the first command of a remote group.
     pub(super) attempt: R::Attempt,
     /// The outcome of the last execution.
@@ -421,6 +442,7 @@ impl<R: Request> SlotRequests<R> {
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();
+        self.bases = Vec::new();
         self.origin.requests.shrink_to(SPARE_LEN_MAX);
         if self.witnesses.capacity() + self.keys.capacity() > SPARE_LEN_MAX * SPARE_LEN_MAX {
             (self.witnesses, self.keys) = (Vec::new(), Vec::new());
@@ -429,9 +451,11 @@ impl<R: Request> SlotRequests<R> {
 }
 
 impl<R: Request> Slots<R> {
-    /// Creates slots without heads. `seed` must differ for each core and process.
-    pub fn new(seed: u64) -> Self {
+    /// Creates slots without heads. `seed` must differ for each core and process. Commands use
+    /// shared batches while at least `shared_load_min` slots have work in flight.
+    pub fn new(seed: u64, shared_load_min: usize) -> Self {
         let mut rng = Rng::with_seed(seed);
+        let origin = rng.u64(..);
         Self {
             table: Vec::new(),
             spare: Vec::new(),
@@ -441,7 +465,8 @@ impl<R: Request> Slots<R> {
             watched: Periodic::default(),
             outbox: Outbox::default(),
             buffers: Vec::new(),
-            origin: rng.u64(..),
+            origin,
+            sharing: CoreSharing::new(origin as u32, shared_load_min),
             rng,
             avoided: BTreeMap::new(),
             has_avoided_changed: false,
@@ -456,16 +481,25 @@ impl<R: Request> Slots<R> {
     }
 
     #[inline]
-    pub(super) fn get(&self, slot: Slot) -> Option<&SlotState<R>> {
-        self.table.get(usize::from(slot.number()))?.as_deref()
+    pub(super) fn get(&self, instance: impl Into<Instance>) -> Option<&SlotState<R>> {
+        self.table.get(position(instance.into()))?.as_deref()
     }
 
     #[inline]
-    pub(super) fn entry(&mut self, slot: Slot) -> &mut Option<Box<SlotState<R>>> {
+    pub(super) fn entry(
+        &mut self,
+        instance: impl Into<Instance>,
+    ) -> &mut Option<Box<SlotState<R>>> {
         if self.table.is_empty() {
-            self.table.extend(Slot::all().map(|_| None));
+            self.table.resize_with(2 * usize::from(SLOT_COUNT), || None);
         }
-        &mut self.table[usize::from(slot.number())]
+        &mut self.table[position(instance.into())]
+    }
+
+    /// Like [`Slots::entry`], and creates the state if there is none.
+    #[inline]
+    pub(super) fn state_mut(&mut self, instance: impl Into<Instance>) -> &mut SlotState<R> {
+        self.entry(instance).get_or_insert_default()
     }
 
     pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
@@ -489,9 +523,9 @@ impl<R: Request> Slots<R> {
         work.all(|it| it.groups.iter().all(|it| it.command_count == 0))
     }
 
-    /// Returns the number of slots that have work in flight.
+    /// Returns the number of slots that have work in flight. One in a shared group counts half.
     pub const fn active_count(&self) -> usize {
-        self.active.count
+        self.active.count + self.sharing.slot_count / 2
     }
 
     /// Returns when [`Slots::poll_due`] has work next.
@@ -509,7 +543,7 @@ impl<R: Request> Slots<R> {
     /// Returns what a plain request for `token` must know about its slot.
     #[inline]
     pub fn status(&self, view: &View, token: Token) -> SlotStatus {
-        let Some(SlotState { head, leader, work, .. }) = self.get(token.slot()) else {
+        let Some(SlotState { head, leader, work, sharing, .. }) = self.get(token.slot()) else {
             return SlotStatus::default();
         };
         let term = head.promised;
@@ -525,11 +559,18 @@ impl<R: Request> Slots<R> {
         let is_reserved = work.as_ref().is_some_and(|it| {
             it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::has_restarted)
         });
+        let shared = sharing.attached.and_then(|it| self.get(Instance::shared(it.cohort)));
+        let shared = shared.map_or(Version::ZERO, |it| it.head.pending_version(token));
         SlotStatus {
             leadership,
-            pending: head.pending_version(token),
+            pending: head.pending_version(token).max(shared),
             is_reserved,
             snapshot_cut: self.snapshot_cut,
         }
     }
+}
+
+#[inline]
+fn position(Instance { slot, is_shared }: Instance) -> usize {
+    usize::from(slot.number()) + usize::from(is_shared) * usize::from(SLOT_COUNT)
 }

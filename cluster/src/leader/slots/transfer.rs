@@ -209,7 +209,7 @@ impl<H: Host> SlotDriver<'_, H> {
     pub(super) fn on_pull(&mut self, sender: Sender, transfer: u64, index: u32) {
         if let Some(bytes) = self.state.part(transfer, index) {
             let piece = Message::Piece { transfer, index, bytes, message: &[] };
-            self.slots.outbox.push(sender.reply_to, self.slot, 0, &piece);
+            self.slots.outbox.push(sender.reply_to, self.instance(), 0, &piece);
             self.use_parts();
             if self.work.round.as_ref().is_some_and(|it| matches!(it.phase, Phase::Accept(_))) {
                 self.on_progress(0);
@@ -280,7 +280,7 @@ impl<H: Host> SlotDriver<'_, H> {
         let deadline = self.now.wall + self.node.config.request_timeout;
         self.on_working(to, id, deadline, Duration::ZERO);
         if is_complete {
-            Message::Forward(self.sent_group(&mut Vec::new(), &[])).pack(last);
+            Message::Forward(self.sent_group(&mut Vec::new(), &[], &[])).pack(last);
         }
     }
 

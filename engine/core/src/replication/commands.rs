@@ -208,7 +208,7 @@ impl Replication {
             reply_start: Vec::new(),
         };
         match admitted {
-            Ok(()) => self.slots.submit(request.request.token().slot(), request),
+            Ok(()) => self.slots.submit(now, &self.coordinator, &self.config, request),
             Err(why) => self.finish_slot_request(now, request, Err(Error::not_applied(why))),
         }
     }

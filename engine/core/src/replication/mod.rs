@@ -127,6 +127,8 @@ pub struct ReplicationSetup {
     pub migration_rate: Option<u64>,
     /// Size in bytes of the sync log, from which peers catch up on recent writes.
     pub sync_log_bytes: usize,
+    /// The number of slots with commands in flight from which on they share their batches.
+    pub shared_load_min: usize,
     /// Seed for all random choices.
     pub seed: u64,
 }
@@ -235,7 +237,7 @@ impl Replication {
             pool: RequestPool::default(),
             batches: outgoing::Batches::default(),
             awaiting: Vec::new(),
-            slots: Slots::new(seed),
+            slots: Slots::new(seed, setup.shared_load_min),
             hosts: HostState::default(),
             order: ClientOrder::new(),
             log_reads: VecDeque::new(),
@@ -580,9 +582,9 @@ impl Replication {
         self.anti_entropy.on_view(now, &std::rc::Rc::new(view.clone()));
         // A node that is too slow to lead must still be repaired.
         view.suspected.extend(self.slots.avoided.keys());
+        self.slots.on_view(now, &view);
         self.coordinator.on_view(now, view);
         self.cancel_speculations(|_| true);
-        self.slots.expedite(now);
     }
 
     /// Processes all work that follows from an event.

@@ -22,6 +22,8 @@ const OMISSIONS: &[Omission] = &[
     RecoveringVotes,
     ReportWhileUnsettled,
     RollWhileUnsettled,
+    SharedIgnoresPromise,
+    FirstTermAfterPromise,
 ];
 
 #[test]

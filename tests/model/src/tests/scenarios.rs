@@ -198,3 +198,32 @@ fn history_outlasts_an_absent_replica() {
         world.quorum_read(1, set(&[1, 2]));
     });
 }
+
+#[test]
+fn restart_remembers_shared_batches() {
+    assert_catches(NoProjection, LeaderReadsAreCurrent, 3, |world| {
+        world.take_over(0, ALL);
+        world.execute_shared(0, set(&[0]));
+        world.network.retain(|it| it.to != 2);
+        while world.nodes[0].head.is_open {
+            let message = world.network.remove(0);
+            world.deliver(message);
+        }
+        world.share_without_slot(0);
+        world.restart(0);
+        world.network.clear();
+        // Replica 1 has the open batch, and only the head of replica 0 proves its commit.
+        world.now += 1;
+        world.campaign(2);
+        world.network.retain(|it| it.to != 1);
+        while !world.nodes[2].head.is_open {
+            let message = world.network.remove(0);
+            world.deliver(message);
+        }
+        world.deliver_all(set(&[1, 2]));
+        for _ in 0..2 {
+            world.leader_read(2);
+            world.deliver_all(set(&[1, 2]));
+        }
+    });
+}

@@ -17,6 +17,9 @@ use crate::workloads::clients::key_index;
 use crate::world::World;
 use crate::world::network::ConnectionId;
 
+/// The term that a slot is asked to promise, and the ballot that it is asked to accept.
+type Vote = (Slot, Term, Ballot);
+
 /// A request for a key, and the state of the replica when the request arrived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TappedRequest {
@@ -37,7 +40,7 @@ pub(super) struct TappedRequest {
 pub(crate) struct Tap {
     requests: BTreeMap<(ConnectionId, RequestId), TappedRequest>,
     /// The requests of leaders, each with the term and the ballot that a vote makes durable.
-    rounds: BTreeMap<(ConnectionId, RequestId), (TappedRequest, Term, Ballot)>,
+    rounds: BTreeMap<(ConnectionId, RequestId), (TappedRequest, Vec<Vote>)>,
     /// The store, the highest promise and the highest accepted ballot of each replica and slot.
     pub(super) votes: BTreeMap<(usize, Slot), (u64, Term, Ballot)>,
     /// When a node last sent a request as the origin or the leader of a slot.
@@ -92,37 +95,55 @@ impl World {
     }
 
     fn tap_envelope(&mut self, conn: ConnectionId, bytes: &[u8]) {
-        use leader::Message::{Accept, Accepted, Confirm, Forward, Opened, Prepare, Promised};
-        for (slot, id, message) in crate::world::trace::envelope_entries(bytes) {
-            if matches!(message, Forward(_) | Confirm { .. } | Accept { .. }) {
-                self.monitor.tap.leader_requests.insert((conn.initiator.node, slot), self.now);
-            }
-            let (term, ballot) = match message {
-                Prepare(term) => (term, Ballot::default()),
-                Accept { ballot, .. } => (ballot.term, ballot),
+        use leader::Message::*;
+        for (instance, id, message) in crate::world::trace::envelope_entries(bytes) {
+            let slot = instance.slot;
+            // Each slot with the ballot that it is asked to accept.
+            let continued = |shared: Ballot, it: leader::Base| {
+                let term = Term { counter: it.counter, ..shared.term };
+                (it.slot, term, Ballot { term, sequence: it.sequence, shared: shared.sequence })
+            };
+            let asked: Vec<_> = match message {
+                Prepare(term) => vec![(slot, term, Ballot::default())],
+                Accept { ballot, bases, .. } if instance.is_shared => {
+                    bases.iter().map(|it| continued(ballot, it)).collect()
+                }
+                Accept { ballot, .. } => vec![(slot, ballot.term, ballot)],
                 Promised(_) | Accepted | Opened(_) => {
-                    self.tap_vote(conn, slot, id);
+                    self.tap_vote(conn, id);
                     continue;
                 }
-                _ => continue,
+                _ => Vec::new(),
             };
-            let request = PeerRequest { id, epoch: term.epoch, kind: PeerRequestKind::Slots };
-            let tapped = self.tapped(conn, request, 0, Version::ZERO);
-            self.monitor.tap.rounds.insert((conn, id), (tapped, term, ballot));
+            let used: Vec<_> = match message {
+                Forward(group) if instance.is_shared => group.slots.iter(usize::MAX).collect(),
+                Confirm { bases, .. } | Accept { bases, .. } if instance.is_shared => {
+                    bases.iter().map(|it| it.slot).collect()
+                }
+                Forward(_) | Confirm { .. } | Accept { .. } => vec![slot],
+                _ => Vec::new(),
+            };
+            let requests = used.into_iter().map(|it| ((conn.initiator.node, it), self.now));
+            self.monitor.tap.leader_requests.extend(requests);
+            if let Some(&(_, Term { epoch, .. }, _)) = asked.first() {
+                let request = PeerRequest { id, epoch, kind: PeerRequestKind::Slots };
+                let tapped = self.tapped(conn, request, 0, Version::ZERO);
+                self.monitor.tap.rounds.insert((conn, id), (tapped, asked));
+            }
         }
     }
 
-    fn tap_vote(&mut self, conn: ConnectionId, slot: Slot, id: RequestId) {
-        let Some((tapped, term, ballot)) = self.monitor.tap.rounds.remove(&(conn, id)) else {
-            return;
-        };
-        let votes = self.monitor.tap.votes.entry((tapped.replica, slot)).or_default();
-        *votes = if votes.0 == tapped.store {
-            (votes.0, term.max(votes.1), ballot.max(votes.2))
-        } else {
-            (tapped.store, term, ballot)
-        };
-        recovering_members_do_not_vote::check(self, &tapped, slot.first());
+    fn tap_vote(&mut self, conn: ConnectionId, id: RequestId) {
+        let Some((tapped, asked)) = self.monitor.tap.rounds.remove(&(conn, id)) else { return };
+        for (slot, term, ballot) in asked {
+            let votes = self.monitor.tap.votes.entry((tapped.replica, slot)).or_default();
+            *votes = if votes.0 == tapped.store {
+                (votes.0, term.max(votes.1), ballot.max(votes.2))
+            } else {
+                (tapped.store, term, ballot)
+            };
+            recovering_members_do_not_vote::check(self, &tapped, slot.first());
+        }
     }
 
     fn tap_request(&mut self, conn: ConnectionId, request: PeerRequest, mutation: &Mutation<'_>) {

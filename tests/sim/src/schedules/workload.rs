@@ -1,4 +1,4 @@
-//! The requests of a schedule, all for one slot, and the checks of their results.
+//! The requests of a schedule, nearly all for one slot, and the checks of their results.
 //!
 //! Appends of unique IDs make a value reveal the order of its writes (Kingsbury and Alvaro, "Elle",
 //! VLDB 2020). One untagged key also receives plain writes, one at a time, so that its first ID only
@@ -18,7 +18,8 @@ use crate::world::driver::{Call, CallResult, Core};
 use crate::world::effect::Completion;
 use crate::world::stream::stream;
 
-const KEYS: [&[u8]; 4] = [b"bank", b"{bank}a", b"{bank}b", b"{bank}c"];
+/// The last key is in the next slot, so that a shared batch can use two.
+const KEYS: [&[u8]; 4] = [b"bank", b"{bank}a", b"{bank}b", b"{bank28397}c"];
 const UNTAGGED: usize = 0;
 const ID_BYTES: usize = 4;
 

@@ -115,6 +115,7 @@ impl Core {
             repair_interval: options.repair_interval,
             section_slots: options.section_slots,
             migration_rate: None,
+            shared_load_min: options.shared_load_min,
         });
         let clock = Rc::new(ManualClock::default());
         let setup = machine::CoreSetup {

@@ -5,9 +5,9 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use gridkv_cluster::Instant;
+use gridkv_cluster::leader;
 use gridkv_cluster::model::archive::List;
 use gridkv_cluster::wire::message::{self, Message, PeerRequestKind, ReplyKind};
-use gridkv_cluster::{Slot, leader};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum size of an event log, in bytes.
@@ -68,9 +68,7 @@ pub(crate) fn describe_messages(body: &[u8]) -> String {
         };
         if is_envelope {
             let entries = envelope_entries(record.and_then(|it| it.value).unwrap_or_default());
-            lines.extend(
-                entries.map(|(slot, id, message)| format!("slot {slot} #{id} {message:?}")),
-            );
+            lines.extend(entries.map(|(slot, id, message)| format!("{slot:?} #{id} {message:?}")));
         } else {
             lines.push(format!("{header} {record:?}"));
         }
@@ -81,6 +79,6 @@ pub(crate) fn describe_messages(body: &[u8]) -> String {
 /// Iterates over the messages for slot leaders in an envelope.
 pub(crate) fn envelope_entries(
     bytes: &[u8],
-) -> impl Iterator<Item = (Slot, u64, leader::Message<'_>)> {
-    List::<leader::SlotMessage<'_>>::new(bytes).iter().map(|it| (it.slot, it.id, it.message))
+) -> impl Iterator<Item = (leader::Instance, u64, leader::Message<'_>)> {
+    List::<leader::SlotMessage<'_>>::new(bytes).iter().map(|it| (it.instance, it.id, it.message))
 }

@@ -30,6 +30,7 @@ pub(super) struct Member {
 pub(super) struct Sent {
     pub(super) from: usize,
     pub(super) to: usize,
+    pub(super) instance: Instance,
     id: u64,
     pub(super) bytes: Vec<u8>,
 }
@@ -45,6 +46,7 @@ pub(super) struct Trio {
     pub(super) now: Now,
     pub(super) config: Config,
     pub(super) epoch: u64,
+    shared_load_min: usize,
     /// The messages that were delivered or lost.
     pub(super) log: Vec<Sent>,
     in_flight: VecDeque<Sent>,
@@ -56,6 +58,15 @@ impl Trio {
     }
 
     pub(super) fn with_topology(topology: Topology) -> Self {
+        Self::with(topology, usize::MAX)
+    }
+
+    /// Returns a trio whose commands use shared batches whenever they can.
+    pub(super) fn sharing() -> Self {
+        Self::with(topology(3, 3), 0)
+    }
+
+    fn with(topology: Topology, shared_load_min: usize) -> Self {
         let config = Config {
             request_timeout: Duration::from_secs(1),
             quorums: QuorumConfig { write: None, read: None },
@@ -78,7 +89,8 @@ impl Trio {
                 coordinator.on_peer_clock(now, peer, now.wall);
                 coordinator.sample_response(now, peer, round.id);
             }
-            let (host, slots) = (Replica::default(), Slots::new(id.0.into()));
+            let (host, mut slots) = (Replica::default(), Slots::new(id.0.into(), shared_load_min));
+            slots.on_view(now, coordinator.view().unwrap());
             Member { id, host, slots, replica_state: ReplicaState::Serving, coordinator }
         };
         let members = replicas.current().iter().map(member).collect();
@@ -87,6 +99,7 @@ impl Trio {
             now,
             config,
             epoch: replicas.epoch(),
+            shared_load_min,
             log: Vec::new(),
             in_flight: VecDeque::new(),
         }
@@ -102,12 +115,25 @@ impl Trio {
     }
 
     pub(super) fn submit(&mut self, at: usize, op: Op) -> &mut Self {
-        self.members[at].slots.submit(SLOT, Client::new(op, self.now.at));
+        self.submit_all(at, &[(SLOT, op)])
+    }
+
+    pub(super) fn submit_all(&mut self, at: usize, ops: &[(Slot, Op)]) -> &mut Self {
+        let Member { slots, coordinator, .. } = &mut self.members[at];
+        for &(slot, op) in ops {
+            let mut client = Client::new(op, self.now.at);
+            client.slot = slot;
+            slots.submit(self.now, coordinator, &self.config, client);
+        }
         self.drain(at);
         self
     }
 
     pub(super) fn handle(&mut self, at: usize, event: Event<'_>) -> bool {
+        self.handle_in(at, SLOT.into(), event)
+    }
+
+    fn handle_in(&mut self, at: usize, instance: Instance, event: Event<'_>) -> bool {
         let Member { host, slots, replica_state, coordinator, .. } = &mut self.members[at];
         while coordinator.poll_output().is_some() {}
         let node = Node {
@@ -118,7 +144,7 @@ impl Trio {
             started_at: None,
             resumed_at: Instant::ZERO,
         };
-        let needs_loaded = slots.handle(self.now, node, host, SLOT, event);
+        let needs_loaded = slots.handle(self.now, node, host, instance, event);
         slots.end_events();
         needs_loaded
     }
@@ -127,10 +153,9 @@ impl Trio {
     fn drain(&mut self, from: usize) {
         let ids: BTreeMap<_, _> =
             self.members.iter().enumerate().map(|(at, it)| (it.id, at)).collect();
-        while let Some(event) =
-            self.members[from].slots.poll_due(self.now.at, true, &mut Vec::new())
-        {
-            self.handle(from, event);
+        let mut due = Vec::new();
+        while let Some(event) = self.members[from].slots.poll_due(self.now.at, true, &mut due) {
+            due.iter().for_each(|it| _ = self.handle_in(from, *it, event));
         }
         let Member { host, slots, .. } = &mut self.members[from];
         slots.outbox.release(|_| (!host.is_disk_stalled).then_some(true));
@@ -140,18 +165,25 @@ impl Trio {
                 Address::Link(link) => link as usize,
                 Address::Local | Address::AntiEntropy => from,
             };
-            for SlotMessage { id, message, .. } in List::read(&envelope).unwrap().iter() {
+            for SlotMessage { instance, id, message } in List::read(&envelope).unwrap().iter() {
                 let mut bytes = Vec::new();
                 message.pack(&mut bytes);
-                self.in_flight.push_back(Sent { from, to, id, bytes });
+                self.in_flight.push_back(Sent { from, to, instance, id, bytes });
             }
         }
     }
 
-    fn receive(&mut self, from: usize, to: usize, id: u64, message: &Message<'_>) {
+    fn receive(
+        &mut self,
+        from: usize,
+        to: usize,
+        (instance, id): (Instance, u64),
+        message: &Message<'_>,
+    ) {
         let reply_to = if from == to { Address::Local } else { Address::Link(from as u32) };
-        self.handle(
+        self.handle_in(
             to,
+            instance,
             Event::Message(Sender { node: self.members[from].id, reply_to }, id, message),
         );
         self.drain(to);
@@ -162,7 +194,7 @@ impl Trio {
         (0..3).for_each(|at| self.drain(at));
         while let Some(sent) = self.in_flight.pop_front() {
             if sent.from == sent.to || arrives(&sent) {
-                self.receive(sent.from, sent.to, sent.id, &sent.message());
+                self.receive(sent.from, sent.to, (sent.instance, sent.id), &sent.message());
             }
             self.log.push(sent);
         }
@@ -186,18 +218,24 @@ impl Trio {
 
     /// Sends a message on behalf of a member, and returns the response, if there is one yet.
     pub(super) fn ask(&mut self, from: usize, to: usize, message: &Message<'_>) -> Option<Sent> {
-        self.receive(from, to, 7, message);
+        self.receive(from, to, (SLOT.into(), 7), message);
         let at = self.in_flight.iter().position(|it| it.to == from && it.id == 7)?;
         self.in_flight.remove(at)
     }
 
     /// Replaces the slots of a member with those in its log. Returns false if the head is incomplete.
     pub(super) fn restart(&mut self, at: usize) -> bool {
-        let Member { host, slots, .. } = &mut self.members[at];
+        let Member { host, slots, coordinator, .. } = &mut self.members[at];
         let parts: Vec<_> = host.log.range(1..).map(|(number, it)| (*number, it.clone())).collect();
-        (*slots, host.is_waiting) = (Slots::new(self.now.at.as_nanos()), false);
+        (*slots, host.is_waiting) =
+            (Slots::new(self.now.at.as_nanos(), self.shared_load_min), false);
         let is_valid =
-            slots.load_head(SLOT, host.log.get(&0).map(Vec::as_slice), &parts, |_| TOKEN);
+            slots.load_head(SLOT.into(), host.log.get(&0).map(Vec::as_slice), &parts, |_| TOKEN);
+        for (instance, head) in &host.other_heads {
+            assert!(slots.load_head(*instance, Some(head), &[], |_| TOKEN));
+        }
+        slots.recover_shared_heads();
+        slots.on_view(self.now, coordinator.view().unwrap());
         slots.watch_all_heads(self.now);
         is_valid
     }
@@ -216,6 +254,10 @@ impl Trio {
     pub(super) fn value(&self, at: usize) -> &str {
         let value = self.members[at].host.record.as_ref().and_then(|it| it.1.as_deref());
         std::str::from_utf8(value.unwrap_or_default()).unwrap()
+    }
+
+    pub(super) fn status(&self, at: usize, token: Token) -> crate::quorum::SlotStatus {
+        self.members[at].slots.status(self.members[at].coordinator.view().unwrap(), token)
     }
 
     pub(super) fn head(&self, at: usize) -> &Head {

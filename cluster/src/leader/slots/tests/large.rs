@@ -78,6 +78,7 @@ fn l1_lost_part_is_fetched_again() {
     assert_eq!((trio.results(0), stored_counts(&trio)), (vec![], [PARTS, 3, 3]));
     // A replica that waits for a part still names the leader.
     let group = Group {
+        slots: Default::default(),
         origin: 9,
         deadline: trio.now.wall,
         clock: Timestamp::ZERO,

@@ -4,6 +4,7 @@
 mod kit;
 mod large;
 mod replica;
+mod shared;
 
 use std::time::Duration;
 
@@ -82,7 +83,7 @@ fn c3_one_batch_is_in_flight() {
 fn c4_history_commits_an_open_batch() {
     for is_in_history in [true, false] {
         let mut trio = with_open_batch();
-        let (ballot, mut history) = (Ballot { term: term(&trio, 5, 2), sequence: 0 }, Vec::new());
+        let (ballot, mut history) = (Ballot::opening(term(&trio, 5, 2)), Vec::new());
         pack_all(&mut history, is_in_history.then_some(trio.head(1).accepted()));
         let (history, time) = (List::new(&history), trio.head(1).batch().time);
         let batch = LeaderBatch {
@@ -93,7 +94,8 @@ fn c4_history_commits_an_open_batch() {
             parts: None,
             records: List::EMPTY,
         };
-        trio.ask(2, 1, &Message::Accept { ballot, batch, are_deltas: &[] }).unwrap();
+        trio.ask(2, 1, &Message::Accept { ballot, batch, are_deltas: &[], bases: List::EMPTY })
+            .unwrap();
         assert_eq!(trio.value(1), if is_in_history { "xx" } else { "x" });
     }
 }
@@ -216,6 +218,7 @@ fn f2_group_expires_at_its_deadline() {
         needs_space: false,
         excluded: List::EMPTY,
         commands: List::EMPTY,
+        slots: Default::default(),
     };
     let declined = Message::Declined { reason: Decline::Expired, is_in_doubt: false };
     assert_eq!(trio.ask(1, 0, &Message::Forward(group)).unwrap().message(), declined);
@@ -307,7 +310,7 @@ fn g2_batch_below_the_fence_is_rejected() {
     let Some((version, _)) = trio.members[0].host.record else { panic!("the key has a record") };
     trio = Trio::with_topology(fenced);
     for (timestamp, is_accepted) in [(Timestamp((1 << 20) - 1), false), (version.timestamp, true)] {
-        let (ballot, mut records) = (Ballot { term: term(&trio, 1, 0), sequence: 1 }, Vec::new());
+        let (ballot, mut records) = (Ballot::opening(term(&trio, 1, 0)).next(), Vec::new());
         Mutation::new(KEY, Some(b"v"), Version { timestamp, ..version }).pack(&mut records);
         let batch = LeaderBatch {
             parts: None,
@@ -317,7 +320,18 @@ fn g2_batch_below_the_fence_is_rejected() {
             receipts: List::EMPTY,
             records: List::new(&records),
         };
-        let response = trio.ask(0, 1, &Message::Accept { ballot, batch, are_deltas: &[] }).unwrap();
+        let response = trio
+            .ask(0, 1, &Message::Accept { ballot, batch, are_deltas: &[], bases: List::EMPTY })
+            .unwrap();
         assert_eq!(response.message() == Message::Accepted, is_accepted);
     }
+}
+
+#[test]
+fn f4_candidate_reports_waiting_for_a_lease() {
+    let mut trio = Trio::led();
+    (trio.config.has_read_leases, trio.config.request_timeout) = (true, Duration::from_millis(400));
+    trio.submit(0, Op::Get).deliver(|_| true);
+    trio.submit(2, Op::Append).wait(900, without(0));
+    assert_eq!(trio.results(2), ok(&["xx"]));
 }

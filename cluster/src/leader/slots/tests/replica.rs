@@ -51,6 +51,7 @@ pub(super) struct Steps {
 
 pub(super) struct Client {
     op: Op,
+    pub(super) slot: Slot,
     arrived_at: Instant,
     steps: Steps,
     reply: Vec<u8>,
@@ -58,7 +59,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(op: Op, arrived_at: Instant) -> Self {
-        Self { op, arrived_at, steps: Steps::default(), reply: Vec::new() }
+        Self { op, slot: TOKEN.slot(), arrived_at, steps: Steps::default(), reply: Vec::new() }
     }
 }
 
@@ -67,6 +68,14 @@ impl Request for Client {
 
     fn arrived_at(&self) -> Instant {
         self.arrived_at
+    }
+
+    fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    fn is_command(&self) -> bool {
+        true
     }
 
     fn may_write(&self) -> bool {
@@ -157,6 +166,7 @@ pub(super) struct Replica {
     pub(super) others: BTreeMap<Vec<u8>, Version>,
     /// The head and the parts, by number.
     pub(super) log: BTreeMap<u16, Vec<u8>>,
+    pub(super) other_heads: BTreeMap<Instance, Vec<u8>>,
     /// The number of parts of a batch for which there is space, unless all fit.
     pub(super) part_count_max: Option<i64>,
     /// The records in the sync log.
@@ -185,6 +195,11 @@ impl Replica {
     }
 
     fn run(&mut self, (op, steps): (Op, &mut Steps), step: Step, reply: &mut Vec<u8>) -> Ran {
+        // The other slots have no records, and their commands only claim to write.
+        if step.slot != TOKEN.slot() {
+            *reply = b"other".to_vec();
+            return Ran::Wrote;
+        }
         if matches!(&self.current, Current::Fetched(tokens) if !tokens.contains(&TOKEN)) {
             KEY.pack(&mut self.effects.missing);
             return Ran::Waiting;
@@ -247,11 +262,11 @@ impl Store for Replica {
 
     fn scan_versions(
         &mut self,
-        _: TokenRange,
+        range: TokenRange,
         _: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.record.iter().for_each(|it| visit(TOKEN, it.0));
+        self.record.iter().filter(|_| range.contains(TOKEN)).for_each(|it| visit(TOKEN, it.0));
         None
     }
 
@@ -283,8 +298,13 @@ impl Store for Replica {
         fits.then_some(earlier + 1).ok_or(RecordError::Refused(Reason::OutOfMemory))
     }
 
-    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Outcome {
-        self.put(0, head);
+    fn put_head(&mut self, instance: Instance, head: Option<&StoredHead<'_>>) -> Outcome {
+        if instance == TOKEN.slot().into() {
+            self.put(0, head);
+        } else {
+            self.other_heads.remove(&instance);
+            head.into_iter().for_each(|it| it.write(self.other_heads.entry(instance).or_default()));
+        }
         Ok(())
     }
 

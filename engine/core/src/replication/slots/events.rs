@@ -9,7 +9,9 @@ use gridkv_cluster::anti_entropy::TokenRange;
 use gridkv_cluster::leader::slots::{
     Address, ENVELOPE_BYTES, ENVELOPE_ID, Event, Node, Sender, SyncPoint,
 };
-use gridkv_cluster::leader::{Decline, Head, HeadState, LeaderBatch, Message, SlotMessage};
+use gridkv_cluster::leader::{
+    Decline, Head, HeadState, Instance, LeaderBatch, Message, SlotMessage,
+};
 use gridkv_cluster::model::archive::{List, Packed, pack_all};
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{OpError, admit_anti_entropy};
@@ -18,7 +20,7 @@ use gridkv_cluster::wire::message::{
     DecodeError, Leadership, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, carrier,
 };
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, Slot, Timestamp, Token, probe};
-use gridkv_storage::LogPosition;
+use gridkv_storage::{HeadKey, LogPosition};
 use rkyv::util::AlignedVec;
 
 use super::host::SlotHost;
@@ -68,25 +70,31 @@ impl Replication {
 
     /// Takes the heads from freshly opened stores. Returns false if one of them is invalid.
     pub(in crate::replication) fn load_heads(&mut self, shards: &mut Shards) -> bool {
-        let mut slots = BTreeMap::<Slot, (Option<Vec<u8>>, Vec<_>)>::new();
+        let mut slots = BTreeMap::<Instance, (Option<Vec<u8>>, Vec<_>)>::new();
         for (key, bytes) in shards.iter_mut().flat_map(|it| it.store_mut().take_heads()) {
-            let (head, parts) = slots.entry(key.slot).or_default();
-            if key.part == 0 { *head = Some(bytes) } else { parts.push((key.part, bytes)) }
+            let is_shared = key.part == HeadKey::SHARED;
+            let (head, parts) = slots.entry(Instance { slot: key.slot, is_shared }).or_default();
+            if key.part == 0 || is_shared {
+                *head = Some(bytes);
+            } else {
+                parts.push((key.part, bytes));
+            }
         }
         let mut are_valid = true;
         for (slot, (head, parts)) in slots {
-            let head = head.map(|it| shards.store(slot.first()).expand_head(it));
+            let head = head.map(|it| shards.store(slot.slot.first()).expand_head(it));
             let token = |key: &[u8]| shards.token_key().token(key);
             are_valid &= self.slots.load_head(slot, head.as_deref(), &parts, token);
             let batch = self.slots.head(slot).map(Head::batch).filter(LeaderBatch::has_records);
             batch.map(|it| it.time).into_iter().for_each(|time| self.advance_clock(time));
         }
+        self.slots.recover_shared_heads();
         are_valid
     }
 
     /// Passes an event to a slot of this core.
     #[inline]
-    fn handle_slot(&mut self, now: Now, shards: &mut Shards, slot: Slot, event: Event<'_>) {
+    fn handle_slot(&mut self, now: Now, shards: &mut Shards, slot: Instance, event: Event<'_>) {
         let Self { is_draining, started_at, resumed_at, allows_direct_reads, .. } = *self;
         let replica_state = self.replica_state();
         let Self {
@@ -95,7 +103,8 @@ impl Replication {
         let node = Node { coordinator, config, replica_state, is_draining, started_at, resumed_at };
         let mut host = SlotHost {
             now: now.at,
-            slot,
+            slot: slot.slot,
+            instance: slot,
             shards,
             state,
             anti_entropy,
@@ -157,7 +166,7 @@ impl Replication {
         true
     }
 
-    fn prefetch_slots(&self, shards: &Shards, slots: impl Iterator<Item = Slot>) {
+    fn prefetch_slots(&self, shards: &Shards, slots: impl Iterator<Item = Instance>) {
         if let Some(view) = self.coordinator.view() {
             self.slots.prefetch(view, slots, |tokens| shards.prefetch(tokens));
         }
@@ -215,13 +224,14 @@ impl Replication {
         while !bytes.is_empty() {
             entries.clear();
             while !bytes.is_empty() && !entries.is_full() {
-                let SlotMessage { slot, id, message } =
+                let SlotMessage { instance: slot, id, message } =
                     Packed::unpack(&mut bytes).ok_or(DecodeError)?;
                 if matches!(
                     message,
                     Message::Accepted
                         | Message::Confirmed { .. }
                         | Message::Promised(_)
+                        | Message::PromisedExcept(_)
                         | Message::Refused(_)
                 ) && std::mem::take(&mut needs_sample)
                 {
@@ -256,7 +266,7 @@ impl Replication {
         now: Now,
         shards: &mut Shards,
         sender: Sender,
-        slot: Slot,
+        slot: Instance,
         id: u64,
         message: &Message<'_>,
     ) {
@@ -268,7 +278,7 @@ impl Replication {
             }
             return;
         }
-        if self.coordinator.view().is_some() && shards.owns(slot.first()) {
+        if self.coordinator.view().is_some() && shards.owns(slot.slot.first()) {
             self.handle_slot(now, shards, slot, Event::Message(sender, id, message));
             return;
         }
@@ -279,6 +289,7 @@ impl Replication {
                 is_in_doubt: false,
             },
             Message::Prepare(_)
+            | Message::PrepareFirst { .. }
             | Message::Accept { .. }
             | Message::Confirm { .. }
             | Message::Fetch { .. } => Message::Refused(Reason::Epoch),
@@ -303,7 +314,7 @@ impl Replication {
             }
         }
         for (to, slot, bytes) in reports {
-            self.slots.outbox.push(to, slot, 0, &Message::Accessed(List::new(&bytes)));
+            self.slots.outbox.push(to, slot.into(), 0, &Message::Accessed(List::new(&bytes)));
         }
     }
 
@@ -343,7 +354,7 @@ impl Replication {
 
     /// Builds the reply to a peer's request for the heads in a range (M2).
     pub(in crate::replication) fn serve_heads(
-        &self,
+        &mut self,
         now: Now,
         shards: &Shards,
         request: PeerRequest,
@@ -374,6 +385,7 @@ impl Replication {
                 next = Some(slot.first());
                 break;
             }
+            self.slots.refresh(now.at, slot);
             if let Some(own) = self.slots.head(slot).filter(|it| it.promised.counter > 0) {
                 pack_all(&mut head, [own.state()]);
                 writer.push(&carrier(&slot.first().0.to_be_bytes(), &head));
@@ -398,7 +410,7 @@ impl Replication {
             self.handle_slot(
                 now,
                 shards,
-                token.slot(),
+                token.slot().into(),
                 Event::Message(sender, id, &Message::Merge(head)),
             );
         } else {

@@ -36,6 +36,7 @@ impl SlotHost<'_> {
     ) -> (Ran, Result<Version>) {
         let view = self.view();
         view.budget().add(WorkBudget::REQUEST);
+        view.batch.confine(step.slot);
         view.batch.start_command(step.version);
         view.batch.is_lookahead = step.is_lookahead;
         let savepoint = view.savepoint();

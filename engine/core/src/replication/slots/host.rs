@@ -6,7 +6,7 @@ use gridkv_cluster::leader::slots::{
     self, Attempt as _, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
 };
 use gridkv_cluster::leader::{
-    Ballot, Command, CommandPacker, CommandResult, Lease, Records, StoredHead, StoredPart,
+    Ballot, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead, StoredPart,
 };
 use gridkv_cluster::model::archive::List;
 use gridkv_cluster::quorum::{OpError, RecordError};
@@ -39,6 +39,7 @@ type Result<T = ()> = std::result::Result<T, RecordError>;
 pub(super) struct SlotHost<'a> {
     pub(super) now: Instant,
     pub(super) slot: Slot,
+    pub(super) instance: Instance,
     pub(super) shards: &'a mut Shards,
     pub(super) state: &'a mut HostState,
     pub(super) anti_entropy: &'a mut AntiEntropy,
@@ -133,8 +134,13 @@ impl slots::Store for SlotHost<'_> {
     }
 
     #[inline]
-    fn put_head(&mut self, head: Option<&StoredHead<'_>>) -> Result {
-        self.shards.store(self.slot.first()).put_head(self.slot.into(), head)
+    fn put_head(
+        &mut self,
+        Instance { slot, is_shared }: Instance,
+        head: Option<&StoredHead<'_>>,
+    ) -> Result {
+        let part = if is_shared { HeadKey::SHARED } else { 0 };
+        self.shards.store(self.slot.first()).put_head(HeadKey { part, slot }, head)
     }
 
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result {
@@ -160,8 +166,9 @@ impl slots::Store for SlotHost<'_> {
     }
 
     fn start_waits(&mut self) -> usize {
-        let waits = self.shards.take_next_waits(self.state.tickets.entry(self.slot).or_default());
-        waits.into_iter().filter(|it| self.state.waits.insert(*it, self.slot).is_none()).count()
+        let waits =
+            self.shards.take_next_waits(self.state.tickets.entry(self.instance).or_default());
+        waits.into_iter().filter(|it| self.state.waits.insert(*it, self.instance).is_none()).count()
     }
 
     fn pause(&mut self) -> RecordError {

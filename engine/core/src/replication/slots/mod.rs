@@ -12,6 +12,7 @@ mod host;
 
 use std::collections::BTreeMap;
 
+use gridkv_cluster::leader::Instance;
 use gridkv_cluster::leader::slots::{Effects, Request};
 use gridkv_cluster::quorum::{Level, OpId};
 use gridkv_cluster::{Instant, Slot, Version};
@@ -52,6 +53,18 @@ impl Request for SlotRequest {
 
     fn arrived_at(&self) -> Instant {
         self.arrived_at
+    }
+
+    #[inline]
+    fn slot(&self) -> Slot {
+        self.request.token().slot()
+    }
+
+    fn is_command(&self) -> bool {
+        match &self.request {
+            ReplicatedRequest::Client { .. } => true,
+            ReplicatedRequest::Job(job) => job.command().is_some(),
+        }
     }
 
     fn may_write(&self) -> bool {
@@ -98,11 +111,11 @@ pub(super) struct HostState {
     /// The work done by commands in this iteration, in the units of the work budget.
     pub(super) spent: usize,
     /// The slot that waits for each ticket.
-    waits: BTreeMap<Wait, Slot>,
+    waits: BTreeMap<Wait, Instance>,
     /// Ready tickets, which keep the loaded records in memory while their slot waits for others.
-    tickets: BTreeMap<Slot, Vec<Wait>>,
+    tickets: BTreeMap<Instance, Vec<Wait>>,
     finished: Vec<(SlotRequest, Result<Version, Error>)>,
     /// Buffers.
-    due: Vec<Slot>,
+    due: Vec<Instance>,
     effects: Option<Box<Effects<WriteSet>>>,
 }

@@ -79,6 +79,11 @@ impl BatchAccess {
         self.slot
     }
 
+    /// Confines the following commands to `slot`.
+    pub(crate) const fn confine(&mut self, slot: Slot) {
+        self.slot = Some(slot);
+    }
+
     pub(crate) const fn start_command(&mut self, version: Version) {
         self.version = version;
         self.last_read = (Version::ZERO, None);
