@@ -37,7 +37,7 @@ use crate::runtime::node::CONTROL_CORE;
 /// startup means that the node was killed in that state.
 const DIRTY_MARKER: &str = "unsettled";
 /// With fewer busy slots, a shared batch would save less than it waits for its predecessor.
-const SHARED_LOAD_MIN: usize = 8;
+const SHARED_LOAD_MIN: usize = 256;
 /// The name of the same file at all other times. It is renamed instead of deleted, because a full
 /// disk may have no space to create it again.
 const CLEAN_MARKER: &str = "settled";

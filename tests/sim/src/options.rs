@@ -169,7 +169,7 @@ pub struct Options {
     /// Maximum number of slots in an anti-entropy section. Must be a power of two. With sections as
     /// small as those of real nodes, anti-entropy dominates the cost of a run.
     pub section_slots: u16,
-    /// The number of busy slots from which on they share batches. Real nodes use 8.
+    /// The number of busy slots from which on they share batches.
     pub shared_load_min: usize,
     /// Size of a core's sync log, in bytes.
     pub sync_log_bytes: usize,

@@ -1,6 +1,6 @@
 //! Nodes that are killed, paused and restarted while clients write.
 
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::{bulk, encode_line, ok};
 use gridkv_tests::cluster::load::{ClientState, Load, Options, verify_clients};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::process::eprint_line;
@@ -143,4 +143,38 @@ fn erased_memory_node_is_filled_again() {
     cluster.wait_until_healthy();
     verify(&mut cluster, &mut stop_load(load));
     assert!(cluster.members[2].metric("gridkv_cluster_anti_entropy_fetched_records_total") > 0);
+}
+
+/// So many slots are busy that they share their batches.
+#[test]
+#[ignore = "slow"]
+fn spread_increments_count_once_across_crashes() {
+    const KEY_COUNT: usize = 2_000;
+    let mut cluster = Cluster::start(3, &Spec::file());
+    let lines = |command| (0..KEY_COUNT).map(move |key| format!("{command} counter{key}"));
+    let increments: Vec<u8> = lines("INCR").flat_map(|it| encode_line(&it)).collect();
+    // The least and the greatest value that each counter may have.
+    let mut bounds = vec![(0, 0); KEY_COUNT];
+    for round in 0..6 {
+        let (victim, mut client) = (round % 3, cluster.members[(round + 1) % 3].connect());
+        for kills in [false, true] {
+            client.send_raw(&increments);
+            for (key, (min, max)) in bounds.iter_mut().enumerate() {
+                if kills && key == KEY_COUNT / 4 {
+                    cluster.members[victim].kill();
+                }
+                let reply = String::from_utf8(client.reply_bytes()).unwrap();
+                if let Some(number) = reply.strip_prefix(':') {
+                    let value: u32 = number.trim().parse().unwrap();
+                    assert!((*min..=*max).contains(&(value - 1)), "{value} after {min} to {max}");
+                    (*min, *max) = (value, *max + 1);
+                } else {
+                    *max += u32::from(reply.starts_with("-UNKNOWN"));
+                }
+            }
+        }
+        cluster.members[victim].start();
+        cluster.wait_until_healthy();
+    }
+    assert!(bounds.iter().filter(|it| it.0 >= 6).count() > KEY_COUNT / 2, "most increments failed");
 }

@@ -23,6 +23,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A shared group waits for the previous one, so the load must grow by its minimum with each such
 /// part of a round trip.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(2);
+/// How long an origin keeps sharing after a high load, which comes in waves.
+const LINGER: Duration = Duration::from_millis(50);
 /// The entries that are scanned for the first terms of one request. Further slots hold elections.
 pub(super) const FIRST_ENTRY_COUNT_MAX: usize = 8 * DIGEST_ENTRY_COUNT_MAX;
 
@@ -30,6 +32,7 @@ pub(super) const FIRST_ENTRY_COUNT_MAX: usize = 8 * DIGEST_ENTRY_COUNT_MAX;
 pub(super) struct CoreSharing {
     pub(super) cohorts: Cohorts,
     load_min: usize,
+    loaded_until: Instant,
     /// The number of slots with requests in shared groups.
     pub(super) slot_count: usize,
     /// The slots that may still ask for their part of the shared group with that ID (S4).
@@ -42,8 +45,8 @@ pub(super) struct CoreSharing {
 
 impl CoreSharing {
     pub(super) fn new(counter: u32, load_min: usize) -> Self {
-        let (cohorts, doubtful, blocked) = Default::default();
-        Self { cohorts, load_min, slot_count: 0, doubtful, blocked, counter }
+        let (cohorts, loaded_until, doubtful, blocked) = Default::default();
+        Self { cohorts, load_min, loaded_until, slot_count: 0, doubtful, blocked, counter }
     }
 }
 
@@ -83,19 +86,19 @@ impl<R: Request> Slots<R> {
         config: &Config,
         request: &R,
     ) -> Instance {
-        let (slot, CoreSharing { load_min, slot_count, .. }) = (request.slot(), &self.sharing);
-        let (load, load_min) = (self.active.count + self.runnable.len() + slot_count, *load_min);
-        let (true, Some(cohort), Some(view)) =
-            (load >= load_min, self.sharing.cohorts.of(slot), coordinator.view())
-        else {
-            return slot.into();
-        };
-        let steps = coordinator.base_round_trip().as_micros() / ROUND_TRIP_STEP.as_micros();
+        let (slot, sharing) = (request.slot(), &mut self.sharing);
+        let load = self.active.count + self.runnable.len() + sharing.slot_count;
+        let steps = || coordinator.base_round_trip().as_micros() / ROUND_TRIP_STEP.as_micros();
+        if load >= sharing.load_min && load >= sharing.load_min.saturating_mul(1 + steps() as usize)
+        {
+            sharing.loaded_until = now.at + LINGER;
+        }
+        let cohort = (now.at < sharing.loaded_until).then(|| sharing.cohorts.of(slot)).flatten();
+        let (Some(cohort), Some(view)) = (cohort, coordinator.view()) else { return slot.into() };
         let leader = view.placement.replicas(slot.first()).first();
         let is_busy = |it: &SlotState<R>| it.work.as_ref().is_some_and(|it| !it.origin.is_idle());
         let shared = Instance::shared(cohort);
-        let may_share = load >= load_min.saturating_mul(1 + steps as usize)
-            && (request.may_write() || !config.has_read_leases)
+        let may_share = (request.may_write() || !config.has_read_leases)
             && request.memory_bytes() <= COMMAND_BYTES_MAX
             && self.get(slot).is_none_or(|it| !it.sharing.is_avoided && !is_busy(it))
             && self.get(shared).is_none_or(|it| it.sharing.paused_until <= now.at)

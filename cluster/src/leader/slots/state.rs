@@ -559,7 +559,9 @@ impl<R: Request> Slots<R> {
         let is_reserved = work.as_ref().is_some_and(|it| {
             it.reservation.is_some() || it.first_attempt().is_some_and(Attempt::has_restarted)
         });
-        let shared = sharing.attached.and_then(|it| self.get(Instance::shared(it.cohort)));
+        let attached = sharing.used_by.and(sharing.attached);
+        let shared = attached.and_then(|it| self.get(Instance::shared(it.cohort)));
+        let shared = shared.filter(|it| sharing.used_by == Some(it.head.accepted().sequence));
         let shared = shared.map_or(Version::ZERO, |it| it.head.pending_version(token));
         SlotStatus {
             leadership,

@@ -101,7 +101,7 @@ impl Trio {
                     repair_interval: Duration::from_secs(3_600),
                     section_slots: 16_384,
                     migration_rate: None,
-                    shared_load_min: 8,
+                    shared_load_min: 256,
                     sync_log_bytes: 1 << 20,
                     seed: node.into(),
                 }),
