@@ -463,7 +463,8 @@ impl<H: Host> SlotDriver<'_, H> {
         &self,
         records: Records<'m>,
     ) -> Result<SmallVec<[(Token, Mutation<'m>); 2]>> {
-        let mut indexed = SmallVec::new();
+        let count = if self.is_shared { records.iter().count() } else { 0 };
+        let mut indexed = SmallVec::with_capacity(count);
         for record in records.iter() {
             if record.version == Version::ZERO {
                 return Err(MALFORMED);

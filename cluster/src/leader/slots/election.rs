@@ -51,14 +51,12 @@ impl<H: Host> SlotDriver<'_, H> {
         if let Some(index) = waiting.find(|index| groups[*index].origin == origin) {
             groups.remove(index);
         }
-        let mut buffer = || {
-            if commands.is_empty() {
-                Vec::new()
-            } else {
-                self.slots.buffers.pop().unwrap_or_default()
-            }
+        let mut buffer = |is_needed| match (is_needed, self.is_shared) {
+            (false, _) => Vec::new(),
+            (true, false) => self.slots.buffers.pop().unwrap_or_default(),
+            (true, true) => self.slots.outbox.buffer(),
         };
-        let (results, mut packed) = (buffer(), buffer());
+        let (results, mut packed) = (buffer(!commands.is_empty()), buffer(!commands.is_empty()));
         packed.extend_from_slice(commands.bytes());
         groups.push_back(PendingGroup {
             sender,

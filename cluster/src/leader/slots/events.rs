@@ -153,6 +153,10 @@ impl<R: Request> Slots<R> {
         work.is_runnable = false;
         if work.is_idle() {
             self.active.remove(instance);
+            if instance.is_shared {
+                self.outbox.recycle(std::mem::take(&mut work.bases));
+                self.outbox.recycle(std::mem::take(&mut work.witnesses));
+            }
             if self.spare.len() < SPARE_WORK_COUNT_MAX {
                 work.reset();
                 self.spare.push(work);

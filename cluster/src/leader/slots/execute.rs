@@ -42,6 +42,11 @@ impl<H: Host> SlotDriver<'_, H> {
             self.share_lease(None);
         }
         self.work.bases.clear();
+        for buffer in [&mut self.work.bases, &mut self.work.witnesses] {
+            if self.is_shared && buffer.capacity() == 0 {
+                *buffer = self.slots.outbox.buffer();
+            }
+        }
         self.host.begin_batch(current, self.state.head.accepted(), self.announced_work());
         let mut execution =
             Execution { version, is_blocked: false, is_closed: false, has_task: false, count: 0 };

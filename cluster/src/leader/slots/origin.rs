@@ -94,6 +94,7 @@ impl<H: Host> SlotDriver<'_, H> {
         self.work.origin.group = Some(sent);
         let (mut excluded, mut slots) = (Vec::new(), Vec::new());
         if self.is_shared {
+            slots.reserve(sent.count * size_of::<u16>());
             let requests = self.work.origin.requests.iter().take(sent.count);
             requests.for_each(|it| SlotList::push(it.slot(), &mut slots));
         }

@@ -442,7 +442,6 @@ impl<R: Request> SlotRequests<R> {
         // Both are empty. This makes the next slot use the same cache lines.
         self.origin.requests.clear();
         self.groups.clear();
-        self.bases = Vec::new();
         self.origin.requests.shrink_to(SPARE_LEN_MAX);
         if self.witnesses.capacity() + self.keys.capacity() > SPARE_LEN_MAX * SPARE_LEN_MAX {
             (self.witnesses, self.keys) = (Vec::new(), Vec::new());
@@ -503,9 +502,9 @@ impl<R: Request> Slots<R> {
     }
 
     pub(super) fn recycle(&mut self, mut buffer: Vec<u8>) {
-        if (1..=BUFFER_BYTES_MAX).contains(&buffer.capacity())
-            && self.buffers.len() < BUFFER_COUNT_MAX
-        {
+        if buffer.capacity() > BUFFER_BYTES_MAX {
+            self.outbox.recycle(buffer);
+        } else if buffer.capacity() > 0 && self.buffers.len() < BUFFER_COUNT_MAX {
             buffer.clear();
             self.buffers.push(buffer);
         }
