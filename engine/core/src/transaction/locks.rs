@@ -8,11 +8,12 @@
 //! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
 //! record had been removed afterwards.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 use std::ops::RangeInclusive;
 
 use gridkv_cluster::Token;
+use rustc_hash::FxHashMap;
 
 use crate::exec::job::{Access, Job};
 
@@ -38,7 +39,7 @@ enum KeyLock {
 
 #[derive(Default)]
 pub(crate) struct Locks {
-    keys: BTreeMap<Token, KeyLock>,
+    keys: FxHashMap<Token, KeyLock>,
     /// The number of transactions that have been admitted and hold or wait for locks.
     admitted_count: usize,
     /// True if the transaction that has been admitted uses all keys.
