@@ -9,6 +9,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod dry_run;
+pub(crate) mod kept_pages;
 mod once;
 mod options;
 pub(crate) mod pages;
@@ -27,6 +28,7 @@ use gridkv_storage::{Durability, Stats, Storage};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
+use self::kept_pages::KeptPages;
 pub use self::once::RequestId;
 pub use self::options::{Condition, Expiry, SetOptions, SetOutcome, Versioned};
 use self::suspension::{Copies, STEP_WORK, TimeSlice};
@@ -94,6 +96,7 @@ pub struct View {
     /// Empty, with the memory of an earlier transaction.
     spare_writes: WriteSet,
     scratch: Vec<u8>,
+    pub(crate) kept_pages: KeptPages,
     /// An aligned copy of the last value that was requested aligned but is stored unaligned.
     pub(crate) aligned: AlignedVec,
 }
@@ -144,6 +147,7 @@ impl View {
             rng: fastrand::Rng::with_seed(0),
             spare_writes: WriteSet::default(),
             scratch: Vec::new(),
+            kept_pages: KeptPages::default(),
             aligned: AlignedVec::new(),
         }
     }

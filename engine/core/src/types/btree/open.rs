@@ -7,10 +7,11 @@ use gridkv_cluster::{Timestamp, Token, ValueType, WallTime};
 use smallvec::SmallVec;
 
 use super::Collection;
-use super::pager::{PageSource, Pager};
+use super::pager::{PAGE_WORK, PageSource, Pager};
 use crate::account::Quota;
 use crate::error::{Error, Result};
 use crate::root::{Id, Kind, Owner, PageKey, Paging};
+use crate::shard::view::kept_pages::KeptPages;
 use crate::shard::view::pages::mutation;
 use crate::shard::{Key, SMALL_VALUE_BYTES, View};
 
@@ -38,13 +39,14 @@ pub(crate) enum Mode {
     Replace,
 }
 
-/// The work of reading a page and using its entries, in the units of the work budget.
-const PAGE_WORK: usize = 8 << 10;
-
 impl PageSource for View {
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>> {
         self.charge_work(PAGE_WORK)?;
         Ok(self.peek(self.page_key(key))?.map(|record| record.value))
+    }
+
+    fn kept_pages(&mut self) -> Option<&mut KeptPages> {
+        (!self.is_task()).then_some(&mut self.kept_pages)
     }
 
     fn on_bad_page(&mut self, key: &PageKey) -> Result<()> {
@@ -134,10 +136,13 @@ pub(crate) fn with_collection<T, E: From<Error>>(
         let mut collection = open_collection(view, key, kind, mode, &mut buffers.pager)?;
         let result = work(&mut collection)?;
         let expires_at = collection.expires_at;
-        if mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed) {
+        let must_write =
+            mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed);
+        if must_write {
             write_collection(view, key, kind, expires_at, &mut buffers)?;
             view.on_final_write();
         }
+        view.kept_pages().into_iter().for_each(|it| buffers.pager.keep(it, must_write));
         Ok(result)
     };
     let result = run();
@@ -177,7 +182,8 @@ fn open_collection<'a>(
     }
     let (now, value_bytes_max) = (view.now(), view.value_bytes_max());
     // The generator repeats its sequence on every node and after a restart.
-    pager.stamp = (view.rng().u64(..) >> 32 ^ now.as_millis() & 0xffff_ffff) as u32;
+    let seed = view.rng().u64(..) ^ now.as_millis() ^ u64::from(view.batch.version.node.0) << 48;
+    pager.stamp = (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32;
     Ok(Collection { source: view, pager, kind, exists, now, expires_at, value_bytes_max })
 }
 

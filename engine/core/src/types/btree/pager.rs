@@ -20,6 +20,7 @@ use crate::account::Quota;
 use crate::coroutine::paced;
 use crate::error::{Error, Result};
 use crate::root::{DETACHED, Kind, Link, PageKey, Paging, take};
+use crate::shard::view::kept_pages::KeptPages;
 
 /// The parts of a root are its trees, and the leaves before and after the first tree.
 pub(super) const HEAD: usize = TREE_COUNT;
@@ -36,6 +37,8 @@ const SPARE_COUNT_MAX: usize = 64;
 const SPARE_BYTES_MAX: usize = 16 << 10;
 /// A command that only reads keeps about this many pages.
 const CLEAN_COUNT_MAX: usize = 1_024;
+/// The work of reading a page and using its entries, in the units of the work budget.
+pub(super) const PAGE_WORK: usize = 8 << 10;
 /// The approximate time of a search and a change in pages that are loaded, in nanoseconds.
 const SEARCH_WORK: usize = 256;
 const SEARCHES_PER_CHARGE: usize = 64;
@@ -44,6 +47,11 @@ const SEARCHES_PER_CHARGE: usize = 64;
 pub(crate) trait PageSource {
     /// Returns the value of a page. After [`Error::Busy`], further pages may be requested.
     fn read_page(&mut self, key: &PageKey) -> Result<Option<&[u8]>>;
+
+    /// Returns the pages that earlier commands have left open.
+    fn kept_pages(&mut self) -> Option<&mut KeptPages> {
+        None
+    }
 
     /// Handles a page that is missing or has the wrong stamp. On success, it is read once more.
     fn on_bad_page(&mut self, _key: &PageKey) -> Result<()> {
@@ -102,6 +110,8 @@ enum State {
 struct Frame {
     node: Node,
     number: u32,
+    /// The stamp of the stored page.
+    stamp: u32,
     state: State,
     /// The share of the stored page in [`Paging::bytes`].
     stored_bytes: usize,
@@ -192,6 +202,27 @@ impl Pager {
             self.by_number.shrink_to(SPARE_COUNT_MAX);
         }
         self.used_count = FIRST_PAGE;
+    }
+
+    /// Leaves the first pages to the next command, and the changed ones only if they are sealed.
+    /// [`Pager::close`] must follow.
+    #[inline]
+    pub(crate) fn keep(&mut self, kept: &mut KeptPages, is_sealed: bool) {
+        for frame in &mut self.frames[FIRST_PAGE..self.used_count.min(SPARE_COUNT_MAX)] {
+            let Frame { ref mut node, number, mut stamp, state, .. } = *frame;
+            if state == State::Changed && is_sealed {
+                node.0.truncate(node.0.len() - size_of::<u32>());
+                stamp = self.stamp;
+            } else if state != State::Clean {
+                continue;
+            }
+            kept.keep(
+                self.paging.id,
+                Link { number, stamp, size: 0 },
+                node.level() > 0,
+                &mut node.0,
+            );
+        }
     }
 
     fn decode_root(&mut self, mut root: &[u8]) -> Option<()> {
@@ -303,6 +334,13 @@ impl Pager {
             return intact((self.frames[frame].state != State::Freed).then_some(frame));
         }
         intact((link.number < self.stored_page_count).then_some(()))?;
+        if let Some(page) = source.kept_pages().and_then(|it| it.find(self.paging.id, link)) {
+            let frame = self.frame_for(link.number, page.len());
+            self.loaded_bytes += page.len();
+            self.frames[frame].stamp = link.stamp;
+            std::mem::swap(&mut self[frame].0, page);
+            return source.charge(PAGE_WORK).map(|()| frame);
+        }
         let key = self.paging.id.page_key(link.number);
         if let Some(frame) = self.add_page(link, source.read_page(&key)?) {
             return Ok(frame);
@@ -323,6 +361,7 @@ impl Pager {
             return None;
         }
         self.loaded_bytes += bytes.len();
+        self.frames[frame].stamp = link.stamp;
         Some(frame)
     }
 
