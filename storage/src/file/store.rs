@@ -446,6 +446,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
                 items.push(ScanItem { key_id, meta });
             }
         });
+        // The index finishes a partition, but finding a key costs far more than its entry.
+        let next = limit_step(&mut items, budget).or(next);
         let mut next = next.and_then(|position| self.range.token_at(position));
         let tokens: Vec<_> = (items.iter())
             .map(|it| self.range.token_at(it.key_id.position).unwrap_or(Token::MIN))
@@ -604,6 +606,16 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.deltas.memory_bytes_max = memory_bytes_max.map(|bytes| bytes / 16);
         self.is_reclaiming_memory = true;
     }
+}
+
+/// Drops the items after about `count_max`, if any. Returns the position with the most trailing zeros
+/// at which to resume, so that a cursor can represent it.
+fn limit_step(items: &mut Vec<ScanItem>, count_max: usize) -> Option<u64> {
+    let position = |at: usize| items[at].key_id.position;
+    let count = (count_max.max(1)..items.len()).find(|it| position(it - 1) < position(*it))?;
+    let next = position(count) & u64::MAX << (position(count - 1) ^ position(count)).ilog2();
+    items.truncate(count);
+    Some(next)
 }
 
 fn scan_entry<'a>(token: Token, key: &'a [u8], meta: &RecordMeta) -> Entry<'a> {

@@ -187,3 +187,19 @@ fn damaged_key_fails_one_scan() {
     assert_eq!((found, failed), (199, 1));
     assert_eq!(fx.stats().unrepaired_count, 1);
 }
+
+#[test]
+fn scan_step_keeps_its_budget() {
+    let mut fx = Fixture::open(SimulatedDisk::new(5, Faults::NONE), file_options(1 << 20, 1 << 20));
+    (0..1_000).for_each(|number| fx.set(&key(number), b"v"));
+    let (mut next, mut found) = (Some(Token::MIN), Vec::new());
+    while let Some(from) = next {
+        let count = found.len();
+        let step = fx.store.scan(from, 10, WallTime::EPOCH, &mut |it| found.push(it.key.to_vec()));
+        let Step::Done(end) = step else { panic!("all keys are in memory") };
+        assert!(found.len() <= count + 10 && end.is_none_or(|it| it.0.trailing_zeros() >= 16));
+        next = end;
+    }
+    found.sort();
+    assert!(found.len() == 1_000 && found.windows(2).all(|it| it[0] < it[1]));
+}
