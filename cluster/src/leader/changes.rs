@@ -1,4 +1,4 @@
-//! Sends and logs the changed pages of a batch as [deltas](crate::model::delta) (D1, D2).
+//! Sends and logs the changed values of a batch as [deltas](crate::model::delta) (D1, D2).
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -6,9 +6,8 @@ use super::cohort::Attachment;
 use super::legacy;
 use super::message::{HeadState, Records};
 use crate::model::archive::{self, List, Nested, Packed};
-use crate::model::delta::{self, MOVABLE_BYTES_MAX, VALUE_BYTES_MIN};
+use crate::model::delta::{self, VALUE_BYTES_MIN};
 use crate::model::mutation::Mutation;
-use crate::model::token::hidden::is_hidden;
 use crate::wire::frame::BODY_BYTES_MAX;
 
 /// The records of a batch, in the form in which they are first sent and logged.
@@ -24,6 +23,11 @@ impl<'a> Changes<'a> {
     /// Wraps records without deltas.
     pub const fn whole(records: Records<'a>) -> Self {
         Self { records, are_deltas: &[] }
+    }
+
+    /// Iterates over the records whose values are deltas.
+    pub fn deltas(self) -> impl Iterator<Item = Mutation<'a>> {
+        self.are_deltas.iter().zip(self.records.iter()).filter(|it| *it.0 == 1).map(|it| it.1)
     }
 
     /// Appends the whole records to `out`. `expand` appends that of a delta, or returns false.
@@ -51,12 +55,8 @@ pub(super) struct ChangesWriter {
 }
 
 impl ChangesWriter {
-    /// Returns true for a page. Only leaders write those, so no other version can follow the base.
     pub(super) fn may_be_delta(record: &Mutation<'_>) -> bool {
-        is_hidden(record.key)
-            && record
-                .value
-                .is_some_and(|it| (VALUE_BYTES_MIN..=MOVABLE_BYTES_MAX).contains(&it.len()))
+        record.value.is_some_and(|it| it.len() >= VALUE_BYTES_MIN)
     }
 
     pub(super) fn clear(&mut self) {
@@ -67,8 +67,12 @@ impl ChangesWriter {
     /// Adds a record, as a delta if there is a `base` that is similar enough.
     pub(super) fn push(&mut self, record: &Mutation<'_>, base: Option<Mutation<'_>>) {
         let is_delta = base.zip(record.value).is_some_and(|(base, new)| {
-            let old =
-                base.value.filter(|_| base.expires_at.is_none() && base.version < record.version);
+            // A record that outlives its base could not be recovered.
+            let lasts =
+                base.expires_at.is_none_or(|at| record.expires_at.is_some_and(|it| it <= at));
+            let is_base =
+                lasts && base.version < record.version && base.value_type == record.value_type;
+            let old = base.value.filter(|_| is_base);
             old.is_some_and(|old| delta::diff(base.version, old, new, &mut self.delta))
         });
         let value = if is_delta { Some(&self.delta[..]) } else { record.value };
@@ -93,7 +97,7 @@ pub(super) fn apply(
         let bytes = change.value?;
         let base = stored.filter(|it| Some(it.version) == delta::base_version(bytes))?;
         let mut value = base.value?.to_vec();
-        delta::apply(bytes, &mut value, MOVABLE_BYTES_MAX).map(|()| value)
+        delta::apply(bytes, &mut value, BODY_BYTES_MAX).map(|()| value)
     };
     apply().map(|value| Mutation { value: Some(&value), ..*change }.pack(out)).is_some()
 }
@@ -126,7 +130,7 @@ impl StoredHead<'_> {
     /// A head of release 0.3.0 starts with an epoch instead.
     const MARK: [u8; 8] = [0xff; 8];
 
-    /// Converts a recovered head of any release to one with whole records. Returns `None` if it is
+    /// Converts a logged head of any release to one with whole records. Returns `None` if it is
     /// invalid, or if `recover` fails for a delta. That must call [`StoredHead::recover_record`].
     pub fn expand(
         bytes: Vec<u8>,
@@ -137,7 +141,6 @@ impl StoredHead<'_> {
         if are_deltas.is_empty() {
             return Some(bytes);
         }
-        crate::probe!(true, "a head with deltas is recovered");
         let (mut records, mut head) = (Vec::new(), Vec::new());
         let changes = Changes { records: state.batch.records, are_deltas };
         changes.expand(&mut records, recover).then_some(())?;
@@ -146,20 +149,25 @@ impl StoredHead<'_> {
         Some(head)
     }
 
-    /// Appends the record of a `change` after a restart, unless it is obsolete, given the `stored` one
-    /// and the version of the last flush. Returns false if its base is lost (D2).
+    /// Appends the record of a logged `change`, given the `stored` one. Returns false if its base is
+    /// lost (D2).
     pub fn recover_record(
         change: &Mutation<'_>,
         stored: Option<Mutation<'_>>,
-        flushed: crate::Version,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(base) = change.value.and_then(delta::base_version) else { return false };
+        let base = change.value.and_then(delta::base_version);
         match stored {
             Some(applied) if applied.version == change.version => applied.pack(out),
-            // A batch with a higher ballot is committed, so this one is never proposed again.
-            Some(later) if later.version > base => {}
-            _ => return apply(change, stored, out) || base <= flushed,
+            // The record has expired no later than its base.
+            Some(Mutation { value: None, version, expires_at: Some(_), .. })
+                if Some(version) == base =>
+            {
+                Mutation::new(change.key, None, change.version)
+                    .with_expiry(change.expires_at)
+                    .pack(out);
+            }
+            _ => return apply(change, stored, out),
         }
         true
     }
@@ -168,33 +176,49 @@ impl StoredHead<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::token::hidden;
-    use crate::{NodeId, Timestamp, Token, Version};
+    use crate::{NodeId, Timestamp, Version, WallTime};
+
+    fn record(number: u64, value: Option<&[u8]>, expires_at: Option<u64>) -> Mutation<'_> {
+        let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
+        Mutation::new(b"key", value, version).with_expiry(expires_at.map(WallTime::from_millis))
+    }
+
+    #[test]
+    fn d1_delta_never_outlives_its_base() {
+        let value = Some(&[7; 1_000][..]);
+        for (old, new, is_delta) in [
+            (None, None, true),
+            (None, Some(9), true),
+            (Some(9), Some(9), true),
+            (Some(8), Some(9), false),
+            (Some(8), None, false),
+        ] {
+            let mut writer = ChangesWriter::default();
+            writer.push(&record(5, value, new), Some(record(3, value, old)));
+            assert_eq!(writer.changes().is_some(), is_delta, "from {old:?} to {new:?}");
+        }
+    }
 
     #[test]
     fn d2_logged_delta_needs_its_base() {
-        let (key, old) = (hidden::key(Token::MIN.slot(), b"page"), vec![7; 1_000]);
-        let new = [&old[..], b"x"].concat();
-        let version = |number| Version { timestamp: Timestamp(number), node: NodeId(1) };
-        let page = |number, value| Mutation::new(&key, Some(value), version(number));
-        let (mut writer, written) = (ChangesWriter::default(), page(5, &new[..]));
-        writer.push(&written, Some(page(3, &old)));
-        let change = writer.changes().unwrap().records.iter().next().unwrap();
+        let (old, new) = (Some(&[7; 1_000][..]), Some(&[7; 1_001][..]));
+        let (mut writer, written) = (ChangesWriter::default(), record(5, new, Some(9)));
+        writer.push(&written, Some(record(3, old, Some(9))));
+        let change = writer.changes().unwrap().deltas().next().unwrap();
         assert!(ChangesWriter::may_be_delta(&written) && change.value.unwrap().len() < 20);
-        let recover = |stored, flushed| {
-            let mut out = Vec::new();
-            StoredHead::recover_record(&change, stored, version(flushed), &mut out)
-                .then(|| Records::new(&out).iter().map(|it| it == written).collect::<Vec<_>>())
-        };
-        for (stored, flushed, expected) in [
-            (Some(page(3, &old)), 0, Some(vec![true])),
-            (Some(written), 0, Some(vec![true])),
-            (Some(page(7, &old)), 0, Some(vec![])),
-            (None, 3, Some(vec![])),
-            (None, 2, None),
-            (Some(page(1, &old)), 0, None),
+        for (stored, expected) in [
+            (Some(record(3, old, Some(9))), Some(written)),
+            (Some(written), Some(written)),
+            (Some(record(3, None, Some(9))), Some(record(5, None, Some(9)))),
+            (Some(record(4, None, Some(9))), None),
+            (Some(record(7, old, None)), None),
+            (Some(record(1, old, None)), None),
+            (None, None),
         ] {
-            assert_eq!(recover(stored, flushed), expected, "{stored:?}");
+            let mut out = Vec::new();
+            let is_recovered = StoredHead::recover_record(&change, stored, &mut out);
+            let recovered = Records::new(&out).iter().next();
+            assert_eq!((is_recovered, recovered), (expected.is_some(), expected), "{stored:?}");
         }
     }
 }

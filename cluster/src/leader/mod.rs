@@ -62,10 +62,11 @@
 //!
 //! # Deltas
 //!
-//! - **D1.** A leader first sends a changed page as a delta. A replica that does not have its base in
-//!   memory asks for the whole batch. A head in memory always has whole records.
-//! - **D2.** A replica logs those deltas in its head, and applies them to its store's pages after a
-//!   restart. If a base is gone without having been replaced or flushed, the head counts as damaged.
+//! - **D1.** A leader first sends a changed value as a delta, unless it outlives its base. A replica that
+//!   does not have the base in memory asks for the whole batch. A head in memory always has whole records.
+//! - **D2.** A replica logs those deltas in its head, and applies them to its store's records after a
+//!   restart. Before another write replaces such a record, or it is removed, the replica logs the whole head.
+//!   If a base is gone nonetheless, the head counts as damaged.
 //!
 //! # Shared batches
 //!

@@ -95,7 +95,7 @@ fn messages() -> Vec<Message<'static>> {
     let slot = Token(0).slot();
     let bases = list([Base { slot, counter: 2, sequence: 3, is_first: true }]);
     let declined = |reason| Message::Declined { reason, is_in_doubt: true };
-    vec![
+    let common = vec![
         Message::Prepare(term),
         Message::Accept { ballot, batch, are_deltas: &[], bases },
         Message::Commit(ballot),
@@ -119,6 +119,14 @@ fn messages() -> Vec<Message<'static>> {
         Message::Working,
         Message::Accessed(list([Token(1)])),
         Message::Extended { deadline: WallTime::from_millis(7), patience_ms: 8 },
+    ];
+    [common, large_and_shared_messages()].concat()
+}
+
+fn large_and_shared_messages() -> Vec<Message<'static>> {
+    let (HeadState { promised: term, accepted: ballot, batch, .. }, slot) =
+        (open_state(), Token(0).slot());
+    vec![
         Message::Accept {
             ballot,
             batch: LeaderBatch {

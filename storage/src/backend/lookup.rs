@@ -1,6 +1,6 @@
 //! The results of looking up a key.
 
-use gridkv_cluster::{Version, WallTime};
+use gridkv_cluster::{Mutation, Version, WallTime};
 
 use super::Record;
 
@@ -34,7 +34,24 @@ pub enum Accepted<'a> {
     Unknown,
 }
 
-impl Accepted<'_> {
+impl<'a> Accepted<'a> {
+    /// Returns the record of `key`, including a tombstone or an expired record.
+    ///
+    /// # Errors
+    ///
+    /// [`OnDisk`] if it must be read from disk first.
+    #[inline]
+    pub fn record(self, key: &'a [u8]) -> Result<Option<Mutation<'a>>, OnDisk> {
+        let (version, expires_at) = match self {
+            Self::Nothing => return Ok(None),
+            Self::Value(record) => return Ok(Some(record.mutation(key))),
+            Self::Deleted(version) => (version, None),
+            Self::Expired(version, expires_at) => (version, Some(expires_at)),
+            Self::OnDisk(_) | Self::Unknown => return Err(OnDisk),
+        };
+        Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
+    }
+
     /// Returns the accepted version, or [`Version::ZERO`] if the key has no record.
     ///
     /// # Errors

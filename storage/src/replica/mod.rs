@@ -26,6 +26,7 @@
 
 mod comparison;
 mod databases;
+mod heads;
 mod store;
 #[cfg(all(test, feature = "file"))]
 mod tests;
@@ -37,14 +38,15 @@ use std::rc::Rc;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::quorum::{self, Busy, Context, Hold, ReplicaState};
 use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
-use gridkv_cluster::{HybridClock, Mutation, ShardRange, Token, Version, WallTime};
+use gridkv_cluster::{HybridClock, Mutation, ShardRange, Token, Version, WallTime, probe};
 use rkyv::util::AlignedVec;
 
 pub use self::databases::Databases;
+use self::heads::{DeltaHeads, Deltas};
 use self::store::{ChangeConsumers, StoreView, WaitReason, on_applied};
 use crate::backend::{
-    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve, Step,
-    Storage, StoreEvent, Ticket,
+    Applied, Durability, Error, HeadKey, LogPosition, Observer, Patch, ReadError, Reporting,
+    Reserve, Step, Storage, StoreEvent, Ticket,
 };
 use crate::changes::ChangeLog;
 
@@ -113,7 +115,12 @@ impl<S> ReplicaStore<S> {
             held: BTreeMap::new(),
             held_sequence: 0,
             replies: VecDeque::new(),
-            consumers: ChangeConsumers { changes: None, observer: None, databases },
+            consumers: ChangeConsumers {
+                changes: None,
+                observer: None,
+                databases,
+                heads: DeltaHeads::default(),
+            },
             rejected_bytes: None,
         }
     }
@@ -350,6 +357,7 @@ impl<S> ReplicaStore<S> {
 
     /// Removes all records up to `version`, and notifies the store's consumers.
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
+        self.consumers.heads.before_removal(&mut *self.store, Token::MIN..=Token::MAX)?;
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
         self.databases().reset(&*self.store);
@@ -358,6 +366,37 @@ impl<S> ReplicaStore<S> {
             changes.push_cleared(version);
         }
         Ok(())
+    }
+
+    /// Like [`Replicable::put_head`](crate::Replicable::put_head), given the token and the version of
+    /// each delta in the head. Before another write replaces its base, the head is logged in full.
+    #[inline]
+    pub fn put_head(
+        &mut self,
+        key: HeadKey,
+        head: Option<&[u8]>,
+        deltas: impl Iterator<Item = (Token, Version)>,
+    ) -> Result<(), Error> {
+        self.store.put_head(key, head)?;
+        self.consumers.heads.on_logged(key, head.unwrap_or_default(), deltas.collect());
+        Ok(())
+    }
+
+    /// Replaces the deltas in a head that the store has recovered with whole records, using blocking
+    /// reads. Returns `None` if the head is invalid, a base is lost, or `token_of` rejects a key.
+    pub fn recover_head(
+        &mut self,
+        key: HeadKey,
+        head: &[u8],
+        token_of: impl Fn(&[u8]) -> Option<Token>,
+    ) -> Option<Vec<u8>> {
+        let mut deltas = Deltas::new();
+        let whole = heads::expand(&mut *self.store, head.to_vec(), |change| {
+            token_of(change.key).inspect(|token| deltas.push((*token, change.version)))
+        })?;
+        probe!(!deltas.is_empty(), "a head with deltas is recovered");
+        self.consumers.heads.on_logged(key, head, deltas);
+        Some(whole)
     }
 
     /// Applies a mutation that does not come from a coordinator, like
@@ -402,7 +441,7 @@ impl<S> ReplicaStore<S> {
     /// consumers. Returns true if the store applied the patch.
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
-        let ChangeConsumers { changes, observer, databases } = &mut self.consumers;
+        let ChangeConsumers { changes, observer, databases, .. } = &mut self.consumers;
         databases.track(&mut *self.store, once((token, key)), |store| {
             let record = store.patch(token, key, patch, now);
             record.inspect(|it| on_applied(observer.as_ref(), changes, token, &it.mutation(key)));
@@ -413,7 +452,7 @@ impl<S> ReplicaStore<S> {
     /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
     /// See [`Records::apply_all`](crate::Records::apply_all).
     pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        let ChangeConsumers { changes, observer, databases } = &mut self.consumers;
+        let ChangeConsumers { changes, observer, databases, .. } = &mut self.consumers;
         let keys = mutations.iter().map(|(token, mutation)| (*token, mutation.key));
         databases.track(&mut *self.store, keys, |store| (store.apply_all(mutations, now), true));
         for (token, mutation) in mutations {
@@ -424,6 +463,9 @@ impl<S> ReplicaStore<S> {
     /// Purges records like [`Replicable::purge_range`](crate::Replicable::purge_range), and
     /// notifies the observer.
     pub fn purge_range(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        if self.consumers.heads.before_removal(&mut *self.store, first..=last).is_err() {
+            return Some(first);
+        }
         self.consumers.notify(StoreEvent::Cleared);
         self.databases().reset_range(first..=last);
         self.store.purge_range(first, last, budget)

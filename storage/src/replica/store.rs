@@ -8,9 +8,8 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
 use super::Databases;
-use crate::backend::{
-    self, Accepted, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
-};
+use super::heads::DeltaHeads;
+use crate::backend::{self, Error, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket};
 use crate::changes::ChangeLog;
 
 /// What the store must wait for before a message can be processed.
@@ -28,6 +27,7 @@ pub(super) struct ChangeConsumers {
     pub(super) changes: Option<ChangeLog>,
     pub(super) observer: Option<Observer>,
     pub(super) databases: Rc<Databases>,
+    pub(super) heads: DeltaHeads,
 }
 
 #[inline]
@@ -53,6 +53,7 @@ impl ChangeConsumers {
         mutation: &Mutation<'_>,
         apply: impl FnOnce(&mut dyn Storage) -> Result<backend::Applied, Error>,
     ) -> Result<backend::Applied, Error> {
+        self.heads.before_write(store, token, mutation.version)?;
         self.databases.track(store, once((token, mutation.key)), |store| {
             let result = apply(store);
             let has_won = matches!(result, Ok(backend::Applied::Won { .. }));
@@ -121,17 +122,10 @@ impl RecordStore for StoreView<'_> {
         token: Token,
         key: &'a [u8],
     ) -> Result<Option<Mutation<'a>>, RecordError> {
-        let (version, expires_at) = match self.store.accepted(token, key) {
-            Accepted::Nothing => return Ok(None),
-            Accepted::Value(record) => return Ok(Some(record.mutation(key))),
-            Accepted::Deleted(version) => (version, None),
-            Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
-            Accepted::OnDisk(_) | Accepted::Unknown => {
-                *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
-                return Err(RecordError::Busy);
-            }
-        };
-        Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
+        self.store.accepted(token, key).record(key).map_err(|OnDisk| {
+            *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
+            RecordError::Busy
+        })
     }
 
     fn bytes_on_disk(&self, token: Token, key: &[u8]) -> usize {

@@ -183,6 +183,7 @@ const REQUIRED_PROBES: &[&str] = &[
     "a replica applies deltas",
     "a replica lacks the base of a delta",
     "a head with deltas is recovered",
+    "a write replaces the base of a logged delta",
     "parts are fetched",
     "a command is sent in pieces",
     "a reply is sent in pieces",

@@ -238,7 +238,7 @@ impl<H: Host> SlotDriver<'_, H> {
         result.or_else(|error| self.on_store_error(error, bytes))
     }
 
-    /// Returns the records with deltas for their pages, unless there are none (D1).
+    /// Returns the records with deltas for their long values, unless there are none (D1).
     #[inline]
     fn find_changes<'w>(
         &mut self,
@@ -253,8 +253,8 @@ impl<H: Host> SlotDriver<'_, H> {
         }
         writer.clear();
         for (token, record) in records {
-            let is_page = ChangesWriter::may_be_delta(record);
-            let base = is_page.then(|| self.host.stored_record(*token, record.key).ok()).flatten();
+            let is_long = ChangesWriter::may_be_delta(record);
+            let base = is_long.then(|| self.host.stored_record(*token, record.key).ok()).flatten();
             writer.push(record, base.flatten());
         }
         self.host.discard_waits();

@@ -1,13 +1,13 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::TokenRange;
-use gridkv_cluster::leader::StoredHead;
+use gridkv_cluster::leader::Changes;
 use gridkv_cluster::model::archive::Packed;
 use gridkv_cluster::quorum::{Archive, Context, RecordError};
 use gridkv_cluster::wire::message::{PeerRequest, Reason};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version};
 use gridkv_storage::replica::Response;
-use gridkv_storage::{Accepted, HeadKey, LogPosition, ReadError, Reserve};
+use gridkv_storage::{HeadKey, LogPosition, OnDisk, ReadError, Reserve};
 
 use super::{Key, Role, Shard, Store};
 use crate::error::{Error, Result};
@@ -192,18 +192,11 @@ impl Store {
         &'a mut self,
         key: Key<'a>,
     ) -> Result<Option<Mutation<'a>>, RecordError> {
-        let (version, expires_at) =
-            match self.shard.replica.store_mut().accepted(key.token, key.bytes) {
-                Accepted::Nothing => return Ok(None),
-                Accepted::Value(record) => return Ok(Some(record.mutation(key.bytes))),
-                Accepted::Deleted(version) => (version, None),
-                Accepted::Expired(version, expires_at) => (version, Some(expires_at)),
-                Accepted::OnDisk(_) | Accepted::Unknown => {
-                    self.missing.need_record(key.token, key.bytes);
-                    return Err(RecordError::Busy);
-                }
-            };
-        Ok(Some(Mutation::new(key.bytes, None, version).with_expiry(expires_at)))
+        let accepted = self.shard.replica.store_mut().accepted(key.token, key.bytes);
+        accepted.record(key.bytes).map_err(|OnDisk| {
+            self.missing.need_record(key.token, key.bytes);
+            RecordError::Busy
+        })
     }
 
     /// Returns the version of that record without loading its value, or [`Version::ZERO`].
@@ -264,14 +257,17 @@ impl Store {
         &mut self,
         key: HeadKey,
         head: Option<&impl Packed<'h>>,
+        changes: Option<Changes<'_>>,
     ) -> Result<(), RecordError> {
         if !self.shard.has_log {
             return Ok(());
         }
-        let Shard { replica, head_bytes, .. } = &mut self.shard;
+        let Shard { replica, head_bytes, token_key, .. } = &mut self.shard;
         head_bytes.clear();
         head.iter().for_each(|head| head.write(head_bytes));
-        let result = replica.store_mut().put_head(key, head.map(|_| &head_bytes[..]));
+        let deltas = changes.into_iter().flat_map(Changes::deltas);
+        let deltas = deltas.map(|it| (token_key.token(it.key), it.version));
+        let result = replica.put_head(key, head.map(|_| &head_bytes[..]), deltas);
         if head_bytes.capacity() > HEAD_BYTES_KEPT {
             *head_bytes = Vec::new();
         }
@@ -281,18 +277,10 @@ impl Store {
 
     /// Replaces the deltas in a recovered head with whole records, blocking the core. The result is
     /// empty, and thus invalid, if that fails.
-    pub(crate) fn expand_head(&mut self, head: Vec<u8>) -> Vec<u8> {
-        let recover = |change: Mutation<'_>, out: &mut Vec<u8>| {
-            let (key, flushed) = (self.shard.key(change.key), self.shard.replica.store().floor());
-            self.shard.range.contains(key.token)
-                && self.with_blocking_reads(|store| {
-                    store.prepare_read(key).is_ok()
-                        && store.stored_record(key).is_ok_and(|stored| {
-                            StoredHead::recover_record(&change, stored, flushed, out)
-                        })
-                })
-        };
-        StoredHead::expand(head, recover).unwrap_or_default()
+    pub(crate) fn recover_head(&mut self, key: HeadKey, head: &[u8]) -> Vec<u8> {
+        let Shard { replica, token_key, range, .. } = &mut self.shard;
+        let token_of = |key: &[u8]| Some(token_key.token(key)).filter(|it| range.contains(*it));
+        replica.recover_head(key, head, token_of).unwrap_or_default()
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {

@@ -1,6 +1,7 @@
 //! Tests that use a file store on the simulated disk.
 
 mod comparison;
+mod heads;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,10 @@ impl Fixture {
     }
 
     fn with_cache(durability: Durability, cache_bytes_max: u64) -> Self {
-        let disk = SimulatedDisk::new(1, Faults::NONE);
+        Self::open(SimulatedDisk::new(1, Faults::NONE), durability, cache_bytes_max)
+    }
+
+    fn open(disk: SimulatedDisk, durability: Durability, cache_bytes_max: u64) -> Self {
         let setup = FileOptions {
             cache_bytes_max,
             durability,
@@ -63,7 +67,7 @@ impl Fixture {
         };
         let options = contract::options(Tombstones::Keep);
         let (store, _) =
-            FileStorage::open(disk.clone(), setup, &options, START).expect("the disk is empty");
+            FileStorage::open(disk.clone(), setup, &options, START).expect("the disk is intact");
         let member = Member {
             id: 1,
             node: 1,

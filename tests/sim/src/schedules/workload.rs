@@ -22,6 +22,8 @@ use crate::world::stream::stream;
 const KEYS: [&[u8]; 4] = [b"bank", b"{bank}a", b"{bank}b", b"{bank28397}c"];
 const UNTAGGED: usize = 0;
 const ID_BYTES: usize = 4;
+/// Every other plain write is padded with spaces, so that later appends become deltas.
+const PADDED_BYTES: usize = gridkv_cluster::model::delta::VALUE_BYTES_MIN;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -125,7 +127,10 @@ impl Workload {
 
     fn begin(&mut self, core: &mut Core, operation: Operation) {
         let (tag, key) = (self.operations.len() as u64, KEYS[operation.key]);
-        let value = format!("{tag:0ID_BYTES$}").into_bytes();
+        let mut value = format!("{tag:0ID_BYTES$}").into_bytes();
+        if operation.kind == Kind::Set && tag % 2 == 1 {
+            value.resize(PADDED_BYTES, b' ');
+        }
         match operation.kind {
             Kind::Read(level) => core.call(tag, key, Call::Get, level),
             Kind::Set => core.call(tag, key, Call::Set { value, expires_at: None }, Level::Quorum),
@@ -188,9 +193,10 @@ impl Workload {
             Completion::Command(reply) if queue::TAGS.contains(&tag) => {
                 return self.queue.complete(tag, reply);
             }
-            Completion::Call(Ok(CallResult::Found(_, Some(ids)))) => {
-                State::Done(now, ids.chunks(ID_BYTES).map(number).collect())
-            }
+            Completion::Call(Ok(CallResult::Found(_, Some(ids)))) => State::Done(
+                now,
+                ids.chunks(ID_BYTES).filter(|it| it[0] != b' ').map(number).collect(),
+            ),
             Completion::Call(Ok(_)) => State::Done(now, Vec::new()),
             Completion::Command(Ok(reply)) => {
                 State::Done(now, vec![number(&reply[1..]) / ID_BYTES - 1])

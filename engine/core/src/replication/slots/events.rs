@@ -71,18 +71,18 @@ impl Replication {
     /// Takes the heads from freshly opened stores. Returns false if one of them is invalid.
     pub(in crate::replication) fn load_heads(&mut self, shards: &mut Shards) -> bool {
         let mut slots = BTreeMap::<Instance, (Option<Vec<u8>>, Vec<_>)>::new();
-        for (key, bytes) in shards.iter_mut().flat_map(|it| it.store_mut().take_heads()) {
+        let heads: Vec<_> = shards.iter_mut().flat_map(|it| it.store_mut().take_heads()).collect();
+        for (key, bytes) in heads {
             let is_shared = key.part == HeadKey::SHARED;
             let (head, parts) = slots.entry(Instance { slot: key.slot, is_shared }).or_default();
             if key.part == 0 || is_shared {
-                *head = Some(bytes);
+                *head = Some(shards.store(key.slot.first()).recover_head(key, &bytes));
             } else {
                 parts.push((key.part, bytes));
             }
         }
         let mut are_valid = true;
         for (slot, (head, parts)) in slots {
-            let head = head.map(|it| shards.store(slot.slot.first()).expand_head(it));
             let token = |key: &[u8]| shards.token_key().token(key);
             are_valid &= self.slots.load_head(slot, head.as_deref(), &parts, token);
             let batch = self.slots.head(slot).map(Head::batch).filter(LeaderBatch::has_records);

@@ -6,7 +6,8 @@ use gridkv_cluster::leader::slots::{
     self, Attempt as _, Current, Effects, Failure, Host, Ran, Step, SyncPoint, Writes,
 };
 use gridkv_cluster::leader::{
-    Ballot, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead, StoredPart,
+    Ballot, Changes, Command, CommandPacker, CommandResult, Instance, Lease, Records, StoredHead,
+    StoredPart,
 };
 use gridkv_cluster::model::archive::List;
 use gridkv_cluster::quorum::{OpError, RecordError};
@@ -140,13 +141,17 @@ impl slots::Store for SlotHost<'_> {
         head: Option<&StoredHead<'_>>,
     ) -> Result {
         let part = if is_shared { HeadKey::SHARED } else { 0 };
-        self.shards.store(self.slot.first()).put_head(HeadKey { part, slot }, head)
+        let changes =
+            head.map(|it| Changes { records: it.state.batch.records, are_deltas: it.are_deltas });
+        self.shards.store(self.slot.first()).put_head(HeadKey { part, slot }, head, changes)
     }
 
     fn put_part(&mut self, number: u16, part: Option<&StoredPart<'_>>) -> Result {
-        self.shards
-            .store(self.slot.first())
-            .put_head(HeadKey { part: number, slot: self.slot }, part)
+        self.shards.store(self.slot.first()).put_head(
+            HeadKey { part: number, slot: self.slot },
+            part,
+            None,
+        )
     }
 
     fn has_log(&self) -> bool {
