@@ -26,7 +26,13 @@ fn each_combination_of_the_parameters_is_a_point() {
     assert_eq!((target(0), target(1)), (target(4), target(5)), "one server for each set of keys");
     assert_ne!(target(0), target(1));
     assert!(points.iter().all(|it| it["runs"].as_array().unwrap().len() == 2));
-    assert!(report["best"][0].is_number());
+    // On an overloaded machine, a run this short may complete no request, or leave some unanswered.
+    let is_measured = |run: &serde_json::Value| {
+        let errors = ["error_replies", "unanswered", "unsent", "lost_connections"];
+        run["rate"].is_number() && errors.iter().all(|it| run["errors"][it].as_u64().unwrap() == 0)
+    };
+    let has_best = points.iter().any(|it| it["runs"].as_array().unwrap().iter().all(is_measured));
+    assert_eq!(report["best"][0].is_number(), has_best, "{report}");
     assert!(report["abort_reason"].is_null());
 }
 
