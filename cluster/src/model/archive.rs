@@ -9,7 +9,7 @@
 //! lengths of the byte strings, and rkyv validates it. Deserializing copies the numbers, and borrows
 //! all else from the buffer.
 //!
-//! Like a [mutation](super::mutation), a root has no pointers and no alignment. Archives can
+//! Like a [mutation], a root has no pointers and no alignment. Archives can
 //! therefore be concatenated, nested and stored in any buffer. rkyv's own `unaligned` feature would
 //! also change the format of the values that an embedding program has stored.
 

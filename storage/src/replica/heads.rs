@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - For each delta in a logged head, the store has either its base or its result.
+//! - For each delta in a logged head, the store has either its base or its result. A tombstone is
+//!   purged only long after its head has been settled and logged without records (G1).
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;

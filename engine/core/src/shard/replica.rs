@@ -280,7 +280,10 @@ impl Store {
     pub(crate) fn recover_head(&mut self, key: HeadKey, head: &[u8]) -> Vec<u8> {
         let Shard { replica, token_key, range, .. } = &mut self.shard;
         let token_of = |key: &[u8]| Some(token_key.token(key)).filter(|it| range.contains(*it));
-        replica.recover_head(key, head, token_of).unwrap_or_default()
+        replica.recover_head(key, head, token_of).unwrap_or_else(|| {
+            tracing::error!(slot = key.slot.number(), "the head of a slot cannot be recovered");
+            Vec::new()
+        })
     }
 
     fn on_replica_error(&mut self, error: gridkv_storage::Error) -> RecordError {
