@@ -39,9 +39,8 @@ impl FromStr for TargetName {
         }
         let rest = SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme));
         match rest {
-            Some(rest) if rest.contains(':') || text.starts_with("unix://") => {
-                Ok(Self::Remote(text.to_owned()))
-            }
+            Some(_) if text.starts_with("unix://") => Ok(Self::Remote(text.to_owned())),
+            Some(rest) if rest.contains(':') => path_to_option(text).map(Self::Remote),
             None if text == "in-core" => Ok(Self::InCore),
             None if text == "embedded" => Ok(Self::Embedded),
             _ => Err("expected resp://HOST:PORT or redis://HOST, resps:// or rediss:// with TLS, \
@@ -63,17 +62,31 @@ fn from_redis_address(text: &str) -> Option<Result<String, String>> {
     };
     let (rest, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
     let (user, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
-    let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
-    if !["", "0"].contains(&database) {
-        return Some(Err("only database 0 is supported".to_owned()));
-    }
+    let (servers, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let with_port = |it: &str| if has_port(it) { it.to_owned() } else { format!("{it}:6379") };
     let servers: Vec<String> = servers.split(',').map(with_port).collect();
     let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
     if user.contains('?') {
         return Some(Err(AMBIGUOUS_PASSWORD.to_owned()));
     }
-    Some(Ok(format!("{scheme}://{user}{}{query}", servers.join(","))))
+    Some(path_to_option(&format!("{scheme}://{user}{}{path}{query}", servers.join(","))))
+}
+
+/// Replaces the path of a URL, which is a database number, with the option `db`.
+fn path_to_option(url: &str) -> Result<String, String> {
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
+    let servers_start = address.rfind('@').or_else(|| Some(address.find("://")? + "://".len()));
+    let servers_start = servers_start.unwrap_or(0);
+    let Some(len) = address[servers_start..].find('/') else { return Ok(url.to_owned()) };
+    let (address, path) = address.split_at(servers_start + len);
+    let database = if path == "/" { Ok(0) } else { path[1..].parse::<u16>() };
+    let database = database.map_err(|_| "the path must be a database number, as in HOST:PORT/1")?;
+    Ok(match (database, query) {
+        (0, "") => address.to_owned(),
+        (0, _) => format!("{address}?{query}"),
+        (_, "") => format!("{address}?db={database}"),
+        _ => format!("{address}?db={database}&{query}"),
+    })
 }
 
 impl fmt::Display for TargetName {
@@ -168,10 +181,13 @@ mod tests {
             ("rediss://me:a%2Fb@host:1/0?ca=x", "resps://me:a/b@host:1?ca=x"),
             ("valkey://[::1],b:2/", "resp://[::1]:6379,b:2"),
             ("10.0.0.1:7000", "resp://10.0.0.1:7000"),
+            ("redis://host/1", "resp://host:6379?db=1"),
+            ("resp://me:a/b@host:1/12?ca=/x", "resp://me:a/b@host:1?db=12&ca=/x"),
+            ("unix:///run/1?db=2", "unix:///run/1?db=2"),
         ] {
             assert_eq!(text.parse(), Ok(TargetName::Remote(expected.to_owned())));
         }
-        for text in ["redis://host/1", "host", "redis://:a%3Fb@host"] {
+        for text in ["redis://host/x", "host", "redis://:a%3Fb@host"] {
             assert!(text.parse::<TargetName>().is_err(), "{text}");
         }
     }

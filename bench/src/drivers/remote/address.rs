@@ -9,6 +9,7 @@
 //!
 //! | option | meaning |
 //! |---|---|
+//! | `db=N` | send `SELECT N` on each new connection; also written as the path `/N` |
 //! | `resp=3` | send `HELLO 3` on each new connection |
 //! | `consistency=LEVEL` | send `GRIDKV CONSISTENCY LEVEL` on each new connection |
 //! | `slots=yes`, `slots=no` | override `--routing` with `slots` or `plain` |
@@ -97,6 +98,8 @@ pub(super) struct Address {
     pub(super) peers: Vec<SocketAddr>,
     /// Number of replicas that a write waits for.
     pub(super) wait_replicas: Option<u32>,
+    /// The database that the handshake selects.
+    pub(super) database: u16,
     /// The commands sent first on each new connection.
     pub(super) handshake: Vec<Vec<u8>>,
     pub(super) readiness: Readiness,
@@ -133,6 +136,7 @@ impl Readiness {
 /// The query options of a target URL.
 #[derive(Default)]
 struct UrlOptions {
+    database: u16,
     is_resp3: bool,
     consistency: Option<String>,
     wait: Option<u32>,
@@ -177,6 +181,7 @@ impl Address {
             endpoints,
             tls: tls.map_err(|reason| invalid(&reason))?,
             handshake: handshake_commands(user, &options),
+            database: options.database,
             peers: options.peers,
             wait_replicas: options.wait,
             readiness: Readiness::default(),
@@ -220,8 +225,7 @@ impl UrlOptions {
         let mut options = Self::default();
         for option in query.split('&').filter(|it| !it.is_empty()) {
             let invalid = || {
-                let known =
-                    "expected resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
+                let known = "expected db=, resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
                 resolve_error(url, &format!("invalid target option `{option}`: {known}"))
             };
             let (name, value) = option.split_once('=').ok_or_else(invalid)?;
@@ -231,6 +235,7 @@ impl UrlOptions {
                         options.peers.push(resolve(peer)?);
                     }
                 }
+                ("db", _) => options.database = value.parse().map_err(|_| invalid())?,
                 ("wait", _) => options.wait = Some(value.parse().map_err(|_| invalid())?),
                 ("consistency", _) => options.consistency = Some(value.to_owned()),
                 ("resp", "2" | "3") => options.is_resp3 = value == "3",
@@ -263,6 +268,9 @@ fn handshake_commands(user: Option<&str>, options: &UrlOptions) -> Vec<Vec<u8>> 
         (false, _, "") => {}
         (false, "", password) => push(&["AUTH", password]),
         (false, user, password) => push(&["AUTH", user, password]),
+    }
+    if options.database > 0 {
+        push(&["SELECT", &options.database.to_string()]);
     }
     if let Some(level) = options.consistency.as_deref() {
         push(&["GRIDKV", "CONSISTENCY", level]);

@@ -46,7 +46,10 @@ pub(super) fn discover(
     let routed = match address.routing.unwrap_or(routing) {
         // The main port of GridKV serves any key, so routing is optional.
         Routing::Auto if info.contains_key("gridkv_version") => {
-            let is_possible = address.endpoints.len() == 1 && workload.is_some_and(is_single_key);
+            // A numbered database may have a single slot, whatever its keys are.
+            let is_possible = address.endpoints.len() == 1
+                && address.database == 0
+                && workload.is_some_and(is_single_key);
             let routed = if is_possible { routed().ok() } else { None };
             routed.filter(|it| are_cores_of(it, &address.endpoints[0]))
         }
