@@ -163,7 +163,7 @@ impl Testbed {
         }
         measure.workload.run_number = run_number;
         // An embedded engine is reopened, and therefore reloaded, for every run.
-        measure.load &= workload.key_count > 0 && !servers.loaded.contains(&target_name);
+        measure.load &= workload.load_count() > 0 && !servers.loaded.contains(&target_name);
         let mut target = drivers::open(&target_name, workload, &measure).map_err(error_text)?;
         let preparation = target.prepare().map_err(error_text)?;
         if measure.load && matches!(target_name, TargetName::Remote(_)) {

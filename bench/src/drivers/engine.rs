@@ -46,6 +46,9 @@ impl EngineHolder {
 
     /// Opens an engine and, if requested, loads the keys.
     pub(super) fn prepare(&mut self) -> Result<Preparation, TargetError> {
+        let unsupported =
+            |reason| TargetError::Unsupported { target: "the engine".to_owned(), reason };
+        self.workload.check_plain_keys().map_err(unsupported)?;
         self.close();
         let engine = OpenEngine::open(&self.options.engine, &self.workload)?;
         let load = || engine.load(&self.workload, &self.options, !self.was_open);

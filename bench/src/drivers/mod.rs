@@ -159,7 +159,7 @@ impl LoadMemory {
             payload_bytes: payload as u64,
             was_empty,
             overhead_bytes_per_key: (was_empty != Some(false))
-                .then(|| (growth - payload) / workload.key_count as f64),
+                .then(|| (growth - payload) / workload.load_count() as f64),
         }
     }
 }

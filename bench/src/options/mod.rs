@@ -290,8 +290,8 @@ mod tests {
     }
 
     pub(super) fn parse_run(target: &str, line: &str) -> Result<RunOptions, String> {
-        let arguments = ["gridkv-bench", "run", target];
-        let arguments = arguments.into_iter().chain(line.split_ascii_whitespace());
+        let arguments = ["gridkv-bench", "run", target].map(str::to_owned);
+        let arguments = arguments.into_iter().chain(shlex::split(line).unwrap());
         match Cli::try_parse_from(arguments).map_err(|it| it.to_string())?.command {
             Command::Run(options) => Ok(options),
             _ => unreachable!("the subcommand is `run`"),
@@ -314,6 +314,7 @@ mod tests {
             is_distinct: true,
             mix: Mix::new(&[(Operation::Get, 95.0), (Operation::Command(0), 5.0)]).unwrap(),
             commands: vec![CustomCommand::parse("ttl=TTL_{key}").unwrap()],
+            collections: Vec::new(),
             distribution: Distribution::Zipfian { theta: 0.9 },
             scan_rows: (5, 5),
             time_to_live: Some((Duration::from_secs(10), Duration::from_secs(60))),
@@ -321,6 +322,7 @@ mod tests {
             run_number: 0,
             trace: None,
             origin: None,
+            caveats: Vec::new(),
         };
         assert_eq!(options.measure.workload.workload(), Ok(workload));
         let target = TargetName::Remote("resp://[::1]:7000".to_owned());
@@ -350,6 +352,8 @@ mod tests {
         assert!(mix("--mix get=0.5,fly=0.5").contains("expected get, set"));
         assert!(mix("--mix get=0").contains("at least one must be positive"));
         assert_eq!(mix("--command x=PING"), "--command x is not part of --mix");
+        assert!(mix("--mix x=1 --command 'x=HLEN {hash}'").contains("needs --collection 'hash"));
+        assert!(mix("--collection set --collection set").contains("given twice"));
     }
 
     #[test]
@@ -358,7 +362,7 @@ mod tests {
             "--workload ycsb-e --keys 7 --key-size 9:1,20:3 --scan-rows 2-3 --ttl 1s-90s -n 5 \
              --distinct --seed 3",
             "--mix get=3,x=1 --command x=TTL_{key} --value-size lognormal:9:1:99 --distribution \
-             hotspot --hot-keys 0.1",
+             hotspot --hot-keys 0.1 --collection 'set keys=3 elements=1:1,9:3 bytes=2-5'",
             "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms \
              --duration 7ms --request-timeout 1s",
         ] {

@@ -9,7 +9,8 @@ use clap::{Args, ValueEnum};
 use super::{long_options, parse_fraction, parse_positive};
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
-    CustomCommand, Mix, Operation, PRESET_NAMES, Preset, Queue, ROW_BYTES, Sizes, Trace, Workload,
+    Collection, CustomCommand, Mix, Operation, PRESET_NAMES, Preset, Queue, ROW_BYTES, Sizes,
+    Trace, Workload,
 };
 
 /// The default value size in bytes, unless a preset or an option overrides it.
@@ -51,10 +52,18 @@ pub struct WorkloadOptions {
     /// --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
-    /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. `{tag}` is a
-    /// constant hash tag. May be repeated.
+    /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}` or `pay=MULTI; DECR
+    /// {key}; INCR {key2}; EXEC`. Quotes work as in a shell. Placeholders: {key}, {key2} to {key9},
+    /// {value}, {rand:MIN-MAX}, {tag} (a constant hash tag), {tag:COUNT} (one of COUNT), {sha:FILE}
+    /// (a script for EVALSHA), the keys of a --collection ({hash}, {list}, {set}, {zset}, {stream})
+    /// and {member}. May be repeated.
     #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CustomCommand::parse)]
     pub custom_commands: Vec<CustomCommand>,
+    /// Define the keys of one type for --load and --command, such as `hash keys=1000 elements=20
+    /// bytes=64`. Types: hash, list, set, zset and stream. `elements` (default 10) and `bytes` per
+    /// element (default 16) have the syntax of --value-size. May be repeated.
+    #[arg(long = "collection", value_name = "DEFINITION", conflicts_with = "replay")]
+    pub collections: Vec<Collection>,
     /// Distribution of requests over keys. Default: uniform.
     #[arg(long, value_enum)]
     pub distribution: Option<DistributionName>,
@@ -127,9 +136,6 @@ impl WorkloadOptions {
                 self.key_size, self.keys
             ));
         }
-        if self.custom_commands.len() > CUSTOM_COMMANDS_MAX {
-            return Err(format!("--command can be given at most {CUSTOM_COMMANDS_MAX} times"));
-        }
         let preset = self.workload.as_ref();
         let queue = preset.and_then(|it| Queue::from_name(it.name));
         let commands = queue.map_or_else(|| self.custom_commands.clone(), Queue::commands);
@@ -144,20 +150,26 @@ impl WorkloadOptions {
         {
             return Err("a queue workload has only the operations push and pop".to_owned());
         }
-        for (command, index) in self.custom_commands.iter().zip(0..) {
-            if !mix.contains(Operation::Command(index)) {
-                return Err(format!("--command {} is not part of --mix", command.name));
-            }
-        }
+        self.check_commands(&mix)?;
+        let uses_strings = mix.operations().any(|it| match it {
+            Operation::Command(index) => commands[usize::from(index)].uses_keys(),
+            _ => true,
+        });
+        let key_count = match queue {
+            Some(_) => self.keys.min(Queue::COUNT_MAX),
+            None if uses_strings || self.collections.is_empty() => self.keys,
+            None => 0,
+        };
         let value_bytes = if preset.is_some() && queue.is_none() { ROW_BYTES } else { VALUE_BYTES };
         let workload = Workload {
             name: preset.map(|it| it.name),
-            key_count: queue.map_or(self.keys, |_| self.keys.min(Queue::COUNT_MAX)),
+            key_count,
             key_sizes: self.key_size.clone(),
             value_sizes: self.value_size.clone().unwrap_or(Sizes::Fixed(value_bytes)),
             is_distinct: self.distinct,
             mix,
             commands,
+            collections: self.collections.clone(),
             distribution: match (self.distribution, preset) {
                 (Some(name), _) => self.build_distribution(name),
                 (None, Some(preset)) => preset.distribution,
@@ -169,8 +181,33 @@ impl WorkloadOptions {
             run_number: self.run_number,
             trace: None,
             origin: self.profile.clone(),
+            caveats: Vec::new(),
         };
         if self.replay.is_empty() { Ok(workload) } else { self.apply_trace(workload) }
+    }
+
+    /// Checks that the custom commands, the collections and the mix refer to each other correctly.
+    fn check_commands(&self, mix: &Mix) -> Result<(), String> {
+        if self.custom_commands.len() > CUSTOM_COMMANDS_MAX {
+            return Err(format!("--command can be given at most {CUSTOM_COMMANDS_MAX} times"));
+        }
+        let count = |kind| self.collections.iter().filter(|it| it.kind == kind).count();
+        if let Some(repeated) = self.collections.iter().find(|it| count(it.kind) > 1) {
+            return Err(format!("--collection {} is given twice", repeated.kind.name()));
+        }
+        for (command, index) in self.custom_commands.iter().zip(0..) {
+            let name = &command.name;
+            if !mix.contains(Operation::Command(index)) {
+                return Err(format!("--command {name} is not part of --mix"));
+            }
+            if let Some(kind) = command.collection_types().find(|it| count(*it) == 0) {
+                let kind = kind.name();
+                return Err(format!(
+                    "--command {name} needs --collection '{kind} keys=N elements=N'"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn apply_trace(&self, mut workload: Workload) -> Result<Workload, String> {
@@ -187,7 +224,8 @@ impl WorkloadOptions {
             return Err("--replay cannot scan or insert: its keys are not numbered".to_owned());
         }
         let (key_count, origin) = (trace.loaded_count(), Some(trace.describe()));
-        Ok(Workload { key_count, origin, trace: Some(trace), ..workload })
+        let caveats = Vec::from_iter(trace.caveat());
+        Ok(Workload { key_count, origin, caveats, trace: Some(trace), ..workload })
     }
 
     /// Returns the arguments that reproduce this workload.
@@ -218,7 +256,13 @@ impl WorkloadOptions {
             self.custom_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
         let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
         let distinct = self.distinct.then(|| "--distinct".to_owned());
-        long_options(options).chain(commands).chain(files).chain(distinct).collect()
+        let collections = self.collections.iter().map(|it| format!("--collection={it}"));
+        long_options(options)
+            .chain(commands)
+            .chain(collections)
+            .chain(files)
+            .chain(distinct)
+            .collect()
     }
 
     fn build_distribution(&self, name: DistributionName) -> Distribution {

@@ -61,9 +61,13 @@ fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String
     let parts = [
         Some(name + &workload.mix.iter().map(share).collect::<Vec<_>>().join(", ")),
         workload.scan_rows.map(|(min, max)| format!("scans of {min} to {max} rows")),
-        (!workload.is_replayed)
-            .then(|| format!("{keys} of {} B, {}", workload.key_bytes, workload.distribution)),
-        is_fixed("value-size").then(|| format!("{distinct}values of {} B", workload.value_bytes)),
+        (!workload.collections.is_empty()).then(|| workload.collections.join("; ")),
+        (!workload.is_replayed).then(|| match workload.keys {
+            0 => workload.distribution.clone(),
+            _ => format!("{keys} of {} B, {}", workload.key_bytes, workload.distribution),
+        }),
+        (is_fixed("value-size") && workload.keys > 0)
+            .then(|| format!("{distinct}values of {} B", workload.value_bytes)),
         workload.ttl_seconds.map(|(min, max)| format!("TTL of {min} to {max} s")),
         Some(format!("seed {}", workload.seed)),
     ];

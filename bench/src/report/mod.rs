@@ -106,6 +106,8 @@ pub struct WorkloadReport {
     pub name: Option<&'static str>,
     /// A description of the server or files from which the workload was derived.
     pub origin: Option<String>,
+    /// The ways in which the workload differs from its origin.
+    pub caveats: Vec<String>,
     /// True if keys and sizes come from replayed files.
     pub is_replayed: bool,
     /// Number of keys.
@@ -114,6 +116,8 @@ pub struct WorkloadReport {
     pub key_bytes: String,
     /// Value sizes, in the syntax of `--value-size`.
     pub value_bytes: String,
+    /// The collections, in the syntax of `--collection`.
+    pub collections: Vec<String>,
     /// True if every value consists of freshly generated random bytes.
     pub distinct: bool,
     /// The operations; their shares add up to 1.
@@ -155,10 +159,12 @@ impl WorkloadReport {
         Self {
             name: workload.name,
             origin: workload.origin.clone(),
+            caveats: workload.caveats.clone(),
             is_replayed: workload.trace.is_some(),
             keys: workload.key_count,
             key_bytes: workload.key_sizes.to_string(),
             value_bytes: workload.value_sizes.to_string(),
+            collections: workload.collections.iter().map(ToString::to_string).collect(),
             distinct: workload.is_distinct,
             mix: mix.collect(),
             distribution: workload.distribution.to_string(),

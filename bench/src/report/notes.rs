@@ -86,6 +86,7 @@ pub enum NoteCode {
     NoisyNeighbor,
     SharedCpus,
     MissingKeys,
+    WorkloadDiffers,
     LostJobs,
     ConditionsDiffer,
     NoDisk,
@@ -113,6 +114,7 @@ impl NoteCode {
             | Self::NoisyNeighbor
             | Self::SharedCpus
             | Self::MissingKeys
+            | Self::WorkloadDiffers
             | Self::LostJobs
             | Self::ConditionsDiffer
             | Self::NoDisk
@@ -170,6 +172,11 @@ pub(super) fn collect(setup: &Setup, abort_reason: Option<&str>, rows: &[&Row]) 
     }
     for FindingGroup { note, targets } in groups {
         notes.push(Note { text: append_targets(note.text, &targets, rows.len()), ..note });
+    }
+    if !setup.workload.caveats.is_empty() {
+        let caveats = setup.workload.caveats.join("; ");
+        let text = format!("The workload differs from the original: {caveats}.");
+        notes.push(NoteCode::WorkloadDiffers.note(text));
     }
     notes.extend(interference_note(rows));
     if setup.load.pace == LoopKind::Closed {

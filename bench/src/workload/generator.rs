@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use super::command::{Choices, Renderer};
 use super::values::{ValueId, ValuePool};
 use super::{
-    CustomCommand, Job, Mix, Operation, Partition, Queue, Sizes, Trace, Workload, stream_rng,
+    Collection, CustomCommand, Job, Mix, Operation, Partition, Queue, Sizes, Trace, Workload,
+    stream_rng,
 };
 use crate::keys::{KeyBuffer, KeySampler};
 
@@ -57,8 +59,12 @@ pub struct Request<'a> {
     pub key: &'a [u8],
     /// The value to write; empty for an operation that does not write.
     pub value: &'a [u8],
-    /// The RESP encoding of a replayed request or of one for a queue; otherwise empty.
-    pub recorded: &'a [u8],
+    /// The RESP encoding, unless the request is a built-in operation that the driver encodes.
+    pub encoded: &'a [u8],
+    /// Number of commands, each of which has a reply.
+    pub command_count: u32,
+    /// The database of a replayed request; `None` for the target's database.
+    pub database: Option<u16>,
     /// The keys of a scan, starting with `key`; empty for other operations.
     pub rows: &'a [Vec<u8>],
     /// Time to live of the written key; `None` for no expiry.
@@ -90,8 +96,9 @@ pub struct Generator {
     rng: Rng,
     key: KeyBuffer,
     commands: Vec<CustomCommand>,
-    /// Buffer for the key argument of the latest custom command.
-    command_key: Vec<u8>,
+    renderer: Renderer,
+    /// The collections that follow the strings, if the generator loads keys.
+    loaded_collections: Vec<Collection>,
     trace: Option<Arc<Trace>>,
     values: ValuePool,
     rows: Vec<Vec<u8>>,
@@ -99,7 +106,7 @@ pub struct Generator {
     queue: Option<&'static Queue>,
     /// The number of the latest job. Numbers increase, and differ between threads and runs.
     job_number: u64,
-    /// Buffer for the latest request for a queue.
+    /// Buffer for the latest [`Request::encoded`].
     encoded: Vec<u8>,
 }
 
@@ -123,7 +130,7 @@ impl InsertedKeys {
         let acknowledged = self.count.saturating_sub(self.partition.in_flight_max);
         match acknowledged.checked_sub(age + 1) {
             Some(number) => self.key(number),
-            None => (self.initial_count - 1).saturating_sub(age - acknowledged),
+            None => self.initial_count.saturating_sub(1 + age - acknowledged),
         }
     }
 }
@@ -135,7 +142,11 @@ impl Generator {
                 next: trace.first_step(workload.run_number) + partition.index,
                 stride: partition.count,
             },
-            _ => KeySource::Sampled(KeySampler::new(workload.key_count, workload.distribution)),
+            // Without strings, no operation uses the key that is drawn.
+            _ => KeySource::Sampled(KeySampler::new(
+                workload.key_count.max(1),
+                workload.distribution,
+            )),
         };
         let stream = partition.index | u64::from(workload.run_number) << RUN_SHIFT;
         Self::new(workload, keys, workload.mix.clone(), partition, stream)
@@ -146,7 +157,8 @@ impl Generator {
         let stream = !keys.start;
         let partition = Partition { index: 0, count: 1, in_flight_max: 0 };
         let keys = KeySource::Sequence { next: keys.start, keys };
-        Self::new(workload, keys, Mix::from_read_share(0.0), partition, stream)
+        let strings = Self::new(workload, keys, Mix::from_read_share(0.0), partition, stream);
+        Self { loaded_collections: workload.collections.clone(), ..strings }
     }
 
     fn new(
@@ -157,7 +169,9 @@ impl Generator {
         stream: u64,
     ) -> Self {
         let recorded_max = workload.trace.as_ref().map_or(0, |it| it.value_bytes_max());
-        let bytes_max = workload.value_sizes.max().max(recorded_max);
+        let element_sizes = workload.collections.iter().map(|it| it.element_sizes.max());
+        let bytes_max =
+            element_sizes.fold(workload.value_sizes.max().max(recorded_max), usize::max);
         Self {
             keys,
             mix,
@@ -167,7 +181,8 @@ impl Generator {
             rng: stream_rng(workload.seed, stream),
             key: workload.key_buffer(),
             commands: workload.commands.clone(),
-            command_key: Vec::new(),
+            renderer: Renderer::new(workload),
+            loaded_collections: Vec::new(),
             trace: workload.trace.clone(),
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
@@ -227,21 +242,63 @@ impl Generator {
         if row_count > 0 {
             self.write_rows(key_index, row_count);
         }
-        let key = match &self.trace {
-            Some(trace) => trace.key(key_index),
-            None => self.key.format(key_index),
+        let is_generated =
+            matches!(operation, Operation::Command(_)) || !self.loaded_collections.is_empty();
+        let generated_count = if is_generated { self.encode(spec) } else { 0 };
+        let (key, database) = match &self.trace {
+            Some(trace) => (trace.key(key_index), trace.database(key_index)),
+            None => (self.key.format(key_index), None),
         };
-        let recorded = self.trace.as_ref().zip(spec.step).map(|(trace, step)| trace.command(step));
-        let mut recorded = recorded.unwrap_or_default();
-        let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
+        let (encoded, command_count) = match self.trace.as_ref().zip(spec.step) {
+            // A request has far fewer than 2^32 commands.
+            _ if generated_count > 0 => (&self.encoded[..], generated_count as u32),
+            Some((trace, step)) => trace.commands_of(step),
+            None => (&[][..], 1),
+        };
+        let has_value = value_id.len > 0 && generated_count == 0;
+        let value = if has_value { self.values.bytes(value_id) } else { &[] };
+        let rows = &self.rows[..row_count];
+        Request {
+            operation,
+            key_index,
+            key,
+            value,
+            encoded,
+            command_count,
+            database,
+            rows,
+            time_to_live,
+        }
+    }
+
+    /// Encodes a request for a queue, a custom command or the loading of a collection, and returns
+    /// its number of commands. Returns 0 for other requests.
+    fn encode(&mut self, spec: RequestSpec) -> usize {
+        let RequestSpec { operation, key_index, value_id, .. } = spec;
+        self.encoded.clear();
         if let Some(queue) = self.queue {
             let command = if operation == Queue::PUSH { queue.push } else { queue.claim };
-            self.encoded.clear();
-            Job::new(value_id.seed, value).encode(command, key_index, &mut self.encoded);
-            recorded = &self.encoded;
+            let job = Job::new(value_id.seed, self.values.bytes(value_id));
+            job.encode(command, key_index, &mut self.encoded);
+            return 1;
         }
-        let rows = &self.rows[..row_count];
-        Request { operation, key_index, key, value, recorded, rows, time_to_live }
+        if let Operation::Command(index) = operation {
+            let key = match &self.trace {
+                Some(trace) => trace.key(key_index),
+                None => self.key.format(key_index),
+            };
+            let (template, choices) =
+                (&self.commands[usize::from(index)], Choices { key_index, key, value_id });
+            return self.renderer.encode(template, choices, &mut self.values, &mut self.encoded);
+        }
+        let Some(mut key) = key_index.checked_sub(self.inserted.initial_count) else { return 0 };
+        for collection in &self.loaded_collections {
+            if key < collection.key_count {
+                return collection.encode_load(key, &mut self.values, &mut self.encoded);
+            }
+            key -= collection.key_count;
+        }
+        unreachable!("the range of keys was checked")
     }
 
     /// Returns the key that the server sees in the request for `spec`.
@@ -252,8 +309,8 @@ impl Generator {
             None => self.key.format(spec.key_index),
         };
         let Operation::Command(index) = spec.operation else { return key };
-        self.commands[usize::from(index)].write_key(key, &mut self.command_key);
-        &self.command_key
+        let choices = Choices { key_index: spec.key_index, key, value_id: spec.value_id };
+        self.renderer.routing_key(&self.commands[usize::from(index)], choices, &mut self.values)
     }
 
     fn next_job(&mut self) -> u64 {

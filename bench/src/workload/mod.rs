@@ -3,6 +3,7 @@
 //! Each load thread has its own random number stream, so its requests depend neither on the speed
 //! of other threads nor on the timing of replies.
 
+mod collection;
 mod command;
 mod generator;
 mod mix;
@@ -20,6 +21,7 @@ use fastrand::Rng;
 
 use crate::keys::{Distribution, KeyBuffer};
 
+pub use collection::{Collection, CollectionType};
 pub use command::CustomCommand;
 pub use generator::{Generator, Request, RequestSpec};
 pub use mix::{Mix, Operation};
@@ -49,6 +51,8 @@ pub struct Workload {
     pub mix: Mix,
     /// The user-defined commands.
     pub commands: Vec<CustomCommand>,
+    /// The collections, at most one per type.
+    pub collections: Vec<Collection>,
     /// The distribution of requests over keys.
     pub distribution: Distribution,
     /// The minimum and maximum rows per scan, distributed uniformly.
@@ -66,6 +70,8 @@ pub struct Workload {
     pub trace: Option<Arc<Trace>>,
     /// A description of the server or files from which the workload was derived.
     pub origin: Option<String>,
+    /// The ways in which the workload differs from its origin.
+    pub caveats: Vec<String>,
 }
 
 /// One load thread's share of a workload.
@@ -91,14 +97,19 @@ impl Workload {
         Generator::for_run(self, part)
     }
 
+    /// Returns the number of keys to load: the strings, followed by the keys of each collection.
+    pub fn load_count(&self) -> u64 {
+        self.key_count + self.collections.iter().map(|it| it.key_count).sum::<u64>()
+    }
+
     /// Returns a generator of one [`Operation::Set`] per key of `keys`, in order. It wraps around
-    /// after the last key.
+    /// after the last key. The request for a collection is in [`Request::encoded`].
     ///
     /// # Panics
     ///
     /// Panics if `keys` extends beyond the last key.
     pub fn load_requests(&self, keys: Range<u64>) -> Generator {
-        assert!(keys.end <= self.key_count);
+        assert!(keys.end <= self.load_count());
         Generator::for_loading(self, keys)
     }
 
@@ -110,7 +121,7 @@ impl Workload {
     pub fn load_range(&self, part: u64, part_count: u64) -> Range<u64> {
         assert!(part < part_count);
         let bound = |part| {
-            let key = u128::from(self.key_count) * u128::from(part) / u128::from(part_count);
+            let key = u128::from(self.load_count()) * u128::from(part) / u128::from(part_count);
             u64::try_from(key).expect("the bound does not exceed the key count")
         };
         bound(part)..bound(part + 1)
@@ -119,6 +130,26 @@ impl Workload {
     /// Returns the kind of queue, if this is a queue workload. Each key is then one queue.
     pub fn queue(&self) -> Option<&'static Queue> {
         self.name.and_then(Queue::from_name)
+    }
+
+    /// Returns the sources of the scripts that a server must know before a run.
+    pub(crate) fn scripts(&self) -> impl Iterator<Item = &[u8]> {
+        let recorded = self.trace.iter().flat_map(|it| it.scripts());
+        self.commands.iter().flat_map(CustomCommand::scripts).chain(recorded).map(Vec::as_slice)
+    }
+
+    /// Returns the databases of a trace, or none if all requests go to the target's database.
+    pub(crate) fn databases(&self) -> Vec<u16> {
+        self.trace.as_ref().map(|it| it.databases()).unwrap_or_default()
+    }
+
+    /// Checks that a store with only strings and one database can hold the keys. Otherwise returns
+    /// the reason.
+    pub(crate) fn check_plain_keys(&self) -> Result<(), String> {
+        if self.collections.is_empty() && self.databases().len() <= 1 {
+            return Ok(());
+        }
+        Err("collections and several databases need a RESP server".to_owned())
     }
 
     /// Returns the seed for the arrival schedule.
@@ -150,7 +181,8 @@ impl Workload {
         if let Some(trace) = &self.trace {
             return trace.payload_bytes(self.value_sizes.mean());
         }
-        self.key_count as f64 * (self.key_sizes.mean() + self.value_sizes.mean())
+        let collections: f64 = self.collections.iter().map(Collection::payload_bytes).sum();
+        self.key_count as f64 * (self.key_sizes.mean() + self.value_sizes.mean()) + collections
     }
 }
 

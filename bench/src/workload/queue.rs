@@ -71,9 +71,8 @@ impl Queue {
 
     /// Describes [`Queue::PUSH`] and [`Queue::POP`] for `--mix` and for reports.
     pub(crate) fn commands(&self) -> Vec<CustomCommand> {
-        [format!("push={}", self.push), format!("pop={}; {}", self.claim, self.acknowledge)]
-            .map(|text| CustomCommand::parse(&text).expect("the commands have no braces"))
-            .into()
+        let pop = format!("{}; {}", self.claim, self.acknowledge);
+        vec![CustomCommand::label("push", self.push), CustomCommand::label("pop", &pop)]
     }
 }
 

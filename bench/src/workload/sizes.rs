@@ -35,15 +35,7 @@ impl Sizes {
         match self {
             Self::Fixed(bytes) => *bytes,
             Self::Uniform(min, max) => rng.usize(*min..=*max),
-            Self::Weighted(parts) => {
-                let mut remaining = rng.f64();
-                let found = parts.iter().find(|(_, share)| {
-                    remaining -= share;
-                    remaining < 0.0
-                });
-                // Rounding can leave the sum of the shares just below the draw.
-                found.or_else(|| parts.last()).expect("the list is not empty").0
-            }
+            Self::Weighted(parts) => Self::weighted_at(parts, rng.f64()),
             Self::LogNormal { median, sigma, bytes_max } => {
                 // Box-Muller transform (1958). 1 - [0, 1) is never 0, so the logarithm is finite.
                 let radius = (-2.0 * (1.0 - rng.f64()).ln()).sqrt();
@@ -53,6 +45,17 @@ impl Sizes {
                 (bytes as usize).clamp(1, *bytes_max)
             }
         }
+    }
+
+    /// Returns the size of [`Sizes::Weighted`] at a quantile from 0 to 1.
+    #[inline]
+    pub(super) fn weighted_at(parts: &[(usize, f64)], mut quantile: f64) -> usize {
+        let found = parts.iter().find(|(_, share)| {
+            quantile -= share;
+            quantile < 0.0
+        });
+        // Rounding can leave the sum of the shares just below the quantile.
+        found.or_else(|| parts.last()).expect("the list is not empty").0
     }
 
     /// Returns the smallest possible size.

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Replies match the in-flight requests in order.
+//! - Replies match the in-flight requests in order. A request has one reply per command.
 //! - No request is pushed until all replies to the handshake have arrived.
 //! - Buffers are reused, and grow to fit the largest batch and the largest reply.
 
@@ -12,16 +12,16 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gridkv_core::resp::{ReplyKind, ReplyScanner, ScannedReply, parse_reply};
+use gridkv_core::resp::{ReplyKind, ReplyScanner, ScannedReply, parse_reply, scan_reply};
 use rustix::io::Errno;
 use rustix::net::sockopt;
 use socket2::{Socket, Type};
 
 use super::address::{Address, Endpoint, Protocol};
-use super::encode::{encode, encode_set, encode_wait};
+use super::encode::{encode, encode_select, encode_set, encode_wait};
 use super::memcached;
 use super::tls::Stream;
-use crate::workload::{CustomCommand, Generator, Job, Operation, Queue, RequestSpec};
+use crate::workload::{Generator, Job, Operation, Queue, RequestSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,7 +35,7 @@ pub(super) enum Stage {
     Handshake,
     /// The `ASKING` that precedes a request for a migrating slot.
     Asking,
-    /// A request that needs a single command.
+    /// A request that needs a single round trip.
     Single,
     /// The read of a read-modify-write.
     Read,
@@ -53,6 +53,10 @@ pub(super) struct InFlight {
     pub(super) stage: Stage,
     /// Number of times that the request has been redirected.
     pub(super) redirect_count: u8,
+    /// Number of replies that precede the last one and have not arrived yet.
+    pub(super) leading_reply_count: u32,
+    /// True if the request has several commands.
+    pub(super) is_compound: bool,
 }
 
 impl InFlight {
@@ -61,7 +65,15 @@ impl InFlight {
     pub(super) fn new(spec: RequestSpec, started_at: Instant, sent_at: Instant) -> Self {
         let is_first_half = spec.operation == Operation::ReadModifyWrite;
         let stage = if is_first_half { Stage::Read } else { Stage::Single };
-        Self { started_at, sent_at, spec, stage, redirect_count: 0 }
+        Self {
+            started_at,
+            sent_at,
+            spec,
+            stage,
+            redirect_count: 0,
+            leading_reply_count: 0,
+            is_compound: false,
+        }
     }
 
     /// Returns true if this is a workload request rather than protocol overhead.
@@ -79,6 +91,13 @@ impl InFlight {
             ),
         }
     }
+}
+
+/// The result of a request whose replies have all arrived.
+pub(super) struct Response {
+    pub(super) request: InFlight,
+    /// The last reply, or the first error among all replies.
+    pub(super) result: Result<ScannedReply, String>,
 }
 
 /// The result of [`Connection::receive`].
@@ -115,6 +134,12 @@ pub(super) struct Connection {
     /// True if epoll is watching the socket for writability.
     pub(super) awaits_writable: bool,
     address: Arc<Address>,
+    /// The database that is selected once all output has been executed.
+    database: u16,
+    /// The first error among the replies to the oldest request so far.
+    first_error: Option<String>,
+    /// True if the latest reply was `QUEUED`, so that the next other reply is that of `EXEC`.
+    is_queued: bool,
     expected: NextReply,
     output: Vec<u8>,
     written: usize,
@@ -166,6 +191,9 @@ impl Connection {
             is_ready: false,
             awaits_writable: false,
             address: Arc::clone(address),
+            database: address.database,
+            first_error: None,
+            is_queued: false,
             expected: NextReply::Request,
             output: address.handshake.concat(),
             written: 0,
@@ -191,21 +219,25 @@ impl Connection {
 
     /// Appends a request, to be sent by [`Connection::flush`].
     #[inline(always)]
-    pub(super) fn push(
-        &mut self,
-        entry: InFlight,
-        generator: &mut Generator,
-        commands: &[CustomCommand],
-    ) {
+    pub(super) fn push(&mut self, mut entry: InFlight, generator: &mut Generator) {
         let (request, out) = (generator.build_request(entry.spec), &mut self.output);
         let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);
+        entry.leading_reply_count = if entry.is_workload() { request.command_count - 1 } else { 0 };
+        entry.is_compound = entry.leading_reply_count > 0;
+        if let Some(database) = request.database
+            && self.address.protocol == Protocol::Resp
+            && std::mem::replace(&mut self.database, database) != database
+        {
+            encode_select(out, database);
+            entry.leading_reply_count += 1;
+        }
         match (self.address.protocol, entry.stage) {
             (_, Stage::Asking) => out.extend_from_slice(b"*1\r\n$6\r\nASKING\r\n"),
             (Protocol::Resp, Stage::Write) => encode_set(out, key, value, time_to_live),
             (Protocol::Memcached, Stage::Write) => {
                 memcached::encode_store(out, b"set ", key, value, time_to_live);
             }
-            (Protocol::Resp, _) => encode(out, &request, commands),
+            (Protocol::Resp, _) => encode(out, &request),
             (Protocol::Memcached, _) => memcached::encode(out, &request),
         }
         if let Some(replicas) = self.address.wait_replicas
@@ -219,7 +251,7 @@ impl Connection {
     /// Appends the acknowledgement of the job that `claim` has delivered.
     pub(super) fn push_acknowledgement(&mut self, claim: InFlight, kind: &Queue, job: &Job) {
         job.encode(kind.acknowledge, claim.spec.queue_and_job().0, &mut self.output);
-        self.in_flight.push_back(InFlight { stage: Stage::Write, ..claim });
+        self.in_flight.push_back(InFlight { stage: Stage::Write, is_compound: false, ..claim });
     }
 
     /// Sets the start time of the last `count` requests, which form one batch.
@@ -290,10 +322,55 @@ impl Connection {
         }
     }
 
+    /// Returns the oldest request if all its replies have arrived. Fails on malformed or unsolicited
+    /// input.
+    #[inline]
+    pub(super) fn next_response(&mut self) -> Result<Option<Response>, String> {
+        while let Some(reply) = self.next_reply()? {
+            if reply.kind == ReplyKind::Push {
+                continue;
+            }
+            let Some(mut request) = self.in_flight.pop_front() else {
+                return Err(format!("unsolicited reply: {}", self.reply_text(reply)));
+            };
+            let error = if request.is_compound { self.transaction_error(reply) } else { None };
+            if self.first_error.is_none() {
+                self.first_error = reply.is_error().then(|| self.reply_text(reply)).or(error);
+            }
+            if request.leading_reply_count == 0 {
+                let result = self.first_error.take().map_or(Ok(reply), Err);
+                return Ok(Some(Response { request, result }));
+            }
+            request.leading_reply_count -= 1;
+            self.in_flight.push_front(request);
+        }
+        Ok(None)
+    }
+
+    /// Returns the error of a transaction that was aborted or one of whose commands failed, if
+    /// `reply` is that of `EXEC`.
+    fn transaction_error(&mut self, reply: ScannedReply) -> Option<String> {
+        let bytes = &self.input[self.consumed - reply.len..self.consumed];
+        if !std::mem::replace(&mut self.is_queued, bytes == b"+QUEUED\r\n") || self.is_queued {
+            return None;
+        }
+        if reply.kind == ReplyKind::Null {
+            return Some("the transaction was aborted because a watched key changed".to_owned());
+        }
+        let mut rest = &bytes[bytes.iter().position(|it| *it == b'\n')? + 1..];
+        loop {
+            let result = scan_reply(rest).ok()??;
+            if result.is_error() {
+                return Some(error_text(&rest[..result.len]));
+            }
+            rest = &rest[result.len..];
+        }
+    }
+
     /// Returns the next complete reply, if one has arrived. A write and its `WAIT` yield a single
     /// reply, which is an error if too few replicas acknowledged. Fails on malformed input.
     #[inline]
-    pub(super) fn next_reply(&mut self) -> Result<Option<ScannedReply>, String> {
+    fn next_reply(&mut self) -> Result<Option<ScannedReply>, String> {
         loop {
             let input = &self.input[self.consumed..self.filled];
             let scanned = match self.address.protocol {
@@ -324,7 +401,7 @@ impl Connection {
         }
     }
 
-    /// Returns the job in the reply that [`Connection::next_reply`] returned last.
+    /// Returns the job in the reply that [`Connection::next_response`] returned last.
     pub(super) fn reply_job(&self, reply: ScannedReply) -> Option<Job> {
         let (value, _) =
             parse_reply(&self.input[self.consumed - reply.len..self.consumed]).ok()??;
@@ -332,8 +409,11 @@ impl Connection {
     }
 
     /// Returns the text of the reply that [`Connection::next_reply`] returned last.
-    pub(super) fn reply_text(&self, reply: ScannedReply) -> String {
-        let bytes = &self.input[self.consumed - reply.len..self.consumed];
-        String::from_utf8_lossy(bytes).trim_start_matches('-').trim_end().to_owned()
+    fn reply_text(&self, reply: ScannedReply) -> String {
+        error_text(&self.input[self.consumed - reply.len..self.consumed])
     }
+}
+
+fn error_text(reply: &[u8]) -> String {
+    String::from_utf8_lossy(reply).trim_start_matches('-').trim_end().to_owned()
 }

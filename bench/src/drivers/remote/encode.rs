@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use gridkv_core::resp::encode_command;
 
-use crate::workload::{CustomCommand, Operation, Request};
+use crate::workload::{Operation, Request};
 
 const WAIT_TIMEOUT_MILLIS: &[u8] = b"1000";
 
 /// Appends a request. For a read-modify-write, appends only the read.
 #[inline]
-pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CustomCommand]) {
+pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
     match request.operation {
-        _ if !request.recorded.is_empty() => out.extend_from_slice(request.recorded),
+        _ if !request.encoded.is_empty() => out.extend_from_slice(request.encoded),
         Operation::Get | Operation::ReadModifyWrite => {
             out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n");
             encode_argument(out, request.key);
@@ -30,11 +30,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[Custo
         Operation::Exists => encode_command(out, &[b"EXISTS", request.key]),
         Operation::Increment => encode_command(out, &[b"INCR", request.key]),
         Operation::Append => encode_command(out, &[b"APPEND", request.key, request.value]),
-        Operation::Command(index) => {
-            let command = &commands[usize::from(index)];
-            let arguments = command.arguments(request.key, request.value);
-            encode_command(out, &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        }
+        Operation::Command(_) => unreachable!("the generator encodes custom commands"),
     }
 }
 
@@ -69,6 +65,10 @@ fn encode_argument(out: &mut Vec<u8>, argument: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+pub(super) fn encode_select(out: &mut Vec<u8>, database: u16) {
+    encode_command(out, &[b"SELECT", itoa::Buffer::new().format(database).as_bytes()]);
+}
+
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
     let mut digits = itoa::Buffer::new();
     encode_command(out, &[b"WAIT", digits.format(replicas).as_bytes(), WAIT_TIMEOUT_MILLIS]);
@@ -85,13 +85,14 @@ mod tests {
             key_index: 1,
             key: b"k",
             value: b"v",
-            recorded: &[],
+            encoded: &[],
+            command_count: 1,
+            database: None,
             rows: &rows,
             time_to_live,
         };
-        let commands = [CustomCommand::parse("push=LPUSH {key} {value}").unwrap()];
         let mut out = Vec::new();
-        encode(&mut out, &request, &commands);
+        encode(&mut out, &request);
         let text = String::from_utf8(out).unwrap();
         let arguments: Vec<&str> =
             text.split("\r\n").filter(|it| !it.starts_with(['*', '$'])).collect();
@@ -120,7 +121,6 @@ mod tests {
             (Operation::Exists, "EXISTS k"),
             (Operation::Increment, "INCR k"),
             (Operation::Append, "APPEND k v"),
-            (Operation::Command(0), "LPUSH k v"),
         ] {
             assert_eq!(encode_as_text(operation, None), expected);
         }

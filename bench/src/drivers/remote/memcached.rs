@@ -149,7 +149,9 @@ mod tests {
             key_index: 1,
             key: b"k",
             value: b"abc",
-            recorded: &[],
+            encoded: &[],
+            command_count: 1,
+            database: None,
             rows: &[],
             time_to_live: Some(Duration::from_millis(1500)),
         };

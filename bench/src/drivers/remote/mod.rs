@@ -11,6 +11,7 @@ mod memcached;
 mod probe;
 mod profile;
 mod queues;
+mod support;
 mod tls;
 
 use std::cell::RefCell;
@@ -21,11 +22,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use address::{Address, Protocol};
+use address::Address;
 use connection::Connection;
 use driver::{Driver, Limit, Plan, ThreadResult};
 use probe::Probe;
 use queues::Queues;
+use support::{check_supported, prepare_servers};
 
 use super::{
     GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Measurement, Preparation, ServerUsage,
@@ -39,13 +41,14 @@ use crate::proc::{CpuUsage, ProcessSet, online_cpus, raise_open_file_limit};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::Timeline;
-use crate::workload::{Generator, Operation, Partition, Queue, Workload};
+use crate::workload::{Collection, Generator, Partition, Queue, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use profile::WorkloadProfile;
 
-/// Pipeline depth of the load phase.
+/// Pipeline depth of the load phase. It is lower if a batch of collections would be too large.
 const LOADING_PIPELINE: usize = 64;
+const LOADING_BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Interval at which the main thread checks whether the load threads have finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -167,20 +170,23 @@ impl RemoteTarget {
         let phase = Phase {
             warmup: Duration::ZERO,
             duration: None,
-            goal: Goal::Loading(self.workload.key_count),
+            goal: Goal::Loading(self.workload.load_count()),
             is_cancelled: interrupt::flag(),
             await_start: &|| Ok(()),
         };
+        let request_bytes = self.workload.collections.iter().map(Collection::request_bytes_max);
+        let pipeline = LOADING_BATCH_BYTES_MAX / request_bytes.fold(1, usize::max);
+        let pipeline = pipeline.clamp(1, LOADING_PIPELINE);
         let result = self.run_threads(phase, |thread, _| {
             let keys = self.workload.load_range(thread as u64, thread_count);
             let limit = Limit::Requests(keys.end - keys.start);
             let requests = self.workload.load_requests(keys);
-            ThreadLoad { requests, schedule: None, limit, pipeline: LOADING_PIPELINE }
+            ThreadLoad { requests, schedule: None, limit, pipeline }
         })?;
         if let Some(failure) = result.failure {
             return Err(failure);
         }
-        let (keys, errors) = (self.workload.key_count, result.recorder.errors);
+        let (keys, errors) = (self.workload.load_count(), result.recorder.errors);
         if result.recorder.completed < keys {
             return Err(TargetError::Loading {
                 target: self.address.name(),
@@ -273,7 +279,6 @@ impl RemoteTarget {
             let deadline = phase.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
-                commands: self.workload.commands.clone(),
                 queue: self.workload.queue(),
                 connections,
                 pipeline,
@@ -420,6 +425,7 @@ impl PhaseResult {
 
 impl Target for RemoteTarget {
     fn prepare(&mut self) -> Result<Preparation, TargetError> {
+        prepare_servers(&self.address, &self.workload)?;
         let needs_keys = self.options.load && self.workload.queue().is_none();
         let loading = if needs_keys { Some(self.load()?) } else { None };
         let idle_count = self.options.idle_connections;
@@ -462,27 +468,6 @@ impl Target for RemoteTarget {
             latency_stride: 1,
         })
     }
-}
-
-fn check_supported(address: &Address, workload: &Workload) -> Result<(), TargetError> {
-    let unsupported =
-        |reason: String| Err(TargetError::Unsupported { target: address.name(), reason });
-    if address.routes_by_slot() && workload.mix.contains(Operation::Scan) {
-        return unsupported("the keys of a scan span several slots".to_owned());
-    }
-    if address.wait_replicas.is_some() && !workload.commands.is_empty() {
-        return unsupported("wait= cannot determine which custom commands are writes".to_owned());
-    }
-    if address.protocol == Protocol::Resp {
-        return Ok(());
-    }
-    if let Some(reason) = workload.mix.operations().find_map(memcached::unsupported_reason) {
-        return unsupported(reason.to_owned());
-    }
-    if workload.key_sizes.max() > memcached::KEY_BYTES_MAX {
-        return unsupported(format!("the maximum key size is {} B", memcached::KEY_BYTES_MAX));
-    }
-    Ok(())
 }
 
 /// Returns the CPUs to which no thread of `server` is pinned. The set is empty if the server is

@@ -4,7 +4,8 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
 use gridkv_core::commands::rdb::{Commands, Entries, Value};
 
-use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, clamped_len};
+use super::builder::{Builder, clamped_len};
+use super::{BYTES_MAX, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX};
 use crate::workload::Operation;
 
 /// Number of leading bytes from which the format is detected.
@@ -19,6 +20,7 @@ pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()>
     let after_time = head.iter().position(|it| !b"0123456789.OK\r\n".contains(it));
     let is_monitor = after_time.is_some_and(|at| at > 0 && head[at..].starts_with(b" ["));
     let input = BufReader::new(head.as_slice().chain(file));
+    builder.database = 0;
     if has_prefix("REDIS0") || has_prefix("VALKEY0") {
         read_rdb(input, builder)
     } else if has_prefix("*") || has_prefix("#TS:") {
@@ -34,6 +36,14 @@ fn invalid(line: u64, reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("line {line}: {reason}"))
 }
 
+fn parse_database(digits: &[u8]) -> Option<u16> {
+    str::from_utf8(digits).ok()?.parse().ok()
+}
+
+fn invalid_database() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "a database number must be from 0 to 65535")
+}
+
 fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut entries = Entries::new(input)?;
     while builder.has_capacity() {
@@ -41,6 +51,7 @@ fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
             // If the dump is the preamble of an append-only file, commands follow.
             return read_aof(entries.into_inner(), builder);
         };
+        builder.database = entry.database.try_into().map_err(|_| invalid_database())?;
         match entry.value {
             Value::String(value) => {
                 builder.intern_key(&entry.key, Some(clamped_len(&value)), true);
@@ -56,11 +67,17 @@ fn read_rdb(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
 }
 
 fn read_aof(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
+    builder.database = 0;
     for arguments in Commands::new(input) {
         match arguments {
             _ if !builder.has_capacity() => break,
             Ok(arguments) => {
-                builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                if let [name, number] = &arguments[..]
+                    && name.eq_ignore_ascii_case(b"select")
+                {
+                    builder.database = parse_database(number).ok_or_else(invalid_database)?;
+                }
+                builder.add_command(b"", &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
             }
             // The file of a running server may end in the middle of a command.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
@@ -84,16 +101,25 @@ fn read_monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()
         if line.is_empty() || line == b"OK" {
             continue;
         }
-        let start = line.windows(3).position(|it| it == b"] \"");
-        let parsed = start.and_then(|at| Some((&line[..at], unquote(&line[at + 2..])?)));
-        let (client, arguments) =
-            parsed.ok_or_else(|| invalid(number, "invalid MONITOR output"))?;
+        let (database, client, arguments) =
+            parse_monitor_line(line).ok_or_else(|| invalid(number, "invalid MONITOR output"))?;
         // Skip commands issued by a script, because replaying the script issues them again.
-        if !client.ends_with(b" lua") {
-            builder.add_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        if client != b"lua" {
+            builder.database = database;
+            builder.add_command(client, &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
     }
     Ok(())
+}
+
+/// The database, the client and the arguments of a command.
+type MonitorLine<'a> = (u16, &'a [u8], Vec<Vec<u8>>);
+
+fn parse_monitor_line(line: &[u8]) -> Option<MonitorLine<'_>> {
+    let end = line.windows(3).position(|it| it == b"] \"")?;
+    let mut words = line[..end].splitn(3, |it| *it == b' ').skip(1);
+    let database = parse_database(words.next()?.strip_prefix(b"[")?)?;
+    Some((database, words.next()?, unquote(&line[end + 2..])?))
 }
 
 /// Parses double-quoted arguments with C escapes.

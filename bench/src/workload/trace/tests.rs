@@ -1,6 +1,7 @@
 use std::io::Write as _;
 
 use gridkv_core::commands::rdb::{Value, Writer};
+use gridkv_core::resp::encode_command;
 
 use crate::options::parse_measure;
 use crate::workload::{Generator, Partition, Workload};
@@ -17,13 +18,15 @@ fn workload(file: &[u8], options: &str) -> Result<Workload, String> {
 fn format_requests(workload: &Workload, mut generator: Generator, count: u64) -> Vec<String> {
     let words = |_| {
         let request = generator.next_request();
-        let recorded = request.recorded.escape_ascii().to_string();
-        let words: Vec<&str> = recorded.split("\\r\\n").skip(2).step_by(2).collect();
+        let recorded = request.encoded.escape_ascii().to_string();
+        let is_argument = |it: &&str| !it.is_empty() && !it.starts_with(['*', '$']);
+        let words: Vec<&str> = recorded.split("\\r\\n").filter(is_argument).collect();
+        let database = request.database.map(|it| format!("[{it}] ")).unwrap_or_default();
         let (name, key) = (workload.operation_name(request.operation), request.key.escape_ascii());
         if words.is_empty() {
-            format!("{name} {key} {}", request.value.len())
+            format!("{database}{name} {key} {}", request.value.len())
         } else {
-            words.join(" ")
+            database + &words.join(" ")
         }
     };
     (0..count).map(words).collect()
@@ -56,7 +59,37 @@ fn monitor_output_is_replayed_cyclically() {
     let expected = [set, "GET count", "EVAL s 1 h", "INCR count", "MGET b c", set];
     assert_eq!(requests(&workload, 6), expected);
     assert_eq!(loaded(&workload), ["set b 64", "set c 64"], "only preexisting strings are loaded");
-    assert!(workload.origin.unwrap().ends_with("skipped: 1 flushall, 1 select"));
+    assert!(workload.origin.unwrap().ends_with("skipped: 1 flushall"));
+    assert!(workload.caveats.is_empty());
+}
+
+#[test]
+fn monitor_output_keeps_databases_and_transactions() {
+    let file = r#"1.0 [1 a:1] "MULTI"
+1.1 [0 a:2] "GET" "k"
+1.2 [1 a:1] "GET" "k"
+1.3 [2 a:1] "SELECT" "2"
+1.4 [2 a:1] "DEL" "k"
+1.5 [2 a:1] "EXEC"
+1.6 [0 a:2] "MULTI"
+1.7 [0 a:2] "DEL" "discarded"
+1.8 [0 a:2] "DISCARD"
+1.9 [0 a:2] "BLPOP" "list" "0"
+"#;
+    let workload = workload(file.as_bytes(), "").unwrap();
+    let transaction = "[1] MULTI GET k SELECT 2 DEL k SELECT 1 EXEC";
+    assert_eq!(requests(&workload, 3), ["[0] GET k", transaction, "[0] GET k"]);
+    assert_eq!(loaded(&workload), ["[0] set k 64", "[1] set k 64"]);
+    assert_eq!(workload.caveats, ["1 recorded requests or keys were skipped"]);
+}
+
+#[test]
+fn append_only_file_keeps_databases_and_transactions() {
+    let mut file = Vec::new();
+    for line in ["MULTI", "SELECT 3", "DEL a", "EXEC", "DEL b"] {
+        encode_command(&mut file, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    assert_eq!(requests(&workload(&file, "").unwrap(), 2), ["[3] MULTI DEL a EXEC", "[3] DEL b"]);
 }
 
 #[test]
@@ -99,6 +132,7 @@ fn unusable_file_is_refused_with_its_line() {
         ("", "", "the files contain nothing to replay"),
         ("1.0 [0 a:1] \"AUTH\" \"x\"\n", "", "skipped: 1 auth"),
         ("1.0 [0 a:1] \"GET\" \"a\"\n1.1 [0 a:1] \"GET\n", "", "line 2: invalid MONITOR output"),
+        ("1.0 [0 a:1] \"MULTI\"\n1.1 [0 a:1] \"DEL\" \"a\"\n", "", "1 multi without exec"),
         ("key,size\na,1e99\n", "", "line 2: the size must be a number"),
         ("op,key\nget\n", "", "line 2: a column is missing"),
         ("*x\r\n", "", "expected the start of a command"),

@@ -20,28 +20,29 @@
 
 mod reconnect;
 mod redirect;
+mod replies;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use gridkv_core::resp::ReplyKind;
 use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 
 use self::reconnect::RetryState;
+use self::replies::Completion;
 use super::address::Address;
 use super::connection::{Connection, InFlight, ReadResult, Stage};
 use super::lanes::Lanes;
 use crate::drivers::{TargetError, ThreadTime, thread_cpu_time};
-use crate::jobs::{JobEvent, JobHistory};
+use crate::jobs::JobHistory;
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
-use crate::record::{Recorder, RequestOutcome, Sample};
-use crate::workload::{CustomCommand, Generator, Operation, Queue};
+use crate::record::Recorder;
+use crate::workload::{Generator, Queue};
 
 /// How long after the end of the run an open loop keeps sending overdue requests.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -72,7 +73,6 @@ pub(super) enum Limit {
 /// The work of one thread.
 pub(super) struct Plan {
     pub(super) address: Arc<Address>,
-    pub(super) commands: Vec<CustomCommand>,
     pub(super) queue: Option<&'static Queue>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,
@@ -97,16 +97,6 @@ pub(super) struct ThreadResult {
     /// The time of the last reply to a measured request, or of the failure.
     pub(super) finished_at: Instant,
     pub(super) time: ThreadTime,
-}
-
-/// The attributes shared by requests that complete together, as in a pipeline. Recording such
-/// requests as a group is cheaper.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Completion {
-    started_at: Instant,
-    sent_at: Instant,
-    operation: Operation,
-    outcome: RequestOutcome,
 }
 
 pub(super) struct Driver<'a> {
@@ -288,7 +278,7 @@ impl<'a> Driver<'a> {
                     let generator = &mut self.plan.requests;
                     let queued = self.lanes.dequeue(lane);
                     let spec = queued.map_or_else(|| generator.next_spec(), |(spec, _)| spec);
-                    connection.push(InFlight::new(spec, now, now), generator, &self.plan.commands);
+                    connection.push(InFlight::new(spec, now, now), generator);
                 }
                 self.in_flight_count += batch_size;
                 let start = Instant::now();
@@ -365,7 +355,7 @@ impl<'a> Driver<'a> {
         if connection.is_flushed() {
             self.unflushed.push(index);
         }
-        connection.push(request, &mut self.plan.requests, &self.plan.commands);
+        connection.push(request, &mut self.plan.requests);
     }
 
     fn flush_pushed(&mut self) -> Result<(), TargetError> {
@@ -460,101 +450,6 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn process_replies(&mut self, index: usize) -> Result<(), TargetError> {
-        let now = Instant::now();
-        loop {
-            let connection = &mut self.plan.connections[index];
-            let reply = match connection.next_reply() {
-                Ok(Some(reply)) => reply,
-                Ok(None) => break,
-                Err(error) => return Err(self.protocol_error(error)),
-            };
-            let outcome = match reply.kind {
-                ReplyKind::Push => continue,
-                ReplyKind::Value => RequestOutcome::Success,
-                ReplyKind::Null => RequestOutcome::Miss,
-                ReplyKind::Error => RequestOutcome::Error,
-            };
-            let Some(request) = connection.in_flight.pop_front() else {
-                let cause = format!("unsolicited reply: {}", connection.reply_text(reply));
-                return Err(self.protocol_error(cause));
-            };
-            if !connection.has_replied {
-                connection.has_replied = true;
-                self.retry_states[index] = RetryState::default();
-            }
-            if outcome == RequestOutcome::Error {
-                let text = connection.reply_text(reply);
-                if request.stage == Stage::Handshake {
-                    return Err(TargetError::Refused { target: self.plan.address.name(), text });
-                }
-                if self.follow_redirect(index, request, &text)? {
-                    continue;
-                }
-                self.recorder.errors.first_error_reply.get_or_insert(text);
-            } else if let Some(kind) = self.plan.queue
-                && request.stage == Stage::Single
-            {
-                let ((queue, job), time) = (request.spec.queue_and_job(), request.sent_at..now);
-                if request.spec.operation == Queue::PUSH {
-                    self.jobs.pushes.push(JobEvent { job, queue, time });
-                } else if let Some(job) = connection.reply_job(reply) {
-                    self.jobs.deliveries.push(JobEvent { job: job.number, queue, time });
-                    connection.push_acknowledgement(request, kind, &job);
-                    continue;
-                }
-            }
-            self.on_reply(index, request, outcome, now);
-        }
-        self.record_completed(now);
-        self.progress_at = now;
-        self.push_deferred(index);
-        self.mark_ready(index);
-        self.flush_pushed()?;
-        // Acknowledgements of jobs may remain, or output of the TLS session.
-        if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
-    }
-
-    #[inline]
-    fn on_reply(&mut self, index: usize, request: InFlight, outcome: RequestOutcome, now: Instant) {
-        match request.stage {
-            Stage::Handshake | Stage::Asking => {}
-            Stage::Read if outcome != RequestOutcome::Error => {
-                self.push(index, InFlight { stage: Stage::Write, ..request });
-            }
-            Stage::Single | Stage::Read | Stage::Write => self.complete(&request, outcome, now),
-        }
-    }
-
-    #[inline]
-    fn complete(&mut self, request: &InFlight, outcome: RequestOutcome, now: Instant) {
-        let InFlight { started_at, sent_at, .. } = *request;
-        let completion =
-            Completion { started_at, sent_at, operation: request.spec.operation, outcome };
-        self.in_flight_count -= 1;
-        match &mut self.pending_group {
-            Some((earlier, count)) if *earlier == completion => *count += 1,
-            _ => {
-                self.record_completed(now);
-                self.pending_group = Some((completion, 1));
-            }
-        }
-    }
-
-    /// Records the requests that [`Self::complete`] has grouped as completed at `now`.
-    fn record_completed(&mut self, now: Instant) {
-        let Some((completion, count)) = self.pending_group.take() else { return };
-        let Completion { started_at, sent_at, operation, outcome } = completion;
-        let service = self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent_at));
-        let sample =
-            Sample { ended_at: now, response: now.saturating_duration_since(started_at), service };
-        if started_at < self.plan.measure_at {
-            return self.recorder.record_completions(sample, outcome, count);
-        }
-        self.recorder.record_samples(operation, sample, outcome, count);
-        self.finished_at = now;
-    }
-
     /// Adds a connection to the ready queue if it can take more requests.
     fn mark_ready(&mut self, index: usize) {
         let is_server_ready = self.is_server_ready(index);
@@ -567,20 +462,6 @@ impl<'a> Driver<'a> {
             connection.is_ready = true;
             self.lanes.ready(connection.endpoint).push_back(index);
         }
-    }
-
-    fn protocol_error(&self, cause: String) -> TargetError {
-        TargetError::Protocol { target: self.plan.address.name(), cause }
-    }
-
-    /// Records the in-flight requests of a connection as unanswered.
-    fn abandon_requests(&mut self, index: usize, now: Instant) {
-        let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
-        let deferred = std::mem::take(&mut self.plan.connections[index].deferred);
-        for request in in_flight.iter().chain(&deferred).filter(|it| it.is_workload()) {
-            self.complete(request, RequestOutcome::Unanswered, now);
-        }
-        self.record_completed(now);
     }
 
     /// Registers the new connection `index` with epoll.

@@ -1,8 +1,10 @@
 //! Tests of the remote driver, and the helpers that they share.
 
+mod applications;
 mod clusters;
 mod protocols;
 mod queues;
+mod servers;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,8 +13,10 @@ use std::sync::atomic::AtomicU64;
 
 use gridkv_core::resp::{Arguments, Limits, Parser, Step};
 
+use self::servers::{Server, on_both_servers, run};
 use super::*;
 use crate::options::parse_measure;
+use crate::workload::Operation;
 
 /// Chooses the reaction to a request from its sequence number (starting at 1) and command name.
 type Handler = dyn Fn(u64, &[u8]) -> Reaction + Send + Sync;
