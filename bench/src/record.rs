@@ -277,6 +277,10 @@ pub struct Recorder {
     pub completed: u64,
     /// Number of reads that found no key.
     pub missing: u64,
+    /// Number of [`Operation::Get`] requests that found their key.
+    hit_count: u64,
+    /// Number of [`Operation::Get`] requests that did not.
+    miss_count: u64,
     /// The error counts.
     pub errors: ErrorCounts,
     /// The result of a queue workload, which is set after the threads have been merged.
@@ -308,6 +312,12 @@ impl Recorder {
     pub fn replies(&self) -> ReplyCounts {
         let all = ReplyCounts { completed: self.completed, refused: self.errors.error_replies };
         self.replies.unwrap_or(all)
+    }
+
+    /// Returns the fraction of the successful gets that found their key, if any was recorded.
+    pub fn hit_rate(&self) -> Option<f64> {
+        let count = self.hit_count + self.miss_count;
+        (count > 0).then(|| self.hit_count as f64 / count as f64)
     }
 
     /// Counts `count` completions without adding to the latency histograms. Call it directly for
@@ -348,6 +358,11 @@ impl Recorder {
     ) {
         self.latencies_mut(operation.index()).record_n(latency, count);
         let count = u64::from(count);
+        match (operation, outcome) {
+            (Operation::Get, RequestOutcome::Success) => self.hit_count += count,
+            (Operation::Get, RequestOutcome::Miss) => self.miss_count += count,
+            _ => {}
+        }
         match outcome {
             RequestOutcome::Success => self.completed += count,
             RequestOutcome::Miss => {
@@ -432,6 +447,8 @@ impl Recorder {
         self.send_delays.merge(&other.send_delays);
         self.completed += other.completed;
         self.missing += other.missing;
+        self.hit_count += other.hit_count;
+        self.miss_count += other.miss_count;
         self.errors.merge(&other.errors);
     }
 

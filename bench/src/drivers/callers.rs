@@ -14,7 +14,7 @@ use crate::proc::{CpuUsage, ProcessSet, thread_cpu_wait};
 use crate::progress::{Goal, Progress};
 use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::timeline::{Timeline, TimelineWriter};
-use crate::workload::{Generator, Operation, Partition, Workload};
+use crate::workload::{Generator, Operation, Partition, RequestSpec, Workload};
 
 /// Interval at which the main thread checks whether the callers have finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,6 +34,7 @@ pub struct OwnedRequest {
     pub time_to_live: Option<Duration>,
     /// The intended start time.
     started_at: Instant,
+    spec: RequestSpec,
 }
 
 /// A per-thread client of a store.
@@ -139,6 +140,7 @@ fn run_callers(
 struct Caller {
     client: Box<dyn StoreClient>,
     generator: Generator,
+    sets_on_miss: bool,
     /// `None` for a closed loop.
     schedule: Option<Schedule>,
     pipeline: usize,
@@ -172,6 +174,7 @@ impl Caller {
         Self {
             client,
             generator: workload.requests(part),
+            sets_on_miss: workload.sets_on_miss,
             schedule: options.pace().schedule(start, share, workload.schedule_seed()),
             pipeline: options.pipeline,
             measure_at,
@@ -190,23 +193,7 @@ impl Caller {
         {
             // In an open loop, the actual start is the time of this call, which is later than the
             // intended start.
-            let results = self.client.execute(&mut self.batch);
-            now = Instant::now();
-            for (request, result) in self.batch.drain(..).zip(results) {
-                let sample = Sample {
-                    ended_at: now,
-                    response: now - request.started_at,
-                    service: self.schedule.as_ref().map(|_| now - called_at),
-                };
-                match result {
-                    _ if request.started_at < self.measure_at => {
-                        let outcome = result.unwrap_or(RequestOutcome::Error);
-                        self.recorder.record_completions(sample, outcome, 1);
-                    }
-                    Ok(result) => self.recorder.record_sample(request.operation, sample, result),
-                    Err(error) => self.recorder.record_error(request.operation, sample, &error),
-                }
-            }
+            now = self.call(called_at);
         }
         self.record_unsent(now);
         self.recorder.flush();
@@ -216,6 +203,53 @@ impl Caller {
             wall: now - start,
         };
         ThreadResult { recorder: self.recorder, finished_at: now, time }
+    }
+
+    /// Executes the batch, and then the writes of the keys that it missed. Returns the end time.
+    fn call(&mut self, called_at: Instant) -> Instant {
+        let mut batch = std::mem::take(&mut self.batch);
+        let results = self.client.execute(&mut batch);
+        let (mut now, mut writes) = (Instant::now(), Vec::new());
+        for (request, result) in batch.drain(..).zip(results) {
+            let is_read = request.operation == Operation::Get;
+            if self.sets_on_miss && is_read && result == Ok(RequestOutcome::Miss) {
+                writes.push(build(
+                    &mut self.generator,
+                    request.spec.to_write(),
+                    request.started_at,
+                ));
+            } else {
+                self.record(request.operation, [request.started_at, called_at, now], result);
+            }
+        }
+        self.batch = batch;
+        if !writes.is_empty() {
+            let results = self.client.execute(&mut writes);
+            now = Instant::now();
+            for (write, result) in writes.iter().zip(results) {
+                let result = result.and(Ok(RequestOutcome::Miss));
+                self.record(Operation::Get, [write.started_at, called_at, now], result);
+            }
+        }
+        now
+    }
+
+    fn record(
+        &mut self,
+        operation: Operation,
+        [started_at, called_at, ended_at]: [Instant; 3],
+        result: Result<RequestOutcome, String>,
+    ) {
+        let service = self.schedule.as_ref().map(|_| ended_at - called_at);
+        let sample = Sample { ended_at, response: ended_at - started_at, service };
+        match result {
+            _ if started_at < self.measure_at => {
+                let outcome = result.unwrap_or(RequestOutcome::Error);
+                self.recorder.record_completions(sample, outcome, 1);
+            }
+            Ok(outcome) => self.recorder.record_sample(operation, sample, outcome),
+            Err(error) => self.recorder.record_error(operation, sample, &error),
+        }
     }
 
     /// Generates the requests of the next call. Returns the call's start time, or `None` at the end
@@ -271,7 +305,12 @@ impl Caller {
 }
 
 fn next_request(generator: &mut Generator, started_at: Instant) -> OwnedRequest {
-    let request = generator.next_request();
+    let spec = generator.next_spec();
+    build(generator, spec, started_at)
+}
+
+fn build(generator: &mut Generator, spec: RequestSpec, started_at: Instant) -> OwnedRequest {
+    let request = generator.build_request(spec);
     OwnedRequest {
         operation: request.operation,
         key: request.key.to_vec(),
@@ -279,5 +318,6 @@ fn next_request(generator: &mut Generator, started_at: Instant) -> OwnedRequest 
         rows: request.rows.to_vec(),
         time_to_live: request.time_to_live,
         started_at,
+        spec,
     }
 }

@@ -202,4 +202,13 @@ mod tests {
         let recorder = measure("-n 100 --keys 100 --reads 1 --warmup 0s").recorder;
         assert_eq!((recorder.completed, recorder.missing), (100, 100));
     }
+
+    #[test]
+    fn set_on_miss_fills_the_cache() {
+        for style in ["blocking", "async", "batch"] {
+            let line = format!("--set-on-miss --keys 20 -n 400 --warmup 0s --calls {style}");
+            let recorder = measure(&line).recorder;
+            assert_eq!((recorder.completed, recorder.hit_rate()), (400, Some(0.95)), "{style}");
+        }
+    }
 }

@@ -65,6 +65,11 @@ impl Target for InCoreTarget {
             let reason = format!("the shard API has no {}", workload.operation_name(operation));
             return Err(TargetError::Unsupported { target: "in-core".to_owned(), reason });
         }
+        if workload.sets_on_miss {
+            let reason = "its requests repeat, which would distort the hit rate: use embedded";
+            let (target, reason) = ("in-core".to_owned(), reason.to_owned());
+            return Err(TargetError::Unsupported { target, reason });
+        }
         self.slot.prepare()
     }
 

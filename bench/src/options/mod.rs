@@ -313,6 +313,7 @@ mod tests {
             value_sizes: Sizes::Uniform(16, 1024),
             is_distinct: true,
             mix: Mix::new(&[(Operation::Get, 95.0), (Operation::Command(0), 5.0)]).unwrap(),
+            sets_on_miss: false,
             commands: vec![CustomCommand::parse("ttl=TTL_{key}").unwrap()],
             collections: Vec::new(),
             distribution: Distribution::Zipfian { theta: 0.9 },
@@ -363,7 +364,7 @@ mod tests {
              --distinct --seed 3",
             "--mix get=3,x=1 --command x=TTL_{key} --value-size lognormal:9:1:99 --distribution \
              hotspot --hot-keys 0.1 --collection 'set keys=3 elements=1:1,9:3 bytes=2-5'",
-            "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms \
+            "--reads 0.3 --set-on-miss -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms \
              --duration 7ms --request-timeout 1s",
         ] {
             let original = parse(line).unwrap().measure;

@@ -52,6 +52,10 @@ pub struct WorkloadOptions {
     /// --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
+    /// Write the key whenever a get finds none, as the user of a cache does, and report the hit
+    /// rate. The latency of a miss includes the write. The default mix is then `get=1`.
+    #[arg(long)]
+    pub set_on_miss: bool,
     /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}` or `pay=MULTI; DECR
     /// {key}; INCR {key2}; EXEC`. Quotes work as in a shell. Placeholders: {key}, {key2} to {key9},
     /// {value}, {rand:MIN-MAX}, {tag} (a constant hash tag), {tag:COUNT} (one of COUNT), {sha:FILE}
@@ -143,7 +147,7 @@ impl WorkloadOptions {
             (Some(mix), ..) => Self::parse_mix(mix, &commands)?,
             (None, Some(reads), _) => Mix::from_read_share(reads),
             (None, None, Some(preset)) => preset.mix.clone(),
-            (None, None, None) => Mix::from_read_share(0.5),
+            (None, None, None) => Mix::from_read_share(if self.set_on_miss { 1.0 } else { 0.5 }),
         };
         let is_foreign = |it| it != Queue::PUSH && it != Queue::POP;
         if queue.is_some() && (mix.operations().any(is_foreign) || !self.custom_commands.is_empty())
@@ -168,6 +172,7 @@ impl WorkloadOptions {
             value_sizes: self.value_size.clone().unwrap_or(Sizes::Fixed(value_bytes)),
             is_distinct: self.distinct,
             mix,
+            sets_on_miss: self.set_on_miss,
             commands,
             collections: self.collections.clone(),
             distribution: match (self.distribution, preset) {
@@ -183,7 +188,11 @@ impl WorkloadOptions {
             origin: self.profile.clone(),
             caveats: Vec::new(),
         };
-        if self.replay.is_empty() { Ok(workload) } else { self.apply_trace(workload) }
+        let workload = if self.replay.is_empty() { workload } else { self.apply_trace(workload)? };
+        if self.set_on_miss && !workload.mix.contains(Operation::Get) {
+            return Err("--set-on-miss needs the operation get in the mix".to_owned());
+        }
+        Ok(workload)
     }
 
     /// Checks that the custom commands, the collections and the mix refer to each other correctly.
@@ -255,14 +264,10 @@ impl WorkloadOptions {
         let commands =
             self.custom_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
         let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
-        let distinct = self.distinct.then(|| "--distinct".to_owned());
+        let flags = [(self.distinct, "--distinct"), (self.set_on_miss, "--set-on-miss")];
+        let flags = flags.into_iter().filter(|it| it.0).map(|it| it.1.to_owned());
         let collections = self.collections.iter().map(|it| format!("--collection={it}"));
-        long_options(options)
-            .chain(commands)
-            .chain(collections)
-            .chain(files)
-            .chain(distinct)
-            .collect()
+        long_options(options).chain(commands).chain(collections).chain(files).chain(flags).collect()
     }
 
     fn build_distribution(&self, name: DistributionName) -> Distribution {

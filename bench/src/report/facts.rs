@@ -60,6 +60,7 @@ fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String
     let distinct = if workload.distinct { "distinct " } else { "" };
     let parts = [
         Some(name + &workload.mix.iter().map(share).collect::<Vec<_>>().join(", ")),
+        workload.set_on_miss.then(|| "set on miss".to_owned()),
         workload.scan_rows.map(|(min, max)| format!("scans of {min} to {max} rows")),
         (!workload.collections.is_empty()).then(|| workload.collections.join("; ")),
         (!workload.is_replayed).then(|| match workload.keys {

@@ -122,6 +122,8 @@ pub struct WorkloadReport {
     pub distinct: bool,
     /// The operations; their shares add up to 1.
     pub mix: Vec<OperationShare>,
+    /// True if a get that finds no key then writes it.
+    pub set_on_miss: bool,
     /// The distribution of requests over keys.
     pub distribution: String,
     /// The minimum and maximum rows per scan, if the mix includes scans.
@@ -167,6 +169,7 @@ impl WorkloadReport {
             collections: workload.collections.iter().map(ToString::to_string).collect(),
             distinct: workload.is_distinct,
             mix: mix.collect(),
+            set_on_miss: workload.sets_on_miss,
             distribution: workload.distribution.to_string(),
             scan_rows: workload.mix.contains(Operation::Scan).then_some(workload.scan_rows),
             ttl_seconds: workload.time_to_live.map(seconds),
@@ -271,6 +274,8 @@ pub struct RunMetrics {
     pub errors: ErrorCounts,
     /// Number of reads that found no key.
     pub missing_keys: u64,
+    /// The fraction of the gets that found their key. Not measured for `in-core`.
+    pub hit_rate: Option<f64>,
     /// The result of a queue workload.
     pub jobs: Option<JobCounts>,
     /// Latency of all requests. In an open loop this is the response time, from the intended start.
@@ -364,6 +369,7 @@ impl RunMetrics {
             noisy_neighbor: None,
             errors: recorder.errors.clone(),
             missing_keys: recorder.missing,
+            hit_rate: recorder.hit_rate(),
             jobs: recorder.jobs,
             latency: all.summary(),
             latency_service: recorder.service.as_ref().and_then(|it| it.summary()),

@@ -248,6 +248,7 @@ fn row_findings(setup: &Setup, row: &Row) -> Vec<Finding> {
         }
         findings.extend(placement_findings(setup, run));
         match run.jobs {
+            None if setup.workload.set_on_miss => {}
             None => findings.extend(miss_finding(setup, row, run)),
             Some(jobs) if jobs.lost + jobs.duplicated + jobs.reordered > 0 => {
                 let text = "Jobs were lost, duplicated or reordered.";

@@ -248,6 +248,17 @@ fn run_begins_with_rate_and_errors() {
 }
 
 #[test]
+fn cache_workload_states_its_hit_rate() {
+    let mut report = compare_report(&[1.0; 2]);
+    report.setup.workload.set_on_miss = true;
+    report.comparison.a.runs[0].hit_rate = Some(0.5);
+    report.comparison.a.runs[0].missing_keys = 40;
+    let expected = "The hit rate was 75 % for GridKV, 100 % for Valkey.";
+    assert_eq!(report.page().summary.last().unwrap(), expected);
+    assert_eq!(warnings(&report), []);
+}
+
+#[test]
 fn response_and_service_times_are_both_shown() {
     let mut report = run_report();
     assert!(!render_text(&report).contains("response"));

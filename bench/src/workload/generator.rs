@@ -42,6 +42,12 @@ impl RequestSpec {
         time_to_live: None,
     };
 
+    /// Returns the write that follows this read in a read-modify-write, or after a miss.
+    #[inline]
+    pub(crate) fn to_write(self) -> Self {
+        Self { operation: Operation::Set, step: None, ..self }
+    }
+
     /// Returns the index of the queue, and the number of the job if this is a [`Queue::PUSH`].
     pub(crate) fn queue_and_job(&self) -> (u64, u64) {
         (self.key_index, self.value_id.seed)
@@ -90,6 +96,7 @@ enum KeySource {
 pub struct Generator {
     keys: KeySource,
     mix: Mix,
+    sets_on_miss: bool,
     value_sizes: Sizes,
     scan_rows: (u32, u32),
     time_to_live: Option<(Duration, Duration)>,
@@ -175,6 +182,7 @@ impl Generator {
         Self {
             keys,
             mix,
+            sets_on_miss: workload.sets_on_miss,
             value_sizes: workload.value_sizes.clone(),
             scan_rows: workload.scan_rows,
             time_to_live: workload.time_to_live,
@@ -218,7 +226,8 @@ impl Generator {
         }
         let row_count =
             if operation == Operation::Scan { self.draw_row_count(key_index) } else { 0 };
-        let value_id = if operation.carries_value() {
+        let may_write = self.sets_on_miss && operation == Operation::Get;
+        let value_id = if operation.carries_value() || may_write {
             // Sizes are bounded far below 4 GiB, so the cast is lossless.
             let len = recorded_len.unwrap_or_else(|| self.value_sizes.draw(&mut self.rng) as u32);
             let seed = if self.queue.is_some() { self.next_job() } else { self.rng.u64(..) };
@@ -255,7 +264,7 @@ impl Generator {
             Some((trace, step)) => trace.commands_of(step),
             None => (&[][..], 1),
         };
-        let has_value = value_id.len > 0 && generated_count == 0;
+        let has_value = value_id.len > 0 && generated_count == 0 && operation != Operation::Get;
         let value = if has_value { self.values.bytes(value_id) } else { &[] };
         let rows = &self.rows[..row_count];
         Request {

@@ -49,6 +49,8 @@ pub struct Workload {
     pub is_distinct: bool,
     /// The operation mix.
     pub mix: Mix,
+    /// True if a [`Operation::Get`] that finds no key then writes it, as the user of a cache does.
+    pub sets_on_miss: bool,
     /// The user-defined commands.
     pub commands: Vec<CustomCommand>,
     /// The collections, at most one per type.

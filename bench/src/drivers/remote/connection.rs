@@ -18,7 +18,7 @@ use rustix::net::sockopt;
 use socket2::{Socket, Type};
 
 use super::address::{Address, Endpoint, Protocol};
-use super::encode::{encode, encode_select, encode_set, encode_wait};
+use super::encode::{encode, encode_select, encode_wait};
 use super::memcached;
 use super::tls::Stream;
 use crate::workload::{Generator, Job, Operation, Queue, RequestSpec};
@@ -39,7 +39,7 @@ pub(super) enum Stage {
     Single,
     /// The read of a read-modify-write.
     Read,
-    /// The write of a read-modify-write, or the acknowledgement of a job.
+    /// The write of a read-modify-write or after a miss, or the acknowledgement of a job.
     Write,
 }
 
@@ -220,8 +220,8 @@ impl Connection {
     /// Appends a request, to be sent by [`Connection::flush`].
     #[inline(always)]
     pub(super) fn push(&mut self, mut entry: InFlight, generator: &mut Generator) {
-        let (request, out) = (generator.build_request(entry.spec), &mut self.output);
-        let (key, value, time_to_live) = (request.key, request.value, request.time_to_live);
+        let spec = if entry.stage == Stage::Write { entry.spec.to_write() } else { entry.spec };
+        let (request, out) = (generator.build_request(spec), &mut self.output);
         entry.leading_reply_count = if entry.is_workload() { request.command_count - 1 } else { 0 };
         entry.is_compound = entry.leading_reply_count > 0;
         if let Some(database) = request.database
@@ -233,10 +233,6 @@ impl Connection {
         }
         match (self.address.protocol, entry.stage) {
             (_, Stage::Asking) => out.extend_from_slice(b"*1\r\n$6\r\nASKING\r\n"),
-            (Protocol::Resp, Stage::Write) => encode_set(out, key, value, time_to_live),
-            (Protocol::Memcached, Stage::Write) => {
-                memcached::encode_store(out, b"set ", key, value, time_to_live);
-            }
             (Protocol::Resp, _) => encode(out, &request),
             (Protocol::Memcached, _) => memcached::encode(out, &request),
         }

@@ -35,12 +35,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
 }
 
 #[inline]
-pub(super) fn encode_set(
-    out: &mut Vec<u8>,
-    key: &[u8],
-    value: &[u8],
-    time_to_live: Option<Duration>,
-) {
+fn encode_set(out: &mut Vec<u8>, key: &[u8], value: &[u8], time_to_live: Option<Duration>) {
     let Some(time) = time_to_live else {
         out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n");
         encode_argument(out, key);

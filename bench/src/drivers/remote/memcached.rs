@@ -47,7 +47,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
 }
 
 /// Appends a command that carries a value.
-pub(super) fn encode_store(
+fn encode_store(
     out: &mut Vec<u8>,
     verb: &[u8],
     key: &[u8],

@@ -279,6 +279,7 @@ impl RemoteTarget {
             let deadline = phase.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
+                sets_on_miss: self.workload.sets_on_miss,
                 queue: self.workload.queue(),
                 connections,
                 pipeline,

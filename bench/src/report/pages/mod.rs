@@ -18,6 +18,7 @@ pub(super) mod tune;
 mod tests;
 
 use super::html::{ForestPlot, Page, Plot, Section, Table};
+use super::units::percent;
 use super::{Setup, facts, notes, tables};
 use crate::rounds::Row;
 use crate::statistics::Ratio;
@@ -79,6 +80,20 @@ impl Page {
         if !shown.is_empty() {
             self.sections.push(Section::Heading(heading.to_owned()));
             self.sections.extend(shown.into_iter().map(Section::Plot));
+        }
+    }
+
+    /// Adds a sentence with the mean hit rate of each row, if the workload is that of a cache.
+    fn add_hit_rates(&mut self, setup: &Setup, rows: &[&Row]) {
+        let describe = |row: &&Row| {
+            let rates: Vec<f64> = row.runs.iter().filter_map(|it| it.hit_rate).collect();
+            let mean = percent(rates.iter().sum::<f64>() / rates.len().max(1) as f64);
+            let name = if rows.len() > 1 { format!(" for {}", row.name) } else { String::new() };
+            (!rates.is_empty()).then(|| mean + &name)
+        };
+        let rates: Vec<String> = rows.iter().filter_map(describe).collect();
+        if setup.workload.set_on_miss && !rates.is_empty() {
+            self.summary.push(format!("The hit rate was {}.", rates.join(", ")));
         }
     }
 

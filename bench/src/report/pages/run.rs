@@ -15,6 +15,7 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     let mut page =
         Page::new(format!("{} under load", row.name), setup, &[], abort_reason.as_deref(), &[row]);
     page.summary = summary(row, metrics);
+    page.add_hit_rates(setup, &[row]);
     page.facts.splice(0..0, facts::cpu_usage(metrics));
     let mut latencies = tables::latencies(metrics);
     if row.runs.len() > 1 {

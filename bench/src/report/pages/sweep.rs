@@ -47,6 +47,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
             page.add_table(points_table(report));
         }
     }
+    page.add_hit_rates(&report.setup, &rows);
     if report.is_sweep()
         && let Some(best) = report.best.first()
     {

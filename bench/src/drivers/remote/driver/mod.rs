@@ -73,6 +73,7 @@ pub(super) enum Limit {
 /// The work of one thread.
 pub(super) struct Plan {
     pub(super) address: Arc<Address>,
+    pub(super) sets_on_miss: bool,
     pub(super) queue: Option<&'static Queue>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,

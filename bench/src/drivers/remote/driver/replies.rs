@@ -54,9 +54,16 @@ impl Driver<'_> {
     #[inline]
     fn on_success(&mut self, index: usize, request: InFlight, reply: ScannedReply, now: Instant) {
         let outcome = RequestOutcome::hit_or_miss(reply.kind != ReplyKind::Null);
+        let is_cached_read = self.plan.sets_on_miss && request.spec.operation == Operation::Get;
         match (request.stage, self.plan.queue) {
             (Stage::Handshake | Stage::Asking, _) => {}
             (Stage::Read, _) => self.push(index, InFlight { stage: Stage::Write, ..request }),
+            (Stage::Single, _) if is_cached_read && outcome == RequestOutcome::Miss => {
+                self.push(index, InFlight { stage: Stage::Write, ..request });
+            }
+            (Stage::Write, _) if is_cached_read => {
+                self.complete(&request, RequestOutcome::Miss, now)
+            }
             (Stage::Single, Some(kind)) => {
                 let ((queue, job), time) = (request.spec.queue_and_job(), request.sent_at..now);
                 let connection = &mut self.plan.connections[index];

@@ -8,6 +8,7 @@ on_both_servers!(
     failed_command_fails_its_request,
     collections_are_loaded_with_their_sizes,
     replay_keeps_databases_transactions_and_scripts,
+    set_on_miss_fills_the_cache,
 );
 
 fn url_selects_the_database(server: &Server) {
@@ -94,6 +95,13 @@ fn replay_keeps_databases_transactions_and_scripts(server: &Server) {
     let unknown = temp_file("1.0 [999 a:1] \"GET\" \"a\"\n");
     let mut target = open_url(&server.url, &format!("--replay {}", unknown.path().display()));
     assert!(target.as_mut().unwrap().prepare().unwrap_err().to_string().contains("SELECT 999"));
+}
+
+fn set_on_miss_fills_the_cache(server: &Server) {
+    let recorder = run(&server.url, "--set-on-miss --keys 20 --value-size 7 -n 400 -c 1").recorder;
+    assert_eq!((recorder.completed, recorder.missing), (400, 20));
+    assert_eq!(recorder.hit_rate(), Some(0.95));
+    assert_eq!(server.integer(0, "STRLEN key:000000000019"), 7);
 }
 
 fn temp_file(text: &str) -> tempfile::NamedTempFile {
