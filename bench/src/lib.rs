@@ -6,7 +6,7 @@
 //! | [`keys`], [`workload`] | request generation, as a pure function of the seed |
 //! | [`pace`] | the intended start time of each request |
 //! | [`record`] | latency histograms and error counts |
-//! | [`jobs`] | lost, duplicated and reordered jobs of queue workloads |
+//! | [`jobs`] | the results of queue workloads |
 //! | [`timeline`], `progress`, `prometheus` | time series, the progress line, live metrics |
 //! | [`drivers`] | drivers for the supported stores |
 //! | [`server`] | starting and stopping server processes |
@@ -75,7 +75,7 @@ use threshold::Basis;
 /// The reason for a non-zero exit status, as a one-line message.
 #[derive(Debug)]
 pub enum ExitError {
-    /// No report was produced, or the report is partial or unreliable.
+    /// No report was produced, the report is partial or unreliable, or jobs were lost.
     Failure(String),
     /// A `--fail-if` condition holds.
     Threshold(String),
@@ -99,7 +99,11 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
     server::orphans::become_subreaper()
         .map_err(|error| format!("cannot become a child subreaper: {error}"))?;
     let basis = if matches!(command, Command::Compare(_)) { Basis::Ratio } else { Basis::Absolute };
-    if let Some((_, output)) = command.options() {
+    if let Some((measure, output)) = command.options() {
+        let on_jobs = output.fail_if.iter().find(|it| it.counts_jobs());
+        if let Some(threshold) = on_jobs.filter(|_| measure.workload.queue().is_none()) {
+            return Err(format!("{threshold}: only a queue workload has jobs").into());
+        }
         output.fail_if.iter().try_for_each(|it| it.check_unit(basis))?;
         serve_metrics(output.prometheus)?;
     }
@@ -152,7 +156,12 @@ fn publish_and_check(
     basis: Basis,
 ) -> Result<(), ExitError> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
-    if let Some(failure) = report.failure() {
+    let lost = report.lost_jobs();
+    if let Some(violation) = output.fail_if.iter().find_map(|it| it.evaluate_lost(lost)) {
+        return Err(ExitError::Threshold(violation));
+    }
+    let loss = (lost > 0).then(|| format!("acknowledged jobs were lost: {lost}"));
+    if let Some(failure) = loss.or_else(|| report.failure()) {
         return Err(ExitError::Failure(failure));
     }
     let metrics = report.threshold_metrics(basis);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::JobCounts;
+use crate::jobs::JobMetrics;
 use crate::timeline::TimelineWriter;
 use crate::workload::Operation;
 
@@ -201,6 +201,8 @@ pub enum RequestOutcome {
     Success,
     /// The key was not found.
     Miss,
+    /// A pop found no job. It counts towards neither throughput nor latency.
+    Empty,
     /// An error reply.
     Error,
     /// No reply arrived before the connection closed or the request timed out.
@@ -277,6 +279,8 @@ pub struct Recorder {
     pub completed: u64,
     /// Number of reads that found no key.
     pub missing: u64,
+    /// Number of pops that found no job.
+    pub empty_pops: u64,
     /// Number of [`Operation::Get`] requests that found their key.
     hit_count: u64,
     /// Number of [`Operation::Get`] requests that did not.
@@ -285,7 +289,7 @@ pub struct Recorder {
     pub errors: ErrorCounts,
     /// The result of a queue workload, which is set after the threads have been merged.
     #[serde(skip)]
-    pub jobs: Option<JobCounts>,
+    pub jobs: Option<JobMetrics>,
     /// `None` if all requests start and complete within the window.
     replies: Option<ReplyCounts>,
     /// Set together with `replies`, but neither merged nor sent by an agent.
@@ -308,6 +312,11 @@ impl Recorder {
         Self { replies: Some(ReplyCounts::default()), window, ..Self::with_timeline(writer) }
     }
 
+    /// Discards everything except the errors.
+    pub(crate) fn into_errors(self) -> Self {
+        Self { errors: self.errors, ..Self::default() }
+    }
+
     /// Returns the counts of the replies that arrived within the window.
     pub fn replies(&self) -> ReplyCounts {
         let all = ReplyCounts { completed: self.completed, refused: self.errors.error_replies };
@@ -324,6 +333,9 @@ impl Recorder {
     /// requests that started before the window.
     #[inline]
     pub fn record_completions(&mut self, sample: Sample, outcome: RequestOutcome, count: u32) {
+        if outcome == RequestOutcome::Empty {
+            return;
+        }
         if let (Some(Window { start, end }), Some(replies)) = (self.window, &mut self.replies) {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
@@ -333,7 +345,7 @@ impl Recorder {
                     replies.completed += u64::from(count);
                 }
                 RequestOutcome::Error => replies.refused += u64::from(count),
-                RequestOutcome::Unanswered => {}
+                RequestOutcome::Empty | RequestOutcome::Unanswered => {}
             }
         }
         if let Some(writer) = &mut self.writer {
@@ -356,7 +368,9 @@ impl Recorder {
         outcome: RequestOutcome,
         count: u32,
     ) {
-        self.latencies_mut(operation.index()).record_n(latency, count);
+        if outcome != RequestOutcome::Empty {
+            self.latencies_mut(operation.index()).record_n(latency, count);
+        }
         let count = u64::from(count);
         match (operation, outcome) {
             (Operation::Get, RequestOutcome::Success) => self.hit_count += count,
@@ -369,6 +383,7 @@ impl Recorder {
                 self.completed += count;
                 self.missing += count;
             }
+            RequestOutcome::Empty => self.empty_pops += count,
             RequestOutcome::Error => self.errors.error_replies += count,
             RequestOutcome::Unanswered => self.errors.unanswered += count,
         }
@@ -391,7 +406,7 @@ impl Recorder {
         count: u32,
     ) {
         self.record_n(operation, sample.response, outcome, count);
-        if let Some(service) = sample.service {
+        if let Some(service) = sample.service.filter(|_| outcome != RequestOutcome::Empty) {
             self.service.get_or_insert_default().record_n(service, count);
         }
         self.record_completions(sample, outcome, count);
@@ -447,6 +462,7 @@ impl Recorder {
         self.send_delays.merge(&other.send_delays);
         self.completed += other.completed;
         self.missing += other.missing;
+        self.empty_pops += other.empty_pops;
         self.hit_count += other.hit_count;
         self.miss_count += other.miss_count;
         self.errors.merge(&other.errors);

@@ -8,7 +8,7 @@ use crate::statistics::{Estimate, Ratio};
 /// One of the compared metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
-    /// Throughput in requests per second. For a search, this is the saturation point.
+    /// Throughput in requests or jobs per second. For a search, this is the saturation point.
     Rate,
     /// The median latency, in microseconds.
     P50,
@@ -35,13 +35,16 @@ impl Metric {
         }
     }
 
-    /// Returns the value of this metric in `run`, if it was measured.
+    /// Returns the value of this metric in `run`, if it was measured. Throughput and latency of a
+    /// queue workload are those of its jobs.
     pub fn value_in(self, run: &RunMetrics) -> Option<f64> {
+        let (rate, latency) =
+            run.jobs.as_ref().map_or((run.rate, &run.latency), |jobs| (jobs.rate, &jobs.latency));
         match self {
-            Self::Rate => run.rate,
-            Self::P50 => Some(run.latency.as_ref()?.p50_us),
-            Self::P99 => Some(run.latency.as_ref()?.p99_us),
-            Self::P99_9 => Some(run.latency.as_ref()?.p99_9_us),
+            Self::Rate => rate,
+            Self::P50 => Some(latency.as_ref()?.p50_us),
+            Self::P99 => Some(latency.as_ref()?.p99_us),
+            Self::P99_9 => Some(latency.as_ref()?.p99_9_us),
             Self::Cpu => run.server.as_ref()?.cpu_us_per_request,
         }
     }

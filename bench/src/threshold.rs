@@ -7,8 +7,7 @@ use crate::report::units;
 use crate::statistics::Estimate;
 use crate::summary::{Metric, Summary};
 
-const SYNTAX_HINT: &str =
-    "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as 'p99>5ms'";
+const SYNTAX_HINT: &str = "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as 'p99>5ms'; or 'lost>0'";
 
 /// The kind of value with which a [`Threshold`] is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +22,8 @@ pub enum Basis {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     text: String,
-    metric: Metric,
+    /// `None` for the number of lost jobs.
+    metric: Option<Metric>,
     fails_above: bool,
     /// The limit, in microseconds if it is a duration.
     limit: f64,
@@ -39,10 +39,14 @@ impl FromStr for Threshold {
         let metric = Metric::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name));
         let number = limit.parse().ok().filter(|it: &f64| it.is_finite());
         let micros = humantime::parse_duration(limit).ok().map(|it| it.as_secs_f64() * 1e6);
+        let fails_above = text.contains('>');
+        if metric.is_none() && !(name == "lost" && fails_above && number.is_some()) {
+            return Err(SYNTAX_HINT);
+        }
         Ok(Self {
             text: text.to_owned(),
-            metric: metric.ok_or(SYNTAX_HINT)?,
-            fails_above: text.contains('>'),
+            metric,
+            fails_above,
             limit: number.or(micros).ok_or(SYNTAX_HINT)?,
             is_duration: number.is_none(),
         })
@@ -59,15 +63,27 @@ impl Threshold {
     /// Checks that the limit has the same unit as the value that it is compared with.
     pub(crate) fn check_unit(&self, basis: Basis) -> Result<(), String> {
         let (expects_duration, reason) = match (basis, self.metric) {
+            (_, None) => return Ok(()),
             (Basis::Ratio, _) => {
                 (false, "a comparison yields ratios: give a number, such as 'p99>1.2'")
             }
-            (_, Metric::Rate) => {
+            (_, Some(Metric::Rate)) => {
                 (false, "the limit for rate must be a number of requests per second")
             }
             _ => (true, "the limit must be a duration, such as 'p99>5ms'"),
         };
         if self.is_duration == expects_duration { Ok(()) } else { Err(format!("{self}: {reason}")) }
+    }
+
+    /// Returns true if the condition is on the number of lost jobs.
+    pub(crate) const fn counts_jobs(&self) -> bool {
+        self.metric.is_none()
+    }
+
+    /// Returns a message if the condition is on lost jobs and holds.
+    pub(crate) fn evaluate_lost(&self, lost: usize) -> Option<String> {
+        let holds = self.counts_jobs() && lost as f64 > self.limit;
+        holds.then(|| format!("{self} holds: lost is {}", units::count(lost as u64)))
     }
 
     /// Returns a message if the condition holds over the whole confidence interval, or for the
@@ -78,8 +94,9 @@ impl Threshold {
         metrics: &Summary<Estimate>,
         basis: Basis,
     ) -> Result<Option<String>, String> {
-        let name = self.metric.name();
-        let estimate = metrics.get(self.metric).ok_or_else(|| {
+        let Some(metric) = self.metric else { return Ok(None) };
+        let name = metric.name();
+        let estimate = metrics.get(metric).ok_or_else(|| {
             format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
         let single = (basis == Basis::Absolute).then_some((estimate.mean, estimate.mean));
@@ -125,7 +142,7 @@ mod tests {
 
     #[test]
     fn invalid_or_undecidable_condition_is_an_error() {
-        for text in ["p99>5", "rate<1s", "p98>1ms", "rate<NaN", "cpu>1us"] {
+        for text in ["p99>5", "rate<1s", "p98>1ms", "rate<NaN", "lost<1", "lost>1s", "cpu>1us"] {
             assert!(evaluate(text, 1.0, None, Absolute).is_err(), "{text}");
         }
         for text in ["p99>5ms", "rate<1"] {

@@ -205,6 +205,11 @@ impl MeasureOptions {
                 "{target} does not support an open loop, which a saturation point search needs"
             ));
         }
+        if self.workload.queue().is_some() && self.workload.consumers.is_none() {
+            return Err(
+                "the bound of a queue applies to its deliveries: add --consumers".to_owned()
+            );
+        }
         if self.rate.is_some() || self.requests.is_some() {
             let conflict = "the search sets the rate and runs for --duration";
             return Err(format!("{conflict}: omit --rate and --requests"));

@@ -314,6 +314,7 @@ mod tests {
             is_distinct: true,
             mix: Mix::new(&[(Operation::Get, 95.0), (Operation::Command(0), 5.0)]).unwrap(),
             sets_on_miss: false,
+            consumer_count: 0,
             commands: vec![CustomCommand::parse("ttl=TTL_{key}").unwrap()],
             collections: Vec::new(),
             distribution: Distribution::Zipfian { theta: 0.9 },

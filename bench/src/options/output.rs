@@ -27,8 +27,8 @@ pub struct OutputOptions {
     pub prometheus: Option<SocketAddr>,
     /// Exit with status 3 if the condition holds over the whole confidence interval of rate, p50,
     /// p99, p99.9 or cpu, such as 'p99>5ms'. It applies to the ratios in a comparison
-    /// ('rate<0.95'), to the best point in a sweep, and otherwise to the first target. May be
-    /// repeated.
+    /// ('rate<0.95'), to the best point in a sweep, and otherwise to the first target. `lost>0`
+    /// applies to the jobs of all runs. May be repeated.
     #[arg(long, value_name = "CONDITION")]
     pub fail_if: Vec<Threshold>,
     /// Title of the HTML page or Markdown section. Default for a page: derived from the command and

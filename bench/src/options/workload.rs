@@ -28,6 +28,11 @@ pub struct WorkloadOptions {
     /// lost jobs: queue-list, queue-zset or queue-stream. Other options override the preset.
     #[arg(long, value_name = "NAME", value_parser = parse_preset)]
     pub workload: Option<Preset>,
+    /// For a queue workload: this many consumers each block on one queue, with connections and
+    /// threads of their own. The load then consists of pushes. Default: pops are part of the mix.
+    #[arg(long, value_name = "COUNT", value_parser = parse_positive, requires = "workload")]
+    #[arg(conflicts_with_all = ["mix", "reads"])]
+    pub consumers: Option<usize>,
     /// Number of keys.
     #[arg(long, default_value_t = 1_000_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1 << 48))]
@@ -141,26 +146,22 @@ impl WorkloadOptions {
             ));
         }
         let preset = self.workload.as_ref();
-        let queue = preset.and_then(|it| Queue::from_name(it.name));
-        let commands = queue.map_or_else(|| self.custom_commands.clone(), Queue::commands);
-        let mix = match (&self.mix, self.reads, preset) {
-            (Some(mix), ..) => Self::parse_mix(mix, &commands)?,
-            (None, Some(reads), _) => Mix::from_read_share(reads),
-            (None, None, Some(preset)) => preset.mix.clone(),
-            (None, None, None) => Mix::from_read_share(if self.set_on_miss { 1.0 } else { 0.5 }),
-        };
-        let is_foreign = |it| it != Queue::PUSH && it != Queue::POP;
-        if queue.is_some() && (mix.operations().any(is_foreign) || !self.custom_commands.is_empty())
-        {
-            return Err("a queue workload has only the operations push and pop".to_owned());
-        }
+        let queue = self.queue();
+        let consumer_count = self.consumers.unwrap_or(0);
+        let commands =
+            queue.map_or_else(|| self.custom_commands.clone(), |it| it.commands(consumer_count));
+        let mix = self.build_mix(&commands)?;
+        self.check_queue(&mix)?;
         self.check_commands(&mix)?;
         let uses_strings = mix.operations().any(|it| match it {
             Operation::Command(index) => commands[usize::from(index)].uses_keys(),
             _ => true,
         });
         let key_count = match queue {
-            Some(_) => self.keys.min(Queue::COUNT_MAX),
+            // Every queue needs a consumer.
+            Some(_) => {
+                self.keys.min(Queue::COUNT_MAX).min(self.consumers.unwrap_or(usize::MAX) as u64)
+            }
             None if uses_strings || self.collections.is_empty() => self.keys,
             None => 0,
         };
@@ -173,6 +174,7 @@ impl WorkloadOptions {
             is_distinct: self.distinct,
             mix,
             sets_on_miss: self.set_on_miss,
+            consumer_count,
             commands,
             collections: self.collections.clone(),
             distribution: match (self.distribution, preset) {
@@ -193,6 +195,36 @@ impl WorkloadOptions {
             return Err("--set-on-miss needs the operation get in the mix".to_owned());
         }
         Ok(workload)
+    }
+
+    /// Returns the kind of queue, if the options describe a queue workload.
+    pub(crate) fn queue(&self) -> Option<&'static Queue> {
+        Queue::from_name(self.workload.as_ref()?.name)
+    }
+
+    fn build_mix(&self, commands: &[CustomCommand]) -> Result<Mix, String> {
+        match (&self.mix, self.reads, &self.workload) {
+            _ if self.consumers.is_some() => Mix::new(&[(Queue::PUSH, 1.0)]),
+            (Some(mix), ..) => Self::parse_mix(mix, commands),
+            (None, Some(reads), _) => Ok(Mix::from_read_share(reads)),
+            (None, None, Some(preset)) => Ok(preset.mix.clone()),
+            (None, None, None) => {
+                Ok(Mix::from_read_share(if self.set_on_miss { 1.0 } else { 0.5 }))
+            }
+        }
+    }
+
+    fn check_queue(&self, mix: &Mix) -> Result<(), String> {
+        let has_others = mix.operations().any(|it| it != Queue::PUSH && it != Queue::POP)
+            || !self.custom_commands.is_empty()
+            || !self.collections.is_empty();
+        match self.queue() {
+            Some(_) if has_others => {
+                Err("a queue workload has only the operations push and pop".into())
+            }
+            None if self.consumers.is_some() => Err("--consumers needs a queue workload".into()),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the custom commands, the collections and the mix refer to each other correctly.
@@ -244,6 +276,7 @@ impl WorkloadOptions {
         let (rows_min, rows_max) = self.scan_rows;
         let options = [
             ("workload", self.workload.as_ref().map(|it| it.name.to_owned())),
+            ("consumers", self.consumers.map(|it| it.to_string())),
             ("keys", is_synthetic.then(|| self.keys.to_string())),
             ("key-size", is_synthetic.then(|| self.key_size.to_string())),
             ("value-size", self.value_size.as_ref().map(Sizes::to_string)),

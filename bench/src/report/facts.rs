@@ -61,6 +61,7 @@ fn describe_workload(workload: &WorkloadReport, params: &[SweepParam]) -> String
     let parts = [
         Some(name + &workload.mix.iter().map(share).collect::<Vec<_>>().join(", ")),
         workload.set_on_miss.then(|| "set on miss".to_owned()),
+        (workload.consumers > 0).then(|| pluralize(workload.consumers, "blocking consumer")),
         workload.scan_rows.map(|(min, max)| format!("scans of {min} to {max} rows")),
         (!workload.collections.is_empty()).then(|| workload.collections.join("; ")),
         (!workload.is_replayed).then(|| match workload.keys {
@@ -137,6 +138,9 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
 pub(super) fn cpu_usage(run: &RunMetrics) -> Vec<Fact> {
     let mut facts =
         vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
+    if run.empty_pops > 0 {
+        append!(facts[0].1, ", not counting {}", pluralize(run.empty_pops as usize, "empty pop"));
+    }
     if let Some(rate) = run.rate_per_core {
         let text =
             format!("{} req/s per core, on CPU {}", number(rate), comma_list(&run.engine_cpus));

@@ -46,7 +46,8 @@ impl RunReport {
 /// two.
 pub(super) fn median_run(runs: &[RunMetrics]) -> Option<&RunMetrics> {
     let mut sorted: Vec<&RunMetrics> = runs.iter().collect();
-    sorted.sort_by(|a, b| a.rate.unwrap_or(0.0).total_cmp(&b.rate.unwrap_or(0.0)));
+    let rate = |run| Metric::Rate.value_in(run).unwrap_or(0.0);
+    sorted.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
     sorted.get(runs.len().checked_sub(1)? / 2).copied()
 }
 
@@ -377,6 +378,11 @@ impl Report for ClusterReport {
         let errors = || self.metrics.too_many_errors(self.setup.load.errors_max);
         let versus = || self.versus.as_ref()?.metrics.abort_reason.clone();
         self.metrics.abort_reason.clone().or_else(versus).or_else(errors)
+    }
+
+    /// The losses of the system in `--versus` are a result, like its errors.
+    fn lost_jobs(&self) -> usize {
+        self.metrics.lost_jobs()
     }
 
     fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {

@@ -35,7 +35,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 
 use crate::drivers::{GeneratorUsage, Measurement};
-use crate::jobs::JobCounts;
+use crate::jobs::JobMetrics;
 use crate::options::{CallStyle, MeasureOptions, TargetName};
 use crate::pace::Arrivals;
 use crate::proc::Machine;
@@ -52,7 +52,7 @@ pub use publish::{Report, print, print_failure, publish, write_json};
 
 /// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
 /// removed or changes its meaning.
-pub const SCHEMA: &str = "gridkv-bench/4";
+pub const SCHEMA: &str = "gridkv-bench/5";
 
 /// The experimental setup of a run: command, date, machine, workload and load.
 #[derive(Clone, Debug, Serialize)]
@@ -122,6 +122,8 @@ pub struct WorkloadReport {
     pub distinct: bool,
     /// The operations; their shares add up to 1.
     pub mix: Vec<OperationShare>,
+    /// Number of blocking consumers of a queue workload.
+    pub consumers: usize,
     /// True if a get that finds no key then writes it.
     pub set_on_miss: bool,
     /// The distribution of requests over keys.
@@ -169,6 +171,7 @@ impl WorkloadReport {
             collections: workload.collections.iter().map(ToString::to_string).collect(),
             distinct: workload.is_distinct,
             mix: mix.collect(),
+            consumers: workload.consumer_count,
             set_on_miss: workload.sets_on_miss,
             distribution: workload.distribution.to_string(),
             scan_rows: workload.mix.contains(Operation::Scan).then_some(workload.scan_rows),
@@ -276,8 +279,10 @@ pub struct RunMetrics {
     pub missing_keys: u64,
     /// The fraction of the gets that found their key. Not measured for `in-core`.
     pub hit_rate: Option<f64>,
+    /// Number of pops in the mix that found no job. They are not part of the other results.
+    pub empty_pops: u64,
     /// The result of a queue workload.
-    pub jobs: Option<JobCounts>,
+    pub jobs: Option<JobMetrics>,
     /// Latency of all requests. In an open loop this is the response time, from the intended start.
     pub latency: Option<LatencySummary>,
     /// Service time in an open loop, from the actual start.
@@ -370,7 +375,8 @@ impl RunMetrics {
             errors: recorder.errors.clone(),
             missing_keys: recorder.missing,
             hit_rate: recorder.hit_rate(),
-            jobs: recorder.jobs,
+            empty_pops: recorder.empty_pops,
+            jobs: recorder.jobs.clone(),
             latency: all.summary(),
             latency_service: recorder.service.as_ref().and_then(|it| it.summary()),
             operations: operation_metrics(measurement),
@@ -402,6 +408,11 @@ impl RunMetrics {
     /// Returns true if the target was a GridKV engine in this process.
     fn is_in_process(&self) -> bool {
         !self.engine_cpus.is_empty()
+    }
+
+    /// Returns the number of acknowledged jobs that were lost.
+    pub fn lost_jobs(&self) -> usize {
+        self.jobs.as_ref().map_or(0, |it| it.counts.lost)
     }
 
     /// Returns the fraction of sent requests that failed.

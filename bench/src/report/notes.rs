@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::units::{number, percent, time};
 use super::{LoopKind, OperationShare, RunMetrics, Setup};
+use crate::jobs::JobCounts;
 use crate::rounds::Row;
 use crate::statistics::Spread;
 use crate::workload::Operation;
@@ -26,6 +27,9 @@ const SEND_DELAY_US_MAX: f64 = 100.0;
 
 /// Below this many seconds, CPU time counted in clock ticks has fewer than two significant digits.
 const CPU_SECONDS_MIN: f64 = 0.5;
+
+/// A queue has a backlog if more than this fraction of its jobs is waiting at the end.
+const BACKLOG_SHARE_MAX: f64 = 0.02;
 
 /// Maximum number of targets listed in a note.
 const NAMES_MAX: usize = 4;
@@ -88,6 +92,8 @@ pub enum NoteCode {
     MissingKeys,
     WorkloadDiffers,
     LostJobs,
+    JobAnomalies,
+    Backlog,
     ConditionsDiffer,
     NoDisk,
     DebugBuild,
@@ -105,7 +111,7 @@ impl NoteCode {
     pub fn note(self, text: impl Into<String>) -> Note {
         let kind = match self {
             Self::Partial => NoteKind::Partial,
-            Self::TooManyErrors => NoteKind::Failure,
+            Self::TooManyErrors | Self::LostJobs => NoteKind::Failure,
             Self::MachineQuiet | Self::MachineNoisy => NoteKind::Machine,
             Self::Refused
             | Self::Unsent
@@ -115,7 +121,8 @@ impl NoteCode {
             | Self::SharedCpus
             | Self::MissingKeys
             | Self::WorkloadDiffers
-            | Self::LostJobs
+            | Self::JobAnomalies
+            | Self::Backlog
             | Self::ConditionsDiffer
             | Self::NoDisk
             | Self::DebugBuild => NoteKind::Warning,
@@ -247,17 +254,32 @@ fn row_findings(setup: &Setup, row: &Row) -> Vec<Finding> {
             findings.extend(precision_findings(run));
         }
         findings.extend(placement_findings(setup, run));
-        match run.jobs {
+        match &run.jobs {
             None if setup.workload.set_on_miss => {}
             None => findings.extend(miss_finding(setup, row, run)),
-            Some(jobs) if jobs.lost + jobs.duplicated + jobs.reordered > 0 => {
-                let text = "Jobs were lost, duplicated or reordered.";
-                findings.push(finding(NoteCode::LostJobs, text, Some(jobs.to_string())));
-            }
-            Some(_) => {}
+            Some(jobs) => findings.extend(job_findings(row, jobs.counts)),
         }
     }
     findings
+}
+
+fn job_findings(row: &Row, jobs: JobCounts) -> impl Iterator<Item = Finding> {
+    let has_backlog = jobs.waiting as f64 > jobs.acknowledged as f64 * BACKLOG_SHARE_MAX;
+    let backlog = "Jobs were pushed faster than they were delivered, so their latency grows with \
+        the duration of the run. To measure latency, use --consumers and a sustainable --rate.";
+    let findings = [
+        (jobs.lost > 0, NoteCode::LostJobs, "Acknowledged jobs were lost."),
+        (
+            jobs.duplicated + jobs.reordered > 0,
+            NoteCode::JobAnomalies,
+            "Jobs were duplicated or reordered.",
+        ),
+        (has_backlog && row.searches.is_empty(), NoteCode::Backlog, backlog),
+    ];
+    let found = findings.into_iter().filter(|(applies, ..)| *applies);
+    found.map(move |(_, code, text)| {
+        finding(code, text, (code != NoteCode::Backlog).then(|| jobs.to_string()))
+    })
 }
 
 fn error_findings(setup: &Setup, run: &RunMetrics) -> impl Iterator<Item = Finding> {

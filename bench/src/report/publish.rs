@@ -26,6 +26,11 @@ pub trait Report: Serialize {
     /// Returns the reason why the measurements are incomplete or unreliable, if they are.
     fn failure(&self) -> Option<String>;
 
+    /// Returns the number of lost jobs, any of which fails the benchmark.
+    fn lost_jobs(&self) -> usize {
+        self.runs().into_iter().flat_map(|(_, runs)| runs).map(RunMetrics::lost_jobs).sum()
+    }
+
     /// Returns the metrics against which `--fail-if` is evaluated. For a comparison, these are
     /// ratios.
     fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate>;

@@ -22,6 +22,11 @@ pub(super) fn table(
     Table { caption: caption.to_owned(), header, rows }
 }
 
+/// Returns the heading of a column with the throughput of `rows`.
+pub(super) fn rate_header<'a>(rows: impl IntoIterator<Item = &'a Row>) -> &'static str {
+    if rows.into_iter().any(|it| it.unit() == "jobs") { "jobs/s" } else { "req/s" }
+}
+
 pub(super) fn mean_cell(means: &Summary<Estimate>, metric: Metric) -> String {
     or_absent(means.get(metric).map(|it| it.mean), formatter(metric))
 }
@@ -36,6 +41,7 @@ pub(super) fn latencies(run: &RunMetrics) -> Table {
     let mut summaries =
         vec![(all, run.latency.as_ref()), ("service", run.latency_service.as_ref())];
     summaries.extend(run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency))));
+    summaries.extend(run.jobs.iter().map(|it| ("push to delivery", it.latency.as_ref())));
     summaries.push(("send delay", run.send_delay.as_ref()));
     let row = |(name, summary): (&str, Option<&LatencySummary>)| {
         let LatencySummary { mean_us, p50_us, p90_us, p99_us, p99_9_us, p99_99_us, max_us, .. } =
@@ -59,7 +65,16 @@ pub(super) fn runs(rows: &[&Row]) -> Table {
     let all = rows.iter().flat_map(|row| {
         row.runs.iter().zip(1..).map(|(run, number)| cells(format!("{}, {number}", row.name), run))
     });
-    let header =
-        ["run", "offered", "req/s", "p50", "p99", "p99.9", "CPU", "generator busy", "errors"];
+    let header = [
+        "run",
+        "offered",
+        rate_header(rows.iter().copied()),
+        "p50",
+        "p99",
+        "p99.9",
+        "CPU",
+        "generator busy",
+        "errors",
+    ];
     table("All runs", &header, all)
 }

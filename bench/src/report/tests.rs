@@ -9,6 +9,7 @@ use crate::cluster::{InjectedFault, effects};
 use crate::drivers::{
     GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Preparation, ServerUsage,
 };
+use crate::jobs::JobCounts;
 use crate::options::parse_measure;
 use crate::proc::CpuTime;
 use crate::record::{Recorder, RequestOutcome, Sample};
@@ -258,6 +259,49 @@ fn cache_workload_states_its_hit_rate() {
     assert_eq!(warnings(&report), []);
 }
 
+fn jobs(lost: usize) -> JobMetrics {
+    let counts = JobCounts { acknowledged: 1000, lost, ..JobCounts::default() };
+    let latency = RunMetrics::new(&measurement()).latency;
+    let latency = latency.map(|it| LatencySummary { p50_us: 3000.0, p99_us: 8000.0, ..it });
+    JobMetrics { counts, rate: Some(23.0), latency, latencies: None }
+}
+
+fn queue_row(name: &str, lost: usize) -> Row {
+    let run = RunMetrics::new(&measurement());
+    let run = RunMetrics { jobs: Some(jobs(lost)), errors: ErrorCounts::default(), ..run };
+    let rounds = vec![Summary::from_run(&run)];
+    Row { means: Summary::means(&rounds), rounds, runs: vec![run], ..row(name, &[]) }
+}
+
+#[test]
+fn queue_begins_with_jobs_and_delivery_latency() {
+    let summary = RunReport::new(setup(), queue_row("Valkey", 0), None).page().summary;
+    let expected = [
+        "Valkey delivered 23.0 jobs per second, without errors.",
+        "Latency from push to delivery was 3.00 ms at p50 and 8.00 ms at p99.",
+    ];
+    assert_eq!(summary[..2], expected);
+}
+
+#[test]
+fn lost_jobs_come_first_in_every_report() {
+    fn check(report: &impl Report) {
+        let page = report.page();
+        assert_eq!(page.summary[0], "B LOST 7 of 1,000 acknowledged jobs.");
+        assert!(!page.summary.concat().contains("without errors"));
+        assert_eq!(
+            (page.notes[0].code, page.notes[0].kind),
+            (NoteCode::LostJobs, NoteKind::Failure)
+        );
+        assert_eq!(report.lost_jobs(), 7);
+    }
+    let (a, b) = (queue_row("A", 0), queue_row("B", 7));
+    assert!(a.is_eligible(None) && !b.is_eligible(None));
+    check(&RunReport::new(setup(), b.clone(), None));
+    check(&SweepReport { rows: vec![a.clone(), b.clone()], ..capacity_report() });
+    check(&CompareReport { setup: setup(), comparison: Comparison::new(a, b, None) });
+}
+
 #[test]
 fn response_and_service_times_are_both_shown() {
     let mut report = run_report();
@@ -385,15 +429,11 @@ fn cluster_json_schema_is_stable() {
             metrics: metrics.clone(),
             effects: effects::analyze(&events, &metrics.timeline),
         }),
-        metrics: RunMetrics {
-            jobs: Some(JobCounts { lost: 7, ..JobCounts::default() }),
-            ..metrics
-        },
+        metrics: RunMetrics { jobs: Some(jobs(7)), ..metrics },
         events,
     };
     let summary = report.page().summary.join(" ");
     assert!(summary.contains("7 lost") && summary.contains("Valkey served"), "{summary}");
-    assert!(warnings(&report).contains(&NoteCode::LostJobs));
     assert_fields(&report, "cluster_fields.txt");
 }
 

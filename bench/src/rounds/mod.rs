@@ -136,7 +136,7 @@ pub struct Row {
     pub searches: Vec<SearchResult>,
     /// The long runs after the searches, at decreasing rates. Only the last one can have passed.
     pub confirmations: Vec<Confirmation>,
-    /// All other measurements, in order.
+    /// All other measurements, in order, and a long run that lost jobs.
     pub runs: Vec<RunMetrics>,
 }
 
@@ -186,9 +186,14 @@ impl Row {
         self.runs.iter().any(|run| run.errors.failed_requests() + run.errors.lost_connections > 0)
     }
 
-    /// Returns true if the row has a throughput result in most rounds, had no errors and meets the
-    /// bound. A search has already enforced the last two conditions, unless all its confirmation
-    /// runs failed.
+    /// Returns what the throughput counts: `requests` or `jobs`.
+    pub(crate) fn unit(&self) -> &'static str {
+        if self.runs.iter().any(|it| it.jobs.is_some()) { "jobs" } else { "requests" }
+    }
+
+    /// Returns true if the row lost no job, has a throughput result in most rounds, had no errors
+    /// and meets the bound. A search has already enforced the last two conditions, unless all its
+    /// confirmation runs failed.
     pub fn is_eligible(&self, bound: Option<Bound>) -> bool {
         let latency = Estimate::new(self.runs.iter().filter_map(|it| it.bound_latency_us));
         let meets_bound =
@@ -196,7 +201,8 @@ impl Row {
         let has_rate = self.means.rate.is_some_and(|it| it.count * 2 > self.rounds.len());
         let is_search = !self.searches.is_empty();
         let is_refuted = !self.confirmations.is_empty() && self.sustained().is_none();
-        has_rate && !is_refuted && (is_search || (meets_bound && !self.has_errors()))
+        let has_lost = self.runs.iter().any(|it| it.lost_jobs() > 0);
+        has_rate && !has_lost && !is_refuted && (is_search || (meets_bound && !self.has_errors()))
     }
 
     fn measure_round(
@@ -242,10 +248,13 @@ impl Row {
         bound: Option<Bound>,
     ) -> Result<RunMetrics, String> {
         let mut metrics = measure.measure(self.contender, load)?;
+        let latencies =
+            metrics.jobs.as_mut().map_or(&mut metrics.latencies, |it| &mut it.latencies);
         metrics.bound_latency_us =
-            bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
+            bound.and_then(|it| latencies.as_ref()?.percentile_us(it.percentile));
         // A search makes hundreds of runs, and each histogram takes about 250 KB.
         if load.is_some() {
+            *latencies = None;
             metrics.latencies = None;
         }
         Ok(metrics)
@@ -275,6 +284,10 @@ impl Row {
             }
             let point = search_point(rate, &metrics, bound);
             self.confirmations.push(Confirmation { reason: point.failure_reason(bound), point });
+            if metrics.lost_jobs() > 0 {
+                self.runs.push(metrics);
+                break;
+            }
             if self.sustained().is_some() {
                 break;
             }
@@ -299,9 +312,12 @@ impl Row {
             (None, Some(start)) => (start, 1.0),
             (None, None) => {
                 let closed = self.run(measure, None, None)?;
-                let throughput = closed.rate.filter(|it| *it > 0.0).ok_or_else(|| {
-                    closed.too_many_errors(0.0).unwrap_or_else(|| "no request completed".to_owned())
-                })?;
+                let throughput =
+                    Metric::Rate.value_in(closed).filter(|it| *it > 0.0).ok_or_else(|| {
+                        closed
+                            .too_many_errors(0.0)
+                            .unwrap_or_else(|| "no request completed".to_owned())
+                    })?;
                 (throughput * START_SHARE, START_UNCERTAINTY)
             }
         };
@@ -413,7 +429,9 @@ fn search_point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
         seconds: metrics.seconds.max(1e-9),
         latency_us: metrics.bound_latency_us,
         // A lost connection counts even if it had no measured request in flight.
-        failed: errors.error_replies + errors.unanswered.max(errors.lost_connections),
+        failed: errors.error_replies
+            + errors.unanswered.max(errors.lost_connections)
+            + metrics.lost_jobs() as u64,
         unsent: errors.unsent,
         is_generator_late: is_saturated && is_late && is_separate,
     }

@@ -244,7 +244,8 @@ impl<'a> Tuner<'a> {
 
     /// Measures the load generator's throughput against a no-op server.
     fn generator_rate(&self) -> Result<Option<f64>, String> {
-        if self.is_embedded() {
+        // The no-op server delivers no jobs.
+        if self.is_embedded() || self.measure.workload.queue().is_some() {
             return Ok(None);
         }
         let current_exe = std::env::current_exe().map_err(error_text)?.display().to_string();

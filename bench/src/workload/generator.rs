@@ -42,6 +42,11 @@ impl RequestSpec {
         time_to_live: None,
     };
 
+    /// Returns a pop from the queue with this index.
+    pub(crate) const fn pop(queue: u64) -> Self {
+        Self { operation: Queue::POP, key_index: queue, ..Self::NONE }
+    }
+
     /// Returns the write that follows this read in a read-modify-write, or after a miss.
     #[inline]
     pub(crate) fn to_write(self) -> Self {
@@ -110,7 +115,8 @@ pub struct Generator {
     values: ValuePool,
     rows: Vec<Vec<u8>>,
     inserted: InsertedKeys,
-    queue: Option<&'static Queue>,
+    /// The requests that push and claim a job, if this is a queue workload.
+    queue: Option<[&'static str; 2]>,
     /// The number of the latest job. Numbers increase, and differ between threads and runs.
     job_number: u64,
     /// Buffer for the latest [`Request::encoded`].
@@ -195,7 +201,7 @@ impl Generator {
             values: ValuePool::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
             inserted: InsertedKeys { initial_count: workload.key_count, partition, count: 0 },
-            queue: workload.queue(),
+            queue: workload.queue().map(|it| it.push_and_claim(workload.consumer_count)),
             job_number: stream,
             encoded: Vec::new(),
         }
@@ -285,11 +291,10 @@ impl Generator {
     fn encode(&mut self, spec: RequestSpec) -> usize {
         let RequestSpec { operation, key_index, value_id, .. } = spec;
         self.encoded.clear();
-        if let Some(queue) = self.queue {
-            let command = if operation == Queue::PUSH { queue.push } else { queue.claim };
+        if let Some([push, claim]) = self.queue {
+            let command = if operation == Queue::PUSH { push } else { claim };
             let job = Job::new(value_id.seed, self.values.bytes(value_id));
-            job.encode(command, key_index, &mut self.encoded);
-            return 1;
+            return job.encode(command, key_index, &mut self.encoded);
         }
         if let Operation::Command(index) = operation {
             let key = match &self.trace {

@@ -51,6 +51,8 @@ pub struct Workload {
     pub mix: Mix,
     /// True if a [`Operation::Get`] that finds no key then writes it, as the user of a cache does.
     pub sets_on_miss: bool,
+    /// Number of consumers that block on the queues. If there are any, the mix has only pushes.
+    pub consumer_count: usize,
     /// The user-defined commands.
     pub commands: Vec<CustomCommand>,
     /// The collections, at most one per type.

@@ -3,6 +3,10 @@
 //! A `push` adds a numbered job. A `pop` claims the oldest job and then acknowledges it, as the
 //! reliable queue libraries do. A job whose reply is lost thus stays in the store, and only the
 //! store can lose one.
+//!
+//! Pops are either part of the mix or made by consumers, each of which blocks on one queue. A
+//! sorted set has no blocking move, so its consumers wait on a list of signals, as BullMQ's do. The
+//! timeout of 0.1 s only lets a consumer notice the end of the run.
 
 use gridkv_core::resp::{Value, encode_command};
 
@@ -14,14 +18,17 @@ const JOB_PREFIX: &str = "job:";
 const CLAIM_SCRIPT: &str = "local job = redis.call('ZPOPMIN', KEYS[1])[1] \
     if job then redis.call('ZADD', KEYS[2], 0, job) end return job";
 
-/// The commands of one kind of queue. Arguments that start with `$` are placeholders.
+/// The commands of one kind of queue. Arguments that start with `$` are placeholders, and `; `
+/// separates the commands of one request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Queue {
     pub(crate) name: &'static str,
     /// Prepares a queue. It fails with `BUSYGROUP` if that has been done.
     pub(crate) create: Option<&'static str>,
-    pub(crate) push: &'static str,
-    pub(crate) claim: &'static str,
+    /// The push and the claim without consumers.
+    polling: [&'static str; 2],
+    /// The push and the claim with consumers.
+    blocking: [&'static str; 2],
     pub(crate) acknowledge: &'static str,
     /// Read up to 100 claimed or waiting jobs, from the index `$number` or after `$id`.
     pub(crate) read_claimed: &'static str,
@@ -32,8 +39,8 @@ static QUEUES: [Queue; 3] = [
     Queue {
         name: "queue-list",
         create: None,
-        push: "RPUSH $queue $job",
-        claim: "LMOVE $queue $claimed LEFT RIGHT",
+        polling: ["RPUSH $queue $job", "LMOVE $queue $claimed LEFT RIGHT"],
+        blocking: ["RPUSH $queue $job", "BLMOVE $queue $claimed LEFT RIGHT 0.1"],
         acknowledge: "LREM $claimed -1 $job",
         read_claimed: "LRANGE $claimed $number $number+99",
         read_waiting: "LRANGE $queue $number $number+99",
@@ -41,8 +48,11 @@ static QUEUES: [Queue; 3] = [
     Queue {
         name: "queue-zset",
         create: None,
-        push: "ZADD $queue $number $job",
-        claim: "EVAL $script 2 $queue $claimed",
+        polling: ["ZADD $queue $number $job", "EVAL $script 2 $queue $claimed"],
+        blocking: [
+            "MULTI; ZADD $queue $number $job; RPUSH $signals 1; EXEC",
+            "BLPOP $signals 0.1; EVAL $script 2 $queue $claimed",
+        ],
         acknowledge: "ZREM $claimed $job",
         read_claimed: "ZRANGE $claimed $number $number+99",
         read_waiting: "ZRANGE $queue $number $number+99",
@@ -50,8 +60,14 @@ static QUEUES: [Queue; 3] = [
     Queue {
         name: "queue-stream",
         create: Some("XGROUP CREATE $queue group 0 MKSTREAM"),
-        push: "XADD $queue * data $job",
-        claim: "XREADGROUP GROUP group worker COUNT 1 STREAMS $queue >",
+        polling: [
+            "XADD $queue * data $job",
+            "XREADGROUP GROUP group worker COUNT 1 STREAMS $queue >",
+        ],
+        blocking: [
+            "XADD $queue * data $job",
+            "XREADGROUP GROUP group worker COUNT 1 BLOCK 100 STREAMS $queue >",
+        ],
         acknowledge: "XACK $queue group $id",
         read_claimed: "XREADGROUP GROUP group worker COUNT 100 STREAMS $queue $id",
         read_waiting: "XREADGROUP GROUP group worker COUNT 100 STREAMS $queue >",
@@ -63,16 +79,22 @@ impl Queue {
     pub(crate) const COUNT_MAX: u64 = 16;
     pub(crate) const PUSH: Operation = Operation::Command(0);
     pub(crate) const POP: Operation = Operation::Command(1);
-    pub(crate) const DELETE: &str = "DEL $queue $claimed";
+    pub(crate) const DELETE: &str = "DEL $queue $claimed $signals";
 
     pub(crate) fn from_name(name: &str) -> Option<&'static Self> {
         QUEUES.iter().find(|it| it.name == name)
     }
 
+    /// Returns the requests that push and claim a job.
+    pub(crate) const fn push_and_claim(&self, consumer_count: usize) -> [&'static str; 2] {
+        if consumer_count > 0 { self.blocking } else { self.polling }
+    }
+
     /// Describes [`Queue::PUSH`] and [`Queue::POP`] for `--mix` and for reports.
-    pub(crate) fn commands(&self) -> Vec<CustomCommand> {
-        let pop = format!("{}; {}", self.claim, self.acknowledge);
-        vec![CustomCommand::label("push", self.push), CustomCommand::label("pop", &pop)]
+    pub(crate) fn commands(&self, consumer_count: usize) -> Vec<CustomCommand> {
+        let [push, claim] = self.push_and_claim(consumer_count);
+        let pop = format!("{claim}; {}", self.acknowledge);
+        vec![CustomCommand::label("push", push), CustomCommand::label("pop", &pop)]
     }
 }
 
@@ -119,6 +141,7 @@ impl Job {
         let substitute = |word| match word {
             "$queue" => format!("key:{{queue{queue}}}").into_bytes(),
             "$claimed" => format!("key:{{queue{queue}}}:claimed").into_bytes(),
+            "$signals" => format!("key:{{queue{queue}}}:signals").into_bytes(),
             "$number" => self.number.to_string().into_bytes(),
             "$number+99" => (self.number + 99).to_string().into_bytes(),
             "$job" => self.body.clone(),
@@ -129,9 +152,14 @@ impl Job {
         command.split(' ').map(substitute).collect()
     }
 
-    /// Appends the request with [`Job::arguments`] to `out`.
-    pub(crate) fn encode(&self, command: &str, queue: u64, out: &mut Vec<u8>) {
-        let arguments = self.arguments(command, queue);
-        encode_command(out, &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    /// Appends the commands of a request of [`Queue`] to `out`, and returns their number.
+    pub(crate) fn encode(&self, request: &str, queue: u64, out: &mut Vec<u8>) -> usize {
+        let mut count = 0;
+        for command in request.split("; ") {
+            let arguments = self.arguments(command, queue);
+            encode_command(out, &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            count += 1;
+        }
+        count
     }
 }

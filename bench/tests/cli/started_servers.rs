@@ -28,6 +28,20 @@ fn server_is_started_loaded_and_stopped() {
     assert_eq!(report["metrics"]["server"]["process_ids"].as_array().unwrap().len(), 1);
 }
 
+/// The responder acknowledges every push and keeps nothing.
+#[test]
+fn lost_jobs_fail_the_run() {
+    let line = "--workload queue-list --mix push=1 --warmup 0s -n 30 -c 2";
+    for (condition, status) in [("rate>1e9", 1), ("lost>0", 3)] {
+        let arguments = ["run", "--cmd", &command("lossy", ""), "--fail-if", condition];
+        let run = bench("lossy", &arguments, line);
+        run.assert_fails_with("lost");
+        assert_eq!(run.output.status.code(), Some(status));
+        let headline = run.stdout().lines().next().unwrap().to_owned();
+        assert!(headline.ends_with("LOST 30 of 30 acknowledged jobs."), "{headline}");
+    }
+}
+
 #[test]
 fn cpu_time_covers_all_server_processes() {
     let first = command("several", "");

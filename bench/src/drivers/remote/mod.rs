@@ -24,14 +24,14 @@ use std::time::{Duration, Instant};
 
 use address::Address;
 use connection::Connection;
-use driver::{Driver, Limit, Plan, ThreadResult};
+use driver::{Driver, Limit, Plan, Shared, ThreadResult};
 use probe::Probe;
 use queues::Queues;
 use support::{check_supported, prepare_servers};
 
 use super::{
     GeneratorUsage, IdleConnections, LoadMemory, LoadPhase, Measurement, Preparation, ServerUsage,
-    Target, TargetError, ThreadTime, pin_load_thread,
+    Target, TargetError, ThreadTime,
 };
 use crate::interrupt;
 use crate::jobs::JobHistory;
@@ -71,6 +71,9 @@ pub struct RemoteTarget {
 
 /// A callback that runs every few milliseconds during a measurement, with the time since its start.
 pub type TickCallback = Box<dyn FnMut(Duration)>;
+
+/// The consumers of one thread: the queue and the connection of each.
+type Consumers = (Vec<u64>, Vec<Connection>);
 
 /// The merged results of all load threads.
 struct PhaseResult {
@@ -237,6 +240,35 @@ impl RemoteTarget {
         Ok(by_thread)
     }
 
+    /// Connects the consumers, and divides them among up to `--threads` threads.
+    fn connect_consumers(&self) -> Result<Vec<Consumers>, TargetError> {
+        let Workload { consumer_count, key_count, .. } = self.workload;
+        let thread_count = self.options.threads.min(consumer_count);
+        let connect = |index: usize| Ok((index as u64 % key_count, self.connect(index)?));
+        let of_thread =
+            |thread| (thread..consumer_count).step_by(thread_count).map(connect).collect();
+        (0..thread_count).map(of_thread).collect()
+    }
+
+    fn plan(&self, load: ThreadLoad, connections: Vec<Connection>, measure_at: Instant) -> Plan {
+        let ThreadLoad { requests, schedule, limit, pipeline } = load;
+        Plan {
+            address: Arc::clone(&self.address),
+            sets_on_miss: self.workload.sets_on_miss,
+            queue: self.workload.queue(),
+            consumers: None,
+            connections,
+            pipeline,
+            schedule,
+            requests,
+            measure_at,
+            limit,
+            reply_timeout: self.options.reply_timeout,
+            request_timeout: self.options.request_timeout,
+            reconnect_for: self.options.reconnect_for,
+        }
+    }
+
     /// Connects to the server at `index`, or to the next reachable one.
     fn connect(&self, index: usize) -> Result<Connection, TargetError> {
         let server_count = self.address.endpoints.len();
@@ -267,44 +299,37 @@ impl RemoteTarget {
         phase: Phase<'_>,
         thread_load: impl Fn(usize, Instant) -> ThreadLoad,
     ) -> Result<PhaseResult, TargetError> {
-        let connections = self.connect_all()?;
+        let is_measured = !matches!(phase.goal, Goal::Loading(_));
+        let (connections, consumers) = (self.connect_all()?, self.connect_consumers()?);
         (phase.await_start)()
             .map_err(|source| TargetError::Generator { context: "wait for the start", source })?;
-        let (stop, start) = (AtomicBool::new(false), Instant::now());
+        let (shared, start) = (Shared::default(), Instant::now());
         let measure_at = start + phase.warmup;
         let timeline = Timeline::new(measure_at);
         let mut drivers = Vec::new();
         for (thread, connections) in connections.into_iter().enumerate() {
-            let ThreadLoad { requests, schedule, limit, pipeline } = thread_load(thread, start);
+            let plan = self.plan(thread_load(thread, start), connections, measure_at);
             let deadline = phase.duration.map(|it| measure_at + it);
-            let plan = Plan {
-                address: Arc::clone(&self.address),
-                sets_on_miss: self.workload.sets_on_miss,
-                queue: self.workload.queue(),
-                connections,
-                pipeline,
-                schedule,
-                requests,
-                measure_at,
-                limit,
-                reply_timeout: self.options.reply_timeout,
-                request_timeout: self.options.request_timeout,
-                reconnect_for: self.options.reconnect_for,
-            };
             let recorder = Recorder::with_window(timeline.writer(), measure_at, deadline);
-            drivers.push(Driver::new(plan, recorder, &stop)?);
+            drivers.push(Driver::new(plan, recorder, &shared)?);
         }
-        let is_measured = !matches!(phase.goal, Goal::Loading(_));
+        for (queues, connections) in consumers {
+            let requests =
+                self.workload.requests(Partition { index: 0, count: 1, in_flight_max: 0 });
+            let load =
+                ThreadLoad { requests, schedule: None, limit: Limit::Producers, pipeline: 1 };
+            let plan = Plan { consumers: Some(queues), ..self.plan(load, connections, measure_at) };
+            drivers.push(Driver::new(plan, Recorder::default(), &shared)?);
+        }
         if is_measured {
             crate::prometheus::set_timeline(&timeline);
         }
         let is_aborted = || interrupt::is_set() || phase.is_cancelled.load(Ordering::Relaxed);
         let mut progress = Progress::new(phase.goal);
         let (results, server) = thread::scope(|scope| {
-            let cpus = &self.client_cpus;
-            let run_pinned = |driver: Driver<'_>| pin_load_thread(cpus).map(|()| driver.run());
+            let (cpus, stop) = (&self.client_cpus, &shared.stop);
             let threads: Vec<_> =
-                drivers.into_iter().map(|it| scope.spawn(move || run_pinned(it))).collect();
+                drivers.into_iter().map(|it| scope.spawn(move || it.run(cpus))).collect();
             let mut is_running = || {
                 progress.tick(&timeline);
                 if is_measured {
@@ -360,7 +385,8 @@ impl RemoteTarget {
         result.failure = result.failure.or_else(|| queues.read_into(&mut history).err());
         // After an interruption, abandoned requests may still be changing the queues.
         if result.failure.is_none() && !interrupt::is_set() {
-            result.recorder.jobs = Some(history.count(options.threads as u64));
+            let window = result.timeline.origin()..result.timeline.origin() + result.window;
+            result.recorder.jobs = Some(history.evaluate(options.threads as u64, &window));
         }
         Ok(result)
     }
@@ -460,7 +486,8 @@ impl Target for RemoteTarget {
             abort_reason: result.failure.map(|it| it.to_string()).or_else(interrupt::reason),
             server,
             generator: Some(GeneratorUsage {
-                threads: options.threads * options.agents.len().max(1),
+                threads: options.threads * options.agents.len().max(1)
+                    + options.threads.min(self.workload.consumer_count),
                 pinned_cpus: if is_local { self.client_cpus.clone() } else { BTreeSet::new() },
                 busy_share: result.busy_share,
                 starved_share: result.starved_share,

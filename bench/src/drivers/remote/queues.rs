@@ -9,7 +9,7 @@ use super::address::Address;
 use super::probe::Probe;
 use crate::drivers::TargetError;
 use crate::interrupt;
-use crate::jobs::{JobEvent, JobHistory};
+use crate::jobs::JobHistory;
 use crate::workload::{Job, Queue};
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -35,13 +35,11 @@ impl Queues<'_> {
 
     /// Adds the jobs that are still in the store to `history`.
     pub(super) fn read_into(&self, history: &mut JobHistory) -> Result<(), TargetError> {
-        let now = Instant::now();
         self.for_each(|probe, queue| {
             // The server may have lost the consumer group.
             self.create(probe, queue)?;
             history.claimed.extend(read_all(probe, self.kind.read_claimed, queue)?);
-            let waiting = read_all(probe, self.kind.read_waiting, queue)?.into_iter();
-            history.deliveries.extend(waiting.map(|job| JobEvent { job, queue, time: now..now }));
+            history.waiting.extend(read_all(probe, self.kind.read_waiting, queue)?);
             Ok(())
         })
     }

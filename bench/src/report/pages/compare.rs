@@ -33,7 +33,7 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
         let (a_errors, b_errors) = (facts::errors(&a.runs), facts::errors(&b.runs));
         page.summary.push(format!("ERRORS in {}: {a_errors}; in {}: {b_errors}.", a.name, b.name));
     }
-    page.add_hit_rates(&report.setup, &rows);
+    page.add_workload_results(&report.setup, &rows);
     let curves = rows.map(|it| solid(&it.name, merge_latencies(&it.runs).curve()));
     let title = "Latency by percentile, all runs of each target combined";
     page.add_plots("Latency by percentile", [percentile_plot(title, curves.into())]);

@@ -35,18 +35,20 @@ pub(super) fn summary(row: &Row, bound: Bound) -> String {
         _ => "some requests fail".to_owned(),
     };
     format!(
-        "{name} sustains no rate within a {bound}: even at {} requests per second {symptom}.",
-        number(point.offered)
+        "{name} sustains no rate within a {bound}: even at {} {} per second {symptom}.",
+        number(point.offered),
+        row.unit()
     )
 }
 
 /// Formats the sustained throughput of a row, or its saturation point if the benchmark stopped
 /// before confirming it.
 pub(super) fn throughput(row: &Row, bound: Bound) -> String {
+    let unit = row.unit();
     let Some(point) = row.sustained() else {
         let knee = tables::mean_cell(&row.means, Metric::Rate);
         return format!(
-            "saturation at about {knee} requests per second; no rate was confirmed within a {bound}"
+            "saturation at about {knee} {unit} per second; no rate was confirmed within a {bound}"
         );
     };
     let qualifier = if row.is_lower_bound() { "at least " } else { "" };
@@ -56,7 +58,7 @@ pub(super) fn throughput(row: &Row, bound: Bound) -> String {
     };
     let (rate, duration) = (number(point.offered), time(point.seconds * 1e6));
     format!(
-        "{qualifier}{rate} requests per second within a {bound}, confirmed by a run of \
+        "{qualifier}{rate} {unit} per second within a {bound}, confirmed by a run of \
          {duration}{rounds}"
     )
 }

@@ -18,7 +18,7 @@ pub(super) mod tune;
 mod tests;
 
 use super::html::{ForestPlot, Page, Plot, Section, Table};
-use super::units::percent;
+use super::units::{count, percent};
 use super::{Setup, facts, notes, tables};
 use crate::rounds::Row;
 use crate::statistics::Ratio;
@@ -83,6 +83,17 @@ impl Page {
         }
     }
 
+    /// Completes the summary with the results of a queue or a cache. Lost jobs come first.
+    fn add_workload_results(&mut self, setup: &Setup, rows: &[&Row]) {
+        let losers = rows.iter().filter(|it| it.runs.iter().any(|run| run.lost_jobs() > 0));
+        self.summary.splice(0..0, losers.map(|it| loss_clause(it) + "."));
+        if rows.len() > 1 && rows.iter().any(|it| it.unit() == "jobs") {
+            let text = "Throughput is in delivered jobs, and latency is from push to delivery.";
+            self.summary.push(text.to_owned());
+        }
+        self.add_hit_rates(setup, rows);
+    }
+
     /// Adds a sentence with the mean hit rate of each row, if the workload is that of a cache.
     fn add_hit_rates(&mut self, setup: &Setup, rows: &[&Row]) {
         let describe = |row: &&Row| {
@@ -101,5 +112,15 @@ impl Page {
     fn with_runs(mut self, rows: &[&Row]) -> Self {
         self.sections.push(Section::Details(tables::runs(rows)));
         self
+    }
+}
+
+/// States how many jobs a target lost in all its runs.
+fn loss_clause(row: &Row) -> String {
+    let counts = || row.runs.iter().filter_map(|it| Some(it.jobs.as_ref()?.counts));
+    let total = count(counts().map(|it| it.acknowledged as u64).sum());
+    match counts().map(|it| it.lost as u64).sum() {
+        0 => format!("{} lost none of {total} acknowledged jobs", row.name),
+        lost => format!("{} LOST {} of {total} acknowledged jobs", row.name, count(lost)),
     }
 }

@@ -15,7 +15,7 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     let mut page =
         Page::new(format!("{} under load", row.name), setup, &[], abort_reason.as_deref(), &[row]);
     page.summary = summary(row, metrics);
-    page.add_hit_rates(setup, &[row]);
+    page.add_workload_results(setup, &[row]);
     page.facts.splice(0..0, facts::cpu_usage(metrics));
     let mut latencies = tables::latencies(metrics);
     if row.runs.len() > 1 {
@@ -36,20 +36,27 @@ pub(super) fn summary(row: &Row, run: &RunMetrics) -> Vec<String> {
         row.means.get(metric).or_else(|| metric.value_in(run).map(Estimate::single))
     };
     let rate = get(Metric::Rate).unwrap_or(Estimate::single(0.0));
-    let offered =
-        run.offered_rate.map(|it| format!(" of {} offered", number(it))).unwrap_or_default();
-    let errors = if row.has_errors() {
-        format!("with ERRORS: {}", facts::errors(&row.runs))
-    } else {
-        "without errors".to_owned()
-    };
-    let (mean, interval) = (number(rate.mean), interval_suffix(rate, number));
-    let throughput =
-        format!("{} served {mean} requests per second{interval}{offered}, {errors}.", row.name);
-    let latencies = get(Metric::P50).zip(get(Metric::P99)).map(|(p50, p99)| {
-        format!("Latency was {} at p50 and {} at p99.", estimate(p50, time), estimate(p99, time))
+    let jobs = run.jobs.as_ref();
+    let offered = run.offered_rate.map(|it| match jobs {
+        Some(_) => format!(" at {} offered requests per second", number(it)),
+        None => format!(" of {} offered", number(it)),
     });
-    let jobs = run.jobs.map(|jobs| format!("Jobs: {jobs}."));
+    let errors = if row.has_errors() {
+        format!(", with ERRORS: {}", facts::errors(&row.runs))
+    } else if row.runs.iter().any(|it| it.lost_jobs() > 0) {
+        String::new()
+    } else {
+        ", without errors".to_owned()
+    };
+    let (verb, span) = jobs.map_or(("served", ""), |_| ("delivered", " from push to delivery"));
+    let (name, unit, offered) = (&row.name, row.unit(), offered.unwrap_or_default());
+    let (mean, interval) = (number(rate.mean), interval_suffix(rate, number));
+    let throughput = format!("{name} {verb} {mean} {unit} per second{interval}{offered}{errors}.");
+    let latencies = get(Metric::P50).zip(get(Metric::P99)).map(|(p50, p99)| {
+        let [p50, p99] = [p50, p99].map(|it| estimate(it, time));
+        format!("Latency{span} was {p50} at p50 and {p99} at p99.")
+    });
+    let jobs = jobs.map(|jobs| format!("Jobs: {}.", jobs.counts));
     [throughput].into_iter().chain(latencies).chain(jobs).collect()
 }
 

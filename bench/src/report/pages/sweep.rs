@@ -47,7 +47,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
             page.add_table(points_table(report));
         }
     }
-    page.add_hit_rates(&report.setup, &rows);
+    page.add_workload_results(&report.setup, &rows);
     if report.is_sweep()
         && let Some(best) = report.best.first()
     {
@@ -81,7 +81,7 @@ fn summary(report: &SweepReport) -> Vec<String> {
     let interval = interval_suffix(rate, number);
     let throughput = match report.knee_bound() {
         Some(bound) => knees::throughput(row, bound),
-        None => format!("{} requests per second{interval}{within}", number(rate.mean)),
+        None => format!("{} {} per second{interval}{within}", number(rate.mean), row.unit()),
     };
     if others.is_empty() {
         return vec![format!("The best point is {}: {throughput}.", row.name)];
@@ -129,7 +129,17 @@ fn points_table(report: &SweepReport) -> Table {
         vec![row.name.clone(), rate, bounds, p50, p99, p99_9, cpu, errors, outcome]
     });
     let last = Table::VERDICT_COLUMN;
-    let header = ["", "req/s", "95 % interval", "p50", "p99", "p99.9", "CPU", "errors", last];
+    let header = [
+        "",
+        tables::rate_header(&report.rows),
+        "95 % interval",
+        "p50",
+        "p99",
+        "p99.9",
+        "CPU",
+        "errors",
+        last,
+    ];
     tables::table("Geometric means over the rounds", &header, cells)
 }
 

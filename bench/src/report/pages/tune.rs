@@ -21,7 +21,7 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let mut page = Page::new(title, &finals.setup, &[], finals.abort_reason.as_deref(), &rows);
     page.summary = summary(report);
     page.summary.extend(report.chosen.iter().map(|it| format!("Options: {}.", facts::params(it))));
-    page.add_hit_rates(&finals.setup, &rows);
+    page.add_workload_results(&finals.setup, &rows);
     let winner = finals.best.first().copied();
     let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
     if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {

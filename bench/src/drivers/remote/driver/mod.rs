@@ -22,9 +22,10 @@ mod reconnect;
 mod redirect;
 mod replies;
 
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::buffer::spare_capacity;
@@ -37,12 +38,12 @@ use self::replies::Completion;
 use super::address::Address;
 use super::connection::{Connection, InFlight, ReadResult, Stage};
 use super::lanes::Lanes;
-use crate::drivers::{TargetError, ThreadTime, thread_cpu_time};
+use crate::drivers::{TargetError, ThreadTime, pin_load_thread, thread_cpu_time};
 use crate::jobs::JobHistory;
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::Recorder;
-use crate::workload::{Generator, Queue};
+use crate::workload::{Generator, Queue, RequestSpec};
 
 /// How long after the end of the run an open loop keeps sending overdue requests.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -68,6 +69,17 @@ const INDEX_MASK: u64 = u32::MAX as u64;
 pub(super) enum Limit {
     Deadline(Instant),
     Requests(u64),
+    /// Consumers stop when the other threads have finished.
+    Producers,
+}
+
+/// The state that the threads of a run share.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// Set when any thread fails.
+    pub(super) stop: AtomicBool,
+    /// Number of running threads that are not consumers.
+    producer_count: AtomicUsize,
 }
 
 /// The work of one thread.
@@ -75,6 +87,8 @@ pub(super) struct Plan {
     pub(super) address: Arc<Address>,
     pub(super) sets_on_miss: bool,
     pub(super) queue: Option<&'static Queue>,
+    /// The queue of each connection, if the connections are consumers.
+    pub(super) consumers: Option<Vec<u64>>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,
     /// `None` for a closed loop.
@@ -107,8 +121,7 @@ pub(super) struct Driver<'a> {
     /// How many times each connection has been replaced. Used to discard events for an earlier
     /// socket.
     generations: Vec<u32>,
-    /// Set when any thread fails.
-    stop: &'a AtomicBool,
+    shared: &'a Shared,
     epoll: OwnedFd,
     lanes: Lanes,
     /// Connections with requests that have not been written yet.
@@ -133,9 +146,10 @@ impl<'a> Driver<'a> {
     pub(super) fn new(
         plan: Plan,
         recorder: Recorder,
-        stop: &'a AtomicBool,
+        shared: &'a Shared,
     ) -> Result<Self, TargetError> {
         let epoll = epoll::create(CreateFlags::CLOEXEC).map_err(syscall_error("epoll_create"))?;
+        shared.producer_count.fetch_add(plan.consumers.is_none().into(), Ordering::Relaxed);
         let now = Instant::now();
         let mut driver = Self {
             lanes: Lanes::new(&plan.address),
@@ -152,7 +166,7 @@ impl<'a> Driver<'a> {
             recorder,
             jobs: JobHistory::default(),
             plan,
-            stop,
+            shared,
             epoll,
         };
         for index in 0..driver.plan.connections.len() {
@@ -161,16 +175,20 @@ impl<'a> Driver<'a> {
         Ok(driver)
     }
 
-    /// Runs the load until the plan is complete.
-    pub(super) fn run(mut self) -> ThreadResult {
+    /// Runs the load on `cpus` until the plan is complete.
+    pub(super) fn run(mut self, cpus: &BTreeSet<usize>) -> Result<ThreadResult, TargetError> {
+        pin_load_thread(cpus).inspect_err(|_| self.shared.stop.store(true, Ordering::Relaxed))?;
         let (start, cpu_before) = (Instant::now(), thread_cpu_time());
         let cpu_wait_before = thread_cpu_wait();
         let failure = self.drive().err();
+        self.shared
+            .producer_count
+            .fetch_sub(self.plan.consumers.is_none().into(), Ordering::Relaxed);
         let now = Instant::now();
         if failure.is_some() {
-            self.stop.store(true, Ordering::Relaxed);
+            self.shared.stop.store(true, Ordering::Relaxed);
         }
-        if self.stop.load(Ordering::Relaxed) {
+        if self.shared.stop.load(Ordering::Relaxed) {
             self.finished_at = now;
         }
         for index in 0..self.plan.connections.len() {
@@ -183,14 +201,18 @@ impl<'a> Driver<'a> {
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait_before),
             wall: now - start,
         };
-        let Self { recorder, jobs, finished_at, .. } = self;
-        ThreadResult { recorder, jobs, failure, finished_at, time }
+        let Self { mut recorder, jobs, mut finished_at, plan, .. } = self;
+        // A pop that blocks says nothing about throughput or latency. Its job does.
+        if plan.consumers.is_some() {
+            (recorder, finished_at) = (recorder.into_errors(), plan.measure_at);
+        }
+        Ok(ThreadResult { recorder, jobs, failure, finished_at, time })
     }
 
     fn drive(&mut self) -> Result<(), TargetError> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
         let mut idle_since = None;
-        while !self.stop.load(Ordering::Relaxed) {
+        while !self.shared.stop.load(Ordering::Relaxed) {
             let now = Instant::now();
             let in_flight_before = self.in_flight_count;
             self.spin_time += idle_since.map_or(Duration::ZERO, |since| now - since);
@@ -234,6 +256,7 @@ impl<'a> Driver<'a> {
     fn is_sending(&self, now: Instant) -> bool {
         let has_queued = self.lanes.queued_count() > 0;
         match (self.plan.limit, &self.plan.schedule) {
+            (Limit::Producers, _) => self.shared.producer_count.load(Ordering::Relaxed) > 0,
             (Limit::Requests(count), None) => self.measured_count < count,
             (Limit::Requests(count), Some(_)) => self.measured_count < count || has_queued,
             (Limit::Deadline(end), None) => now < end,
@@ -277,8 +300,11 @@ impl<'a> Driver<'a> {
                 connection.is_ready = false;
                 for _ in 0..batch_size {
                     let generator = &mut self.plan.requests;
-                    let queued = self.lanes.dequeue(lane);
-                    let spec = queued.map_or_else(|| generator.next_spec(), |(spec, _)| spec);
+                    let spec = match (&self.plan.consumers, self.lanes.dequeue(lane)) {
+                        (Some(queues), _) => RequestSpec::pop(queues[index]),
+                        (None, Some((spec, _))) => spec,
+                        (None, None) => generator.next_spec(),
+                    };
                     connection.push(InFlight::new(spec, now, now), generator);
                 }
                 self.in_flight_count += batch_size;
@@ -304,7 +330,7 @@ impl<'a> Driver<'a> {
                 usize::try_from(count - self.measured_count).unwrap_or(usize::MAX)
             }
             Limit::Deadline(end) if now >= end => 0,
-            Limit::Deadline(_) => usize::MAX,
+            Limit::Deadline(_) | Limit::Producers => usize::MAX,
         };
         let pipeline = self.plan.pipeline;
         // A single lane needs no queue: its requests are generated as they are sent.
@@ -372,6 +398,7 @@ impl<'a> Driver<'a> {
         let is_planned = match self.plan.limit {
             Limit::Deadline(end) => next < end,
             Limit::Requests(count) => self.measured_count < count,
+            Limit::Producers => unreachable!("consumers have no schedule"),
         };
         (next <= now && is_planned).then_some(next)
     }

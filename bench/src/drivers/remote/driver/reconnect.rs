@@ -43,6 +43,8 @@ impl Driver<'_> {
                 && connection.in_flight.front().is_some_and(|oldest| age(oldest.sent_at) > limit)
             {
                 self.on_connection_lost(index, &format!("no reply for {} s", limit.as_secs_f64()))?;
+            } else if is_idle && self.plan.consumers.is_some() && !self.is_backing_off(index) {
+                self.mark_ready(index);
             }
         }
         Ok(())

@@ -23,7 +23,7 @@ pub(super) struct Completion {
 impl Driver<'_> {
     /// Processes the replies that connection `index` has received.
     pub(super) fn process_replies(&mut self, index: usize) -> Result<(), TargetError> {
-        let now = Instant::now();
+        let (now, mut has_failed) = (Instant::now(), false);
         loop {
             let connection = &mut self.plan.connections[index];
             let Response { request, result } = match connection.next_response() {
@@ -37,6 +37,7 @@ impl Driver<'_> {
                 connection.has_replied = true;
                 self.retry_states[index] = RetryState::default();
             }
+            has_failed |= result.is_err();
             match result {
                 Ok(reply) => self.on_success(index, request, reply, now),
                 Err(text) => self.on_error(index, request, text, now)?,
@@ -45,7 +46,10 @@ impl Driver<'_> {
         self.record_completed(now);
         self.progress_at = now;
         self.push_deferred(index);
-        self.mark_ready(index);
+        // A consumer that is refused backs off until its connection is next checked.
+        if !has_failed || self.plan.consumers.is_none() {
+            self.mark_ready(index);
+        }
         self.flush_pushed()?;
         // Acknowledgements of jobs may remain, or output of the TLS session.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
@@ -62,20 +66,34 @@ impl Driver<'_> {
                 self.push(index, InFlight { stage: Stage::Write, ..request });
             }
             (Stage::Write, _) if is_cached_read => {
-                self.complete(&request, RequestOutcome::Miss, now)
+                self.complete(&request, RequestOutcome::Miss, now);
             }
-            (Stage::Single, Some(kind)) => {
-                let ((queue, job), time) = (request.spec.queue_and_job(), request.sent_at..now);
-                let connection = &mut self.plan.connections[index];
-                if request.spec.operation == Queue::PUSH {
-                    self.jobs.pushes.push(JobEvent { job, queue, time });
-                } else if let Some(job) = connection.reply_job(reply) {
-                    self.jobs.deliveries.push(JobEvent { job: job.number, queue, time });
-                    return connection.push_acknowledgement(request, kind, &job);
-                }
-                self.complete(&request, outcome, now);
-            }
+            (Stage::Single, Some(kind)) => self.on_queue_reply(index, request, kind, reply, now),
             (Stage::Single | Stage::Write, _) => self.complete(&request, outcome, now),
+        }
+    }
+
+    /// Handles the reply to a push or a claim.
+    fn on_queue_reply(
+        &mut self,
+        index: usize,
+        request: InFlight,
+        kind: &Queue,
+        reply: ScannedReply,
+        now: Instant,
+    ) {
+        let (queue, job) = request.spec.queue_and_job();
+        let event =
+            JobEvent { job, queue, intended_at: request.started_at, time: request.sent_at..now };
+        let connection = &mut self.plan.connections[index];
+        if request.spec.operation == Queue::PUSH {
+            self.jobs.pushes.push(event);
+            self.complete(&request, RequestOutcome::Success, now);
+        } else if let Some(job) = connection.reply_job(reply) {
+            self.jobs.deliveries.push(JobEvent { job: job.number, ..event });
+            connection.push_acknowledgement(request, kind, &job);
+        } else {
+            self.complete(&request, RequestOutcome::Empty, now);
         }
     }
 
