@@ -6,12 +6,14 @@
 //! | `nodes` | the node processes |
 //! | `network` | network namespaces, for partitions |
 //! | `sentinel` | Valkey with Sentinel, for comparison |
+//! | `configuration` | the settings of each system, for the report |
 //! | `health_check` | readiness polling, as a load balancer does it |
 //! | [`effects`] | the effect of each fault on throughput and latency |
 //!
 //! The nodes and the load generator share this machine's CPUs and disk. A cluster on separate
 //! machines has higher throughput and different failure modes.
 
+mod configuration;
 pub mod effects;
 pub mod faults;
 mod health_check;
@@ -49,6 +51,7 @@ pub struct InjectedFault {
 #[derive(Debug)]
 pub(crate) struct ClusterRun {
     pub(crate) target: TargetName,
+    pub(crate) configuration: String,
     pub(crate) preparation: Preparation,
     pub(crate) measurement: Measurement,
     pub(crate) events: Vec<InjectedFault>,
@@ -92,6 +95,11 @@ pub(crate) fn run(
 ) -> Result<ClusterRun, Error> {
     let nodes = LocalCluster::start(options, valkey)?;
     let url = nodes.url(options.consistency.as_deref().filter(|_| valkey.is_none()));
+    let (first, level) = (nodes.first_address(), options.consistency.as_deref());
+    let configuration = match valkey {
+        Some(_) => configuration::of_valkey(&first, &nodes.admin_addresses()[0]),
+        None => configuration::of_gridkv(&first, options.replica_count(), level),
+    };
     let mut measure = with_fault_tolerance(&options.measure);
     if valkey.is_some() {
         // No server replies from a pause of the primary until the failover.
@@ -118,7 +126,14 @@ pub(crate) fn run(
     let events = std::mem::take(&mut injector.injected);
     injector.nodes.stop();
     let effects = effects::analyze(&events, &measurement.timeline);
-    Ok(ClusterRun { target: TargetName::Remote(url), preparation, measurement, events, effects })
+    Ok(ClusterRun {
+        target: TargetName::Remote(url),
+        configuration,
+        preparation,
+        measurement,
+        events,
+        effects,
+    })
 }
 
 /// Returns `options` adjusted so that an unreachable node does not end the run.

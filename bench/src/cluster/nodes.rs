@@ -133,6 +133,11 @@ impl LocalCluster {
         format!("resp://{}{level}", servers.join(","))
     }
 
+    /// Returns the address at which the first node serves clients.
+    pub(super) fn first_address(&self) -> SocketAddr {
+        (self.nodes[0].address, CLIENT_PORT).into()
+    }
+
     /// Returns the nodes' admin addresses, which report readiness.
     pub(crate) fn admin_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|it| (it.address, ADMIN_PORT).into()).collect()

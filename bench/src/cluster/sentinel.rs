@@ -77,7 +77,7 @@ pub(super) fn is_primary(sentinel: &SocketAddr) -> io::Result<bool> {
 }
 
 /// Returns the reply to an inline command as RESP text.
-fn ask(address: &SocketAddr, line: &str) -> io::Result<String> {
+pub(super) fn ask(address: &SocketAddr, line: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("{line}\r\n").as_bytes())?;

@@ -185,6 +185,8 @@ pub struct ClusterReport {
     pub consistency: Option<String>,
     /// Additional options passed to all nodes.
     pub node_options: Vec<String>,
+    /// The replication and durability settings that the nodes reported, as text.
+    pub configuration: String,
     /// The nodes' addresses.
     pub target: String,
     /// The results of loading the keys.
@@ -204,6 +206,8 @@ pub struct ClusterReport {
 pub struct SentinelRun {
     /// The display name, with the server's version.
     pub name: String,
+    /// The replication and durability settings that the servers reported, as text.
+    pub configuration: String,
     /// The measurement.
     pub metrics: RunMetrics,
     /// The effects of the faults on the load.
@@ -224,13 +228,18 @@ impl ClusterReport {
             replicas: options.replica_count(),
             consistency: options.consistency.clone(),
             node_options: mask_argument_passwords(&options.node_arguments()),
+            configuration: run.configuration,
             target: run.target.to_string(),
             preparation: run.preparation,
             metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
             events: run.events,
             effects: run.effects,
             versus: versus.map(|run| SentinelRun {
-                name: run.preparation.program.unwrap_or_default() + " with Sentinel",
+                name: format!(
+                    "{} with Sentinel",
+                    run.preparation.program.as_deref().unwrap_or("The server")
+                ),
+                configuration: run.configuration,
                 metrics: RunMetrics { offered_rate, ..RunMetrics::new(&run.measurement) },
                 effects: run.effects,
             }),

@@ -188,6 +188,7 @@ fn json_schema_is_stable() {
     assert_fields(&run_report(), "run_fields.txt");
     assert_fields(&compare_report(&[1.0]), "compare_fields.txt");
     assert_fields(&capacity_report(), "sweep_fields.txt");
+    assert_fields(&cluster_report(), "cluster_fields.txt");
 }
 
 /// Compares a report's fields with a golden file. With `UPDATE_EXPECT=1`, rewrites the file
@@ -411,30 +412,46 @@ fn legend_names_percentiles_with_a_fixed_parameter() {
     assert_eq!(names.unwrap().collect::<Vec<_>>(), ["p99.9", "p99", "p50"]);
 }
 
-#[test]
-fn cluster_json_schema_is_stable() {
+fn cluster_report() -> ClusterReport {
     let metrics = RunMetrics::new(&measurement());
     let events = vec![InjectedFault { at_seconds: 1.0, action: "kill node 2".to_owned() }];
-    let report = ClusterReport {
+    ClusterReport {
         setup: setup(),
         nodes: 3,
         replicas: 3,
         consistency: Some("quorum".to_owned()),
         node_options: Vec::new(),
         target: "resp://host:1".to_owned(),
-        preparation: preparation(),
+        configuration: "a log".to_owned(),
+        preparation: Preparation { program: Some("GridKV 1.0".to_owned()), ..preparation() },
         effects: effects::analyze(&events, &metrics.timeline),
         versus: Some(SentinelRun {
             name: "Valkey".to_owned(),
-            metrics: metrics.clone(),
+            configuration: "no log".to_owned(),
+            metrics: RunMetrics { jobs: Some(jobs(7)), ..metrics.clone() },
             effects: effects::analyze(&events, &metrics.timeline),
         }),
-        metrics: RunMetrics { jobs: Some(jobs(7)), ..metrics },
+        metrics: RunMetrics { jobs: Some(jobs(0)), ..metrics },
         events,
-    };
-    let summary = report.page().summary.join(" ");
-    assert!(summary.contains("7 lost") && summary.contains("Valkey served"), "{summary}");
-    assert_fields(&report, "cluster_fields.txt");
+    }
+}
+
+#[test]
+fn failover_page_begins_with_its_result() {
+    let mut report = cluster_report();
+    report.metrics.timeline.iter_mut().for_each(|it| it.rate = 1.0);
+    let expected = [
+        "GridKV 1.0 lost none of 1,000 acknowledged jobs; Valkey LOST 7 of 1,000 acknowledged jobs.",
+        "GridKV 1.0 stayed available and failed 20 requests; Valkey was unavailable for 1.0 s and \
+         failed 20 requests.",
+        "Faults: kill node 2 at 1.0 s.",
+        "GridKV 1.0 ran on 3 nodes with a log.",
+        "Valkey ran on 3 nodes with no log.",
+    ];
+    assert_eq!(report.page().summary, expected);
+    assert_eq!(report.lost_jobs(), 0);
+    report.metrics.jobs = Some(jobs(3));
+    assert_eq!(report.lost_jobs(), 3);
 }
 
 /// Returns the codes of the report's machine notes and warnings.

@@ -29,6 +29,9 @@ fn partition_loses_jobs_only_with_sentinel() {
     assert!(own["acknowledged"].as_u64() > Some(0) && own["lost"] == 0, "{own}");
     // A kill alone loses only the jobs that are being replicated.
     assert!(other["lost"].as_u64() > Some(10), "{other}");
+    let answer = report["answer"].to_string();
+    assert!(answer.starts_with("[\"GridKV") && answer.contains("with Sentinel LOST"), "{answer}");
+    assert!(answer.contains("down-after-milliseconds 2000), and no log"), "{answer}");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, plots) = page.rsplit_once("Over time").unwrap();
     for label in ["GridKV", "with Sentinel", "partition node 1"] {
