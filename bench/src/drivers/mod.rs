@@ -22,7 +22,8 @@ use crate::workload::Workload;
 pub use embedded::EmbeddedTarget;
 pub use in_core::InCoreTarget;
 pub use remote::{
-    PASSWORD_VARIABLE, Readiness, RemoteTarget, TickCallback, WorkloadProfile, agent,
+    DerivedOptions, PASSWORD_VARIABLE, Readiness, RemoteTarget, TickCallback, WorkloadProfile,
+    agent,
 };
 
 /// A store that can be benchmarked.

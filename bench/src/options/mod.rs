@@ -101,10 +101,12 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// Returns a message if the server cannot be sampled.
+    /// Returns a message if the server cannot be sampled, or its workload cannot be reproduced.
     pub fn with_sampled_profile(mut self, argv: &[String]) -> Result<Self, String> {
-        let like = self.options().and_then(|(measure, _)| measure.workload.like.clone());
-        let Some(like) = like else { return Ok(self) };
+        let given = self.options().map(|(measure, _)| measure.workload.clone());
+        let Some((like, given)) = given.and_then(|it| Some((it.like.clone()?, it))) else {
+            return Ok(self);
+        };
         let TargetName::Remote(url) = &like else {
             return Err(format!("--like {like}: expected the address of a server"));
         };
@@ -113,17 +115,16 @@ impl Command {
         let matches =
             Cli::command().try_get_matches_from(argv).map_err(|error| usage_error_line(&error))?;
         let (_, matches) = matches.subcommand().expect("the command line was already parsed once");
-        let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
-        let mut argv = argv.to_vec();
-        for (overriding_options, arguments) in profile.arguments() {
-            if !overriding_options.iter().any(is_given) {
-                argv.extend(arguments);
-            }
-        }
+        let is_given = |name: &str| matches.value_source(name) == Some(ValueSource::CommandLine);
+        let mut derived = profile
+            .derive(&given, &is_given)
+            .map_err(|reason| format!("--like {like}: {reason}"))?;
+        let argv = argv.iter().chain(&derived.arguments);
         let Cli { mut command } = Cli::try_parse_from(argv)
             .map_err(|error| format!("--like: {}", usage_error_line(&error)))?;
         let (measure, _) = command.options().expect("the subcommand is unchanged");
-        measure.workload.profile = Some(format!("like {like}: {}", profile.describe()));
+        derived.origin = format!("like {like}: {}", derived.origin);
+        measure.workload.derived = Some(derived);
         Ok(command)
     }
 }

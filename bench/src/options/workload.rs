@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::{long_options, parse_fraction, parse_positive};
+use crate::drivers::DerivedOptions;
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
     Collection, CustomCommand, Mix, Operation, PRESET_NAMES, Preset, Queue, ROW_BYTES, Sizes,
@@ -98,14 +99,14 @@ pub struct WorkloadOptions {
     /// Number of preceding runs. Passed to agents.
     #[arg(long, default_value_t = 0, hide = true)]
     pub run_number: u32,
-    /// Derive the mix, the sizes and the key and connection counts from this running server or
-    /// cluster, unless other options set them. Sampling is read-only, takes a few seconds and
-    /// fetches no values.
+    /// Derive the mix, the types, the sizes and the key and connection counts from this running
+    /// server or cluster, unless other options set them. Implies --load. Sampling is read-only and
+    /// takes a few seconds. Fails if over 1 % of the commands or keys cannot be reproduced.
     #[arg(long, value_name = "URL", conflicts_with = "replay")]
     pub like: Option<super::TargetName>,
-    /// A description of the workload that --like sampled.
+    /// What --like has derived.
     #[arg(skip)]
-    pub profile: Option<String>,
+    pub derived: Option<DerivedOptions>,
     /// Replay the requests in this file: MONITOR output, an append-only file, or a CSV with the
     /// columns key, op and size, or with keys only. An RDB dump supplies keys and sizes. May be
     /// repeated.
@@ -157,12 +158,13 @@ impl WorkloadOptions {
             Operation::Command(index) => commands[usize::from(index)].uses_keys(),
             _ => true,
         });
+        let has_sampled_strings = self.derived.as_ref().is_some_and(|it| it.has_strings);
         let key_count = match queue {
             // Every queue needs a consumer.
             Some(_) => {
                 self.keys.min(Queue::COUNT_MAX).min(self.consumers.unwrap_or(usize::MAX) as u64)
             }
-            None if uses_strings || self.collections.is_empty() => self.keys,
+            None if uses_strings || has_sampled_strings || self.collections.is_empty() => self.keys,
             None => 0,
         };
         let value_bytes = if preset.is_some() && queue.is_none() { ROW_BYTES } else { VALUE_BYTES };
@@ -187,8 +189,8 @@ impl WorkloadOptions {
             seed: self.seed,
             run_number: self.run_number,
             trace: None,
-            origin: self.profile.clone(),
-            caveats: Vec::new(),
+            origin: self.derived.as_ref().map(|it| it.origin.clone()),
+            caveats: self.derived.iter().flat_map(|it| it.caveats.clone()).collect(),
         };
         let workload = if self.replay.is_empty() { workload } else { self.apply_trace(workload)? };
         if self.set_on_miss && !workload.mix.contains(Operation::Get) {

@@ -44,7 +44,7 @@ use crate::timeline::Timeline;
 use crate::workload::{Collection, Generator, Partition, Queue, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
-pub use profile::WorkloadProfile;
+pub use profile::{DerivedOptions, WorkloadProfile};
 
 /// Pipeline depth of the load phase. It is lower if a batch of collections would be too large.
 const LOADING_PIPELINE: usize = 64;

@@ -1,6 +1,9 @@
 //! Tests against real servers, of the requests that applications send.
 
+use clap::Parser as _;
+
 use super::*;
+use crate::options::Cli;
 
 on_both_servers!(
     url_selects_the_database,
@@ -9,6 +12,7 @@ on_both_servers!(
     collections_are_loaded_with_their_sizes,
     replay_keeps_databases_transactions_and_scripts,
     set_on_miss_fills_the_cache,
+    like_reproduces_types_and_sizes,
 );
 
 fn url_selects_the_database(server: &Server) {
@@ -102,6 +106,44 @@ fn set_on_miss_fills_the_cache(server: &Server) {
     assert_eq!((recorder.completed, recorder.missing), (400, 20));
     assert_eq!(recorder.hit_rate(), Some(0.95));
     assert_eq!(server.integer(0, "STRLEN key:000000000019"), 7);
+}
+
+fn like_reproduces_types_and_sizes(server: &Server) {
+    let collections = [
+        "hash keys=30 elements=20 bytes=40",
+        "list keys=3 elements=7 bytes=9",
+        "set keys=2 elements=3:0.5,90:0.5 bytes=12",
+        "stream keys=1 elements=4 bytes=25",
+        "zset keys=1 elements=500 bytes=10",
+    ];
+    let options = collections.map(|it| format!("--collection '{it}'")).join(" ");
+    let mix =
+        "--mix all=1,top=1 --command 'all=HGETALL {hash}' --command 'top=ZREVRANGE {zset} 0 9'";
+    run(&server.url, &format!("{options} {mix} --load -n 100"));
+    let like = |target: &str| {
+        let argv =
+            ["gridkv-bench", "run", target, "--like", &server.url, "-n", "300", "--warmup=0s"];
+        let command = Cli::parse_from(argv).command.with_sampled_profile(&argv.map(str::to_owned));
+        command.map(|mut it| it.options().unwrap().0.clone())
+    };
+    let copy = Server::gridkv();
+    let options = like(&copy.url).unwrap();
+    let workload = options.workload.workload().unwrap();
+    assert_eq!(workload.collections, collections.map(|it| it.parse().unwrap()));
+    assert_eq!(workload.key_count, 0);
+    assert!(
+        ["hgetall", "zrevrange"]
+            .iter()
+            .all(|it| workload.operation_names().contains(&(*it).to_owned()))
+    );
+    let mut target = RemoteTarget::open(&copy.url, workload, options).unwrap();
+    target.prepare().unwrap();
+    let recorder = target.measure().unwrap().recorder;
+    assert_eq!((recorder.completed, recorder.missing), (300, 0), "{:?}", recorder.errors);
+    assert_eq!(["DBSIZE", "ZCARD zset:key:0"].map(|it| copy.integer(0, it)), [37, 500]);
+
+    run(&server.url, "-n 100 --mix own=1 --command 'own=EVAL \"return 1\" 0'");
+    assert!(like(&copy.url).unwrap_err().contains("of the calls (eval)"));
 }
 
 fn temp_file(text: &str) -> tempfile::NamedTempFile {
