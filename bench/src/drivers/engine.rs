@@ -164,6 +164,7 @@ impl OpenEngine {
         let start = Instant::now();
         let states = self.on_each_shard(states, ShardLoader::run_slice, &mut || ())?;
         let seconds = start.elapsed().as_secs_f64();
+        crate::interrupt::check().map_err(TargetError::Engine)?;
         let memory = if options.report_rss { before.zip(resident()) } else { None };
         let mut growth = Latencies::new();
         let mut errors = ErrorCounts::default();
@@ -235,6 +236,9 @@ impl ShardLoader {
     }
 
     fn run_slice(&mut self, shard: &mut Shard) -> SliceResult {
+        if crate::interrupt::is_set() {
+            return SliceResult::Done;
+        }
         let end = Instant::now() + TIME_SLICE;
         if let Some((key, value)) = self.writer.deferred.take() {
             self.writer.write(shard, &key, &value);

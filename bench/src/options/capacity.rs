@@ -93,9 +93,13 @@ pub struct TuneOptions {
     /// for equal durability, or a command line with {port} and {dir}. May be repeated.
     #[arg(long = "versus", value_name = "PROGRAM")]
     pub competitors: Vec<CommandTemplate>,
-    /// Approximate time budget. At least three rounds of trials and three of searches always run.
+    /// Time limit. Runs are shortened to fit it. If it ends before the result is confirmed, the
+    /// report is partial.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_budget)]
     pub budget: Duration,
+    /// Maximum number of rounds of trials, and of searches.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u8).range(3..))]
+    pub rounds: u8,
     /// Path of the `gridkv` binary. Default: the one in the same directory as gridkv-bench.
     #[arg(long, value_name = "PATH")]
     pub gridkv: Option<PathBuf>,

@@ -375,6 +375,16 @@ pub fn run_round(
 ///
 /// Fails like [`run_round`].
 pub fn confirm(measure: &mut impl Measure, rows: &mut [Row], bound: Bound) -> Result<(), String> {
+    complete_curves(measure, rows, bound)?;
+    confirm_rates(measure, rows, bound)
+}
+
+/// The first step of [`confirm`].
+pub(crate) fn complete_curves(
+    measure: &mut impl Measure,
+    rows: &mut [Row],
+    bound: Bound,
+) -> Result<(), String> {
     for share in CURVE_SHARES {
         for row in rows.iter_mut() {
             if let Some(knee) = row.means.rate {
@@ -382,6 +392,15 @@ pub fn confirm(measure: &mut impl Measure, rows: &mut [Row], bound: Bound) -> Re
             }
         }
     }
+    Ok(())
+}
+
+/// The second step of [`confirm`].
+pub(crate) fn confirm_rates(
+    measure: &mut impl Measure,
+    rows: &mut [Row],
+    bound: Bound,
+) -> Result<(), String> {
     rows.iter_mut().try_for_each(|row| row.confirm(measure, bound))
 }
 

@@ -12,42 +12,57 @@
 //! The trials only nominate finalists, so their confidence intervals are not corrected for multiple
 //! comparisons. A value that won by chance loses in the final.
 
+mod budget;
 mod choice;
 mod machine;
 
-use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use self::budget::{Budgeted, EXHAUSTED, until_exhausted};
 use self::choice::CpuCounts;
 pub use self::choice::{Loss, Role, Trial};
 pub use self::machine::IdleMachine;
 use crate::cluster::nodes::find_binary;
-use crate::error_text;
 use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
 };
 use crate::report::{RunMetrics, Setup, SweepReport, TuneReport, facts};
-use crate::rounds::{Measure, Procedure, Row, best_rows, confirm, run_round};
+use crate::rounds::knee::Bound;
+use crate::rounds::{
+    Measure, Procedure, Row, best_rows, complete_curves, confirm_rates, run_round,
+};
 use crate::server::{Bindings, CommandTemplate, Deployment, TargetTemplate};
 use crate::summary::Summary;
 use crate::sweep::param;
 use crate::testbed::{Contender, Testbed};
+use crate::{error_text, interrupt};
 
-/// The minimum number of rounds per phase, regardless of the budget, and the maximum.
+/// The number of rounds per phase that the budget is planned for.
 const ROUND_COUNT_MIN: usize = 3;
-const ROUND_COUNT_MAX: usize = 10;
 
-/// The fractions of the time budget at which the trials and the searches end.
-const TRIALS_SHARE: f64 = 0.5;
-const SEARCHES_SHARE: f64 = 0.85;
+/// The expected number of finalists, and the time that each takes, in runs: for a search, and for
+/// its latency curve and confirmation.
+const FINALIST_COUNT: usize = 2;
+const SEARCH_RUN_COUNT: usize = 7;
+const CONFIRMATION_RUN_COUNT: usize = 15;
+
+/// The fractions of the time budget at which the phases end. The last part is for stopping the
+/// servers and writing the report.
+const TRIALS_SHARE: f64 = 0.45;
+const SEARCHES_SHARE: f64 = 0.75;
+const CURVES_SHARE: f64 = 0.8;
+const CONFIRMATION_SHARE: f64 = 0.97;
 
 /// Executes the `tune` command.
 pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneReport, String> {
-    let started_at = Instant::now();
-    let procedure = options.search.procedure()?;
-    let bound = procedure.bound.expect("a search has a bound");
     let tuner = Tuner::new(options)?;
+    let deadline = tuner.deadline(CONFIRMATION_SHARE);
+    interrupt::with_deadline(deadline, EXHAUSTED, || tune(&tuner, command_line))
+}
+
+fn tune(tuner: &Tuner<'_>, command_line: String) -> Result<TuneReport, String> {
+    let (options, bound) = (tuner.options, tuner.bound());
     let directory = options.server.base_dir();
     let idle_machine = IdleMachine::measure(&directory)
         .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
@@ -60,7 +75,7 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
     }
 
     let defaults = choice::defaults(options.mode, tuner.cpus.reserved);
-    let trials = tuner.run_trials(&defaults, started_at + options.budget.mul_f64(TRIALS_SHARE))?;
+    let trials = tuner.run_trials(&defaults)?;
     let finalists = choice::finalists(&defaults, &trials);
 
     let mut testbed = Testbed::new(&tuner.server);
@@ -71,12 +86,10 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
     for competitor in tuner.competitors(finalists.len()) {
         rows.push(Row::new(testbed.add(competitor)?));
     }
-    let result = run_rounds_until(started_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
-        run_round(&mut testbed, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)?;
-        Ok(ControlFlow::Continue(()))
+    let abort_reason = tuner.run_finals(testbed, &mut rows).err().or_else(|| {
+        let mut all = trials.iter().map(|it| &it.row).chain(&rows);
+        all.any(is_cut_short).then(|| EXHAUSTED.to_owned())
     });
-    let abort_reason = result.and_then(|()| confirm(&mut testbed, &mut rows, bound)).err();
-    rows.iter_mut().for_each(|it| it.copy_metadata(&testbed));
     let best = best_rows(&rows[..finalists.len()], Some(bound));
     let finals =
         SweepReport { setup, params: Vec::new(), bound: Some(bound), abort_reason, best, rows };
@@ -94,31 +107,9 @@ pub(crate) fn run(options: &TuneOptions, command_line: String) -> Result<TuneRep
     })
 }
 
-/// Runs rounds until `round` breaks or, after [`ROUND_COUNT_MIN`] rounds, another one as long as
-/// the last would miss `deadline`. Warns if the minimum number of rounds will miss it.
-fn run_rounds_until(
-    deadline: Instant,
-    mut round: impl FnMut(usize) -> Result<ControlFlow<()>, String>,
-) -> Result<(), String> {
-    let mut last_duration = Duration::ZERO;
-    for number in 0..ROUND_COUNT_MAX {
-        let started_at = Instant::now();
-        let is_out_of_time = number >= ROUND_COUNT_MIN && started_at + last_duration > deadline;
-        if is_out_of_time || round(number)?.is_break() {
-            break;
-        }
-        if number == 0 && started_at + started_at.elapsed() * ROUND_COUNT_MIN as u32 > deadline {
-            // The error cannot be reported if standard error is closed.
-            let _ = writeln!(
-                io::stderr(),
-                "warning: --budget is too short for this phase, which needs {ROUND_COUNT_MIN} rounds \
-                 of about {:.0?} each; a shorter --duration or --warmup saves time",
-                started_at.elapsed()
-            );
-        }
-        last_duration = started_at.elapsed();
-    }
-    Ok(())
+/// Returns true if the budget ended before the row had one complete round.
+pub(crate) fn is_cut_short(row: &Row) -> bool {
+    row.rounds.is_empty() && row.skip_reason.as_deref().is_none_or(|it| it == EXHAUSTED)
 }
 
 /// The tuning options, with the CPUs divided between server and load generator.
@@ -127,10 +118,13 @@ struct Tuner<'a> {
     server: ServerOptions,
     measure: MeasureOptions,
     cpus: CpuCounts,
+    procedure: Procedure,
+    started_at: Instant,
 }
 
 impl<'a> Tuner<'a> {
     fn new(options: &'a TuneOptions) -> Result<Self, String> {
+        let (started_at, procedure) = (Instant::now(), options.search.procedure()?);
         let mut server = options.server.clone();
         let mut measure = MeasureOptions { load: true, ..options.measure.clone() };
         if !measure.agents.is_empty() {
@@ -158,9 +152,65 @@ impl<'a> Tuner<'a> {
         let may_share = options.mode == TuneMode::Server && !is_divided;
         let cpus = CpuCounts { reserved, total: if may_share { allowed.len() } else { reserved } };
         server.server_cpus = Some(server_cpus);
-        let tuner = Self { options, server, measure, cpus };
+        let trial_count = choice::trials(options.mode, cpus, &measure, options.loss).len();
+        let final_run_count = ROUND_COUNT_MIN * SEARCH_RUN_COUNT + CONFIRMATION_RUN_COUNT;
+        let run_count = (trial_count + 1) * ROUND_COUNT_MIN
+            + (FINALIST_COUNT + options.competitors.len()) * final_run_count;
+        budget::fit_runs(&mut measure, run_count, options.budget)?;
+        let tuner = Self { options, server, measure, cpus, procedure, started_at };
         tuner.measure.check_search(&tuner.target())?;
         Ok(tuner)
+    }
+
+    fn bound(&self) -> Bound {
+        self.procedure.bound.expect("a search has a bound")
+    }
+
+    /// Returns the time at which the fraction `share` of the budget has been used.
+    fn deadline(&self, share: f64) -> Instant {
+        self.started_at + self.options.budget.mul_f64(share)
+    }
+
+    /// Runs rounds until `round` breaks or runs out of time. Starts none beyond
+    /// [`ROUND_COUNT_MIN`] that would miss `deadline` if it took as long as the last.
+    fn run_rounds(
+        &self,
+        deadline: Instant,
+        mut round: impl FnMut(usize) -> Result<ControlFlow<()>, String>,
+    ) -> Result<(), String> {
+        let mut last_duration = Duration::ZERO;
+        for number in 0..self.options.rounds.into() {
+            let started_at = Instant::now();
+            if number >= ROUND_COUNT_MIN && started_at + last_duration > deadline {
+                break;
+            }
+            match round(number) {
+                Ok(ControlFlow::Continue(())) => last_duration = started_at.elapsed(),
+                result => return until_exhausted(result.map(drop)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches for the saturation point of each row, and confirms its throughput.
+    fn run_finals(&self, testbed: Testbed, rows: &mut [Row]) -> Result<(), String> {
+        let mut testbed = Budgeted::new(testbed, &self.measure, self.deadline(SEARCHES_SHARE));
+        let mut run_phases = || {
+            self.run_rounds(testbed.deadline, |round| {
+                // Without a first search there is no result, so it may use the time of later phases.
+                testbed.deadline =
+                    self.deadline(if round == 0 { CONFIRMATION_SHARE } else { SEARCHES_SHARE });
+                let mut rows: Vec<&mut Row> = rows.iter_mut().collect();
+                run_round(&mut testbed, &mut rows, round, self.procedure).map(ControlFlow::Continue)
+            })?;
+            testbed.deadline = self.deadline(CURVES_SHARE);
+            until_exhausted(complete_curves(&mut testbed, rows, self.bound()))?;
+            testbed.deadline = self.deadline(CONFIRMATION_SHARE);
+            confirm_rates(&mut testbed, rows, self.bound())
+        };
+        let result = run_phases();
+        rows.iter_mut().for_each(|it| it.copy_metadata(&testbed.inner));
+        result
     }
 
     fn is_embedded(&self) -> bool {
@@ -255,7 +305,7 @@ impl<'a> Tuner<'a> {
         Ok(self.measure_alone(responder)?.rate)
     }
 
-    fn run_trials(&self, defaults: &Bindings, deadline: Instant) -> Result<Vec<Trial>, String> {
+    fn run_trials(&self, defaults: &Bindings) -> Result<Vec<Trial>, String> {
         let (mode, loss) = (self.options.mode, self.options.loss);
         let mut trials = choice::trials(mode, self.cpus, &self.measure, loss);
         let mut testbed = Testbed::new(&self.server);
@@ -275,27 +325,30 @@ impl<'a> Tuner<'a> {
             contender.name = Some(format!("{}={}", trial.option, trial.value));
             trial.row = Row::new(testbed.add(contender)?);
         }
-        run_rounds_until(deadline, |round| {
+        let mut testbed = Budgeted::new(testbed, &self.measure, self.deadline(TRIALS_SHARE));
+        self.run_rounds(testbed.deadline, |round| {
             let undecided =
                 trials.iter_mut().filter(|it| round < ROUND_COUNT_MIN || it.is_undecided());
             let mut rows: Vec<&mut Row> = undecided.map(|it| &mut it.row).collect();
-            // Run the baseline in the middle, so that it is close in time to every trial.
-            rows.insert(rows.len() / 2, &mut baseline);
+            // Run the baseline in the middle, so that it is close in time to every trial. The first
+            // round may be the only one, and no trial has a result without the baseline.
+            rows.insert(if round == 0 { 0 } else { rows.len() / 2 }, &mut baseline);
             // Alternate the direction, so that drift of the machine favors no trial.
             if round % 2 == 1 {
                 rows.reverse();
             }
-            run_round(&mut testbed, &mut rows, 0, Procedure::default())?;
+            let result = run_round(&mut testbed, &mut rows, 0, Procedure::default());
             if let Some(reason) = &baseline.skip_reason {
                 return Err(reason.clone());
             }
             for trial in &mut trials {
                 trial.ratios = Summary::ratios(&trial.row.rounds, &baseline.rounds, 1);
             }
+            result?;
             let is_settled = round >= ROUND_COUNT_MIN && !trials.iter().any(Trial::is_undecided);
             Ok(if is_settled { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        trials.iter_mut().for_each(|it| it.row.copy_metadata(&testbed));
+        trials.iter_mut().for_each(|it| it.row.copy_metadata(&testbed.inner));
         Ok(trials)
     }
 }

@@ -150,12 +150,11 @@ fn saved_reports_are_compared_and_fail_a_build() {
 fn embedded_engine_is_tuned_within_its_loss() {
     let directory = tempfile::tempdir().unwrap();
     let toml = directory.path().join("tuned.toml");
-    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-start 500 \
+    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --rounds 3 --knee-start 500 \
         --knee-precision 1 --engine segment=1MiB --json -";
     let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
     run.assert_cleaned_up();
     let report = run.json();
-    assert!(String::from_utf8_lossy(&run.output.stderr).contains("--budget is too short"));
     let trials = report["trials"].as_array().unwrap();
     assert!(trials.iter().all(|it| it["row"]["skip_reason"].is_null()), "{report}");
     // On a busy machine, possibly no rate passes.
@@ -169,4 +168,13 @@ fn embedded_engine_is_tuned_within_its_loss() {
     options.fold(gridkv::Engine::builder(), |builder, (name, value)| {
         builder.set(name, value.trim_matches('"')).unwrap()
     });
+}
+
+/// Loading these keys would never end.
+#[test]
+fn tune_stops_when_its_budget_ends() {
+    let line = "--p99 1s --keys 100000000000 --warmup 0s --duration 1ms --engine segment=1MiB";
+    for (budget, expected) in [("10ms", "give at least 1s"), ("3s", "--budget was too short")] {
+        bench("tune", &["tune", "embedded", "--budget", budget], line).assert_fails_with(expected);
+    }
 }

@@ -7,7 +7,7 @@ use crate::report::units::{estimate, factor, number, or_absent, percent, time};
 use crate::report::{NoteCode, TuneReport, facts, tables};
 use crate::rounds::{Row, rate_ratio};
 use crate::statistics::Ratio;
-use crate::tune::{Loss, Role, Trial};
+use crate::tune::{Loss, Role, Trial, is_cut_short};
 
 /// The generator may be the bottleneck if the result exceeds this fraction of its throughput
 /// against `respond`.
@@ -130,6 +130,7 @@ fn trial_verdict(report: &TuneReport, trial: &Trial) -> String {
         report.chosen.as_ref().is_some_and(|it| it.get(trial.option) == Some(&trial.value));
     let label = verdict_label(trial.ratios.rate);
     match (trial.role, report.loss) {
+        _ if is_cut_short(&trial.row) => "not measured".to_owned(),
         _ if trial.row.skip_reason.is_some() => "refused".to_owned(),
         _ if !trial.row.is_eligible(None) => "requests failed".to_owned(),
         _ if is_chosen => format!("{label}; chosen"),
