@@ -140,9 +140,10 @@ impl Timeline {
     pub fn points(&self, window: Duration) -> Vec<TimelinePoint> {
         let buckets = self.lock();
         let width = buckets.width;
-        // The timeline has at most a few hundred points, so the index fits in a `u32`.
-        let starts = (0..).map(|index| width * index);
-        let all = buckets.entries.iter().zip(starts);
+        let starts = (0..u32::MAX).map(|index| width * index);
+        // An outage that lasts until the end of the window has no entries.
+        let empty = Bucket::new();
+        let all = buckets.entries.iter().chain(std::iter::repeat(&empty)).zip(starts);
         all.take_while(|(_, start)| *start + width <= window + WIDTH_MIN / 10)
             .map(|(bucket, start)| bucket.to_point(start, width))
             .collect()
@@ -376,5 +377,11 @@ mod tests {
         let latest = timeline.latest(timeline.origin() + millis(3000)).unwrap();
         assert!((latest.rate - 1000.0).abs() < 1e-6);
         assert!((latest.seconds - 1.0).abs() < 1e-6);
+    }
+
+    #[test]
+    fn outage_at_the_end_has_points() {
+        let points = timeline_with([50]).points(millis(300));
+        assert_eq!(points.iter().map(|it| it.rate).collect::<Vec<_>>(), [10.0, 0.0, 0.0]);
     }
 }
