@@ -449,6 +449,8 @@ fn failover_page_begins_with_its_result() {
         "Valkey ran on 3 nodes with no log.",
     ];
     assert_eq!(report.page().summary, expected);
+    report.versus.as_mut().unwrap().metrics.offered_rate = Some(2.0);
+    assert!(!report.page().summary[1].contains("unavailable"), "the gap may be chance");
     assert_eq!(report.lost_jobs(), 0);
     report.metrics.jobs = Some(jobs(3));
     assert_eq!(report.lost_jobs(), 3);

@@ -10,6 +10,9 @@ use crate::rounds::Row;
 use crate::summary::Metric;
 use crate::timeline::TimelinePoint;
 
+/// In an open loop, a gap between replies is an outage only if this many requests were due in it.
+const OUTAGE_REQUESTS_MIN: f64 = 10.0;
+
 /// One of the systems that ran under the faults.
 struct System<'a> {
     /// A row with the single run.
@@ -23,9 +26,12 @@ impl System<'_> {
     /// Returns the time during which no request succeeded, from the first fault on.
     fn outage_seconds(&self) -> f64 {
         let start = self.effects.first().map_or(f64::INFINITY, |it| it.at_seconds);
-        let is_outage =
-            |it: &&TimelinePoint| it.rate <= 0.0 && it.start_seconds + it.seconds > start;
-        self.metrics.timeline.iter().filter(is_outage).fold(0.0, |sum, it| sum + it.seconds)
+        let after = self.metrics.timeline.iter().filter(|it| it.start_seconds + it.seconds > start);
+        let after: Vec<&TimelinePoint> = after.collect();
+        let gaps = after.split(|it| it.rate > 0.0);
+        let gaps = gaps.map(|gap| gap.iter().map(|it| it.seconds).sum::<f64>());
+        let rate = self.metrics.offered_rate.unwrap_or(f64::INFINITY);
+        gaps.filter(|it| it * rate >= OUTAGE_REQUESTS_MIN).fold(0.0, |sum, it| sum + it)
     }
 
     fn availability_clause(&self) -> String {
