@@ -25,6 +25,8 @@ pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()>
         read_rdb(input, builder)
     } else if has_prefix("*") || has_prefix("#TS:") {
         read_aof(input, builder)
+    } else if ["ERR ", "NOAUTH ", "NOPERM ", "(error) "].into_iter().any(has_prefix) {
+        Err(invalid(1, "this is an error from a server, not a recording"))
     } else if is_monitor {
         read_monitor(input, builder)
     } else {

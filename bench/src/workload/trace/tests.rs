@@ -133,6 +133,7 @@ fn unusable_file_is_refused_with_its_line() {
         ("1.0 [0 a:1] \"AUTH\" \"x\"\n", "", "skipped: 1 auth"),
         ("1.0 [0 a:1] \"GET\" \"a\"\n1.1 [0 a:1] \"GET\n", "", "line 2: invalid MONITOR output"),
         ("1.0 [0 a:1] \"MULTI\"\n1.1 [0 a:1] \"DEL\" \"a\"\n", "", "1 multi without exec"),
+        ("ERR unknown command 'monitor'\n", "", "an error from a server"),
         ("key,size\na,1e99\n", "", "line 2: the size must be a number"),
         ("op,key\nget\n", "", "line 2: a column is missing"),
         ("*x\r\n", "", "expected the start of a command"),
