@@ -305,19 +305,20 @@ impl Generator {
                 (&self.commands[usize::from(index)], Choices { key_index, key, value_id });
             return self.renderer.encode(template, choices, &mut self.values, &mut self.encoded);
         }
-        let Some(mut key) = key_index.checked_sub(self.inserted.initial_count) else { return 0 };
-        for collection in &self.loaded_collections {
-            if key < collection.key_count {
-                return collection.encode_load(key, &mut self.values, &mut self.encoded);
-            }
-            key -= collection.key_count;
-        }
-        unreachable!("the range of keys was checked")
+        let loaded = find_key(&self.loaded_collections, self.inserted.initial_count, key_index);
+        loaded.map_or(0, |(it, key)| it.encode_load(key, &mut self.values, &mut self.encoded))
     }
 
     /// Returns the key that the server sees in the request for `spec`.
     #[inline]
     pub fn key(&mut self, spec: RequestSpec) -> &[u8] {
+        let loaded =
+            find_key(&self.loaded_collections, self.inserted.initial_count, spec.key_index);
+        if let Some((collection, key)) = loaded {
+            self.encoded.clear();
+            collection.write_key(key, &mut self.encoded);
+            return &self.encoded;
+        }
         let key = match &self.trace {
             Some(trace) => trace.key(spec.key_index),
             None => self.key.format(spec.key_index),
@@ -368,4 +369,21 @@ impl Generator {
             row.extend_from_slice(self.key.format(key));
         }
     }
+}
+
+/// Returns the collection and its key for an index into all keys to load, unless that is a string.
+#[inline]
+fn find_key(
+    collections: &[Collection],
+    string_count: u64,
+    index: u64,
+) -> Option<(&Collection, u64)> {
+    let mut key = index.checked_sub(string_count)?;
+    for collection in collections {
+        if key < collection.key_count {
+            return Some((collection, key));
+        }
+        key -= collection.key_count;
+    }
+    None
 }

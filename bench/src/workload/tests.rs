@@ -78,6 +78,17 @@ fn loading_writes_every_key_once() {
 }
 
 #[test]
+fn loaded_collections_are_routed_by_their_keys() {
+    let line = "--keys 1 --key-size 5 --collection 'set keys=2' --collection 'list keys=1'";
+    let workload = parse_measure("in-core", line).workload.workload().unwrap();
+    let mut generator = workload.load_requests(0..workload.load_count());
+    for expected in ["key:0", "set:key:0", "set:key:1", "list:key:0"] {
+        let spec = generator.next_spec();
+        assert_eq!(generator.key(spec), expected.as_bytes());
+    }
+}
+
+#[test]
 fn values_do_not_repeat() {
     let value_sizes = Sizes::Uniform(16, 32);
     let workload = Workload { value_sizes, ..workload() };
