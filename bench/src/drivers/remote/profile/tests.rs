@@ -40,7 +40,7 @@ fn sample_becomes_options_and_names_its_gaps() {
 }
 
 #[test]
-fn what_cannot_be_reproduced_is_refused() {
+fn unreproducible_workload_is_refused() {
     for (calls, expected, remedy) in [
         (&[][..], "reports no calls", "--mix get=1"),
         (&[("get", 8.0), ("geoadd", 2.0)], "20 % of the calls (geoadd)", "--command 'geoadd=X'"),
