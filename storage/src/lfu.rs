@@ -29,7 +29,7 @@ const RECORD_BYTES_TYPICAL: u64 = 128;
 /// Zipfian 0.8).
 const KEYS_PER_BLOCK: u64 = 16;
 /// Each counter is halved once per this many accesses per key.
-const ACCESSES_PER_KEY: u64 = 10;
+const ACCESSES_PER_KEY: u64 = 20;
 const WORDS_PER_BLOCK: usize = 8;
 /// Size of a block, in bytes.
 const CACHE_LINE_BYTES: usize = 64;
