@@ -61,10 +61,10 @@ tests/without_io_uring.py "${cargo_test[@]}" --test={disk,embedding,leaks,servin
 tests/without_io_uring.py "${cargo_test[@]}" --test=cluster
 
 step "examples"
-# They were built with the tests, and check their own results. tokio_service never exits.
+# They were built with the tests, and check their own results.
 for example in engine/examples/*.rs; do
     name=$(basename "$example" .rs)
-    [ "$name" = tokio_service ] || timeout 120 "$target/debug/examples/$name"
+    timeout 120 "$target/debug/examples/$name"
 done
 
 step "soak test"

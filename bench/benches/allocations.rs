@@ -30,8 +30,10 @@ fn main() -> Result<(), Failure> {
         println!("allocations: skipped because no directory was given");
         return Ok(());
     };
-    println!("| backend | set, new key | set, again | get | get, no such key |");
-    println!("| --- | ---: | ---: | ---: | ---: |");
+    println!(
+        "| backend | set, new key | set, again | get | get, no such key | `enqueue_set` from a thread |"
+    );
+    println!("| --- | ---: | ---: | ---: | ---: | ---: |");
     for backend in ["memory", "cache", "file", "lsm"] {
         let data = std::path::Path::new(&directory).join(format!("allocations-{backend}"));
         let engine = Engine::builder()
@@ -45,13 +47,14 @@ fn main() -> Result<(), Failure> {
             )?
             .open()?;
         let store = engine.handle().blocking();
-        let set = |shard: &mut Shard, key: &[u8]| shard.set(key, &[7; 100]);
+        let set = |shard: &mut Shard, key: &[u8]| shard.set(key, [7; 100]);
         let get = |shard: &mut Shard, key: &[u8]| shard.get(key).map(drop);
         let cells = [
             measure(&store, *b"key:", set)?,
             measure(&store, *b"key:", set)?,
             measure(&store, *b"key:", get)?,
             measure(&store, *b"non:", get)?,
+            measure_enqueued(&store)?,
         ];
         println!("| `{backend}` | {} |", cells.join(" | "));
         engine.shutdown()?;
@@ -85,10 +88,24 @@ fn measure(
             Ok(end)
         })??;
     }
+    Ok(format_change(&region))
+}
+
+/// Overwrites each key from the calling thread. The result includes the allocations of the core.
+fn measure_enqueued(store: &Blocking) -> Result<String, Failure> {
+    let region = Region::new(ALLOCATOR);
+    for number in 0..KEY_COUNT {
+        store.enqueue_set(make_key(*b"key:", number), [7; 100])?;
+    }
+    store.sync()?;
+    Ok(format_change(&region))
+}
+
+fn format_change(region: &Region<'_, System>) -> String {
     let change = region.change();
     let count = (change.allocations + change.reallocations) as f64 / KEY_COUNT as f64;
     let bytes = change.bytes_allocated as f64 / KEY_COUNT as f64;
-    Ok(format!("{count:.2}, {bytes:.0} B"))
+    format!("{count:.2}, {bytes:.0} B")
 }
 
 /// Builds a key without allocating.

@@ -1,10 +1,11 @@
-//! A tokio and axum web service that keeps its sessions in an embedded store. Sessions expire
-//! automatically, and each use renews the expiry.
+//! A tokio and axum web service that keeps its sessions in an embedded store. A session and its
+//! entry in the index of its user change in one transaction, so a user can log out everywhere.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example session_service -- serve
 //! curl -i 127.0.0.1:7401/login/ada        # returns the session ID
 //! curl 127.0.0.1:7401/whoami/SESSION
+//! curl 127.0.0.1:7401/logout/ada
 //! ```
 
 #![expect(clippy::print_stdout, reason = "examples print their results")]
@@ -15,15 +16,15 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use gridkv::{Condition, Engine, Expiry, Handle, SetOptions, SetOutcome};
+use gridkv::{Engine, Error, Expiry, Handle, SetOptions, Shard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const SESSION_TTL: Expiry = Expiry::After(Duration::from_secs(1_800));
+const SESSION_TTL: Duration = Duration::from_secs(1_800);
 
 type Response = Result<String, (StatusCode, String)>;
 
-fn unavailable(error: gridkv::Error) -> (StatusCode, String) {
+fn unavailable(error: Error) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
@@ -31,23 +32,48 @@ fn unauthorized() -> (StatusCode, String) {
     (StatusCode::UNAUTHORIZED, "log in".to_owned())
 }
 
-/// Creates a session and returns its ID.
-async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Response {
-    let options = SetOptions::default().with_expiry(SESSION_TTL).with_condition(Condition::Absent);
-    loop {
-        let session = format!("{:032x}", fastrand::u128(..));
-        let set = store.set_with(format!("session:{session}"), user.clone(), options.clone());
-        if let SetOutcome::Written(_) = set.await.map_err(unavailable)? {
-            return Ok(session);
-        }
-    }
+/// Stores a session until it has been unused for [`SESSION_TTL`]. The index of its user is ordered by
+/// expiry, and outlives all its sessions.
+fn save(shard: &mut Shard, session: &str, user: &str) -> Result<(), Error> {
+    let (now, index) = (shard.now(), format!("sessions:{user}"));
+    let expires_at = now + SESSION_TTL;
+    let options = SetOptions::default().with_expiry(Expiry::At(expires_at));
+    shard.set_with(format!("session:{session}"), user, &options)?;
+    shard.sorted_set(&index).remove_by_score(..=now.as_millis() as f64)?;
+    shard.sorted_set(&index).insert(session, expires_at.as_millis() as f64)?;
+    shard.expire(&index, Expiry::At(expires_at)).map(drop)
 }
 
-/// Returns the user of a session, and renews its expiry.
+/// Creates a session and returns its ID.
+async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Response {
+    // A real service needs a cryptographic generator here.
+    let session = format!("{:032x}", fastrand::u128(..));
+    let key = format!("session:{session}");
+    let create = move |shard: &mut Shard| save(shard, &session, &user).map(|()| session.clone());
+    store.transaction(key, create).await.map_err(unavailable)
+}
+
+/// Returns the user of a session, and renews it.
 async fn whoami(State(store): State<Handle>, Path(session): Path<String>) -> Response {
-    let user = store.get_and_expire(format!("session:{session}"), SESSION_TTL).await;
-    let user = user.map_err(unavailable)?.ok_or_else(unauthorized)?;
-    Ok(String::from_utf8_lossy(&user).into_owned())
+    let user = store.transaction(format!("session:{session}"), move |shard| {
+        let Some(user) = shard.get(format!("session:{session}"))? else { return Ok(None) };
+        let user = String::from_utf8_lossy(user).into_owned();
+        save(shard, &session, &user).map(|()| Some(user))
+    });
+    user.await.map_err(unavailable)?.ok_or_else(unauthorized)
+}
+
+/// Ends all sessions of a user, and returns their number.
+async fn logout(State(store): State<Handle>, Path(user): Path<String>) -> Response {
+    let index = format!("sessions:{user}");
+    let count = store.transaction(index.clone(), move |shard| {
+        let mut count = 0;
+        for (session, _) in shard.sorted_set(&index).range(..)? {
+            count += u64::from(shard.delete([b"session:", &session[..]].concat())?);
+        }
+        shard.delete(&index).map(|_| count)
+    });
+    Ok(count.await.map_err(unavailable)?.to_string())
 }
 
 #[tokio::main]
@@ -57,6 +83,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let service = Router::new()
         .route("/login/{user}", get(login))
         .route("/whoami/{session}", get(whoami))
+        .route("/logout/{user}", get(logout))
         .with_state(engine.handle());
     let should_serve = std::env::args().nth(1).as_deref() == Some("serve");
     let listener =
@@ -69,8 +96,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     } else {
         let session = http_get(address, "/login/ada").await?;
         assert_eq!(http_get(address, &format!("/whoami/{session}")).await?, "ada");
-        assert_eq!(http_get(address, "/whoami/nobody").await?, "log in");
-        println!("session {session} is ada's");
+        http_get(address, "/login/ada").await?;
+        assert_eq!(http_get(address, "/logout/ada").await?, "2");
+        assert_eq!(http_get(address, &format!("/whoami/{session}")).await?, "log in");
+        println!("both sessions of ada have ended");
     }
     server.abort();
     engine.shutdown_async().await?;

@@ -5,9 +5,9 @@
 //! cargo run --release -p gridkv --example threads
 //! ```
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use gridkv::{BatchResult, Engine};
+use gridkv::Engine;
 
 const THREAD_COUNT: u64 = 4;
 const ROUNDS: u64 = 1_000;
@@ -18,26 +18,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let handle = engine.handle();
 
     std::thread::scope(|scope| {
-        for thread in 0..THREAD_COUNT {
+        let spawn = |thread| {
             let handle = handle.clone();
             scope.spawn(move || {
-                for round in 0..ROUNDS {
-                    let results = handle
-                        .batch()
-                        .increment("rounds", 1)
-                        .set(format!("latest:{thread}"), round.to_string())
-                        .get(format!("latest:{}", (thread + 1) % THREAD_COUNT))
-                        .run_blocking();
-                    for error in results.into_iter().filter_map(Result::err) {
-                        eprintln!("thread {thread}: {error}");
-                    }
-                }
-            });
-        }
-    });
+                (0..ROUNDS).try_for_each(|round| {
+                    let batch = handle.batch();
+                    batch.increment("rounds", 1);
+                    batch.hash("latest").set(format!("{thread}"), round.to_string());
+                    batch.run_blocking().check()
+                })
+            })
+        };
+        let threads: Vec<_> = (0..THREAD_COUNT).map(spawn).collect();
+        threads.into_iter().try_for_each(|it| it.join().expect("a thread has panicked"))
+    })?;
 
-    let results = handle.batch().increment("rounds", 0).run_blocking();
-    assert_eq!(results[0], Ok(BatchResult::Sum(i64::try_from(THREAD_COUNT * ROUNDS)?)));
+    assert_eq!(handle.blocking().increment("rounds", 0)?, i64::try_from(THREAD_COUNT * ROUNDS)?);
     println!("{THREAD_COUNT} threads ran {ROUNDS} rounds each, and no increment was lost");
     engine.shutdown()?;
     Ok(())

@@ -23,7 +23,7 @@
 //! | open an engine | [`Engine::builder`], [`Builder`], [`Config`] |
 //! | read and write from any executor | [`Handle`] |
 //! | ... from threads without an executor | [`Blocking`] |
-//! | ... in batches | [`Batch`] |
+//! | ... in batches, or without waiting | [`Batch`], [`Handle::enqueued`] |
 //! | ... without a cross-thread hop per operation | [`Handle::run_on`], [`Shard`] |
 //! | write multiple keys atomically | [`Handle::transaction`], [`Shard::transaction`] |
 //! | run application tasks on the cores | [`Handle::spawn_on`], [`Builder::service`], [`Local`] |
@@ -33,8 +33,8 @@
 //! | group keys and drop them atomically | [`Handle::keyspace`], [`Handle::drop_keyspace`] |
 //! | use the store as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
 //! | scan keys | [`Handle::keys`], [`Handle::scan`] |
-//! | store hashes | [`Handle::hash`], [`Shard::hash`] |
-//! | store collections, and wait for elements | [`Handle::list`], [`Handle::unordered_set`], [`Handle::sorted_set`], [`Handle::stream`], [`Receiver`] |
+//! | run jobs at least once | [`Handle::queue`], [`Queue`], [`Job`] |
+//! | store collections, and wait for elements | [`Handle::hash`], [`Handle::list`], [`Handle::unordered_set`], [`Handle::sorted_set`], [`Handle::stream`], [`Receiver`] |
 //! | publish and subscribe, across nodes | [`Handle::publish`], [`Handle::subscribe`] |
 //! | consume the change stream | [`Handle::changes`], [`Builder::change_log`] |
 //! | monitor health and metrics | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
@@ -50,7 +50,7 @@
 //! gridkv = { path = "../gridkv/engine", default-features = false, features = ["embedded"] }
 //! ```
 //!
-//! The `embedded` feature builds the single-process store, in 72 crates. `node` adds the Redis
+//! The `embedded` feature builds the single-process store, in 77 crates. `node` adds the Redis
 //! protocol, the admin port and clustering. GridKV runs on Linux, and io_uring requires 6.1. Keys
 //! can be up to 256 KiB, and values up to 512 MiB by default.
 //!
@@ -123,21 +123,27 @@ pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause
 #[cfg(feature = "node")]
 pub use {crate::runtime::identity_files, gridkv_net::transport};
 
-pub use crate::api::batch::{Batch, BatchResult};
+pub use crate::api::batch::{Batch, BatchEntry, BatchResults};
 pub use crate::api::blocking::Blocking;
 pub use crate::api::changes::{BlockingChanges, Change, ChangeCursor, ChangeCursorError, Changes};
 pub use crate::api::engine::Engine;
 pub use crate::api::handle::Handle;
-pub use crate::api::handle::collections::{
-    ListHandle, Receiver, SetHandle, SortedSetHandle, StreamHandle,
-};
-pub use crate::api::handle::enqueue::WriteTicket;
-pub use crate::api::handle::hashes::HashHandle;
+pub use crate::api::handle::enqueue::{Enqueued, WriteTicket};
 pub use crate::api::handle::once::Once;
 pub use crate::api::health::{ClusterMember, Health, HealthVerdict};
 pub use crate::api::keyspaces::{Keyspace, KeyspaceEntries};
 pub use crate::api::local::{JoinHandle, Local};
 pub use crate::api::local_core::LocalCore;
+pub use crate::api::operations::hashes::HashHandle;
+pub use crate::api::operations::line::Receiver;
+pub use crate::api::operations::lists::ListHandle;
+pub use crate::api::operations::queues::{Job, Queue};
+pub use crate::api::operations::reply::Reply;
+pub use crate::api::operations::sets::SetHandle;
+pub use crate::api::operations::shard::{InShard, Shard};
+pub use crate::api::operations::sorted_sets::SortedSetHandle;
+pub use crate::api::operations::streams::StreamHandle;
+pub use crate::api::operations::{AsyncStore, Store};
 pub use crate::api::pubsub::{Message, Subscription};
 pub use crate::api::scan::{BlockingKeys, Entries, Keys, ScanPage};
 pub use crate::api::settings::ReloadReport;
@@ -154,9 +160,12 @@ pub use crate::config::{
 pub use crate::error::{OpenError, ShutdownError};
 pub use crate::runtime::tasks::Stopping;
 pub use gridkv_core::KEY_BYTES_MAX;
-pub use gridkv_core::commands::embedded::collections::{End, EntryId, Scored, StreamEntry};
-pub use gridkv_core::commands::embedded::{Current, FieldMap, ShardHash, Update};
+pub use gridkv_core::commands::embedded::output::FromOutput;
+pub use gridkv_core::commands::embedded::queues::{QueueCounts, Receipt};
+pub use gridkv_core::commands::embedded::{
+    Current, End, EntryId, FieldMap, PendingEntry, Scored, StreamEntry, Update,
+};
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::pubsub::events::EventFlags;
 pub use gridkv_core::scan::Cursor;
-pub use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View as Shard};
+pub use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned};

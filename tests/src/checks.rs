@@ -1,5 +1,7 @@
 //! Checks that must pass both on a standalone node and on a cluster.
 
+use std::time::Duration;
+
 use futures_lite::future::zip;
 use gridkv::{End, EntryId, Error, Handle};
 use gridkv_core::resp::Value;
@@ -152,7 +154,7 @@ pub fn check_events(client: &mut Client, subscriber: &mut Client) {
 /// Checks the embedded API for collections. Writes through `one` are read through `other`.
 pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), Error> {
     let bytes = |text: &str| text.as_bytes().to_vec();
-    let (list, mut receiver) = (one.list("list"), other.list("list").receiver(End::Back));
+    let (list, receiver) = (one.list("list"), other.list("list").receiver(End::Back));
     assert_eq!(list.pop(End::Front).await?, None);
     // The first element needs a page.
     let long = "v".repeat(5_000);
@@ -163,7 +165,7 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
     assert_eq!(receiver.recv().await?, bytes(&long));
     assert_eq!(zip(receiver.recv(), list.push(End::Back, "b")).await, (Ok(bytes("b")), Ok(1)));
 
-    let set = one.keyspace("space")?.unordered_set("set").await?;
+    let set = one.keyspace("space")?.unordered_set("set");
     assert!(set.insert("a").await? && !set.insert("a").await? && set.contains("a").await?);
     assert_eq!(set.scan(0, u64::MAX).await?, (vec![bytes("a")], 0));
     assert!(other.unordered_set("set").count().await? == 0 && set.remove("a").await?);
@@ -187,6 +189,47 @@ pub async fn check_collection_calls(one: &Handle, other: &Handle) -> Result<(), 
     assert_eq!((stream.trim(1).await?, stream.count().await?), (1, 1));
     assert_eq!(reader.read(EntryId::default(), 9).await?, [entry]);
     one.delete("stream").await.map(drop)
+}
+
+/// Checks a queue with a producer and a worker on these handles. Nothing depends on a short time.
+pub async fn check_queue(producer: &Handle, worker: &Handle) -> Result<(), Error> {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let (queue, jobs) = (producer.queue("{q}"), worker.queue("q").with_timeout(HOUR));
+    assert!(jobs.try_claim().await?.is_none());
+    let (job, id) = zip(jobs.claim(), queue.push("a")).await;
+    let job = job?;
+    assert_eq!((job.id(), job.payload(), job.deliveries()), (id?, &b"a"[..], 1));
+    assert!(jobs.try_claim().await?.is_none() && job.extend(HOUR).await?);
+    drop(job);
+    let job = jobs.claim().await?;
+    assert!(job.deliveries() == 2 && job.retry_after(Duration::from_millis(20)).await?);
+
+    // The worker of this delivery hangs, and finishes after the next has started.
+    let slow = jobs.clone().with_timeout(Duration::from_millis(20)).claim().await?;
+    let job = jobs.claim().await?;
+    assert_eq!((slow.deliveries(), job.deliveries(), slow.extend(HOUR).await?), (3, 4, false));
+    assert_eq!((slow.ack().await?, job.ack().await?), (true, false));
+
+    // More jobs than one attempt examines.
+    for _ in 0..70 {
+        queue.push_after(HOUR, "late").await?;
+    }
+    let push = |fails| {
+        producer.transaction("q", move |shard| {
+            shard
+                .queue("q")
+                .push_after(Duration::from_millis(20), if fails { "never" } else { "b" })?;
+            if fails { Err(Error::Overflow) } else { Ok(()) }
+        })
+    };
+    assert_eq!((push(true).await, push(false).await), (Err(Error::Overflow), Ok(())));
+    let job = jobs.claim().await?;
+    let (receipt, counts) = (job.receipt(), queue.counts().await?);
+    assert_eq!((job.payload(), counts.total, counts.scheduled), (&b"b"[..], 71, 71));
+    assert!(worker.transaction("q", move |shard| shard.queue("q").ack(receipt)).await?);
+    drop(job);
+    assert!(jobs.try_claim().await?.is_none());
+    Ok(())
 }
 
 /// Checks that a command which exceeds a limit aborts its transaction or script, whereas a mistake

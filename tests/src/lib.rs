@@ -41,6 +41,7 @@ pub mod long_requests;
 pub mod model;
 pub mod network;
 pub mod node;
+mod operations;
 pub mod pages;
 pub mod process;
 pub mod redis;

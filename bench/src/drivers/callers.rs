@@ -33,8 +33,8 @@ pub struct OwnedRequest {
     /// Time to live of the written key; `None` for no expiry.
     pub time_to_live: Option<Duration>,
     /// The intended start time.
-    started_at: Instant,
-    spec: RequestSpec,
+    pub(super) started_at: Instant,
+    pub(super) spec: RequestSpec,
 }
 
 /// A per-thread client of a store.

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use futures_lite::future::block_on;
 use futures_util::future::join_all;
-use gridkv::{Batch, BatchResult, Error, Handle};
+use gridkv::{Batch, BatchEntry, BatchResults, Error, Handle};
 
 use super::callers::{OwnedRequest, StoreClient, run_load};
+use super::embedded_queues::run_queues;
 use super::engine::{EngineHolder, ttl_options};
 use super::{Measurement, Preparation, Target, TargetError};
 use crate::error_text;
@@ -30,9 +31,17 @@ impl EmbeddedTarget {
 impl Target for EmbeddedTarget {
     fn prepare(&mut self) -> Result<Preparation, TargetError> {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
-        if let Some(operation) = workload.mix.operations().find(|&it| !is_supported(it, style)) {
-            let api = if style == CallStyle::Batch { "batch" } else { "embedded" };
-            let reason = format!("the {api} API has no {}", workload.operation_name(operation));
+        let api = if style == CallStyle::Batch { "batch" } else { "embedded" };
+        let missing = match workload.queue() {
+            Some(_) if style == CallStyle::Batch => Some("claim"),
+            Some(kind) if kind.name == "queue-stream" => None,
+            Some(_) => Some("such queue: use queue-stream"),
+            None => (workload.mix.operations())
+                .find(|&it| !is_supported(it, style))
+                .map(|it| workload.operation_name(it)),
+        };
+        if let Some(missing) = missing {
+            let reason = format!("the {api} API has no {missing}");
             return Err(TargetError::Unsupported { target: "embedded".to_owned(), reason });
         }
         self.slot.prepare()
@@ -49,8 +58,11 @@ impl Target for EmbeddedTarget {
         let new_client = |_| -> Box<dyn StoreClient> {
             Box::new(EngineClient { style: options.engine.calls, handle: engine.handle.clone() })
         };
-        let clients = (0..options.threads).map(new_client).collect();
-        let mut measurement = run_load(clients, &workload, &options, &cpus)?;
+        let mut measurement = if workload.queue().is_some() {
+            run_queues(&engine.handle, &workload, &options, &cpus)?
+        } else {
+            run_load((0..options.threads).map(new_client).collect(), &workload, &options, &cpus)?
+        };
         measurement.engine_cpus = engine.cpus().to_vec();
         if let Some(server) = &mut measurement.server {
             server.pinned_cpus = engine_cpus;
@@ -85,55 +97,74 @@ struct EngineClient {
 
 impl StoreClient for EngineClient {
     fn execute(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
-        match self.style {
-            CallStyle::Blocking => {
-                let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
-                futures.map(|future| block_on(future).map_err(error_text)).collect()
-            }
-            CallStyle::Async => {
-                let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
-                block_on(join_all(futures)).into_iter().map(|it| it.map_err(error_text)).collect()
-            }
-            CallStyle::Batch => self.execute_batch(requests),
+        if self.style == CallStyle::Batch {
+            return self.execute_batch(requests);
         }
+        run_all(self.style, requests.iter_mut().map(|it| execute(&self.handle, it)))
+    }
+}
+
+/// Runs calls one after another in the blocking style, and otherwise concurrently.
+pub(super) fn run_all<T>(
+    style: CallStyle,
+    calls: impl Iterator<Item = impl Future<Output = Result<T, Error>>>,
+) -> Vec<Result<T, String>> {
+    if style == CallStyle::Blocking {
+        calls.map(|call| block_on(call).map_err(error_text)).collect()
+    } else {
+        block_on(join_all(calls)).into_iter().map(|it| it.map_err(error_text)).collect()
     }
 }
 
 impl EngineClient {
     fn execute_batch(&self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
-        let row_counts: Vec<usize> = requests.iter().map(|it| it.rows.len().max(1)).collect();
-        let batch = requests.iter_mut().fold(self.handle.batch(), add_to_batch);
-        let mut results = batch.run_blocking().into_iter();
-        let next_result = |row_count| {
-            // The result of a scan is its first error, or else the result of its first row.
-            let rows = results.by_ref().take(row_count).map(|row| row.map(batch_outcome));
-            let result = rows.reduce(|first, row| first.and_then(|outcome| row.and(Ok(outcome))));
-            result.expect("a batch has one result per operation").map_err(error_text)
+        let batch = self.handle.batch();
+        let entries: Vec<_> = requests.iter().map(|it| add_to_batch(&batch, it)).collect();
+        let mut results = batch.run_blocking();
+        entries.into_iter().map(|it| it.outcome(&mut results).map_err(error_text)).collect()
+    }
+}
+
+/// The operations of one request in a batch.
+enum Entry {
+    Get(BatchEntry<Option<Vec<u8>>>),
+    Scan(Vec<BatchEntry<Option<Vec<u8>>>>),
+    Delete(BatchEntry<bool>),
+    Increment(BatchEntry<i64>),
+    Set(BatchEntry<()>),
+    SetWith(BatchEntry<gridkv::SetOutcome>),
+}
+
+fn add_to_batch(
+    batch: &Batch,
+    OwnedRequest { key, value, rows, operation, time_to_live, .. }: &OwnedRequest,
+) -> Entry {
+    match (operation, time_to_live) {
+        (Operation::Get, _) => Entry::Get(batch.get(key)),
+        (Operation::Scan, _) => Entry::Scan(rows.iter().map(|row| batch.get(row)).collect()),
+        (Operation::Delete, _) => Entry::Delete(batch.delete(key)),
+        (Operation::Increment, _) => Entry::Increment(batch.increment(key, 1)),
+        (Operation::Set | Operation::Insert, None) => Entry::Set(batch.set(key, value)),
+        (Operation::Set | Operation::Insert, Some(ttl)) => {
+            Entry::SetWith(batch.set_with(key, value, ttl_options(*ttl)))
+        }
+        (other, _) => unreachable!("{other:?} was rejected when the target was prepared"),
+    }
+}
+
+impl Entry {
+    fn outcome(self, results: &mut BatchResults) -> Result<RequestOutcome, Error> {
+        let is_hit = match self {
+            Self::Get(it) => results.take(it)?.is_some(),
+            Self::Delete(it) => results.take(it)?,
+            Self::Scan(rows) => {
+                rows.into_iter().try_fold(true, |_, it| results.take(it).map(|_| true))?
+            }
+            Self::Increment(it) => results.take(it).map(|_| true)?,
+            Self::Set(it) => results.take(it).map(|()| true)?,
+            Self::SetWith(it) => results.take(it).map(|_| true)?,
         };
-        row_counts.into_iter().map(next_result).collect()
-    }
-}
-
-fn add_to_batch(batch: Batch, request: &mut OwnedRequest) -> Batch {
-    let key = std::mem::take(&mut request.key);
-    let value = std::mem::take(&mut request.value);
-    match request.operation {
-        Operation::Scan => request.rows.drain(..).fold(batch, Batch::get),
-        Operation::Delete => batch.delete(key),
-        Operation::Increment => batch.increment(key, 1),
-        Operation::Set | Operation::Insert => match request.time_to_live {
-            None => batch.set(key, value),
-            Some(ttl) => batch.set_with(key, value, ttl_options(ttl)),
-        },
-        Operation::Get => batch.get(key),
-        other => unreachable!("{other:?} was rejected when the target was prepared"),
-    }
-}
-
-fn batch_outcome(result: BatchResult) -> RequestOutcome {
-    match result {
-        BatchResult::Value(None) | BatchResult::Deleted(false) => RequestOutcome::Miss,
-        _ => RequestOutcome::Success,
+        Ok(RequestOutcome::hit_or_miss(is_hit))
     }
 }
 
@@ -201,6 +232,18 @@ mod tests {
     fn keys_that_were_not_loaded_are_missing() {
         let recorder = measure("-n 100 --keys 100 --reads 1 --warmup 0s").recorder;
         assert_eq!((recorder.completed, recorder.missing), (100, 100));
+    }
+
+    #[test]
+    fn queues_account_for_every_job() {
+        for line in ["--mix push=1", "--threads 2", "--consumers 3 --calls async -P 4"] {
+            let line = format!("--workload queue-stream -n 2000 --warmup 0s {line}");
+            let counts = measure(&line).recorder.jobs.unwrap().counts;
+            assert_eq!((counts.lost, counts.duplicated, counts.reordered), (0, 0, 0), "{line}");
+            assert!(counts.acknowledged >= 1_000, "{line}: {counts}");
+            assert!(counts.waiting == 2_000 || !line.contains("--mix"), "{line}: {counts}");
+            assert!(counts.waiting < 1_000 || !line.contains("--threads"), "{line}: {counts}");
+        }
     }
 
     #[test]

@@ -52,7 +52,8 @@ impl EngineHolder {
         self.close();
         let engine = OpenEngine::open(&self.options.engine, &self.workload)?;
         let load = || engine.load(&self.workload, &self.options, !self.was_open);
-        let loading = self.options.load.then(load).transpose()?;
+        let needs_keys = self.options.load && self.workload.queue().is_none();
+        let loading = needs_keys.then(load).transpose()?;
         self.was_open = true;
         self.engine = Some(engine);
         Ok(Preparation { loading, ..Preparation::default() })

@@ -2,6 +2,7 @@
 
 pub mod callers;
 mod embedded;
+mod embedded_queues;
 mod engine;
 mod in_core;
 mod remote;

@@ -85,6 +85,11 @@ impl<'a> Trial<'a> {
         let mut engine = None;
         let store = match (name, phase) {
             (Name::Enqueued, Phase::Reads) => return Ok(None),
+            (Name::Durable, Phase::Expiry | Phase::Compaction) => return Ok(None),
+            (Name::Durable, _) => {
+                let opened = Engine::builder().data(directory.path()).open()?;
+                Store::Gridkv(engine.insert(opened).handle().blocking())
+            }
             (Name::Gridkv | Name::Enqueued, _) => {
                 let builder = if matches!(phase, Phase::Compaction | Phase::Snapshot) {
                     let builder =

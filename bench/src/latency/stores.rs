@@ -61,7 +61,7 @@ impl Store {
         let first = || successor(b"0");
         match self {
             Self::Gridkv(it) => _ = it.increment(key, 1)?,
-            Self::Enqueued(it) => _ = it.enqueue_increment(key, 1)?,
+            Self::Enqueued(it) => _ = it.enqueued().increment(key, 1)?,
             Self::Dashmap(it) => {
                 _ = it.entry(key.into()).and_modify(|it| *it = successor(it)).or_insert_with(first);
             }
@@ -86,7 +86,7 @@ impl Store {
             return keys.try_for_each(|key| self.set(&key));
         };
         let options = SetOptions::default().with_expiry(expiry);
-        keys.try_for_each(|key| store.enqueue_set_with(key, VALUE, options.clone()).map(drop))?;
+        keys.try_for_each(|key| store.enqueued().set_with(key, VALUE, options.clone()).map(drop))?;
         Ok(store.sync()?)
     }
 }

@@ -32,10 +32,10 @@ pub struct LatencyOptions {
 /// What happens during a measurement. Except in `reads`, 5 % of the calls are writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LatencyPhase {
-    /// Only reads.
-    Reads,
     /// No background work.
     Mixed,
+    /// Only reads.
+    Reads,
     /// Every `set` adds a key.
     Growth,
     /// Five times as many other keys expire at once.
@@ -49,9 +49,11 @@ pub enum LatencyPhase {
 /// A store in the benchmark's own process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LatencyStore {
-    /// GridKV, waiting for each write.
+    /// GridKV with the default options, waiting until each write is on disk.
+    Durable,
+    /// GridKV in memory, waiting for each write.
     Gridkv,
-    /// GridKV, with enqueued writes.
+    /// GridKV in memory, with enqueued writes.
     Enqueued,
     /// A sharded map with locks.
     Dashmap,

@@ -270,7 +270,9 @@ impl Generator {
             Some((trace, step)) => trace.commands_of(step),
             None => (&[][..], 1),
         };
-        let has_value = value_id.len > 0 && generated_count == 0 && operation != Operation::Get;
+        let is_value_sent =
+            generated_count == 0 || self.queue.is_some() && operation == Queue::PUSH;
+        let has_value = value_id.len > 0 && is_value_sent && operation != Operation::Get;
         let value = if has_value { self.values.bytes(value_id) } else { &[] };
         let rows = &self.rows[..row_count];
         Request {

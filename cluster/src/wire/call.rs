@@ -42,6 +42,8 @@ pub enum Call {
     Catalog(Box<Delta>),
     /// Stop the scripts that have run for long, and return true if there were any.
     KillScripts,
+    /// Like [`Call::Range`], in descending order.
+    ReverseRange { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
 }
 
 /// A node's health report.

@@ -59,7 +59,7 @@ pub enum Error {
     /// A request exceeded the limit on its memory or time that the message names. Not applied.
     #[error("{0}")]
     Limit(Box<str>),
-    /// An argument of a call on a collection is invalid. Not applied.
+    /// An argument of a call is invalid. Not applied.
     #[error("{0}")]
     InvalidArgument(&'static str),
     /// The value is not a 64-bit decimal integer. Not applied.
@@ -83,16 +83,16 @@ pub enum Error {
     /// The key does not belong to the shard on which the operation was called. Not applied.
     #[error("the key belongs to another shard")]
     WrongShard,
-    /// A key of a transaction has a different hash tag than the key with which the transaction was
-    /// started. Not applied.
+    /// In a cluster, a key of a transaction or a move has a different hash tag than its first key.
+    /// Not applied.
     #[error(
-        "the keys of a transaction must share one hash tag: put their common part in braces, as in `{{42}}:session`"
+        "in a cluster, the keys of a transaction must share one hash tag: put their common part in braces, as in `{{42}}:session`"
     )]
     WrongTag,
-    /// The value must be read from disk first, or the store is still freeing space in its
-    /// write-ahead log or by eviction. Only a [`Shard`](crate::shard::Shard) returns this error. A
-    /// transaction is then retried automatically, but a closure of `Handle::run_on` is not. All
-    /// other calls wait. Not applied: try again.
+    /// The store is still freeing space, in its write-ahead log or by eviction, and the closure of
+    /// `Handle::run_on` or `Local::with` cannot wait for that. All other calls wait. With
+    /// `panic = "abort"`, the closure of a transaction must also return this error, and is then
+    /// repeated. Not applied: try again.
     #[error("the store is reading the value from disk or freeing space: try again")]
     Busy,
     /// The value could not be read from disk. Other values may be readable. Not applied.

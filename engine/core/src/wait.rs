@@ -56,3 +56,11 @@ pub struct Completed<T> {
 
 /// The positions that must all be durable before one reply may be sent.
 pub type DurablePoints = SmallVec<[DurablePoint; 1]>;
+
+/// Adds a hold, and keeps only the latest one of each shard.
+pub fn add_hold(holds: &mut DurablePoints, hold: DurablePoint) {
+    match holds.iter_mut().find(|it| it.shard == hold.shard) {
+        Some(earlier) => *earlier = hold.max(*earlier),
+        None => holds.push(hold),
+    }
+}

@@ -5,18 +5,19 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv_cluster::Version;
-use gridkv_core::commands::embedded::{Current, Update};
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::{Call, Current, Effect, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Versioned};
+use gridkv_core::shard::{Expiry, Versioned};
 use gridkv_storage::{LogStats, Stats};
 
-use crate::Shard;
 use crate::api::changes::{BlockingChanges, ChangeCursor};
 use crate::api::handle::Handle;
-use crate::api::handle::enqueue::WriteTicket;
+use crate::api::handle::enqueue::{Enqueued, WriteTicket};
 use crate::api::health::{ClusterMember, Health};
+use crate::api::operations::Store;
+use crate::api::operations::shard::Shard;
 use crate::api::scan::{BlockingKeys, ScanPage};
 use crate::api::value::ValueGuard;
 use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
@@ -30,7 +31,7 @@ use crate::runtime::spin;
 /// an engine core, and with [`Error::TimedOut`] after [`Blocking::with_timeout`].
 #[derive(Clone, Debug)]
 pub struct Blocking {
-    handle: Handle,
+    pub(super) handle: Handle,
     /// The timeout of each call.
     timeout: Option<Duration>,
 }
@@ -43,7 +44,45 @@ impl Handle {
     }
 }
 
+impl Store for Blocking {
+    type Reply<'a, T: FromOutput> = Result<T, Error>;
+
+    #[inline]
+    fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
+        let is_read = call.operation().effect() == Effect::Read;
+        // Creating and polling a future would be a noticeable part of a shared read.
+        if is_read
+            && !spin::is_core()
+            && let Some(output) = self.handle.read_call(&call)
+        {
+            return T::from_output(output);
+        }
+        let outcome = if is_read { Outcome::NotApplied } else { Outcome::Unknown };
+        self.wait_with_outcome(outcome, self.handle.call(call))
+    }
+}
+
+impl Store for Enqueued<'_, Blocking> {
+    type Reply<'a, T: FromOutput>
+        = Result<WriteTicket<T>, Error>
+    where
+        Self: 'a;
+
+    #[inline]
+    fn call<T: FromOutput>(&self, call: Call) -> Result<WriteTicket<T>, Error> {
+        let outcome =
+            if call.operation().has_second_key() { Outcome::Unknown } else { Outcome::NotApplied };
+        self.0.wait_with_outcome(outcome, self.0.handle.enqueued().call(call))
+    }
+}
+
 impl Blocking {
+    /// Blocking form of [`Handle::enqueued`].
+    #[must_use]
+    pub const fn enqueued(&self) -> Enqueued<'_, Self> {
+        Enqueued(self)
+    }
+
     /// Returns a handle whose calls fail with [`Error::TimedOut`] after `timeout`. The timeout does
     /// not apply to iterators that a call returns. For futures, use the timeout of your runtime:
     /// `tokio::time::timeout(limit, store.get(key))`.
@@ -64,7 +103,7 @@ impl Blocking {
     }
 
     /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
-    /// of [`HashHandle`](crate::HashHandle), [`Keyspace`](crate::Keyspace) or
+    /// of [`Job`](crate::Job), [`Keyspace`](crate::Keyspace) or
     /// [`Typed`](crate::Typed). Fails with the error of `call`.
     pub fn wait<T, E: From<Error>>(
         &self,
@@ -74,7 +113,7 @@ impl Blocking {
     }
 
     /// Blocks until `call` completes. On timeout, fails with `Error::TimedOut` and `outcome`.
-    fn wait_with_outcome<T, E: From<Error>>(
+    pub(super) fn wait_with_outcome<T, E: From<Error>>(
         &self,
         outcome: Outcome,
         call: impl Future<Output = Result<T, E>>,
@@ -155,14 +194,7 @@ blocking_methods! {
     fn inspect[T](key: impl AsRef<[u8]>, visit: impl Fn(&[u8]) -> T) -> Result<Option<T>, Error>;
     fn get_ref(key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error>;
     fn get_versioned(key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error>;
-    fn enqueue_set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<WriteTicket<()>, Error>;
-    fn enqueue_set_with(
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<WriteTicket<SetOutcome>, Error>;
-    fn enqueue_delete(key: impl AsRef<[u8]>) -> Result<WriteTicket<bool>, Error>;
-    fn enqueue_increment(key: impl AsRef<[u8]>, delta: i64) -> Result<WriteTicket<i64>, Error>;
+    fn enqueue_set(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<WriteTicket<()>, Error>;
     fn get_many[K: AsRef<[u8]>](
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Option<Vec<u8>>>, Error>;
@@ -179,25 +211,7 @@ blocking_methods! {
 
 blocking_methods! {
     Outcome::Unknown;
-    fn set(key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error>;
-    fn set_with(
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<SetOutcome, Error>;
-    fn compare_and_set(
-        key: impl AsRef<[u8]>,
-        version: Version,
-        value: impl Into<Vec<u8>>,
-    ) -> Result<SetOutcome, Error>;
-    fn delete(key: impl AsRef<[u8]>) -> Result<bool, Error>;
-    fn get_and_expire(key: impl AsRef<[u8]>, expiry: Expiry) -> Result<Option<Vec<u8>>, Error>;
-    fn take(key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error>;
-    fn compare_and_delete(key: impl AsRef<[u8]>, version: Version) -> Result<bool, Error>;
-    fn append(key: impl AsRef<[u8]>, suffix: impl Into<Vec<u8>>) -> Result<usize, Error>;
     fn sync() -> Result<(), Error>;
-    fn increment(key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error>;
-    fn expire(key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error>;
     fn run_on[T: Send + 'static](
         key: impl AsRef<[u8]>,
         work: impl FnOnce(&mut Shard) -> T + Send + 'static,

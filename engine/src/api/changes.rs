@@ -257,8 +257,8 @@ impl Changes {
         ChangeCursor { run_id: self.node.run_id.clone(), sequences }
     }
 
-    /// Waits for the next change. Returns `None` once the engine has shut down. Cancel-safe:
-    /// dropping the future loses no change.
+    /// Waits for the next change. Returns `None` once the engine has shut down.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Option<Change> {
         std::future::poll_fn(|context| self.poll_change(context)).await
     }

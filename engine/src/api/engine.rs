@@ -110,6 +110,10 @@ impl Engine {
     /// # Panics
     ///
     /// Panics if the shutdown thread panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: once the future has been polled, the shutdown continues, and its result is lost.
     pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
         let (sender, receiver) = oneshot::async_channel();
         // The receiver may have been dropped.

@@ -139,6 +139,7 @@ impl Handle {
     /// # Errors
     ///
     /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
+    #[doc = cancel_safety!(read)]
     pub async fn health(&self) -> Result<Health, Error> {
         if self.node().closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
@@ -226,6 +227,10 @@ impl Handle {
     /// # Errors
     ///
     /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: the node may have started to drain.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
         let apply_draining = move |state: &mut CoreState| {
@@ -245,6 +250,7 @@ impl Handle {
     ///
     /// [`Error::CoreStopped`] if a core has stopped, because the engine then never becomes ready,
     /// and the errors of [`Handle::health`].
+    #[doc = cancel_safety!(read)]
     pub async fn wait_ready(&self) -> Result<(), Error> {
         loop {
             let health = self.health().await?;
@@ -260,6 +266,7 @@ impl Handle {
     }
 
     /// Waits until a core stops, because of a panic or shutdown. Returns the index of the core.
+    #[doc = cancel_safety!(read)]
     pub async fn core_stopped(&self) -> usize {
         loop {
             // Register before checking, so that a core that stops in between is not missed.
@@ -276,6 +283,7 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::health`].
+    #[doc = cancel_safety!(read)]
     pub async fn members(&self) -> Result<Vec<ClusterMember>, Error> {
         match self.cluster() {
             Some(cluster) => cluster.members(self).await,
@@ -290,6 +298,7 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::health`], and [`Error::NotApplied`] before the node has joined its cluster.
+    #[doc = cancel_safety!(read)]
     pub async fn replicas_of(&self, key: impl AsRef<[u8]>) -> Result<Vec<String>, Error> {
         if !self.is_replicated() {
             return Ok(Vec::new());
@@ -307,6 +316,7 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::health`].
+    #[doc = cancel_safety!(read)]
     pub async fn metrics(&self) -> Result<String, Error> {
         self.render_metrics(false).await
     }

@@ -19,23 +19,30 @@
 //!   sweep deletes it.
 
 use std::fmt::Write as _;
+use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::embedded::{Current, Update};
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::strings::StringWrite;
+use gridkv_core::commands::embedded::{Call, Current, Effect, Operation, Update};
 use gridkv_core::error::Error;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome};
+use gridkv_core::shard::Expiry;
 
 use crate::api::handle::Handle;
+use crate::api::operations::reply::Reply;
+use crate::api::operations::{AsyncStore, Store};
 use crate::api::plugin::ApiState;
-use crate::api::scan::Entries;
+use crate::api::scan::{Entries, Keys};
 use crate::runtime::caller::Caller;
 use crate::runtime::data::random_secret;
 
 const CATALOG_KEY: &str = gridkv_core::shard::KEYSPACES_KEY;
 const KEY_PREFIX: &str = "gridkv:keyspace:";
+/// Stands for a keyspace that does not exist. No call creates a key with it.
+const UNUSED_PREFIX: &[u8] = b"gridkv:keyspace:----------------:";
 const ID_DIGITS: usize = 16;
 
 /// Every call reads the catalog, so it must stay small.
@@ -86,6 +93,16 @@ impl Catalog {
     fn prefix_of(&self, name: &str) -> Option<Vec<u8>> {
         let (id, _) = self.entries().find(|(_, other)| *other == name)?;
         Some([KEY_PREFIX, id, ":"].concat().into_bytes())
+    }
+
+    /// Like [`Catalog::prefix_of`], in the value of the catalog key.
+    fn find_prefix(text: &[u8], name: &str) -> Option<Vec<u8>> {
+        let line_end = [b" ", name.as_bytes(), b"\n"].concat();
+        let id = memchr::memmem::find_iter(text, &line_end).find_map(|at| {
+            let id = text.get(at.checked_sub(ID_DIGITS + 1)?..at)?.strip_prefix(b"\n")?;
+            id.iter().all(u8::is_ascii_hexdigit).then_some(id)
+        })?;
+        Some([KEY_PREFIX.as_bytes(), id, b":"].concat())
     }
 
     /// Adds a keyspace if it does not exist, and returns its prefix.
@@ -175,6 +192,7 @@ impl Handle {
     ///
     /// The errors of [`Handle::get`], and [`Error::Keyspace`] if a client has overwritten the
     /// catalog.
+    #[doc = cancel_safety!(read)]
     pub async fn keyspaces(&self) -> Result<Vec<String>, Error> {
         Ok(self.catalog().await?.entries().map(|(_, name)| name.to_owned()).collect())
     }
@@ -190,6 +208,11 @@ impl Handle {
     ///
     /// The errors of [`Handle::update`]. A drop writes the catalog, so it fails on a full disk;
     /// delete some keys first.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: the keyspace may be dropped. The space of its keys may then be freed only after
+    /// the next drop or restart.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
         let existed = self.update_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
@@ -291,9 +314,9 @@ impl Handle {
                 }
                 // Make the drop durable before deleting keys, so that a crash cannot undo it.
                 self.sync().await?;
-                let batch =
-                    batch_keys.into_iter().fold(self.batch(), |batch, key| batch.delete(key));
-                batch.run().await.into_iter().try_for_each(|result| result.map(drop))?;
+                let batch = self.batch();
+                batch_keys.iter().for_each(|key| _ = batch.delete(key));
+                batch.run().await.check()?;
             }
             // Make the deletions durable before the catalog records the sweep as done.
             self.sync().await?;
@@ -312,6 +335,9 @@ fn fallback_catalog(fallback: &Mutex<Option<String>>) -> Result<Catalog, Error> 
 }
 
 /// A named set of keys. See [`Handle::keyspace`]. After a drop it is empty and can be used again.
+///
+/// It has the operations of a [`Handle`]. Those that can add a key also create the keyspace, and a
+/// write concurrent with a drop may be dropped with it.
 ///
 /// Each call first reads the keyspace catalog: on the calling thread on a standalone node, and from
 /// the replicas in a cluster. Calls return the same errors as those of a [`Handle`], and
@@ -333,13 +359,21 @@ impl Keyspace {
     /// Returns the prefix of this keyspace's keys in the store, for use with [`Handle::typed`],
     /// batches and transactions. It is valid until the keyspace is dropped. Creates the keyspace if
     /// necessary.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe, except that the keyspace may have been created.
     pub async fn prefix(&self) -> Result<Vec<u8>, Error> {
         if let Some(database) = self.database {
             return Ok(database.prefix().to_vec());
         }
         // Read linearizably: a write under an ID that was dropped before the write started would be
         // lost.
-        let stored = self.handle.with_consistency(Level::Linearizable).stored_catalog().await?;
+        let handle = self.handle.with_consistency(Level::Linearizable);
+        if let Some(prefix) = self.stored_prefix(&handle).await? {
+            return Ok(prefix);
+        }
+        let stored = handle.stored_catalog().await?;
         if let Some(prefix) = stored.and_then(|catalog| catalog.prefix_of(&self.name)) {
             return Ok(prefix);
         }
@@ -349,97 +383,109 @@ impl Keyspace {
         self.handle.update_catalog(move |catalog| catalog.add(&name, id)).await
     }
 
-    /// Returns the full key, creating the keyspace if necessary.
-    pub(super) async fn resolve_or_create(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
-        Ok([&self.prefix().await?[..], key].concat())
-    }
-
-    /// Returns the full key, or `None` if the keyspace does not exist.
-    async fn resolve(&self, key: &[u8], level: Level) -> Result<Option<Vec<u8>>, Error> {
+    /// Returns the prefix, or `None` if the keyspace does not exist.
+    async fn existing_prefix(&self, level: Level) -> Result<Option<Vec<u8>>, Error> {
         if let Some(database) = self.database {
-            return Ok(Some(database.key(key)));
+            return Ok(Some(database.prefix().to_vec()));
         }
-        let prefix = self.handle.with_consistency(level).catalog().await?.prefix_of(&self.name);
-        Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
+        let handle = self.handle.with_consistency(level);
+        match self.stored_prefix(&handle).await? {
+            Some(prefix) => Ok(Some(prefix)),
+            None => Ok(handle.catalog().await?.prefix_of(&self.name)),
+        }
     }
 
-    /// Returns the value of a key, or `None` if the key or the keyspace does not exist. Does not
-    /// create the keyspace.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let Some(key) = self.resolve(key.as_ref(), self.handle.level()).await? else {
+    /// Searches the catalog key in place, which takes a fraction of the time of parsing it.
+    async fn stored_prefix(&self, handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
+        if !ApiState::of(handle.node()).keyspaces.has_resumed.load(Ordering::Relaxed) {
             return Ok(None);
+        }
+        Ok(handle.inspect(CATALOG_KEY, |it| Catalog::find_prefix(it, &self.name)).await?.flatten())
+    }
+
+    /// Returns the same call on the keys of this keyspace. Only a call that may create a key creates
+    /// the keyspace.
+    async fn resolve(&self, call: &Call) -> Result<Call, Error> {
+        let prefix = match call.operation().effect() {
+            Effect::Read => self.existing_prefix(self.handle.level()).await?,
+            Effect::Consume => self.existing_prefix(Level::Linearizable).await?,
+            Effect::Produce => Some(self.prefix().await?),
         };
-        self.handle.get(key).await
-    }
-
-    /// Sets a key to a value that does not expire. A write concurrent with a drop may be dropped
-    /// with the keyspace.
-    pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
-        self.handle.set(self.resolve_or_create(key.as_ref()).await?, value).await
-    }
-
-    /// Sets a key conditionally. See [`Handle::set_with`]. Creates the keyspace even if the
-    /// condition fails. If `options` overrides the durability, it first waits for [`Handle::sync`].
-    pub async fn set_with(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<SetOutcome, Error> {
-        let key = self.resolve_or_create(key.as_ref()).await?;
-        if options.durability.is_some() {
+        if let Operation::StringWrite(StringWrite::SetWith(.., Some(_))) = call.operation() {
             // Another call may have just created the keyspace with weaker durability than this
             // write requires.
             self.handle.sync().await?;
         }
-        self.handle.set_with(key, value, options).await
-    }
-
-    /// Deletes a key. Returns true if it existed. Does not create the keyspace.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let Some(key) = self.resolve(key.as_ref(), Level::Linearizable).await? else {
-            return Ok(false);
-        };
-        self.handle.delete(key).await
-    }
-
-    /// Adds `delta` to the integer at a key and returns the new value. After a drop, it starts from
-    /// 0 again.
-    pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        self.handle.increment(self.resolve_or_create(key.as_ref()).await?, delta).await
+        Ok(call.with_prefix(prefix.as_deref().unwrap_or(UNUSED_PREFIX)))
     }
 
     /// Updates a value atomically. See [`Handle::update_with`]. Creates the keyspace even if
     /// nothing is written.
+    #[doc = cancel_safety!(write)]
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
         change: impl FnMut(Current<'_>) -> (Update, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.handle.update_with(self.resolve_or_create(key.as_ref()).await?, change).await
+        self.handle.update_with([&self.prefix().await?[..], key.as_ref()].concat(), change).await
     }
 
     /// Scans the keys that start with `prefix`, with their values. See
     /// [`Keys::entries`](crate::Keys::entries).
+    #[doc = cancel_safety!(read)]
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
-        let full = self.resolve(prefix.as_ref(), self.handle.level()).await?;
-        let scan = |full: Vec<u8>| {
-            (full.len() - prefix.as_ref().len(), self.handle.keys().prefix(full).entries())
-        };
-        Ok(KeyspaceEntries(full.map(scan)))
+        let own = self.existing_prefix(self.handle.level()).await?;
+        let own = own.unwrap_or_else(|| UNUSED_PREFIX.to_vec());
+        let keys = self.handle.keys().prefix([&own[..], prefix.as_ref()].concat());
+        Ok(KeyspaceEntries { prefix: own, entries: keys.entries() })
+    }
+}
+
+impl Store for Keyspace {
+    type Reply<'a, T: FromOutput> = Reply<'a, T>;
+
+    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, T> {
+        match self.database {
+            Some(database) => self.handle.call(call.with_prefix(database.prefix())),
+            None => Reply::boxed(async move { self.handle.call(self.resolve(&call).await?).await }),
+        }
+    }
+}
+
+impl AsyncStore for Keyspace {
+    fn scope(&self) -> (&Handle, Option<&Keyspace>) {
+        (&self.handle, Some(self))
     }
 }
 
 /// A scan over a [`Keyspace`].
 #[derive(Debug)]
-pub struct KeyspaceEntries(Option<(usize, Entries)>);
+pub struct KeyspaceEntries {
+    prefix: Vec<u8>,
+    entries: Entries,
+}
 
 impl KeyspaceEntries {
+    /// Restricts the scan to keys in a lexicographic range; see [`Keys::range`](crate::Keys::range).
+    #[must_use]
+    pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
+        let full = |bound: Bound<&K>| bound.map(|key| [&self.prefix[..], key.as_ref()].concat());
+        let keys = (full(keys.start_bound()), full(keys.end_bound()));
+        Self { entries: self.entries.map_keys(|it| it.range(keys)), ..self }
+    }
+
+    /// Makes the scan run in descending order; see [`Keys::rev`](crate::Keys::rev).
+    #[must_use]
+    pub fn rev(self) -> Self {
+        Self { entries: self.entries.map_keys(Keys::rev), ..self }
+    }
+
     /// Returns the next key, without the keyspace prefix, and its value. A scan that started before
     /// a drop may still return dropped keys.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
-        let Some((prefix_len, entries)) = &mut self.0 else { return Ok(None) };
-        Ok(entries.next().await?.map(|(mut key, value)| (key.split_off(*prefix_len), value)))
+        let entry = self.entries.next().await?;
+        Ok(entry.map(|(mut key, value)| (key.split_off(self.prefix.len()), value)))
     }
 }
 
@@ -455,6 +501,9 @@ mod tests {
         let full = keyspace_error("the limit of 256 keyspaces is reached");
         assert_eq!(catalog.add("new", 999), Err(full));
         assert!(catalog.remove("7") && catalog.add("new", 999).is_ok());
+        let text = b"0\n0000000000000001 x 0000000000000002 a\n0000000000000003 a\n";
+        assert_eq!(Catalog::find_prefix(text, "a").unwrap(), b"gridkv:keyspace:0000000000000003:");
+        assert_eq!(Catalog::find_prefix(text, "x"), None);
         assert!(catalog.is_garbage(b"gridkv:keyspace:0000000000000007:key"));
         assert!(!catalog.is_garbage(b"gridkv:keyspace:0000000000000008:key"));
     }

@@ -15,11 +15,11 @@ use gridkv_cluster::{Token, Version};
 use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::exec::job::Access;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shards, Store, Versioned};
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Shards, Store, Versioned, View};
 use gridkv_core::wait::{Completed, DurablePoint};
 
-use crate::Shard;
 use crate::api::handle::Handle;
+use crate::api::operations::shard::Shard;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
@@ -95,6 +95,7 @@ impl Local {
     /// # Panics
     ///
     /// As [`Local::spawn`].
+    #[doc = cancel_safety!(read)]
     pub async fn sleep(&self, duration: Duration) {
         executor::sleep(duration).await;
     }
@@ -104,6 +105,7 @@ impl Local {
     /// # Panics
     ///
     /// As [`Local::spawn`].
+    #[doc = cancel_safety!(read)]
     pub async fn yield_now(&self) {
         executor::yield_now().await;
     }
@@ -136,13 +138,16 @@ impl Local {
         if !self.owns_token(token) {
             return Err(Error::WrongShard);
         }
-        let done = self.attempt(token, |shard| shard.with_blocking_reads(work))?;
+        let done = self.attempt(token, |shard| {
+            shard.with_early_reply(|it| it.with_blocking_reads(|it| work(Shard::of(it))))
+        })?;
         Ok(done.expect("a call with blocking reads never has to wait").result)
     }
 
     /// Writes multiple keys of a shard atomically, like [`Handle::transaction`]. It needs no hop if
     /// this core owns the keys and the values that `work` reads are in memory. Otherwise `work` is
     /// rerun through the core's mailbox.
+    #[doc = cancel_safety!(write)]
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -151,7 +156,9 @@ impl Local {
         let key = key.as_ref();
         self.handle.await_enqueued().await?;
         let mut work = Guarded::new(work);
-        let run = |shard: &mut Shard| Ok(closure::transaction(shard, key, &mut work));
+        let run = |shard: &mut View| {
+            Ok(closure::transaction(shard, None, |it| work.get_mut()(Shard::of(it))))
+        };
         match self.try_locally(Access::Any, key, run).await {
             Some(result) => closure::release(result?),
             None => self.handle.transaction(key, work.into_inner()).await,
@@ -159,6 +166,7 @@ impl Local {
     }
 
     /// Updates the value of a key atomically. See [`Handle::update`].
+    #[doc = cancel_safety!(write)]
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -168,6 +176,7 @@ impl Local {
     }
 
     /// Updates the value and expiry of a key atomically. See [`Handle::update_with`].
+    #[doc = cancel_safety!(write)]
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -183,6 +192,10 @@ impl Local {
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     /// Enqueued writes are awaited and reported as by [`Handle::sync`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: the next call reports the errors that this one would have reported.
     pub async fn sync(&self) -> Result<(), Error> {
         let hold_all = |shards: &mut Shards| shards.stores().for_each(Store::sync_and_hold);
         self.handle.await_enqueued().await?;
@@ -191,17 +204,20 @@ impl Local {
     }
 
     /// Returns the value of `key`. See [`Handle::get`].
+    #[doc = cancel_safety!(read)]
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
+        let get = |shard: &mut View, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
         self.apply(Access::Read, key.as_ref(), get).await
     }
 
     /// Returns the value of `key` with its version. See [`Handle::get_versioned`].
+    #[doc = cancel_safety!(read)]
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        self.apply(Access::Read, key.as_ref(), Shard::get_versioned).await
+        self.apply(Access::Read, key.as_ref(), View::get_versioned).await
     }
 
     /// Sets `key` to a value that does not expire: see [`Handle::set`].
+    #[doc = cancel_safety!(write)]
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
         match self.try_locally(Access::Write, key, |shard| shard.set(key, value)).await {
@@ -211,6 +227,7 @@ impl Local {
     }
 
     /// Sets `key` conditionally, with an expiry. See [`Handle::set_with`].
+    #[doc = cancel_safety!(write)]
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -218,7 +235,7 @@ impl Local {
         options: SetOptions,
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
-        let set = |shard: &mut Shard| shard.set_with(key, value, &options);
+        let set = |shard: &mut View| shard.set_with(key, value, &options);
         match self.try_locally(Access::Write, key, set).await {
             Some(result) => result,
             None => self.handle.set_with(key, value, options).await,
@@ -226,26 +243,30 @@ impl Local {
     }
 
     /// Deletes `key`: see [`Handle::delete`].
+    #[doc = cancel_safety!(write)]
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.apply(Access::Write, key.as_ref(), Shard::delete).await
+        self.apply(Access::Write, key.as_ref(), View::delete).await
     }
 
     /// Deletes `key` and returns its value: see [`Handle::take`].
+    #[doc = cancel_safety!(write)]
     pub async fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        self.apply(Access::Write, key.as_ref(), Shard::take).await
+        self.apply(Access::Write, key.as_ref(), View::take).await
     }
 
     /// Deletes `key` if its version is still the same: see [`Handle::compare_and_delete`].
+    #[doc = cancel_safety!(write)]
     pub async fn compare_and_delete(
         &self,
         key: impl AsRef<[u8]>,
         version: Version,
     ) -> Result<bool, Error> {
-        let delete = move |shard: &mut Shard, key: &[u8]| shard.compare_and_delete(key, version);
+        let delete = move |shard: &mut View, key: &[u8]| shard.compare_and_delete(key, version);
         self.apply(Access::Write, key.as_ref(), delete).await
     }
 
     /// Appends to the value of `key`: see [`Handle::append`].
+    #[doc = cancel_safety!(write)]
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
@@ -259,19 +280,22 @@ impl Local {
     }
 
     /// Returns true if `key` exists. See [`Handle::exists`].
+    #[doc = cancel_safety!(read)]
     pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.apply(Access::Read, key.as_ref(), Shard::exists).await
+        self.apply(Access::Read, key.as_ref(), View::exists).await
     }
 
     /// Adds `delta` to the integer at `key`. See [`Handle::increment`].
+    #[doc = cancel_safety!(write)]
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        let add = move |shard: &mut Shard, key: &[u8]| shard.increment(key, delta);
+        let add = move |shard: &mut View, key: &[u8]| shard.increment(key, delta);
         self.apply(Access::Write, key.as_ref(), add).await
     }
 
     /// Sets or removes the expiry of `key`: see [`Handle::expire`].
+    #[doc = cancel_safety!(write)]
     pub async fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
-        let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
+        let expire = move |shard: &mut View, key: &[u8]| shard.expire(key, expiry);
         self.apply(Access::Write, key.as_ref(), expire).await
     }
 
@@ -284,7 +308,7 @@ impl Local {
         &self,
         access: Access,
         key: &[u8],
-        mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
+        mut work: impl FnMut(&mut View, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         match self.try_locally(access, key, |shard| work(shard, key)).await {
             Some(result) => result,
@@ -299,7 +323,7 @@ impl Local {
         &self,
         access: Access,
         key: &[u8],
-        work: impl FnOnce(&mut Shard) -> Result<T, Error>,
+        work: impl FnOnce(&mut View) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
         if !self.owns_token(token)
@@ -321,7 +345,7 @@ impl Local {
     fn attempt<T>(
         &self,
         token: Token,
-        work: impl FnOnce(&mut Shard) -> T,
+        work: impl FnOnce(&mut View) -> T,
     ) -> Result<Option<Completed<T>>, Error> {
         self.shard_access.with_shard(token, |shard| {
             shard.refresh_time();

@@ -1,5 +1,8 @@
 //! The embedded API: [`Handle`](handle::Handle) and the types that its methods return.
 
+#[macro_use]
+pub(crate) mod operations;
+
 pub(crate) mod batch;
 pub(crate) mod blocking;
 #[cfg(feature = "node")]

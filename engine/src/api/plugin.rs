@@ -11,11 +11,12 @@ use std::sync::Arc;
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Layout;
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::handle::Handle;
 use super::health::{ClusterMember, ClusterProblems};
 use super::keyspaces::Keyspaces;
+use super::operations::line::Lines;
 use super::single_flight::SingleFlight;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
@@ -98,6 +99,7 @@ pub(crate) trait Cluster: Send + Sync {
         &self,
         handle: &'a Handle,
         range: &'a KeyRange,
+        order: KeyOrder,
         budget: usize,
     ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 }
@@ -107,6 +109,7 @@ pub(super) struct ApiState {
     pub(super) plugin: Box<dyn Plugin>,
     pub(super) single_flight: SingleFlight,
     pub(super) keyspaces: Keyspaces,
+    pub(super) lines: Lines,
 }
 
 /// Opens everything that the layers above the runtime keep in a node.
@@ -119,8 +122,8 @@ pub(crate) fn open_resources(
 ) -> Result<Resources, OpenError> {
     let mut resources = plugin.open(config, layout, data.map(Arc::as_ref), now)?;
     let snapshots = Arc::new(Snapshots::new(data, now, config)?);
-    let (single_flight, keyspaces) = Default::default();
-    resources.state.push(Arc::new(ApiState { plugin, single_flight, keyspaces }));
+    let (single_flight, keyspaces, lines) = Default::default();
+    resources.state.push(Arc::new(ApiState { plugin, single_flight, keyspaces, lines }));
     resources.state.push(Arc::<Snapshots>::clone(&snapshots));
     resources.background.push(snapshots);
     Ok(resources)

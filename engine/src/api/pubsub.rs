@@ -128,6 +128,10 @@ impl Handle {
     /// [`Error::KeyTooLarge`] if the channel exceeds the key size limit, [`Error::ValueTooLarge`]
     /// if the payload exceeds the value size limit, [`Error::Closed`], [`Error::CoreStopped`] and
     /// [`Error::Interrupted`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: the message may be published.
     pub async fn publish(
         &self,
         channel: impl AsRef<[u8]>,
@@ -165,6 +169,10 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::publish`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: dropping the future leaves no subscription.
     pub async fn subscribe(&self, channel: impl AsRef<[u8]>) -> Result<Subscription, Error> {
         self.subscribe_to(Topic { kind: TopicKind::Channel, name: channel.as_ref().to_vec() }).await
     }
@@ -174,6 +182,10 @@ impl Handle {
     /// # Errors
     ///
     /// As [`Handle::publish`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: dropping the future leaves no subscription.
     pub async fn subscribe_matching(
         &self,
         pattern: impl AsRef<[u8]>,
@@ -182,7 +194,7 @@ impl Handle {
     }
 
     /// Registers a subscription and waits until it is confirmed.
-    pub(super) async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
+    pub(crate) async fn subscribe_to(&self, topic: Topic) -> Result<Subscription, Error> {
         check_name(
             &topic.name,
             if topic.kind == TopicKind::Key { KEY_BYTES_MAX } else { CHANNEL_BYTES_MAX },
@@ -225,8 +237,8 @@ impl fmt::Debug for Subscription {
 }
 
 impl Subscription {
-    /// Waits for the next message. Returns `None` when the stream has ended. Cancel-safe: dropping
-    /// the future loses no message.
+    /// Waits for the next message. Returns `None` when the stream has ended.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Option<Message> {
         std::future::poll_fn(|context| self.poll_message(context)).await
     }

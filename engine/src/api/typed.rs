@@ -1,13 +1,14 @@
 //! Typed access: keys and values of the application's own types.
 
 use std::marker::PhantomData;
+use std::ops::{Bound, RangeBounds};
 
 use gridkv_core::commands::embedded::Update;
 use gridkv_core::error::Error;
 use gridkv_core::shard::{Expiry, SetOptions, SetOutcome};
 
 use crate::api::handle::Handle;
-use crate::api::scan::Entries;
+use crate::api::scan::{Entries, Keys};
 use crate::api::value::ValueGuard;
 
 /// The error returned when a key or value cannot be encoded or decoded.
@@ -104,16 +105,19 @@ impl<K: Codec, V: Codec> Typed<K, V> {
     }
 
     /// Returns the decoded value of a key; see [`Handle::get`].
+    #[doc = cancel_safety!(read)]
     pub async fn get(&self, key: &K) -> Result<Option<V>, Error> {
         self.handle.get_ref(self.key(key)?).await?.as_deref().map(decode).transpose()
     }
 
     /// Sets the value of a key; see [`Handle::set`].
+    #[doc = cancel_safety!(write)]
     pub async fn set(&self, key: &K, value: &V) -> Result<(), Error> {
         self.handle.set(self.key(key)?, encode(&[], value)?).await
     }
 
     /// Sets the value of a key with options; see [`Handle::set_with`].
+    #[doc = cancel_safety!(write)]
     pub async fn set_with(
         &self,
         key: &K,
@@ -124,12 +128,14 @@ impl<K: Codec, V: Codec> Typed<K, V> {
     }
 
     /// Deletes a key; see [`Handle::delete`].
+    #[doc = cancel_safety!(write)]
     pub async fn delete(&self, key: &K) -> Result<bool, Error> {
         self.handle.delete(self.key(key)?).await
     }
 
     /// Updates the value of a key; see [`Handle::update`]. The value that `change` leaves in place
     /// is stored with `expiry`. A stored value that cannot be decoded is left unchanged.
+    #[doc = cancel_safety!(write)]
     pub async fn update<T: Send + 'static>(
         &self,
         key: &K,
@@ -158,6 +164,20 @@ impl<K: Codec, V: Codec> Typed<K, V> {
             types: PhantomData,
         }
     }
+
+    /// Like [`Typed::entries`], for the keys whose encodings are in a range. The encodings of
+    /// integers, strings and byte strings are ordered like their values. See [`Keys::range`] for the
+    /// order of the results and the cost.
+    pub fn range(&self, keys: impl RangeBounds<K>) -> Result<TypedEntries<K, V>, Error> {
+        let encode = |bound: Bound<&K>| match bound {
+            Bound::Included(key) => self.key(key).map(Bound::Included),
+            Bound::Excluded(key) => self.key(key).map(Bound::Excluded),
+            Bound::Unbounded => Ok(Bound::Unbounded),
+        };
+        let (keys, all) =
+            ((encode(keys.start_bound())?, encode(keys.end_bound())?), self.entries());
+        Ok(TypedEntries { entries: all.entries.map_keys(|it| it.range(keys)), ..all })
+    }
 }
 
 /// A scan over the entries of a [`Typed`] map.
@@ -169,8 +189,15 @@ pub struct TypedEntries<K, V> {
 }
 
 impl<K: Codec, V: Codec> TypedEntries<K, V> {
+    /// Makes the scan run in descending order; see [`Keys::rev`].
+    #[must_use]
+    pub fn rev(self) -> Self {
+        Self { entries: self.entries.map_keys(Keys::rev), ..self }
+    }
+
     /// Returns the next decoded entry; see [`Entries::next`]. After [`Error::Codec`], the scan
     /// continues with the next key.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Result<Option<(K, V)>, Error> {
         let Some((key, value)) = self.entries.next().await? else { return Ok(None) };
         // The guards provide the alignment that `Codec::decode` promises.

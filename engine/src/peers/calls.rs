@@ -22,7 +22,7 @@ use gridkv_core::machine::Core;
 use gridkv_core::reply_to::LinkId;
 use gridkv_core::scan::replicated::pending_keys;
 use gridkv_core::shard::Store;
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::backup;
 use super::control::{self, Control, ControlContext};
@@ -231,7 +231,10 @@ fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &C
 /// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallReply {
     let mut pending = Vec::new();
-    if matches!(call, Call::Scan { .. } | Call::Range { .. } | Call::Count) {
+    if matches!(
+        call,
+        Call::Scan { .. } | Call::Range { .. } | Call::ReverseRange { .. } | Call::Count
+    ) {
         let call = call.clone();
         let list_pending = move |host: &mut PeerHost| {
             let serving = host.replication().filter(|it| match call {
@@ -278,15 +281,24 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             scan_tokens(handle, Token(from), Token(to), budget as usize, pending).await
         }
         Call::Range { first, end, budget } => {
-            let range = KeyRange { first, end };
-            ordered::step_local(handle, &range, budget as usize).await.map(|step| {
-                step.map_or(CallReply::Unordered, |(keys, next)| {
-                    CallReply::Range(keys, next, pending)
-                })
-            })
+            scan_keys(handle, KeyRange { first, end }, KeyOrder::Ascending, budget, pending).await
+        }
+        Call::ReverseRange { first, end, budget } => {
+            scan_keys(handle, KeyRange { first, end }, KeyOrder::Descending, budget, pending).await
         }
     };
     result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
+}
+
+async fn scan_keys(
+    handle: &Handle,
+    range: KeyRange,
+    order: KeyOrder,
+    budget: u32,
+    pending: Vec<Vec<u8>>,
+) -> Result<CallReply, Error> {
+    let step = ordered::step_local(handle, &range, order, budget as usize).await?;
+    Ok(step.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next, pending)))
 }
 
 /// The reply to [`Call::Count`] from a node that has other records, but no keys in database 0.

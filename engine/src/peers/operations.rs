@@ -11,7 +11,7 @@ use gridkv_cluster::{NodeId, Token};
 use gridkv_core::error::Error;
 use gridkv_core::replication::ReplicationSetup;
 use gridkv_core::shard::Shard;
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::start::ClusterNode;
 use super::status::reports::is_broken;
@@ -76,9 +76,10 @@ impl Cluster for ClusterOps {
         &self,
         handle: &'a Handle,
         range: &'a KeyRange,
+        order: KeyOrder,
         budget: usize,
     ) -> BoxFuture<'a, Result<Option<ScanStep<Vec<u8>>>, Error>> {
-        Box::pin(scan::step_by_key(handle, range, budget))
+        Box::pin(scan::step_by_key(handle, range, order, budget))
     }
 }
 

@@ -9,7 +9,7 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
 use gridkv_core::scan::ScanStep;
 use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::calls::gather;
 use crate::api::handle::Handle;
@@ -37,10 +37,11 @@ pub(crate) async fn step_by_token(
 pub(super) async fn step_by_key(
     handle: &Handle,
     range: &KeyRange,
+    order: KeyOrder,
     budget: usize,
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let quorums = handle.node().config.cluster.quorums();
-    let new_step = |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget);
+    let new_step = |state| ReplicatedStep::by_key(state, quorums, range.clone(), order, budget);
     let step = run_step(handle, new_step, |_| true).await?;
     if step.is_unordered() {
         return Ok(None);

@@ -118,10 +118,16 @@ impl Caller {
         Ok(receiver)
     }
 
+    /// Returns true if the shutdown of the node has ended this caller's calls.
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        !self.survives_shutdown && self.node.closed.load(Ordering::Acquire)
+    }
+
     /// Rejects a call that could never complete.
     #[inline]
     pub(crate) fn check_usable(&self) -> Result<(), Error> {
-        if !self.survives_shutdown && self.node.closed.load(Ordering::Acquire) {
+        if self.is_closed() {
             Err(Error::Closed)
         } else if !self.node.process.is_current() {
             Err(Error::Forked)

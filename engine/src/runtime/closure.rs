@@ -1,9 +1,9 @@
 //! Runs application closures on a core, guarding against panics and against blocking calls that
 //! would deadlock the core.
 
-use crate::Shard;
+use gridkv_core::shard::View;
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use gridkv_core::IS_IN_CLOSURE;
@@ -20,12 +20,30 @@ pub(crate) fn is_running() -> bool {
     IS_IN_CLOSURE.get()
 }
 
+/// The payload that unwinds a closure whose attempt is going to be repeated.
+struct Abandoned(Error);
+
+/// Ends the running attempt of a transaction if `error` is not meant for the application. Like a
+/// cancellation in salsa, this unwinds without calling the panic hook.
+#[cold]
+pub(crate) fn abandon_on(error: &Error) {
+    if matches!(error, Error::Busy | Error::Closed)
+        && cfg!(panic = "unwind")
+        && !std::thread::panicking()
+    {
+        resume_unwind(Box::new(Abandoned(error.clone())));
+    }
+}
+
 /// Runs a closure and converts a panic into an error with the given outcome.
 pub(crate) fn catch_panic<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
     let was_running = IS_IN_CLOSURE.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_IN_CLOSURE.set(was_running);
     result.map_err(|panic| {
+        if let Some(Abandoned(error)) = panic.downcast_ref() {
+            return error.clone();
+        }
         let error = panic_error(&*panic, outcome);
         // The payload is the application's too, and so would be that of a second panic.
         catch_unwind(AssertUnwindSafe(|| drop(panic))).unwrap_or_else(std::mem::forget);
@@ -75,8 +93,8 @@ pub(crate) fn panic_error(panic: &dyn Any, outcome: Outcome) -> Error {
 
 /// Runs a closure whose writes take effect individually, not atomically.
 pub(crate) fn run<T>(
-    shard: &mut Shard,
-    work: impl FnOnce(&mut Shard) -> T,
+    shard: &mut View,
+    work: impl FnOnce(&mut View) -> T,
 ) -> Result<Guarded<T>, Error> {
     catch_panic(Outcome::Unknown, || Guarded::new(work(shard)))
         .inspect_err(|_| shard.reset_after_panic())
@@ -86,7 +104,7 @@ pub(crate) fn run<T>(
 /// is unchanged.
 pub(crate) fn update<T>(
     change: impl FnMut(Current<'_>) -> (Update, T),
-) -> impl FnMut(&mut Shard, &[u8]) -> Result<Guarded<T>, Error> {
+) -> impl FnMut(&mut View, &[u8]) -> Result<Guarded<T>, Error> {
     let mut change = Guarded::new(change);
     move |shard, key| {
         shard.update_with(key, |current| {
@@ -120,18 +138,22 @@ impl<E> From<Error> for Abort<E> {
     }
 }
 
-/// Runs a transaction on the keys that share the hash tag of `key`.
+/// Runs a transaction on the keys that share the hash tag of `tag_key`, or else on any keys.
 pub(crate) fn transaction<T, E>(
-    shard: &mut Shard,
-    key: &[u8],
-    work: &mut Guarded<impl FnMut(&mut Shard) -> Result<T, E>>,
+    view: &mut View,
+    tag_key: Option<&[u8]>,
+    work: impl FnOnce(&mut View) -> Result<T, E>,
 ) -> Result<Guarded<T>, Abort<E>> {
-    shard.with_hash_tag(key, |shard| {
-        shard.transaction(|shard| {
-            let result = catch_panic(Outcome::NotApplied, || work.get_mut()(shard))?;
+    let run = |view: &mut View| {
+        view.transaction(|view| {
+            let result = catch_panic(Outcome::NotApplied, || work(view))?;
             result.map(Guarded::new).map_err(|error| Abort::Application(Guarded::new(error)))
         })
-    })
+    };
+    match tag_key {
+        Some(key) => view.with_hash_tag(key, run),
+        None => view.with_any_key(run),
+    }
 }
 
 /// Returns the result of a [`transaction`] to the application.

@@ -19,6 +19,7 @@ use gridkv_core::exec::job::Job;
 use gridkv_core::machine::core_forwarding::Mail;
 use gridkv_net::ring::Doorbell;
 
+use super::calls::group::Submission;
 use super::state::{CoreMetrics, CoreState};
 
 /// Capacity of a mailbox, which each concurrent sender may exceed by one. A message between cores
@@ -50,12 +51,10 @@ impl CallTarget for CoreMetrics {
 pub(crate) enum Message {
     /// A job to run, which sends its own result.
     Job(Box<dyn Job>),
-    /// A job whose caller is not waiting. It does not wake a core that is collecting a batch.
-    Enqueued(Box<dyn Job>),
+    /// Typed calls. Enqueued ones do not wake a core that is collecting a batch.
+    Calls(Submission),
     /// A closure to run.
     Call(Call),
-    /// A closure that runs part of an API batch. It accesses keys, so it may be deferred.
-    Batch(Call),
     /// Requests, replies or transaction steps from another core.
     Mail(Mail),
     /// Runs a closure on the core's current statistics.
@@ -118,15 +117,23 @@ impl Port {
 
     /// Posts a message without waiting. Returns it if the mailbox is full or its core has stopped.
     pub(crate) fn try_post(&self, message: Message) -> Result<(), TrySendError<Message>> {
-        let may_wait = matches!(message, Message::Enqueued(_));
-        self.try_post_with(message, || {
-            if may_wait {
-                fence(Ordering::SeqCst);
-            }
-            if !may_wait || !self.is_collecting.load(Ordering::Relaxed) {
+        self.try_post_with(message, || self.doorbell.ring())
+    }
+
+    /// Returns true if a message can be posted without waiting.
+    #[inline]
+    pub(crate) fn has_capacity(&self) -> bool {
+        !self.is_stopped() && self.sender.len() < CAPACITY
+    }
+
+    /// Posts enqueued writes, whose handle limits their number. They fail if the core has stopped.
+    pub(crate) fn post_enqueued(&self, writes: Submission) {
+        drop(self.send(Message::Calls(writes), || {
+            fence(Ordering::SeqCst);
+            if !self.is_collecting.load(Ordering::Relaxed) {
                 self.doorbell.ring();
             }
-        })
+        }));
     }
 
     fn try_post_with(

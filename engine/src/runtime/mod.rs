@@ -24,6 +24,7 @@
 //!   shards fail with an error that says so, and the other cores keep running.
 
 pub(crate) mod caller;
+pub(crate) mod calls;
 pub(crate) mod change_logs;
 pub(crate) mod closure;
 pub(crate) mod data;
@@ -43,4 +44,3 @@ pub(crate) mod spin;
 pub(crate) mod state;
 pub(crate) mod tasks;
 pub(crate) mod token_keys;
-pub(crate) mod undelivered;

@@ -14,6 +14,7 @@ use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::shared::SharedReader;
 
 use crate::config::Config;
+use crate::runtime::calls::undelivered::Undelivered;
 use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
 use crate::runtime::lifecycle::cpus::CpuClaims;
@@ -22,7 +23,6 @@ use crate::runtime::mailbox::Port;
 use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
 use crate::runtime::routing::PubSub;
 use crate::runtime::token_keys::TokenKeys;
-use crate::runtime::undelivered::Undelivered;
 
 /// Each core has 128 receive buffers of 16 KiB. A pipeline of small requests fits in one, and an
 /// idle client holds none.

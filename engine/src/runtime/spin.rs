@@ -88,32 +88,43 @@ pub(crate) fn with_blocking<T>(call: impl FnOnce() -> T) -> T {
 ///
 /// The thread's other tasks run before it spins. If any of them also makes a call, no task spins,
 /// because their requests are answered as a batch.
-pub(crate) fn wait_for<F: Future + Unpin>(
+pub(crate) fn wait_for<F: Future + Unpin>(idle: Idle, reply: F) -> Spinning<F> {
+    let may_spin = !matches!(idle, Idle::Park | Idle::Batch(_)) && !is_core();
+    Spinning { idle, reply, call_id: None, may_spin }
+}
+
+/// See [`wait_for`].
+pub(crate) struct Spinning<F> {
     idle: Idle,
-    mut reply: F,
-) -> impl Future<Output = F::Output> {
-    let mut call_id: Option<u64> = None;
-    let mut may_spin = !matches!(idle, Idle::Park | Idle::Batch(_)) && !is_core();
-    std::future::poll_fn(move |context| {
-        let output = Pin::new(&mut reply).poll(context);
-        if output.is_ready() || !may_spin {
+    reply: F,
+    call_id: Option<u64>,
+    may_spin: bool,
+}
+
+impl<F: Future + Unpin> Future for Spinning<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Self { idle, reply, call_id, may_spin } = &mut *self;
+        let output = Pin::new(&mut *reply).poll(context);
+        if output.is_ready() || !*may_spin {
             return output;
         }
         if call_id.is_none() && !IS_BLOCKED.get() {
             // Yield once, to learn if other tasks of this thread make calls too.
             CALL_COUNT.set(CALL_COUNT.get().wrapping_add(1));
-            call_id = Some(CALL_COUNT.get());
+            *call_id = Some(CALL_COUNT.get());
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        may_spin = false;
+        *may_spin = false;
         let is_only_call = call_id.is_none_or(|id| id == CALL_COUNT.get());
-        if is_only_call && let Some(output) = spin_for(idle, &mut reply) {
+        if is_only_call && let Some(output) = spin_for(*idle, reply) {
             return Poll::Ready(output);
         }
         // Spinning replaced the waker, so register it again.
-        Pin::new(&mut reply).poll(context)
-    })
+        Pin::new(reply).poll(context)
+    }
 }
 
 /// Polls the future for up to `SPIN_TIME_MAX`, unless adaptive spinning is backing off.

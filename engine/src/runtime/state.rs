@@ -1,5 +1,6 @@
 //! The state of one core that does not depend on the plugin: its shards, settings and metrics.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,6 +31,8 @@ pub(crate) struct CoreState {
     pub(crate) counters: Counters,
     pub(crate) recorder: Recorder,
     pub(crate) tasks: Rc<Tasks>,
+    /// Closures that run once their time has come.
+    pub(crate) alarms: BTreeMap<Instant, Vec<Box<dyn FnOnce()>>>,
     /// The time at which the current iteration started.
     pub(crate) now: Instant,
     /// The time at which the latest mailbox message was received. Updated only with read leases,

@@ -19,8 +19,8 @@ use gridkv_core::reply_to::ReplyPosition;
 use gridkv_net::ring::Doorbell;
 
 use super::executor::{self, Priority};
-use crate::Shard;
 use crate::telemetry::stalls::{Phase, Stalls};
+use gridkv_core::shard::View;
 
 /// The reply of a task, as a sequence of buffers.
 pub(crate) type ReplyChunks = Vec<Vec<u8>>;
@@ -56,6 +56,12 @@ impl Drop for StepGuard {
     fn drop(&mut self) {
         IS_IN_STEP.set(false);
     }
+}
+
+/// Returns true while this thread polls an application task of a core.
+#[inline]
+pub(crate) fn is_in_task() -> bool {
+    IS_IN_STEP.get()
 }
 
 /// Inside an application task, yields once to verify that the task really yields. A `block_on` in
@@ -276,7 +282,7 @@ impl ShardAccess {
     pub(crate) fn with_shard<T>(
         &self,
         token: Token,
-        work: impl FnOnce(&mut Shard) -> T,
+        work: impl FnOnce(&mut View) -> T,
     ) -> Result<T, Error> {
         let tasks = &self.guard.0;
         let mut shards = tasks.shards.try_borrow_mut().expect("shard access is not reentrant");
@@ -300,7 +306,7 @@ impl ShardAccess {
 }
 
 /// A guard for a shard in use by a task. If the task panics, its unfinished work is discarded.
-struct ShardGuard<'a>(&'a mut Shard);
+struct ShardGuard<'a>(&'a mut View);
 
 impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {

@@ -44,7 +44,7 @@ use gridkv_cluster::{Instant, Mutation, Timestamp, Token, TokenKey, Version, Wal
 pub use self::error::{Error, ReadError};
 pub use self::eviction::Eviction;
 pub use self::head_key::HeadKey;
-pub use self::key_range::KeyRange;
+pub use self::key_range::{KeyOrder, KeyRange};
 pub use self::lookup::{Accepted, Lookup, OnDisk};
 pub use self::observer::{Observer, RemovalCause, Reporting, StoreEvent};
 pub use self::options::{DiskOptions, Durability, Options, Tombstones};
@@ -539,20 +539,21 @@ pub trait Keyspace {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>>;
 
-    /// Visits the live keys of a range in lexicographic order until about `budget` keys have been
-    /// examined. The step yields the key at which to resume, or `None` at the end of the range. The
-    /// guarantees of a token-order scan also apply.
+    /// Visits the live keys of a range in this order until about `budget` keys have been examined.
+    /// The step yields the next key to examine, or `None` at the end of the range. The guarantees of a
+    /// token-order scan also apply.
     ///
     /// Returns `None` instead of a step if the store does not maintain key order; use
     /// [`Keyspace::scan`] in that case.
     fn scan_range(
         &mut self,
         range: &KeyRange,
+        order: KeyOrder,
         budget: usize,
         now: WallTime,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Step<Option<Vec<u8>>>> {
-        let _ = (range, budget, now, visit);
+        let _ = (range, order, budget, now, visit);
         None
     }
 
@@ -642,10 +643,10 @@ pub mod parts {
 
     pub use super::shared::{ReadGate, SharedTable};
     pub use super::{
-        Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyRange, Keyspace, Log, LogPosition,
-        LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable, Reporting,
-        Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log,
-        ambassador_impl_Records, ambassador_impl_Replicable,
+        Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
+        LogPosition, LogStats, Lookup, Observer, Patch, ReadError, Record, Records, Replicable,
+        Reporting, Reserve, Revocable, Stats, Step, Ticket, ambassador_impl_Keyspace,
+        ambassador_impl_Log, ambassador_impl_Records, ambassador_impl_Replicable,
     };
     // Keeps the trait methods in scope even if the importer shadows the trait names.
     pub use super::{Keyspace as _, Log as _, Records as _, Replicable as _};

@@ -18,8 +18,8 @@ use gridkv_cluster::{
 };
 
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, KeyRange, Lookup, OnDisk, Options, Patch, Record,
-    Step, Storage, Ticket, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, KeyOrder, KeyRange, Lookup, OnDisk, Options, Patch,
+    Record, Step, Storage, Ticket, Tombstones,
 };
 
 /// Opens an empty store.

@@ -1,8 +1,8 @@
 //! Checks of scans in key order. They pass trivially for stores that do not maintain key order.
 
 use super::{
-    Duration, KeyRange, Mutation, Open, START, Step, Storage, Tombstones, WallTime, apply, delete,
-    key, options, retry, set, version,
+    Duration, KeyOrder, KeyRange, Mutation, Open, START, Step, Storage, Tombstones, WallTime,
+    apply, delete, key, options, retry, set, version,
 };
 
 pub(super) fn check(open: Open<'_>) {
@@ -18,6 +18,27 @@ pub(super) fn scan_range(
     store: &mut dyn Storage,
     range: &KeyRange,
     now: WallTime,
+    after_step: impl FnMut(&mut dyn Storage, &[u8]),
+) -> Option<Vec<Vec<u8>>> {
+    scan_in_order(store, (range, KeyOrder::Ascending), now, after_step)
+}
+
+/// Like [`scan_range`] without writes, and checks that the opposite order has the same keys.
+fn scan_both_ways(
+    store: &mut dyn Storage,
+    range: &KeyRange,
+    now: WallTime,
+) -> Option<Vec<Vec<u8>>> {
+    let keys = scan_range(store, range, now, |_, _| {})?;
+    let reversed = scan_in_order(store, (range, KeyOrder::Descending), now, |_, _| {})?;
+    assert!(keys.iter().eq(reversed.iter().rev()), "a descending scan has the same keys");
+    Some(keys)
+}
+
+fn scan_in_order(
+    store: &mut dyn Storage,
+    (range, order): (&KeyRange, KeyOrder),
+    now: WallTime,
     mut after_step: impl FnMut(&mut dyn Storage, &[u8]),
 ) -> Option<Vec<Vec<u8>>> {
     const BUDGET: usize = 7;
@@ -26,16 +47,17 @@ pub(super) fn scan_range(
         let visited = keys.len();
         let next = retry(store, |store| {
             assert_eq!(keys.len(), visited, "a step that waits visits nothing");
-            match store.scan_range(&range, BUDGET, now, &mut |key| keys.push(key.to_vec())) {
+            match store.scan_range(&range, order, BUDGET, now, &mut |key| keys.push(key.to_vec())) {
                 Some(Step::Loading(ticket)) => Step::Loading(ticket),
                 Some(Step::Done(next)) => Step::Done(Some(next)),
                 None => Step::Done(None),
             }
         })?;
         let Some(next) = next else { return Some(keys) };
-        assert!(next > range.first, "each step makes progress");
         after_step(store, &next);
-        range.first = next;
+        let rest = range.clone().resume_at(next, order);
+        assert!(rest != range && rest.first >= range.first, "each step makes progress");
+        range = rest;
     }
 }
 
@@ -80,7 +102,7 @@ fn range_returns_live_keys_in_order(open: Open<'_>) {
             KeyRange::from_prefix(b"zz".to_vec()),
         ];
         for range in ranges {
-            let Some(found) = scan_range(&mut *store, &range, soon, |_, _| {}) else { return };
+            let Some(found) = scan_both_ways(&mut *store, &range, soon) else { return };
             let expected = live.iter().filter(|key| range.contains(key));
             assert!(found.iter().eq(expected), "{range:?}");
         }
@@ -151,7 +173,7 @@ fn longest_keys_are_in_order(open: Open<'_>) {
     let ends = [None, Some(&keys[40]), Some(&keys[61])];
     for (first, end) in [&Vec::new(), &keys[7], &keys[30]].into_iter().zip(ends) {
         let range = KeyRange { first: first.clone(), end: end.cloned() };
-        let Some(found) = scan_range(&mut *store, &range, START, |_, _| {}) else { return };
+        let Some(found) = scan_both_ways(&mut *store, &range, START) else { return };
         assert!(found.iter().eq(keys.iter().filter(|key| range.contains(key))), "{}", found.len());
     }
 }

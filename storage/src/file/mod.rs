@@ -307,7 +307,7 @@ impl<D: Disk> FileStorage<D> {
             is_tombstone: is_dead,
             is_hidden: is_hidden(mutation.key),
         };
-        self.cache.before_write(token, || self.log.appended());
+        self.cache.before_write(token, mutation.key, self.log.appended());
         if is_dead {
             self.cache.remove_record(token, mutation.key);
         } else {

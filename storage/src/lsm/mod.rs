@@ -340,9 +340,9 @@ impl LsmStorage {
             }
             _ => batch.remove(records, tree_key),
         }
-        self.cache.remove_record(token, key);
         let position = self.append();
-        self.cache.before_write(token, || position);
+        self.cache.before_write(token, key, position);
+        self.cache.remove_record(token, key);
         self.resident.write(token, key, stored, position);
     }
 

@@ -16,7 +16,7 @@ use super::record::{self, RecordMeta, tree_key};
 use super::threads::ReadRequest;
 use super::trees::Trees;
 use super::{LsmStorage, scan};
-use crate::backend::{KeyRange, LogPosition, Step, Ticket};
+use crate::backend::{KeyOrder, KeyRange, LogPosition, Step, Ticket};
 
 /// A step ends after this many bytes of keys, which a core can copy in a fraction of a millisecond.
 const STEP_BYTES_MAX: usize = 1 << 20;
@@ -24,6 +24,7 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 /// A request to a reader thread to list keys.
 pub(super) struct Query {
     range: KeyRange,
+    order: KeyOrder,
     pub(super) count_max: usize,
     token_key: TokenKey,
     /// The query is sent once the trees have all writes up to this position.
@@ -46,7 +47,7 @@ pub(super) struct Listing {
 pub(super) struct Listings {
     pub(super) waiting: Vec<(Ticket, Query)>,
     /// The requested range, and its result once the query has completed.
-    by_ticket: BTreeMap<Ticket, (KeyRange, Option<Listing>)>,
+    by_ticket: BTreeMap<Ticket, ((KeyRange, KeyOrder), Option<Listing>)>,
 }
 
 impl Listings {
@@ -63,8 +64,9 @@ impl Listings {
 
     /// Returns the newest result for a range. An older result, made for another caller, may be
     /// missing later writes.
-    fn find(&self, range: &KeyRange) -> Option<&Listing> {
-        let mut replies = self.by_ticket.values().rev().filter(|(requested, _)| requested == range);
+    fn find(&self, range: &KeyRange, order: KeyOrder) -> Option<&Listing> {
+        let mut replies =
+            self.by_ticket.values().rev().filter(|(it, _)| it.0 == *range && it.1 == order);
         replies.find_map(|(_, reply)| reply.as_ref())
     }
 }
@@ -73,7 +75,7 @@ impl LsmStorage {
     /// Performs one step of `Keyspace::scan_range`.
     pub(super) fn range_step(
         &mut self,
-        range: &KeyRange,
+        (range, order): (&KeyRange, KeyOrder),
         budget: usize,
         now: WallTime,
         visit: &mut dyn FnMut(&[u8]),
@@ -81,8 +83,8 @@ impl LsmStorage {
         if range.end.as_ref().is_some_and(|end| *end <= range.first) {
             return Step::Done(None);
         }
-        let Some(listing) = self.listings.find(range) else {
-            return Step::Loading(self.queue_query(range, budget));
+        let Some(listing) = self.listings.find(range, order) else {
+            return Step::Loading(self.queue_query(range, order, budget));
         };
         for (key, expires_at) in &listing.entries {
             let is_live = match self.known_meta(self.token_key.token(key), key) {
@@ -93,16 +95,20 @@ impl LsmStorage {
                 visit(key);
             }
         }
-        let makes_progress = listing.next.as_ref().is_none_or(|next| *next > range.first);
+        let makes_progress = listing
+            .next
+            .as_ref()
+            .is_none_or(|next| range.clone().resume_at(next.clone(), order) != *range);
         assert!(makes_progress, "a range scan makes progress");
         Step::Done(listing.next.clone())
     }
 
     /// Queues a query for the next keys of a range, and returns its ticket.
-    fn queue_query(&mut self, range: &KeyRange, budget: usize) -> Ticket {
+    fn queue_query(&mut self, range: &KeyRange, order: KeyOrder, budget: usize) -> Ticket {
         let ticket = self.loads.wait_for_listing();
         let query = Query {
             range: range.clone(),
+            order,
             count_max: budget.clamp(1, scan::STEP_COUNT_MAX),
             token_key: self.token_key.clone(),
             after: self.appended,
@@ -110,7 +116,7 @@ impl LsmStorage {
             is_sweeping: self.clear_cursor.is_some(),
         };
         self.listings.waiting.push((ticket, query));
-        self.listings.by_ticket.insert(ticket, (range.clone(), None));
+        self.listings.by_ticket.insert(ticket, ((range.clone(), order), None));
         self.send_listings();
         ticket
     }
@@ -134,10 +140,12 @@ impl Query {
             ListingBuilder { query: &self, trees, listing, examined_count: 0, examined_bytes: 0 };
         let KeyRange { first, end } = &self.range;
         // The trees do not accept an empty key, so `names` has no entry for it.
-        if first.is_empty()
-            && let Some(meta) = self.lookup(trees, &[])?
-        {
-            builder.listing.entries.push((Box::default(), meta.expires_at));
+        let mut empty = if first.is_empty() { self.lookup(trees, &[])? } else { None };
+        let mut add_empty = |listing: &mut Listing| {
+            listing.entries.extend(empty.take().map(|meta| (Box::default(), meta.expires_at)));
+        };
+        if self.order == KeyOrder::Ascending {
+            add_empty(&mut builder.listing);
         }
         // Very long keys with a common prefix are not ordered in the tree, so widen the range to
         // cover all of them.
@@ -151,7 +159,7 @@ impl Query {
             None => trees.names.range(first..),
         };
         let mut group = PrefixGroup::default();
-        for guard in names {
+        for guard in self.order.arrange(names) {
             let (name, value) = guard.into_inner()?;
             let (key, expires_at) = record::decode_name_value(&name, &value)?;
             if !self.range.contains(&key) {
@@ -162,12 +170,14 @@ impl Query {
                 return Ok(builder.listing);
             }
             if prefix.is_some() {
-                group.add(key, expires_at, self.count_max);
+                group.add(key, expires_at, &self);
             } else if builder.add(key, expires_at)? {
                 return Ok(builder.listing);
             }
         }
-        builder.add_all(&mut group)?;
+        if !builder.add_all(&mut group)? {
+            add_empty(&mut builder.listing);
+        }
         Ok(builder.listing)
     }
 
@@ -179,7 +189,7 @@ impl Query {
     }
 }
 
-/// The smallest keys among those that share their first [`record::LONG_PREFIX_BYTES`] bytes.
+/// The first keys among those that share their first [`record::LONG_PREFIX_BYTES`] bytes.
 #[derive(Default)]
 struct PrefixGroup(BTreeMap<Box<[u8]>, Option<WallTime>>);
 
@@ -189,11 +199,16 @@ impl PrefixGroup {
         self.0.first_key_value().and_then(|(key, _)| key.get(..record::LONG_PREFIX_BYTES))
     }
 
-    /// Adds a key, retaining only one more key than a step of `count` keys can use.
-    fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>, count: usize) {
+    /// Adds a key, retaining only one more key than a step can use.
+    fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>, query: &Query) {
         self.0.insert(key, expires_at);
-        if self.0.len() > count.min(STEP_BYTES_MAX.div_ceil(record::LONG_PREFIX_BYTES)) + 1 {
-            self.0.pop_last();
+        if self.0.len()
+            > query.count_max.min(STEP_BYTES_MAX.div_ceil(record::LONG_PREFIX_BYTES)) + 1
+        {
+            match query.order {
+                KeyOrder::Ascending => self.0.pop_last(),
+                KeyOrder::Descending => self.0.pop_first(),
+            };
         }
     }
 }
@@ -226,7 +241,8 @@ impl ListingBuilder<'_> {
 
     /// Drains a group into the listing. Returns true if the listing is full.
     fn add_all(&mut self, group: &mut PrefixGroup) -> fjall::Result<bool> {
-        for (key, expires_at) in std::mem::take(&mut group.0) {
+        for (key, expires_at) in self.query.order.arrange(std::mem::take(&mut group.0).into_iter())
+        {
             if self.add(key, expires_at)? {
                 return Ok(true);
             }

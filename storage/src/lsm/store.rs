@@ -22,9 +22,9 @@ use super::threads::{
 use super::{LsmStorage, PendingBatch, Sample, cache_entry, space_for};
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyRange, Keyspace, Log, LogPosition,
-    LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records, Replicable,
-    Reporting, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
+    Accepted, Applied, Entry, Error, Eviction, HeadKey, KeyOrder, KeyRange, Keyspace, Log,
+    LogPosition, LogStats, Lookup, Observer, RESERVED_HEAD_BYTES_MAX, ReadError, Record, Records,
+    Replicable, Reporting, Reserve, Revocable, Stats, Step, Ticket, Tombstones,
 };
 use crate::memory::check_size;
 
@@ -436,11 +436,12 @@ impl Keyspace for LsmStorage {
     fn scan_range(
         &mut self,
         range: &KeyRange,
+        order: KeyOrder,
         budget: usize,
         now: WallTime,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Step<Option<Vec<u8>>>> {
-        Some(self.range_step(range, budget, now, visit))
+        Some(self.range_step((range, order), budget, now, visit))
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {

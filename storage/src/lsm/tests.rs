@@ -358,7 +358,8 @@ fn range_omits_keys_pending_removal() {
     }
     wait_until_durable(&mut store);
     store.clear(version(4_999)).unwrap();
-    let mut list = || store.scan_range(&KeyRange::default(), 100, START, &mut |_| {});
+    let mut list =
+        || store.scan_range(&KeyRange::default(), Default::default(), 100, START, &mut |_| {});
     assert!(matches!(list(), Some(Step::Loading(_))));
     // Query the trees as they are now, before the first removals are written.
     let (_, mut query) = store.listings.waiting.pop().unwrap();

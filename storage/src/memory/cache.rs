@@ -2,11 +2,13 @@
 //!
 //! A tombstone in a cache tells other threads that the key has no value. The store ignores it.
 
+use std::sync::Arc;
+
 use gridkv_cluster::{Mutation, Token, Version, WallTime};
 
-use super::{MemoryStorage, RECLAIM_PER_WRITE, record};
+use super::{MemoryStorage, PreviousRecords, RECLAIM_PER_WRITE, record};
 use crate::backend::{Eviction, Options, Record, Tombstones};
-use crate::table::{SlotRef, Table, stamp_at};
+use crate::table::{Locator, SlotRef, Table, stamp_at};
 
 /// Maximum number of records that [`MemoryStorage::trim`] drops per call.
 const TRIM_BATCH: usize = 256;
@@ -23,7 +25,10 @@ impl MemoryStorage {
             tombstones: Tombstones::Drop,
             ..options.clone()
         });
-        Self { is_cache: true, ..store }
+        let token_key = options.token_key.clone();
+        let token_of = Arc::new(move |key: &[u8]| token_key.token(key));
+        let previous = PreviousRecords::new(Table::new(Locator { range: options.range, token_of }));
+        Self { is_cache: true, previous: Some(Box::new(previous)), ..store }
     }
 
     /// Returns the slot of the key's live record. Counts as an access, even on a miss.
@@ -81,6 +86,7 @@ impl MemoryStorage {
     }
 
     pub(crate) fn remove_all(&mut self) {
+        self.gate.iter().for_each(|gate| gate.hide_pending());
         self.clear_table(Version::MAX);
     }
 

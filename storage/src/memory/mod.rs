@@ -16,6 +16,7 @@
 
 mod cache;
 mod eviction;
+mod previous;
 mod shared;
 
 #[cfg(test)]
@@ -40,6 +41,7 @@ pub(crate) use self::eviction::{
     SAMPLE_LEN, is_volatile,
     replica::{ALLOWANCE_BYTES, hard_limit},
 };
+use self::previous::PreviousRecords;
 use crate::backend::shared::{ReadGate, SharedTable};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, HeadKey, Keyspace, Log, LogPosition, Lookup,
@@ -88,6 +90,8 @@ pub struct MemoryStorage {
     observer: Option<Observer>,
     /// Present if other threads read the table.
     gate: Option<Rc<ReadGate>>,
+    /// Present in a cache.
+    previous: Option<Box<PreviousRecords>>,
 }
 
 impl MemoryStorage {
@@ -117,6 +121,7 @@ impl MemoryStorage {
             counters: Stats::default(),
             observer: None,
             gate: None,
+            previous: None,
         };
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         store
@@ -177,6 +182,7 @@ impl MemoryStorage {
     /// The background counterpart of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_background(&mut self) {
         self.table.collect();
+        self.reclaim_previous();
         self.reclaim(RECLAIM_PER_TICK);
         self.table.purge_step();
     }
@@ -326,7 +332,7 @@ impl Records for MemoryStorage {
         now: WallTime,
     ) -> Result<Applied, Error> {
         check_size(mutation)?;
-        self.before_write(token, LogPosition::default);
+        self.before_write(token, mutation.key, LogPosition::default());
         self.reclaim(RECLAIM_PER_WRITE);
         let mut slot = self.table.find(token, mutation.key);
         let keeps_tombstones = self.tombstones == Tombstones::Keep;
@@ -443,6 +449,7 @@ impl Records for MemoryStorage {
         Some(Arc::new(shared::TableReader {
             gate: Arc::clone(&self.gate.insert(gate).state),
             table: self.table.share_reads(),
+            previous: self.previous.as_mut().map(|it| it.table.share_reads()),
             is_cache: self.is_cache,
         }))
     }
@@ -598,6 +605,7 @@ impl Keyspace for MemoryStorage {
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.table.end_epoch();
+        self.previous.iter_mut().for_each(|it| it.table.end_epoch());
         self.table.collect();
         self.reclaim(budget / RECLAIM_DIVISOR);
         let mut remaining = self.table.sweep_budget(budget);

@@ -2,22 +2,27 @@
 
 use std::sync::Arc;
 
-use gridkv_cluster::{Token, TokenKey, Version};
+use gridkv_cluster::model::token::hidden::is_hidden;
+use gridkv_cluster::{Mutation, Token, TokenKey, Version};
 
-use super::{MemoryStorage, record};
+use super::{MemoryStorage, previous, record};
 use crate::backend::shared::{ReadBuffer, SharedTable, State};
 use crate::backend::{LogPosition, Record, Tombstones};
 use crate::table::item::Item;
-use crate::table::{Reader, stamp_at};
+use crate::table::{Reader, is_expired, stamp_at};
 
 /// Maximum number of reads by other threads that one write adds to the frequency sketch.
 const READS_PER_WRITE: usize = 32;
 /// The same for one event loop iteration, if a cache forwards them.
 const READS_PER_TICK: usize = 1_024;
+/// The number of previous records that a write, and an event loop iteration, may remove.
+const REMOVALS_PER_WRITE: usize = 2;
+const REMOVALS_PER_TICK: usize = 512;
 
 pub(super) struct TableReader {
     pub(super) gate: Arc<State>,
     pub(super) table: Arc<Reader>,
+    pub(super) previous: Option<Arc<Reader>>,
     pub(super) is_cache: bool,
 }
 
@@ -47,6 +52,16 @@ impl SharedTable for TableReader {
                 visit(found.map(|(item, _)| item));
             },
         );
+    }
+
+    fn find_previous(
+        &self,
+        token: Token,
+        key: &[u8],
+        durable: LogPosition,
+        visit: &mut dyn FnMut(Option<&Record<'_>>),
+    ) -> Option<bool> {
+        previous::find(self.previous.as_ref()?, (token, key), durable, visit)
     }
 
     fn prefetch(&self, token: Token) {
@@ -110,15 +125,42 @@ impl MemoryStorage {
 
     /// Prepares other threads for a change of a key, which is durable at `position`.
     #[inline]
-    pub(crate) fn before_write(&mut self, token: Token, position: impl FnOnce() -> LogPosition) {
-        if let Some(gate) = &self.gate {
-            gate.hide(token, position());
-            self.table.collect();
+    pub(crate) fn before_write(&mut self, token: Token, key: &[u8], position: LogPosition) {
+        let Some(gate) = &self.gate else { return };
+        let is_kept = self.previous.as_mut().is_some_and(|previous| {
+            previous.remove_durable(gate.durable(), REMOVALS_PER_WRITE);
+            !is_hidden(key) && gate.may_defer(token, position) && {
+                let current = self.table.find_item(token, key).map(|(_, item)| {
+                    let is_absent = is_expired(item, gate.state.now());
+                    if is_absent {
+                        Mutation::new(key, None, Version::ZERO)
+                    } else {
+                        item.mutation()
+                    }
+                });
+                previous.keep((token, key), current, position, gate.durable())
+            }
+        });
+        if is_kept {
+            gate.defer(token, position);
+        } else if !is_hidden(key) {
+            gate.hide(token, position);
+        }
+        self.table.collect();
+    }
+
+    /// Frees previous records that are no longer shown.
+    pub(super) fn reclaim_previous(&mut self) {
+        if let (Some(gate), Some(previous)) = (&self.gate, &mut self.previous) {
+            previous.remove_durable(gate.durable(), REMOVALS_PER_TICK);
+            previous.table.purge_step();
         }
     }
 
     /// See [`Stats::retired_bytes`](crate::Stats::retired_bytes).
     pub(crate) fn retired_bytes(&self) -> u64 {
-        self.table.retired_bytes()
+        let previous = self.previous.as_ref().map(|it| &it.table);
+        let previous_bytes = previous.map(|it| it.totals().item_bytes + it.retired_bytes());
+        self.table.retired_bytes() + previous_bytes.unwrap_or(0)
     }
 }

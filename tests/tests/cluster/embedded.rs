@@ -9,10 +9,11 @@ use std::time::Duration;
 use futures_lite::future::{block_on, poll_once};
 use gridkv::transport::{Encryption, Registry, Transport};
 use gridkv::{
-    BatchResult, Blocking, Builder, Change, Condition, Consistency, End, Engine, Error, Expiry,
-    Handle, SetOptions, SetOutcome,
+    Blocking, Builder, Change, Condition, Consistency, End, Engine, Error, Expiry, Handle,
+    SetOptions, SetOutcome,
 };
-use gridkv_tests::checks::check_collection_calls;
+use gridkv_tests::check_operations;
+use gridkv_tests::checks::{check_collection_calls, check_queue};
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::with;
 use gridkv_tests::wait_for;
@@ -75,10 +76,11 @@ fn check_calls(one: &Handle, other: &Handle, key: &str) {
     assert_eq!((second.take(key), first.take(key)), (Ok(Some(b"a".to_vec())), Ok(None)));
     assert_eq!(first.set(key, "b"), Ok(()));
     assert_eq!((second.delete(key), first.delete(key)), (Ok(true), Ok(false)));
-    let batch = other.batch().increment(key, 5).set_with(key, "c", absent).delete(key);
-    let failed = BatchResult::Set(SetOutcome::ConditionFailed);
-    let expected = [Ok(BatchResult::Sum(5)), Ok(failed), Ok(BatchResult::Deleted(true))];
-    assert_eq!(batch.run_blocking(), expected);
+    let batch = other.batch();
+    let entries = (batch.increment(key, 5), batch.set_with(key, "c", absent), batch.delete(key));
+    let mut results = batch.run_blocking();
+    assert_eq!((results.take(entries.0), results.take(entries.2)), (Ok(5), Ok(true)));
+    assert_eq!(results.take(entries.1), Ok(SetOutcome::ConditionFailed));
 }
 
 /// A range scan is sorted if all nodes maintain key order. If one does not, it still returns the
@@ -273,11 +275,11 @@ fn enqueued_writes_keep_their_order() {
         for number in 0..20 {
             store.enqueue_set("key", "text").unwrap();
             store.enqueue_set("key", number.to_string()).unwrap();
-            store.enqueue_increment("key", 100).unwrap();
+            store.enqueued().increment("key", 100).unwrap();
             assert_eq!(store.get("key"), Ok(Some((number + 100).to_string().into())));
             // A transaction has another consistency level.
             store.enqueue_set("key", "0").unwrap();
-            store.enqueue_increment("key", 1).unwrap();
+            store.enqueued().increment("key", 1).unwrap();
             assert_eq!(store.transaction("key", |shard| shard.increment(b"key", 1)), Ok(2));
         }
     }
@@ -324,6 +326,13 @@ fn collection_calls_work_through_either_node() {
     let [store, _] = serving_stores([&first, &second]);
     store.wait(check_collection_calls(&first.handle(), &second.handle())).unwrap();
     store.wait(check_collection_calls(&second.handle(), &first.handle())).unwrap();
+    for engine in [&first, &second] {
+        store.clear().unwrap();
+        check_operations!(engine.handle().blocking(), |reply| reply);
+        store.wait(check_queue(&engine.handle(), &first.handle())).unwrap();
+    }
+    let moved = store.list("a").move_to(End::Front, "b", End::Back);
+    assert_eq!(moved, Err(Error::WrongTag));
 }
 
 /// The second node leads some of the keys, and forwards the pops of the others.
@@ -347,7 +356,7 @@ fn stopping_node_returns_undelivered_elements() {
     keys().for_each(|key| {
         assert_eq!(store.wait(first.handle().sorted_set(key).insert("a", 1.0)), Ok(true));
     });
-    drop(other.enqueue_increment("key", 1));
+    drop(other.enqueued().increment("key", 1));
     assert_eq!((other.sync(), store.get("key")), (Ok(()), Ok(Some("1".into()))));
 
     let cancel =
@@ -356,4 +365,18 @@ fn stopping_node_returns_undelivered_elements() {
     second.shutdown().unwrap();
     let counts = keys().map(|key| store.wait(first.handle().sorted_set(key).count()));
     assert_eq!(counts.collect::<Vec<_>>(), expected);
+}
+
+#[test]
+#[ignore = "slow"]
+fn cluster_scans_in_reverse() {
+    let (root, seed) = (tempfile::tempdir().unwrap(), free_address());
+    let [first, second] =
+        [("1", seed, None), ("2", free_address(), Some(seed))].map(|(name, address, seed)| {
+            node(&root.path().join(name), address, seed).ordered_index(true).open().unwrap()
+        });
+    let [store, _] = serving_stores([&first, &second]);
+    let keys = || (0..700).map(|it| format!("k:{it:03}").into_bytes());
+    keys().for_each(|key| _ = store.enqueue_set(key, "").unwrap());
+    assert!(store.keys().unwrap().prefix("k:").rev().map(Result::unwrap).eq(keys().rev()));
 }

@@ -137,7 +137,8 @@ fn exists_reads_no_value_while_tracking() {
     cache.cmd("CLIENT TRACKING ON");
     let read_count = || {
         let handle = node.handle();
-        let all = handle.run_on_all(|shard| shard.store().shard.log_stats().unwrap().read_count);
+        let all =
+            handle.run_on_all(|shard| shard.view().store().shard.log_stats().unwrap().read_count);
         futures_lite::future::block_on(all).unwrap().into_iter().sum::<u64>()
     };
     let before = read_count();

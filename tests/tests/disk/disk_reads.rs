@@ -1,7 +1,7 @@
 //! Values on disk: which requests wait for them and which do not.
 
 use futures_lite::future::block_on;
-use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
+use gridkv::{Condition, Error, Expiry, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, items, numbered_keys, ok, simple, variadic};
 use gridkv_tests::node::{Node, SHAPES};
@@ -264,22 +264,20 @@ fn batch_waits_for_its_keys_together() {
             handle.blocking().set(key.as_str(), "1").unwrap();
             control.put_on_disk(key);
         }
-        let mut batch = handle.batch();
-        for key in &keys {
-            batch = batch.increment(key.as_str(), 1).get(key.as_str());
-        }
-        let running = std::thread::spawn(move || batch.set("fresh", "1").run_blocking());
+        let batch = handle.batch();
+        let mut entries: Vec<_> =
+            keys.iter().map(|key| (batch.increment(key, 1), batch.get(key))).collect();
+        batch.set("fresh", "1");
+        let running = std::thread::spawn(move || batch.run_blocking());
         let mut distinct = keys.clone();
         distinct.sort_unstable();
         distinct.dedup();
         wait_for("all reads start", || control.reads().len() == distinct.len());
         assert!(!running.is_finished());
         keys.iter().for_each(|key| control.complete_read(key));
-        let results = running.join().unwrap();
-        assert_eq!(results.last(), Some(&Ok(BatchResult::Done)));
-        assert!(matches!(results[0], Ok(BatchResult::Sum(2))), "{results:?}");
-        assert_eq!(results[1], Ok(BatchResult::Value(Some(b"2".to_vec()))));
-        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        let (mut results, (sum, value)) = (running.join().unwrap(), entries.remove(0));
+        assert_eq!(results.check(), Ok(()));
+        assert_eq!((results.take(sum), results.take(value)), (Ok(2), Ok(Some(b"2".to_vec()))));
     }
 }
 

@@ -86,8 +86,9 @@ fn api_calls_return_once_durable() {
             let calls = [
                 spawn(|handle, key| handle.blocking().set(key, "value")),
                 spawn(|handle, key| {
-                    let results = handle.batch().set(key.clone(), "value").get(key).run_blocking();
-                    results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
+                    let batch = handle.batch();
+                    _ = (batch.set(&key, "value"), batch.get(&key));
+                    batch.run_blocking().check()
                 }),
                 spawn(|handle, key| {
                     let bytes = key.clone().into_bytes();

@@ -67,9 +67,11 @@ fn listener_is_notified_of_expiry_after_restart() {
         };
         let mut node = open();
         let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(1)));
-        let batch =
-            node.handle().batch().set_with("deleted", "", options.clone()).delete("deleted");
-        assert!(batch.set_with("session", "", options).run_blocking().iter().all(Result::is_ok));
+        let batch = node.handle().batch();
+        batch.set_with("deleted", "", options.clone());
+        batch.delete("deleted");
+        batch.set_with("session", "", options);
+        batch.run_blocking().check().unwrap();
         if storage != "memory" {
             node.stop();
             node = open();

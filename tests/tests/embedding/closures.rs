@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{Engine, Error, Expiry, Outcome, Shard, Update};
+use gridkv::{End, Engine, Error, Expiry, Outcome, Shard, Update};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::stores::slow::Control;
 
 fn panicked(outcome: Outcome) -> Result<(), Error> {
     Err(Error::Panicked { message: "on purpose".into(), outcome })
@@ -38,28 +39,57 @@ fn future_polled_in_a_closure_fails_immediately() {
     let node = Node::on_one_core();
     let (store, inner) = (node.blocking(), node.handle());
     store.set("key", "value").unwrap();
-    let calls =
-        move |_: &mut Shard| (block_on(inner.get("key")), inner.batch().get("key").run_blocking());
-    assert_eq!(store.run_on("key", calls), Ok((Err(Error::OnCore), vec![Err(Error::OnCore)])));
+    let calls = move |_: &mut Shard| {
+        let batch = inner.batch();
+        batch.get("key");
+        (block_on(inner.get("key")), batch.run_blocking().check())
+    };
+    assert_eq!(store.run_on("key", calls), Ok((Err(Error::OnCore), Err(Error::OnCore))));
 }
 
-/// With one shard, all keys would be local, so the mistake would otherwise only show up on a larger
-/// machine.
 #[test]
-fn transaction_refuses_other_tags_on_any_layout() {
+fn transaction_spans_any_keys_of_a_node() {
     for node in Node::of_each_shape() {
-        let store = node.blocking();
-        let write = |keys: [&'static str; 2]| {
-            store.transaction(keys[0], move |shard| {
-                keys.iter().try_for_each(|key| shard.set(key.as_bytes(), b"1"))
+        let (store, keys) = (node.blocking(), node.keys_per_shard(2));
+        let write = |fails: bool| {
+            let keys = keys.clone();
+            store.transaction("", move |shard| {
+                // A panic would be reported as an error.
+                keys.iter().for_each(|key| _ = shard.list(key).push(End::Back, "a").unwrap());
+                shard.transaction(|shard| {
+                    keys.iter().try_for_each(|key| shard.expire(key, Expiry::Never).map(drop))
+                })?;
+                if fails { Err(Error::Overflow) } else { Ok(()) }
             })
         };
-        assert_eq!(write(["session:1", "bucket:1"]), Err(Error::WrongTag));
-        assert_eq!(store.get("session:1"), Ok(None));
-        assert_eq!(write(["session:{1}", "{1}:bucket"]), Ok(()));
-        let read = store.transaction("{1}", |shard| shard.get_many(&[b"{2}"], |_, _| {}));
-        assert_eq!(read, Err(Error::WrongTag));
+        assert_eq!((write(true), write(false)), (Err(Error::Overflow), Ok(())));
+        assert!(keys.iter().all(|key| store.list(key).count() == Ok(1)));
+        let last = keys.last().unwrap();
+        assert_eq!(store.list(&keys[0]).move_to(End::Back, last, End::Back), Ok(Some("a".into())));
+        assert_eq!(store.list(last).count(), Ok(2));
     }
+}
+
+#[test]
+fn transaction_never_sees_that_it_must_wait() {
+    let control = Control::default();
+    let node = Node::open(control.install(builder(SHAPES[1])));
+    let (store, keys) = (node.blocking(), node.keys_per_shard(1));
+    keys.iter().for_each(|key| store.set(key, "1").unwrap());
+    keys.iter().for_each(|key| control.put_on_disk(key));
+    let (report, seen) = std::sync::mpsc::channel();
+    let home = keys[0].clone();
+    let add = move |shard: &mut Shard| {
+        keys.iter()
+            .for_each(|key| report.send(shard.transaction(|it| it.increment(key, 1))).unwrap());
+        Ok::<_, Error>(())
+    };
+    let call = std::thread::spawn(move || store.transaction(home, add));
+    gridkv_tests::wait_for("the transaction ends", || {
+        control.complete_all_reads();
+        call.is_finished()
+    });
+    assert_eq!((call.join().unwrap(), Vec::from_iter(seen)), (Ok(()), vec![Ok(2), Ok(2)]));
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::pin::{Pin, pin};
 
 use futures_lite::future::{block_on, poll_once};
 use gridkv::{Blocking, End, Engine, Error};
+use gridkv_tests::check_operations;
 use gridkv_tests::checks::check_collection_calls;
-use gridkv_tests::node::{Node, with};
-use gridkv_tests::wait_for;
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 
 #[test]
 fn collection_calls_work_on_every_shape() {
@@ -20,7 +20,7 @@ fn long_call_lets_other_calls_run() {
     let node = Node::on_one_core();
     let (handle, store) = (node.handle(), node.blocking());
     gridkv_tests::pages::fill(&mut node.connect(), "RPUSH jobs", 0..200, 500);
-    block_on(handle.run_on("jobs", |shard| shard.set_step_work(1))).unwrap();
+    block_on(handle.run_on("jobs", |shard| shard.view().set_step_work(1))).unwrap();
     // The core is held before and after the start of the call.
     let hold = || {
         let (release, gate) = std::sync::mpsc::channel::<()>();
@@ -46,24 +46,49 @@ fn long_call_lets_other_calls_run() {
 }
 
 #[test]
-fn cancelled_recv_loses_no_element() {
+fn each_store_has_all_operations() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::open(builder(SHAPES[2]).storage("file").data(directory.path()));
+    let (handle, blocking) = (node.handle(), node.blocking());
+    check_operations!(handle, |reply| block_on(reply));
+    check_operations!(blocking, |reply| reply);
+    check_operations!(handle.enqueued(), |reply| block_on(reply).and_then(block_on));
+    check_operations!(blocking.enqueued(), |reply| reply.and_then(block_on));
+    check_operations!(handle.database(3).unwrap(), |reply| block_on(reply));
+    check_operations!(handle.keyspace("space").unwrap(), |reply| block_on(reply));
+    let in_transaction = blocking.transaction("", |shard| {
+        check_operations!(*shard, |reply| reply);
+        Ok::<_, Error>(())
+    });
+    assert_eq!(in_transaction, Ok(()));
+    let mut batch = handle.batch();
+    check_operations!(batch, |entry| std::mem::replace(&mut batch, handle.batch())
+        .run_blocking()
+        .take(entry));
+}
+
+#[test]
+fn batch_keeps_moves_in_order() {
+    let node = Node::start(SHAPES[2]);
+    let (batch, keys) = (node.handle().batch(), node.key_per_shard());
+    (0..200).for_each(|number| _ = batch.list(&keys[0]).push(End::Back, format!("{number}")));
+    keys.windows(2).for_each(|it| _ = batch.list(&it[0]).move_to(End::Back, &it[1], End::Back));
+    let last = batch.list(&keys[4]).range(..);
+    assert_eq!(batch.run_blocking().take(last), Ok(vec!["199".into()]));
+}
+
+#[test]
+fn only_additions_create_a_keyspace() {
     let node = Node::on_one_core();
-    let (mut client, handle) = (node.connect(), node.handle());
-    let mut receiver = handle.list("jobs").receiver(End::Front);
-    client.cmd("RPUSH jobs a b c");
-    for remaining in ["2", "1"] {
-        // The core is occupied until the future has been dropped.
-        let (release, gate) = std::sync::mpsc::channel::<()>();
-        assert!(block_on(poll_once(handle.run_on("jobs", move |_| gate.recv()))).is_none());
-        assert_eq!(block_on(poll_once(receiver.recv())), None);
-        drop(release);
-        wait_for("the pop has run", || client.cmd_text("LLEN jobs") == remaining);
-        if remaining == "2" {
-            assert_eq!(block_on(receiver.recv()).unwrap(), b"a");
-        }
+    let (store, space) = (node.blocking(), node.handle().keyspace("space").unwrap());
+    assert_eq!(store.wait(space.list("list").pop(End::Back)), Ok(None));
+    assert_eq!(store.wait(space.hash("hash").count()), Ok(0));
+    assert_eq!(store.stats().unwrap().key_count, 0);
+    let list = space.list("list");
+    for _ in 0..2 {
+        assert_eq!(store.wait(list.push(End::Back, "a")), Ok(1));
+        assert_eq!(store.wait(node.handle().drop_keyspace("space")), Ok(true));
     }
-    assert_eq!(block_on(receiver.close()), Ok(Some(b"b".to_vec())));
-    assert_eq!(client.cmd_text("LRANGE jobs 0 -1"), "c");
 }
 
 /// Polls `recv` until it waits for a change. Each of its steps ends within two calls of the only core.
@@ -81,7 +106,7 @@ fn receiver_wakes_for_a_push_and_shutdown() {
         with(Engine::builder().cores(1).storage("memory"), "shared_reads", "false").open().unwrap();
     let store = engine.handle().blocking().with_timeout(std::time::Duration::from_secs(60));
     let jobs = engine.handle().list("jobs");
-    let (mut receiver, mut cancelled) = (jobs.receiver(End::Front), jobs.receiver(End::Front));
+    let (receiver, cancelled) = (jobs.receiver(End::Front), jobs.receiver(End::Front));
     settle(&store, pin!(cancelled.recv()));
     let mut recv = pin!(receiver.recv());
     settle(&store, recv.as_mut());
@@ -102,13 +127,14 @@ fn undelivered_element_is_returned_to_a_full_store() {
     block_on(list.push(End::Back, element)).unwrap();
     block_on(sorted.insert(element, 1.0)).unwrap();
     let release = crate::block_core(&store, "");
-    let mut receivers = (list.receiver(End::Front), sorted.receiver(End::Front));
-    assert_eq!(block_on(poll_once(receivers.0.recv())), None);
-    assert_eq!(block_on(poll_once(receivers.1.recv())), None);
+    let mut pops = (list.pop(End::Front), sorted.pop(End::Front));
+    assert_eq!(block_on(poll_once(&mut pops.0)), None);
+    assert_eq!(block_on(poll_once(&mut pops.1)), None);
     drop(release);
     // A producer takes the memory that the pops have freed.
     assert!((0..100_000).any(|key| block_on(store.set(key.to_string(), [0; 500])).is_err()));
-    drop(receivers);
+    drop(pops);
+    store.blocking().sync().unwrap();
     assert_eq!((block_on(list.count()), block_on(sorted.count())), (Ok(1), Ok(1)));
 }
 
@@ -124,24 +150,25 @@ fn undelivered_elements_are_returned() {
     }
     block_on(sorted.insert("a", 1.5)).unwrap();
     let cancel = || {
-        let (release, mut receiver) = (crate::block_core(&store, ""), list.receiver(End::Front));
-        assert_eq!(block_on(poll_once(receiver.recv())), None);
-        (receiver, release)
+        let (release, mut pop) = (crate::block_core(&store, ""), list.pop(End::Front));
+        assert_eq!(block_on(poll_once(&mut pop)), None);
+        (pop, release)
     };
-    // The receiver is dropped after its pop has completed.
-    let (receiver, _) = cancel();
-    assert_eq!(block_on(list.count()), Ok(4));
-    drop(receiver);
+    // The future is dropped after its pop has completed.
+    let (pop, _) = cancel();
+    assert_eq!(store.blocking().run_on("", |shard| shard.list("list").count()), Ok(Ok(4)));
+    drop(pop);
+    store.blocking().sync().unwrap();
     assert_eq!(block_on(list.range(0..1)).unwrap(), [b"a"]);
 
-    // One receiver outlives the engine, and the other pops are still in flight at its shutdown.
-    let (mut survivor, _) = cancel();
-    let (receiver, release) = cancel();
+    // One future outlives the engine, and the other pops are still in flight at its shutdown.
+    let (survivor, _) = cancel();
+    let (pop, release) = cancel();
     assert_eq!(block_on(poll_once(list.pop(End::Back))), None);
     assert_eq!(block_on(poll_once(sorted.receiver(End::Back).recv())), None);
-    drop((receiver, release));
+    drop((pop, release));
     engine.shutdown().unwrap();
-    assert_eq!(block_on(survivor.recv()), Err(Error::Closed));
+    assert_eq!(block_on(survivor), Err(Error::Closed));
     let engine = open();
     assert_eq!(block_on(engine.handle().list("list").count()), Ok(5));
     assert_eq!(

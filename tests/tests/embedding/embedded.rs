@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_lite::future::block_on;
 use gridkv::{
-    BatchResult, Builder, Condition, Cursor, Engine, Error, Eviction, Expiry, Handle, OpenError,
-    Outcome, SetOptions, SetOutcome, Shard,
+    Builder, Condition, Cursor, Engine, Error, Eviction, Expiry, Handle, OpenError, Outcome,
+    SetOptions, SetOutcome, Shard,
 };
 use gridkv_tests::stores::panicking_store::{POISON, with_panicking_store};
 use gridkv_tests::wait_for;
@@ -82,19 +82,21 @@ async fn check_api(store: Handle, prefix: &'static str) {
 
     check_compound_calls(&store, &key("a")).await;
 
-    let batch = store.batch().set(key("b"), "5").increment(key("b"), 2).get(key("b")).get(key("c"));
-    let results = batch.delete(key("b")).increment(key("max"), 1).run().await;
+    let batch = store.batch();
+    batch.set(key("b"), "5");
+    let (sum, found, absent) =
+        (batch.increment(key("b"), 2), batch.get(key("b")), batch.get(key("c")));
+    let (deleted, overflow) = (batch.delete(key("b")), batch.increment(key("max"), 1));
+    let mut results = batch.run().await;
     assert_eq!(
-        results,
-        [
-            Ok(BatchResult::Done),
-            Ok(BatchResult::Sum(7)),
-            Ok(BatchResult::Value(Some(b"7".to_vec()))),
-            Ok(BatchResult::Value(None)),
-            Ok(BatchResult::Deleted(true)),
-            Err(Error::Overflow),
-        ]
+        (results.check(), results.take(overflow)),
+        (Err(Error::Overflow), Err(Error::Overflow))
     );
+    assert_eq!(
+        (results.take(sum), results.take(deleted), results.check()),
+        (Ok(7), Ok(true), Ok(()))
+    );
+    assert_eq!((results.take(found), results.take(absent)), (Ok(Some(b"7".to_vec())), Ok(None)));
     let sum = store.run_on(key("n"), {
         let key = key("n");
         move |shard| (0..100).map(|_| shard.increment(key.as_bytes(), 1).unwrap_or(0)).max()
@@ -260,7 +262,7 @@ fn calls_after_shutdown_fail_clearly() {
     assert_eq!(blocking.delete("key"), Err(Error::Closed));
     assert_eq!(blocking.run_on("key", |_| ()), Err(Error::Closed));
     assert_eq!(blocking.stats().map(|_| ()), Err(Error::Closed));
-    assert_eq!(store.batch().get("key").run_blocking(), [Err(Error::Closed)]);
+    assert_eq!(block_on(store.get_many(["key"])), Err(Error::Closed));
     assert_eq!(Error::Closed.outcome(), Outcome::NotApplied);
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{Error, Expiry, Handle, SetOptions};
+use gridkv::{End, Error, Expiry, Handle, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::stores::slow::Control;
 
@@ -16,7 +16,7 @@ fn handle_reads_its_own_writes() {
     let release = block_core(&store, "");
     store.blocking().enqueue_set("key", "value").unwrap();
     assert_eq!(block_on(poll_once(store.get("key"))), None, "clones share their pending writes");
-    let failed = block_on(store.enqueue_increment("key", 1)).unwrap();
+    let failed = block_on(store.enqueued().increment("key", 1)).unwrap();
     assert_eq!(block_on(poll_once(other.get("key"))), Some(Ok(None)));
     let mut read = Box::pin(store.get("key"));
     assert_eq!(block_on(poll_once(&mut read)), None);
@@ -32,9 +32,10 @@ fn stalled_core_applies_backpressure() {
     let node = Node::on_one_core();
     let store = node.handle();
     let release = block_core(&store, "");
-    let enqueue = || block_on(poll_once(store.enqueue_increment("key", 1)));
+    let enqueued = store.enqueued();
+    let enqueue = || block_on(poll_once(enqueued.increment("key", 1)));
     assert_eq!(std::iter::from_fn(enqueue).take(2_000).count(), 1_024);
-    let mut waiting = Box::pin(store.enqueue_increment("key", 1));
+    let mut waiting = Box::pin(enqueued.increment("key", 1));
     assert!(block_on(poll_once(&mut waiting)).is_none());
     drop(release);
     assert_eq!(block_on(block_on(waiting).unwrap()), Ok(1_025));
@@ -46,9 +47,9 @@ fn shutdown_completes_writes_without_tickets() {
     let open = || Node::open(builder(SHAPES[0]).storage("file").data(directory.path()));
     let node = open();
     let store = node.blocking();
-    (0..3_000).for_each(|_| drop(store.enqueue_increment("key", 1).unwrap()));
+    (0..3_000).for_each(|_| drop(store.enqueued().increment("key", 1).unwrap()));
     node.stop();
-    assert_eq!(store.enqueue_delete("key").err(), Some(Error::Closed));
+    assert_eq!(store.enqueued().delete("key").err(), Some(Error::Closed));
     assert_eq!(open().blocking().get("key"), Ok(Some(b"3000".to_vec())));
 }
 
@@ -77,7 +78,8 @@ fn call_behind_slow_work_gets_current_time() {
     let (start, hour) = (SystemTime::now() + Duration::from_millis(2), Duration::from_secs(3_600));
     gridkv_tests::wait_for("the clock advances", || SystemTime::now() > start);
     store
-        .enqueue_set_with("key", "", SetOptions::default().with_expiry(Expiry::After(hour)))
+        .enqueued()
+        .set_with("key", "", SetOptions::default().with_expiry(Expiry::After(hour)))
         .unwrap();
     drop(release);
     assert!(store.get_versioned("key").unwrap().unwrap().expires_at >= Some((start + hour).into()));
@@ -91,7 +93,7 @@ fn waits_for_enqueued<T>(call: impl AsyncFnOnce(&Handle) -> Result<T, Error>) ->
     let (store, other) = (node.handle(), node.blocking());
     other.set("{t}n", "1").expect("the store is open");
     control.put_on_disk("{t}n");
-    let ticket = block_on(store.enqueue_increment("{t}n", 1)).expect("the store is open");
+    let ticket = block_on(store.enqueued().increment("{t}n", 1)).expect("the store is open");
     let mut call = Box::pin(call(&store));
     let has_waited =
         (0..10).all(|_| other.sync().is_ok() && block_on(poll_once(&mut call)).is_none());
@@ -108,10 +110,11 @@ fn calls_on_several_keys_follow_enqueued_writes() {
         waits_for_enqueued(async |it| it.run_on("{t}", |_| ()).await),
         waits_for_enqueued(async |it| it.run_on_all(|_| ()).await),
         waits_for_enqueued(async |it| it.spawn_on("{t}", async |_| ()).await),
+        waits_for_enqueued(async |it| it.list("l").move_to(End::Back, "{t}n", End::Back).await),
         waits_for_enqueued(async |it| it.keys().next().await),
         waits_for_enqueued(async |it| it.publish("channel", "written").await),
     ];
-    assert_eq!(waited, [true; 8]);
+    assert_eq!(waited, [true; 9]);
 }
 
 #[test]
@@ -119,8 +122,8 @@ fn sync_reports_errors_of_dropped_tickets() {
     let node = Node::on_one_core();
     let store = node.blocking();
     store.set("key", "text").unwrap();
-    drop(store.enqueue_increment("key", 1));
+    drop(store.enqueued().increment("key", 1));
     assert_eq!(store.sync(), Err(Error::NotAnInteger));
-    assert_eq!(block_on(store.enqueue_increment("key", 1).unwrap()), Err(Error::NotAnInteger));
+    assert_eq!(block_on(store.enqueued().increment("key", 1).unwrap()), Err(Error::NotAnInteger));
     assert_eq!(store.sync(), Ok(()), "each error is reported once");
 }

@@ -6,8 +6,9 @@ use gridkv_tests::wait_for;
 fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
     let prefix = store.blocking().wait(keyspace.prefix()).expect("the keyspace is created");
     let key = |number: usize| [&prefix[..], number.to_string().as_bytes()].concat();
-    let batch = (0..count).fold(store.batch(), |batch, number| batch.set(key(number), "v"));
-    assert!(batch.run_blocking().iter().all(Result::is_ok));
+    let batch = store.batch();
+    (0..count).for_each(|number| _ = batch.set(key(number), "v"));
+    assert_eq!(batch.run_blocking().check(), Ok(()));
 }
 
 #[test]

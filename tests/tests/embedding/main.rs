@@ -1,6 +1,7 @@
 //! Embedding tests: the engine called from threads, from async tasks, and from its own cores.
 
 mod caching;
+mod cancellation;
 mod changes;
 mod closures;
 mod collections;
@@ -12,6 +13,7 @@ mod keyspaces;
 mod local_core;
 mod on_cores;
 mod once;
+mod queues;
 mod ranges;
 mod resharding;
 mod several_keys;

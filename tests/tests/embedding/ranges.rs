@@ -24,8 +24,8 @@ fn range_has_the_same_keys_on_every_storage() {
         let batches = (0..10_000).collect::<Vec<_>>();
         for numbers in batches.chunks(500) {
             let batch = engine.handle().batch();
-            let batch = numbers.iter().fold(batch, |batch, number| batch.set(key(*number), "v"));
-            assert!(batch.run_blocking().iter().all(Result::is_ok));
+            numbers.iter().for_each(|number| _ = batch.set(key(*number), "v"));
+            batch.run_blocking().check().unwrap();
         }
         store.set("other", "v").unwrap();
         if storage == "file" {
@@ -52,6 +52,9 @@ fn range_has_the_same_keys_on_every_storage() {
         assert!(found.into_iter().eq((2_000..=7_000).map(key)), "{storage}");
         let found = in_order(store.keys().unwrap().prefix("key:012").map(Result::unwrap).collect());
         assert!(found.into_iter().eq((1_200..1_300).map(key)), "{storage}");
+        let found = store.keys().unwrap().range(key(100)..key(1_900)).rev().map(Result::unwrap);
+        let found = in_order(Vec::from_iter(found).into_iter().rev().collect());
+        assert!(found.into_iter().eq((100..1_900).map(key)), "{storage}");
         assert_eq!(store.keys().unwrap().range("o"..).count(), 1);
         assert_eq!(store.keys().unwrap().range("z".."a").count(), 0);
         store.clear().unwrap();
@@ -78,6 +81,17 @@ fn typed_entries_come_in_the_order_of_numbers() {
             names.delete(&99).await.unwrap();
         }
         assert_eq!(entries.next().await, Ok(None));
+        let mut entries = names.range(-2..1).unwrap().rev();
+        for number in [Some(0), Some(-1), Some(-2), None] {
+            assert_eq!(entries.next().await, Ok(number.map(|it| (it, it.to_string()))));
+        }
+        let space = store.keyspace("space").unwrap();
+        for key in ["a", "b", "c", "d"] {
+            space.set(key, "").await.unwrap();
+        }
+        let mut entries = space.entries("").await.unwrap().range("b"..).rev();
+        assert_eq!(entries.next().await.unwrap().unwrap().0, b"d");
+        assert_eq!(entries.range(.."c").next().await.unwrap().unwrap().0, b"b");
     }));
 }
 

@@ -14,8 +14,9 @@ fn directory_gets_a_shard_for_each_core() {
     let store = engine.handle().blocking();
     store.set("flushed", "v").unwrap();
     store.clear().unwrap();
-    let batch = keys().fold(engine.handle().batch(), |batch, key| batch.set(key.clone(), key));
-    assert!(batch.run_blocking().iter().all(Result::is_ok));
+    let batch = engine.handle().batch();
+    keys().for_each(|key| _ = batch.set(key.clone(), key));
+    assert_eq!(batch.run_blocking().check(), Ok(()));
     store.delete("key-0").unwrap();
     let expiring = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(3_600)));
     store.set_with("key-1", "expires", expiring).unwrap();
@@ -42,8 +43,9 @@ fn prefix_scan_completes_after_a_restart() {
     let open = || Engine::builder().cache(1 << 20).data(directory.path()).open().unwrap();
     let engine = open();
     let keys = (0..100_000).map(|number| format!("session:{number:09}"));
-    let batch = keys.fold(engine.handle().batch(), |batch, key| batch.set(key, [7; 100]));
-    assert!(batch.run_blocking().iter().all(Result::is_ok));
+    let batch = engine.handle().batch();
+    keys.for_each(|key| _ = batch.set(key, [7; 100]));
+    assert_eq!(batch.run_blocking().check(), Ok(()));
     engine.shutdown().unwrap();
     let engine = open();
     let found = engine.handle().blocking().keys().unwrap().prefix("session:00001234");

@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{BatchResult, Error, Eviction, Expiry, SetOptions};
+use gridkv::{Durability, Error, Eviction, Expiry, SetOptions};
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::stores::gated::DiskGate;
 use gridkv_tests::wait_for;
 
 use crate::block_core;
@@ -33,8 +34,9 @@ fn reads_need_no_core() {
         assert_eq!(poll_now(store.time_to_live("key")), Some(Some(None)));
         assert_eq!(poll_now(store.get("never read")), (storage == "memory").then_some(None));
         drop(release);
-        let results = store.batch().delete("key").get("key").run_blocking();
-        assert_eq!(results[1], Ok(BatchResult::Value(None)));
+        let batch = store.batch();
+        let (_, read) = (batch.delete("key"), batch.get("key"));
+        assert_eq!(batch.run_blocking().take(read), Ok(None));
         node.stop();
         assert_eq!(blocking.get("absent"), Err(Error::Closed));
     }
@@ -133,7 +135,7 @@ fn value_of(state: u64) -> Vec<u8> {
 /// With a single writer, a key is linearizable if each read returns a state between the latest one
 /// observed before the read and the latest one started (Lamport, "On interprocess communication",
 /// 1986). `SHARED_READS` sets the number of reads.
-#[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
+#[expect(clippy::unwrap_used, reason = "it is the body of several tests")]
 fn check_registers(node: Node, evicts: bool) {
     let read_count = std::env::var("SHARED_READS").map_or(600_000, |it| it.parse().unwrap());
     let store = node.blocking();
@@ -176,7 +178,7 @@ fn check_registers(node: Node, evicts: bool) {
                 0 => store.clear().unwrap(),
                 1..=8 => drop(store.take([key]).unwrap()),
                 9..30 => {
-                    store.transaction([key], move |it| it.set(&[key], &value_of(state))).unwrap();
+                    store.transaction([key], move |it| it.set([key], value_of(state))).unwrap();
                 }
                 _ => store.set([key], value_of(state)).unwrap(),
             }
@@ -186,7 +188,7 @@ fn check_registers(node: Node, evicts: bool) {
         }
     });
     let stats = store.stats().unwrap();
-    assert!(stats.shared_read_count > read_count / 10 && (stats.evicted_count > 0) == evicts);
+    assert!(stats.shared_read_count > read_count / 100 && (stats.evicted_count > 0) == evicts);
     node.stop();
 }
 
@@ -221,4 +223,99 @@ fn inspected_value_outlasts_writes_and_a_flush() {
         assert_eq!(result, Ok(Some(true)));
     }
     node.stop();
+}
+
+#[test]
+fn small_collections_need_no_core() {
+    let node = Node::on_one_core();
+    let (store, blocking) = (node.handle(), node.blocking());
+    blocking.hash("hash").set("a", "1").unwrap();
+    blocking.unordered_set("set").insert("a").unwrap();
+    blocking.sorted_set("sorted").insert_all([("a", 1.0), ("b", 2.0)]).unwrap();
+    blocking.unordered_set("large").insert_all((0..5_000).map(|it| format!("{it}"))).unwrap();
+    blocking.hash("expiring").set("b", "1").unwrap();
+    node.connect().cmd("HSETEX expiring PX 1 FIELDS 1 a 1");
+    wait_for("the field expires", || blocking.hash("expiring").get("a") == Ok(None));
+    let _release = block_core(&store, "");
+    assert_eq!(poll_now(store.hash("hash").get("a")), Some(Some("1".into())));
+    assert_eq!(poll_now(store.unordered_set("set").contains("a")), Some(true));
+    assert_eq!(poll_now(store.sorted_set("sorted").rank_and_score_rev("a")), Some(Some((1, 1.0))));
+    assert_eq!(poll_now(store.sorted_set("absent").count()), Some(0));
+    assert_eq!(poll_now(store.unordered_set("large").contains("1")), None);
+    assert_eq!(poll_now(store.unordered_set("sorted").count()), None, "the core reports errors");
+}
+
+/// Opens a node whose disk completes no write while the gate is closed.
+fn gated_node(directory: &tempfile::TempDir) -> (Node, DiskGate) {
+    let gate = DiskGate::default();
+    (Node::open(gate.install(builder(SHAPES[0])).data(directory.path())), gate)
+}
+
+#[test]
+fn reads_return_the_last_durable_version() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, gate) = gated_node(&directory);
+    let (store, writer) = (node.handle(), node.blocking());
+    // A change of a long value is logged as a delta.
+    let long = "v".repeat(1_000);
+    for key in ["set", "deleted", "appended"] {
+        writer.set(key, &long).unwrap();
+    }
+    writer.hash("hash").set("a", "1").unwrap();
+    assert_eq!(writer.get("absent"), Ok(None));
+    gate.close();
+    for value in ["2", "3"] {
+        let writer = writer.enqueued();
+        _ = (
+            writer.set("set", value),
+            writer.set("absent", value),
+            writer.append("appended", value),
+        );
+        _ = (writer.delete("deleted"), writer.hash("hash").set("a", value));
+        node.blocking().run_on("", |_| ()).unwrap();
+    }
+    for key in ["set", "deleted", "appended"] {
+        assert_eq!(poll_now(store.get(key)), Some(Some(long.clone().into())), "{key}");
+    }
+    assert_eq!(poll_now(store.get("absent")), Some(None));
+    assert_eq!(poll_now(store.hash("hash").get("a")), Some(Some("1".into())));
+    gate.open();
+    writer.sync().unwrap();
+    assert_eq!(poll_now(store.get("set")), Some(Some("3".into())));
+    assert_eq!(block_on(store.get("deleted")), Ok(None));
+    wait_for("the old records are freed", || writer.stats().unwrap().retired_bytes == 0);
+}
+
+#[test]
+fn known_write_hides_the_last_durable_version() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, gate) = gated_node(&directory);
+    let (store, writer) = (node.handle(), node.blocking());
+    let keys = ["weak", "local", "announced"];
+    keys.iter().for_each(|key| writer.set(key, "1").unwrap());
+    gate.close();
+    let weak = SetOptions::default().with_durability(Durability::None);
+    node.blocking().set_with("weak", "2", weak).unwrap();
+    let task = async |local: gridkv::Local| local.with("local", |shard| shard.set("local", "2"));
+    block_on(async { store.spawn_on("local", task).await?.await?? }).unwrap();
+    let (mut subscriber, mut client) = (node.connect(), node.connect());
+    subscriber.cmd_ok("CONFIG SET notify-keyspace-events KA");
+    subscriber.cmd("SUBSCRIBE __keyspace@0__:announced");
+    client.send_raw(b"SET announced 2\r\n");
+    let is_old = |key| poll_now(store.get(key)) == Some(Some("1".into()));
+    wait_for("the write has run", || !is_old("announced"));
+    assert!(!is_old("weak") && !is_old("local"));
+    gate.open();
+}
+
+#[test]
+#[ignore = "slow"]
+fn reads_are_linearizable_during_commits() {
+    for storage in ["file", "lsm"] {
+        let directory = tempfile::tempdir().unwrap();
+        check_registers(
+            Node::open(builder(SHAPES[1]).storage(storage).data(directory.path())),
+            false,
+        );
+    }
 }

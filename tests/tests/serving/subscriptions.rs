@@ -197,7 +197,7 @@ fn events_have_the_names_of_valkey() {
 #[test]
 fn commands_in_steps_have_events() {
     let node = start_with_events(SHAPES[1]);
-    node.blocking().run_on_all(|shard| shard.set_step_work(1)).unwrap();
+    node.blocking().run_on_all(|shard| shard.view().set_step_work(1)).unwrap();
     let (mut client, mut subscriber) = (node.connect(), node.connect());
     client.call(&variadic("RPUSH l", (0..3_000).map(|it| it.to_string())));
     subscriber.cmd("PSUBSCRIBE __keyspace*:[lm]");

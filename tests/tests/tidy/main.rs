@@ -3,6 +3,7 @@
 //!
 //! The limits below are ratchets: they may only be lowered.
 
+mod cancel_safety;
 mod guarantees;
 mod layers;
 mod layout;

@@ -94,9 +94,9 @@ impl fmt::Display for Slot {
 }
 
 /// Returns the part of a key that determines its slot.
-#[must_use]
 #[inline]
-fn hash_tag(key: &[u8]) -> &[u8] {
+#[must_use]
+pub fn hash_tag(key: &[u8]) -> &[u8] {
     if has_brace(key) { find_hash_tag(key) } else { key }
 }
 

@@ -32,7 +32,7 @@ use crate::transaction::execution::{
     Vote,
 };
 use crate::transaction::locks::{BranchId, Locks, Waiter};
-use crate::wait::{DurablePoint, DurablePoints, Wait, Waits};
+use crate::wait::{DurablePoints, Wait, Waits, add_hold};
 
 /// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -197,14 +197,6 @@ impl Branches {
         self.runnable.retain(|id| self.by_id[id].state == BranchState::Reporting);
         let unwritten = self.by_id.values_mut().filter(|it| it.state < BranchState::Reporting);
         unwritten.for_each(|branch| branch.pending_count += 1);
-    }
-}
-
-/// Adds a hold, and keeps only the latest one of each shard.
-fn add_hold(holds: &mut DurablePoints, hold: DurablePoint) {
-    match holds.iter_mut().find(|it| it.shard == hold.shard) {
-        Some(earlier) => *earlier = hold.max(*earlier),
-        None => holds.push(hold),
     }
 }
 

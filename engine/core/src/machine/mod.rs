@@ -160,9 +160,10 @@ impl Core {
     /// Lets other threads read the stores that support it. Returns the readers with the indexes of
     /// their shards. Call this at most once, before any input.
     pub fn share_reads(&mut self) -> Vec<(u16, SharedReader)> {
-        let readers =
-            self.shards.iter_mut().filter_map(|it| Some((it.index(), it.share_reads()?))).collect();
-        if self.replication.is_some() {
+        let is_replicated = self.replication.is_some();
+        let share = |it: &mut Shard| Some((it.index(), it.share_reads(is_replicated)?));
+        let readers = self.shards.iter_mut().filter_map(share).collect();
+        if is_replicated {
             self.shards.iter().for_each(|shard| shard.with_gate(ReadGate::close_slots));
         }
         readers

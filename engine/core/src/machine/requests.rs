@@ -14,6 +14,7 @@ use super::disk_queue::{DiskQueue, QueueId, QueuedWork};
 use super::slot_order::delayed_by;
 use super::{Core, CoreOutput};
 use crate::account::WorkBudget;
+use crate::commands::embedded::{Call, Operation, Output};
 use crate::error::Error;
 use crate::exec::attempt::{Attempt, Work};
 use crate::exec::job::{Access, Job};
@@ -139,6 +140,36 @@ impl Core {
             return None;
         }
         self.shards.by_token(token).try_run(work)
+    }
+
+    /// Runs a call like [`Core::try_run`], and lets other threads read its key. After `None`, the
+    /// caller must pass its job to [`Core::defer_call`].
+    #[inline]
+    pub fn try_call(
+        &mut self,
+        token: Token,
+        call: &Call,
+    ) -> Option<Completed<Result<Output, Error>>> {
+        if call.operation().has_second_key() {
+            return None;
+        }
+        let access = call.access();
+        let done = self.try_run(token, access, |view| {
+            if view.budget().is_spent() && !matches!(call.operation(), Operation::StringWrite(_)) {
+                return Err(view.store().pause());
+            }
+            view.store().shard.with_gate(|gate| gate.set_single_write(true));
+            let result = call.run_at(view, token);
+            view.store().shard.with_gate(|gate| gate.set_single_write(false));
+            result
+        })?;
+        self.publish(Key { bytes: call.key(), token }, access);
+        Some(done)
+    }
+
+    /// Starts the job of a call for which [`Core::try_call`] returned `None`.
+    pub fn defer_call(&mut self, job: Box<dyn Job>) {
+        if job.access() == Access::Any { self.start_job(job) } else { self.defer_job(job) }
     }
 
     /// Returns true if new work on the key must queue.

@@ -281,7 +281,6 @@ impl Core {
         let group = [Arc::clone(&member.transaction)].into();
         let mut execution = Execution::new(self.next_transaction_id(), group, &self.shards);
         (execution.job, execution.access) = (Some(job), Access::Write);
-        execution.reachable.push(self.id);
         // This may be called while a branch advances, so the new one waits for its turn.
         self.register(execution, vec![member]);
     }
@@ -314,8 +313,8 @@ impl Core {
 
     /// Registers a transaction and sends it to its first core.
     fn register(&mut self, mut execution: Box<Execution>, members: Vec<Member>) {
-        if execution.transactions.iter().any(|it| it.may_find_keys()) && self.replication.is_none()
-        {
+        let may_find_keys = execution.transactions.iter().any(|it| it.may_find_keys());
+        if (may_find_keys || execution.job.is_some()) && self.replication.is_none() {
             let cores = self.shards.layout().cores_with_shards();
             execution.reachable = cores.filter(|core| !self.links.is_stopped(*core)).collect();
         }

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::{Token, ValueType};
-use gridkv_storage::{KeyRange, Lookup};
+use gridkv_storage::{KeyOrder, KeyRange, Lookup};
 
 use crate::error::Error;
 use crate::root::type_name;
@@ -120,10 +120,12 @@ pub fn by_key(
     shards: &mut Shards,
     token: Token,
     range: &KeyRange,
+    order: KeyOrder,
     budget: usize,
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let mut keys = Vec::new();
-    let next = shards.store(token).scan_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
+    let next =
+        shards.store(token).scan_range(range, order, budget, &mut |key| keys.push(key.to_vec()))?;
     Ok(next.map(|next| (keys, next)))
 }
 
@@ -132,12 +134,13 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// Merges, in key order, the steps that all shards have made from the same start key. The result
 /// ends at the earliest position at which one of them stopped.
-pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
-    let mut resume_at = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
+pub fn merge(steps: Vec<ScanStep<Vec<u8>>>, order: KeyOrder) -> ScanStep<Vec<u8>> {
+    let stops = steps.iter().filter_map(|(_, next)| next.as_ref());
+    let mut resume_at = stops.min_by(|a, b| order.compare(a, b)).cloned();
     let mut merged: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();
-    merged.sort_unstable();
+    merged.sort_unstable_by(|a, b| order.compare(a, b));
     if let Some(resume_at) = &resume_at {
-        merged.truncate(merged.partition_point(|key| key < resume_at));
+        merged.truncate(merged.partition_point(|key| order.compare(key, resume_at).is_lt()));
     }
     let mut bytes = 0;
     let has_enough = |key: &Vec<u8>| {
@@ -162,13 +165,18 @@ mod tests {
             (keys.bytes().map(|key| vec![key]).collect(), next.map(|key| vec![key]))
         };
         let steps = vec![step("ad", Some(b'g')), step("bc", Some(b'e')), step("f", None)];
-        assert_eq!(merge(steps), step("abcd", Some(b'e')));
+        assert_eq!(merge(steps, KeyOrder::Ascending), step("abcd", Some(b'e')));
+        let steps = vec![step("gd", Some(b'a')), step("fe", Some(b'c')), step("b", None)];
+        assert_eq!(merge(steps, KeyOrder::Descending), step("gfed", Some(b'c')));
     }
 
     #[test]
     fn merged_step_of_long_keys_loses_none() {
         let keys: Vec<Vec<u8>> = (0..20).map(|first| vec![first; 64 << 10]).collect();
-        assert!(merge(vec![(keys.clone(), None)]) == (keys[..16].to_vec(), Some(keys[16].clone())));
+        assert!(
+            merge(vec![(keys.clone(), None)], KeyOrder::Ascending)
+                == (keys[..16].to_vec(), Some(keys[16].clone()))
+        );
     }
 
     #[test]

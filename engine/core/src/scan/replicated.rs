@@ -22,7 +22,7 @@ use gridkv_cluster::quorum::{OpError, QuorumConfig};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Mutation, NodeId, Slot, Token};
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use crate::error::Error;
 
@@ -50,7 +50,7 @@ pub fn pending_keys<'r>(
 ) -> Vec<Vec<u8>> {
     let is_in_range = |token: Token, key: &[u8]| match call {
         Call::Scan { from, to, .. } => (*from..=*to).contains(&token.0),
-        Call::Range { first, end, .. } => {
+        Call::Range { first, end, .. } | Call::ReverseRange { first, end, .. } => {
             *key >= **first && end.as_deref().is_none_or(|end| key < end)
         }
         _ => false,
@@ -119,11 +119,24 @@ impl ReplicatedStep {
     pub fn by_key(
         state: ClusterState,
         quorums: QuorumConfig,
-        range: KeyRange,
+        KeyRange { first, end }: KeyRange,
+        order: KeyOrder,
         budget: usize,
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        Self::new(state, quorums, Call::Range { first: range.first, end: range.end, budget })
+        let call = match order {
+            KeyOrder::Ascending => Call::Range { first, end, budget },
+            KeyOrder::Descending => Call::ReverseRange { first, end, budget },
+        };
+        Self::new(state, quorums, call)
+    }
+
+    const fn order(&self) -> KeyOrder {
+        if matches!(self.call, Call::ReverseRange { .. }) {
+            KeyOrder::Descending
+        } else {
+            KeyOrder::Ascending
+        }
     }
 
     fn new(state: ClusterState, quorums: QuorumConfig, call: Call) -> Self {
@@ -184,7 +197,8 @@ impl ReplicatedStep {
         for key in pending {
             self.holders.entry(position(key)).or_default().retain(|holder| *holder != node);
         }
-        self.resume_at = [self.resume_at.take(), next].into_iter().flatten().min();
+        let stops = [self.resume_at.take(), next].into_iter().flatten();
+        self.resume_at = stops.min_by(|a, b| self.order().compare(a, b));
     }
 
     /// Returns true if a node does not keep its keys in byte order, in which case a step by key has
@@ -212,15 +226,17 @@ impl ReplicatedStep {
         self,
         is_selected: impl Fn(Token) -> bool,
     ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
-        let placement = &self.state.placement;
+        let (placement, order) = (&self.state.placement, self.order());
         let have_all_replied = self.responders.len() == self.state.topology.members.len();
         if matches!(self.call, Call::Scan { .. }) || !have_all_replied {
             self.check_quorum(&is_selected)?;
         }
-        let is_before_stop =
-            |position: &Position| self.resume_at.as_ref().is_none_or(|it| position < it);
-        let in_range =
-            self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
+        let is_before_stop = |position: &Position| {
+            self.resume_at.as_ref().is_none_or(|it| order.compare(position, it).is_lt())
+        };
+        let in_range = order
+            .arrange(self.holders.into_iter())
+            .take_while(|(position, _)| is_before_stop(position));
         let candidates = in_range.filter_map(|((_, key), holders)| {
             let token = placement.token(&key);
             let mut replied =
@@ -303,7 +319,13 @@ mod tests {
     #[test]
     fn keys_of_open_batches_need_a_read() {
         let range = KeyRange::from_prefix(b"k".to_vec());
-        let mut step = ReplicatedStep::by_key(state(1, 1), QuorumConfig::default(), range, 10);
+        let mut step = ReplicatedStep::by_key(
+            state(1, 1),
+            QuorumConfig::default(),
+            range,
+            KeyOrder::Ascending,
+            10,
+        );
         let (node, call) = step.poll_call().unwrap();
         let record = |key: &'static str| {
             (Token::MIN, Mutation::new(key.as_bytes(), None, gridkv_cluster::Version::ZERO))
@@ -321,7 +343,13 @@ mod tests {
         let quorums = QuorumConfig::default();
         let steps = [
             ReplicatedStep::by_token(state(1, 1), quorums, Token::MIN, 10, |_| true),
-            ReplicatedStep::by_key(state(1, 1), quorums, KeyRange::default(), 10),
+            ReplicatedStep::by_key(
+                state(1, 1),
+                quorums,
+                KeyRange::default(),
+                KeyOrder::Ascending,
+                10,
+            ),
         ];
         for step in steps {
             assert!(step.is_outdated(&state(2, 2)));

@@ -53,6 +53,11 @@ impl Shard {
         self.replica.store_mut().release(ticket);
     }
 
+    /// Returns the position up to which a crash keeps all writes.
+    pub const fn durable(&self) -> LogPosition {
+        self.durable
+    }
+
     pub(crate) fn has_log(&self) -> bool {
         self.has_log
     }

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::{Instant, Token, WallTime};
 use gridkv_storage::{
-    KeyRange, Lookup, ReadError, RemovalCause, Reporting, Stats, Step, StoreEvent,
+    KeyOrder, KeyRange, Lookup, ReadError, RemovalCause, Reporting, Stats, Step, StoreEvent,
 };
 
 use super::{Shard, Store};
@@ -103,15 +103,21 @@ impl Indexes {
     pub(crate) fn scan(
         &mut self,
         range: &KeyRange,
+        order: KeyOrder,
         budget: usize,
         mut should_keep: impl FnMut(&[u8]) -> bool,
     ) -> Option<Vec<u8>> {
         let sorted = self.sorted_keys.as_mut()?;
-        let from = (Bound::Included(&range.first[..]), Bound::Unbounded);
-        let mut keys = sorted.range::<[u8], _>(from).take_while(|key| range.contains(key));
+        let end = range
+            .end
+            .as_deref()
+            .map_or(Bound::Unbounded, |it| Bound::Excluded(it.max(&range.first)));
+        let mut keys =
+            order.arrange(sorted.range::<[u8], _>((Bound::Included(&range.first[..]), end)));
         let stale: Vec<_> =
             keys.by_ref().take(budget.max(1)).filter(|key| !should_keep(key)).cloned().collect();
         let next = keys.next().map(|key| key.to_vec());
+        drop(keys);
         for key in stale {
             sorted.remove(&key);
         }
@@ -124,7 +130,8 @@ impl Indexes {
         let is_stale = |len: usize, count: u64| len as u64 > count + count / 8;
         if self.sorted_keys.as_ref().is_some_and(|sorted| is_stale(sorted.len(), stats.key_count)) {
             let rest = KeyRange { first: std::mem::take(&mut self.sweep_key), end: None };
-            self.sweep_key = self.scan(&rest, SWEEP_BATCH, &is_stored).unwrap_or_default();
+            self.sweep_key =
+                self.scan(&rest, KeyOrder::Ascending, SWEEP_BATCH, &is_stored).unwrap_or_default();
         }
         if let Some(keys) = &mut self.expiring
             && is_stale(keys.len(), stats.expiring_key_count)
@@ -240,11 +247,12 @@ impl Shard {
     pub(super) fn scan_index(
         &self,
         range: &KeyRange,
+        order: KeyOrder,
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Option<Vec<u8>>> {
         let mut indexes = self.indexes().filter(|indexes| indexes.sorted_keys.is_some())?;
-        Some(indexes.scan(range, budget, |key| {
+        Some(indexes.scan(range, order, budget, |key| {
             let is_live = self.is_live_at(key, self.now);
             if is_live {
                 visit(key);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use gridkv_cluster::model::field_expiries::FieldExpiries;
 use gridkv_cluster::{Mutation, Token, ValueType, Version, WallTime};
 use gridkv_storage::{
-    Accepted, Applied, Entry, Error as StoreError, KeyRange, Lookup, OnDisk, Record, Step,
+    Accepted, Applied, Entry, Error as StoreError, KeyOrder, KeyRange, Lookup, OnDisk, Record, Step,
 };
 
 use super::{Key, Role, SMALL_VALUE_BYTES, Shard, Store};
@@ -181,12 +181,14 @@ impl Store {
     pub fn scan_range(
         &mut self,
         range: &KeyRange,
+        order: KeyOrder,
         budget: usize,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<Option<Option<Vec<u8>>>> {
         self.hold_for_scan();
-        match self.shard.replica.store_mut().scan_range(range, budget, self.shard.now, visit) {
-            None => Ok(self.shard.scan_index(range, budget, visit)),
+        match self.shard.replica.store_mut().scan_range(range, order, budget, self.shard.now, visit)
+        {
+            None => Ok(self.shard.scan_index(range, order, budget, visit)),
             Some(Step::Done(next)) => Ok(Some(next)),
             Some(Step::Loading(ticket)) => Err(self.missing.need_ticket(ticket)),
         }

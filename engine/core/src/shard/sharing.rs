@@ -36,8 +36,11 @@ impl Sharing {
 
 impl Shard {
     /// Returns `None` if the store cannot be read by other threads.
-    pub(crate) fn share_reads(&mut self) -> Option<SharedReader> {
-        let gate = Rc::new(ReadGate::new(self.durability));
+    pub(crate) fn share_reads(&mut self, is_replicated: bool) -> Option<SharedReader> {
+        // Other replicas, and keyspace events, report a write before this log has it.
+        let changed = Rc::clone(&self.changed_keys);
+        let is_unreported = move || !is_replicated && !changed.directory().wants_events();
+        let gate = Rc::new(ReadGate::new(self.durability).show_previous_while(is_unreported));
         let reader =
             SharedReader::new(&gate, self.replica.store_mut().share_reads(Rc::clone(&gate))?);
         let sharing = Sharing { gate, reader, taken_count: 0, reset_count: 0, miss_count: 0 };

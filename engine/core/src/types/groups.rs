@@ -285,6 +285,14 @@ impl Stream<'_, '_> {
         self.0.get(PENDING, &key)?.map(|value| Pending::decode(&key, value)).transpose()
     }
 
+    /// Records the first delivery of entries to a consumer.
+    pub(crate) fn deliver(&mut self, group: Group, name: &[u8], ids: &[StreamId]) -> Result<()> {
+        let (consumer, delivered_at) = (self.ensure_consumer(group, name)?.serial, self.now());
+        ids.iter().try_for_each(|&id| {
+            self.set_pending(group, Pending { id, consumer, delivered_at, delivery_count: 1 })
+        })
+    }
+
     /// Adds or updates a pending entry, taking it from its previous consumer.
     pub(crate) fn set_pending(&mut self, group: Group, pending: Pending) -> Result<()> {
         let Pending { id, consumer, delivered_at, delivery_count } = pending;

@@ -1,154 +1,72 @@
 //! Writes whose caller does not wait for the result.
-//!
-//! A handle tracks the keys of its unfinished writes in a Bloom filter. A call for such a key goes
-//! to the core, where it runs after them. Other calls wait at a [`Barrier`] for all earlier writes.
-//!
-//! ```text
-//!   filter word   63..48 number of unfinished writes   47..0 their bits, reset at a count of 0
-//! ```
 
+use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
-use event_listener::Event;
 use gridkv_cluster::Token;
 use gridkv_cluster::quorum::Level;
+use gridkv_core::commands::embedded::Call;
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::strings::StringWrite;
 use gridkv_core::error::Error;
-use gridkv_core::exec::equivalent;
-use gridkv_core::exec::job::ReplicationHooks;
-use gridkv_core::shard::{SetOptions, SetOutcome};
-use gridkv_net::ring::Doorbell;
 
-use super::barrier::Barrier;
-use super::{Handle, KeyRequest};
-use crate::Shard;
-use crate::runtime::mailbox::Message;
-use crate::runtime::tasks::check_yielding;
+use super::Handle;
+use crate::api::operations::Store;
+use crate::api::operations::reply::{Reply, Step};
+use crate::runtime::calls::group::{Group, Owner, Ticket};
+use crate::runtime::calls::pending::PendingWrites;
+use crate::runtime::tasks::{check_yielding, is_in_task};
 
-/// Maximum number of unfinished writes of a handle. A caller at the limit resumes at half of it.
-const PENDING_COUNT_MAX: usize = 1_024;
-/// A write counts once more for each multiple of this size, so they hold about 16 MiB at most.
-const BYTES_PER_COUNT: usize = 16 << 10;
-const WORD_COUNT: usize = 512;
-const ONE_WRITE: u64 = 1 << 48;
-
-/// The unfinished writes of a handle.
-pub(super) struct PendingWrites {
-    filter: [AtomicU64; WORD_COUNT],
-    count: AtomicUsize,
-    drained: Event,
-    barrier: Barrier,
-    /// The first error that no ticket has delivered.
-    unread_error: Mutex<Option<Error>>,
+/// The enqueued writes of a handle and its clones.
+pub(super) struct Outboxes {
+    pub(super) writes: Arc<PendingWrites>,
+    /// For each core, the latest group. Writes join it until the core takes it.
+    groups: Box<[Mutex<Option<Arc<Group>>>]>,
     /// The level of the first write. Calls at all levels are ordered as if they had this one.
     pub(super) level: Level,
 }
 
-impl PendingWrites {
-    fn new(level: Level) -> Arc<Self> {
-        let filter = [const { AtomicU64::new(0) }; WORD_COUNT];
-        let (count, drained, barrier, unread_error) = Default::default();
-        Arc::new(Self { filter, count, drained, barrier, unread_error, level })
-    }
+/// A handle whose calls return a [`WriteTicket`] as soon as they are queued. See
+/// [`Handle::enqueued`].
+#[derive(Debug)]
+pub struct Enqueued<'h, H = Handle>(pub(crate) &'h H);
 
-    fn unread_error(&self) -> MutexGuard<'_, Option<Error>> {
-        self.unread_error.lock().unwrap_or_else(PoisonError::into_inner)
+impl<H> Clone for Enqueued<'_, H> {
+    fn clone(&self) -> Self {
+        *self
     }
+}
+
+impl<H> Copy for Enqueued<'_, H> {}
+
+impl Store for Enqueued<'_> {
+    type Reply<'a, T: FromOutput>
+        = Reply<'a, WriteTicket<T>>
+    where
+        Self: 'a;
 
     #[inline]
-    fn locate(&self, Token(token): Token) -> (&AtomicU64, u64) {
-        let bits = 1 << (token & 15) | 1 << 16 << (token >> 4 & 15) | 1 << 32 << (token >> 8 & 15);
-        (&self.filter[(token >> 12) as usize % WORD_COUNT], bits)
-    }
-
-    fn try_add(self: &Arc<Self>, token: Token, count: usize) -> Option<PendingWrite> {
-        self.count
-            .fetch_update(SeqCst, SeqCst, |it| (it < PENDING_COUNT_MAX).then_some(it + count))
-            .ok()?;
-        let (word, bits) = self.locate(token);
-        let _ = word.fetch_update(Relaxed, Relaxed, |it| Some((it | bits) + ONE_WRITE));
-        Some(PendingWrite { writes: Arc::clone(self), token, count })
-    }
-
-    async fn add(self: &Arc<Self>, token: Token, bytes: usize) -> PendingWrite {
-        let mut listener = None;
-        loop {
-            match (self.try_add(token, 1 + bytes / BYTES_PER_COUNT), listener.take()) {
-                (Some(write), _) => return write,
-                // Register and then retry, so that a notification in between is not missed.
-                (None, None) => listener = Some(self.drained.listen()),
-                (None, Some(listener)) => listener.await,
-            }
-        }
+    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, WriteTicket<T>> {
+        Reply::new(self.0, call, Handle::enqueue)
     }
 }
 
-/// Part of a job, and dropped with it.
-struct PendingWrite {
-    writes: Arc<PendingWrites>,
-    token: Token,
-    count: usize,
-}
+/// The result of an [enqueued write](Handle::enqueued). Await it, or pass it to
+/// [`Blocking::wait`](crate::Blocking::wait), for the acknowledgement.
+///
+/// # Cancel safety
+///
+/// Dropping it does not cancel the write, and leaves its error to the next [`Handle::sync`]. Await a
+/// mutable reference to keep the result.
+pub struct WriteTicket<T>(Ticket, PhantomData<fn() -> T>);
 
-impl Drop for PendingWrite {
-    fn drop(&mut self) {
-        let remove = |word| Some(if word < 2 * ONE_WRITE { 0 } else { word - ONE_WRITE });
-        let _ = self.writes.locate(self.token).0.fetch_update(Release, Relaxed, remove);
-        let before = self.writes.count.fetch_sub(self.count, SeqCst);
-        if (before - self.count..before).contains(&(PENDING_COUNT_MAX / 2)) {
-            self.writes.drained.notify(usize::MAX);
-        }
-    }
-}
-
-/// Holds back the [`Barrier`] until the result of a write has been sent.
-struct Unfinished {
-    writes: Arc<PendingWrites>,
-    epoch: u32,
-}
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        self.writes.barrier.leave(self.epoch);
-    }
-}
-
-/// The error of a write. If it is dropped unread, [`Handle::sync`] reports it.
-struct Failed {
-    writes: Arc<PendingWrites>,
-    error: Option<Error>,
-}
-
-impl Drop for Failed {
-    fn drop(&mut self) {
-        if let Some(error) = self.error.take() {
-            self.writes.unread_error().get_or_insert(error);
-        }
-    }
-}
-
-/// The result of an [enqueued write](Handle::enqueue_set). Await it, or pass it to
-/// [`Blocking::wait`](crate::Blocking::wait), for the acknowledgement. Dropping it does not cancel
-/// the write, and leaves its error to the next [`Handle::sync`].
-pub struct WriteTicket<T> {
-    result: oneshot::AsyncReceiver<Result<T, Failed>>,
-    /// Rung when the caller starts to wait, because the core may be waiting for more writes.
-    doorbell: Option<Arc<Doorbell>>,
-}
-
-impl<T> Future for WriteTicket<T> {
+impl<T: FromOutput> Future for WriteTicket<T> {
     type Output = Result<T, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = Pin::new(&mut self.result).poll(context);
-        if let Some(doorbell) = self.doorbell.take_if(|_| result.is_pending()) {
-            doorbell.ring();
-        }
-        let read = |mut failed: Failed| failed.error.take().expect("an error is read once");
-        result.map(|result| result.map_err(|_| Error::Interrupted)?.map_err(read))
+        Pin::new(&mut self.0).poll(context).map(|result| result.and_then(T::from_output))
     }
 }
 
@@ -159,11 +77,12 @@ impl<T> std::fmt::Debug for WriteTicket<T> {
 }
 
 impl Handle {
-    /// Like [`Handle::set`], but returns as soon as the write is queued. It waits only while this
-    /// handle has about 1,000 unfinished writes or 16 MiB in them, or the core's mailbox is full.
+    /// Returns a handle with the same operations, which return as soon as they are queued. They wait
+    /// only while this handle has about 1,000 unfinished writes or 16 MiB in them. An operation on two
+    /// keys, such as a move, returns once it has finished, and is not cancel safe.
     ///
-    /// Later calls on this handle and all its clones, blocking ones included, run after the write if
-    /// they may access `key`. So do [`Handle::sync`], snapshots and publications. For other handles,
+    /// Later calls on this handle and all its clones, blocking ones included, run after a write if
+    /// they may access its key. So do [`Handle::sync`], snapshots and publications. For other handles,
     /// the write takes effect by the time its [`WriteTicket`] completes.
     /// Unless a caller waits for it, the core may delay it by 0.2 ms to collect a batch. In a cluster,
     /// a read at [`Consistency::One`](crate::Consistency::One) may miss it like any other write.
@@ -179,9 +98,10 @@ impl Handle {
     /// # let engine = gridkv::Engine::builder().cores(1).storage("memory").open()?;
     /// # let store = engine.handle();
     /// # futures_lite::future::block_on(async {
-    /// let ticket = store.enqueue_set("key", "value").await?;
+    /// store.enqueued().set("key", "value").await?;
+    /// let ticket = store.enqueued().hash("visits").increment("ada", 1).await?;
     /// assert_eq!(store.get("key").await?.as_deref(), Some(&b"value"[..]));
-    /// ticket.await?;
+    /// assert_eq!(ticket.await?, 1);
     /// # Ok::<(), gridkv::Error>(())
     /// # })?;
     /// # engine.shutdown()?;
@@ -191,110 +111,100 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] and [`Error::CoreStopped`]. The ticket has the errors of [`Handle::set`].
-    pub async fn enqueue_set(
+    /// A call fails with [`Error::Closed`] and [`Error::CoreStopped`]. Its ticket has all other errors.
+    #[must_use]
+    pub const fn enqueued(&self) -> Enqueued<'_> {
+        Enqueued(self)
+    }
+
+    /// The short form of [`enqueued`](Handle::enqueued)`().set(key, value)`.
+    #[doc = cancel_safety!(enqueue)]
+    #[inline]
+    pub fn enqueue_set(
         &self,
         key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-    ) -> Result<WriteTicket<()>, Error> {
-        let value = value.into();
-        let request = KeyRequest::write(key.as_ref().to_vec(), value.len());
-        self.enqueue(request, move |shard, key| shard.set(key, &value), ReplicationHooks::default())
-            .await
+        value: impl AsRef<[u8]>,
+    ) -> Reply<'_, WriteTicket<()>> {
+        Reply::new(self, Call::new(StringWrite::Set, key.as_ref()).with([value]), Self::enqueue)
     }
 
-    /// The [enqueued](Handle::enqueue_set) form of [`Handle::set_with`].
-    pub async fn enqueue_set_with(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-        options: SetOptions,
-    ) -> Result<WriteTicket<SetOutcome>, Error> {
-        let (key, value) = (key.as_ref().to_vec(), value.into());
-        let hooks = self.set_hooks(&key, &value, &options);
-        let request = KeyRequest::write(key, value.len());
-        self.enqueue(request, move |shard, key| shard.set_with(key, &value, &options), hooks).await
-    }
-
-    /// The [enqueued](Handle::enqueue_set) form of [`Handle::delete`].
-    pub async fn enqueue_delete(&self, key: impl AsRef<[u8]>) -> Result<WriteTicket<bool>, Error> {
-        let key = key.as_ref().to_vec();
-        let hooks = self.forwarding_hooks(|| Some(equivalent::delete(&key)), equivalent::to_bool);
-        self.enqueue(KeyRequest::write(key, 0), Shard::delete, hooks).await
-    }
-
-    /// The [enqueued](Handle::enqueue_set) form of [`Handle::increment`].
-    pub async fn enqueue_increment(
-        &self,
-        key: impl AsRef<[u8]>,
-        delta: i64,
-    ) -> Result<WriteTicket<i64>, Error> {
-        let key = key.as_ref().to_vec();
-        let hooks = self
-            .forwarding_hooks(|| Some(equivalent::increment(&key, delta)), equivalent::to_integer);
-        self.enqueue(
-            KeyRequest::write(key, 0),
-            move |shard, key| shard.increment(key, delta),
-            hooks,
-        )
-        .await
-    }
-
-    async fn enqueue<T: Send + 'static>(
-        &self,
-        request: KeyRequest,
-        mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
-        hooks: ReplicationHooks<T>,
-    ) -> Result<WriteTicket<T>, Error> {
-        self.caller.check_usable()?;
-        let token = self.token_of(&request.key);
-        let pending = self
-            .pending
-            .get_or_init(|| PendingWrites::new(self.level))
-            .add(token, request.key.len() + request.payload_bytes)
-            .await;
-        let unfinished = Unfinished {
-            epoch: pending.writes.barrier.enter(),
-            writes: Arc::clone(&pending.writes),
-        };
-        let (sender, result) = oneshot::async_channel();
-        let complete = move |result: Result<T, Error>| {
-            let fail =
-                |error| Failed { writes: Arc::clone(&unfinished.writes), error: Some(error) };
-            drop(sender.send(result.map_err(fail)));
-            drop(unfinished);
-        };
-        let work = move |shard: &mut Shard, key: &[u8]| {
-            let _captured = &pending;
-            work(shard, key)
-        };
-        let job = self.keyed_job(token, request, work, hooks, complete);
+    fn enqueue<T: FromOutput>(&self, call: &mut Option<Call>) -> Step<'_, WriteTicket<T>> {
+        let call = call.take().expect("a call starts once");
+        let (token, has_second_key) =
+            (self.token_of(call.key()), call.operation().has_second_key());
         let core = self.node().layout.core_of(token);
-        self.caller.post(core, Message::Enqueued(job)).await?;
-        Ok(WriteTicket { result, doorbell: Some(Arc::clone(self.node().ports[core].doorbell())) })
+        if let Err(error) = self.caller.check_usable() {
+            return Step::Done(Err(error));
+        } else if self.node().ports[core].is_stopped() {
+            return Step::Done(Err(self.caller.stopped_error(core)));
+        }
+        let outboxes = self.pending.get_or_init(|| Outboxes {
+            writes: Arc::new(PendingWrites::new()),
+            groups: self.node().ports.iter().map(|_| Mutex::default()).collect(),
+            level: self.level,
+        });
+        if !has_second_key && !is_in_task() && outboxes.writes.try_add(token, &call) {
+            return Step::Done(Ok(self.add_to_group(outboxes, token, call)));
+        }
+        Step::Boxed(Box::pin(async move {
+            check_yielding().await?;
+            // Only the first key keeps a call in order with others.
+            if has_second_key {
+                self.check_tags(&call)?;
+                self.await_enqueued().await?;
+            }
+            outboxes.writes.add(token, &call).await;
+            let ticket = self.add_to_group(outboxes, token, call);
+            if has_second_key {
+                outboxes.writes.wait().await;
+            }
+            Ok(ticket)
+        }))
+    }
+
+    #[inline]
+    fn add_to_group<T>(&self, outboxes: &Outboxes, token: Token, call: Call) -> WriteTicket<T> {
+        let core = self.node().layout.core_of(token);
+        let levels = (self.is_replicated().then_some(self.level), Some(outboxes.level));
+        // Posting under this lock keeps the groups in order.
+        let mut latest = outboxes.groups[core].lock().unwrap_or_else(PoisonError::into_inner);
+        let appended = match &*latest {
+            Some(group) => group.append(levels, token, call),
+            None => Err(call),
+        };
+        let ticket = appended.unwrap_or_else(|call| {
+            let (port, writes) = (&self.node().ports[core], Arc::clone(&outboxes.writes));
+            let owner = Owner {
+                epoch: writes.begin_group(),
+                writes,
+                doorbell: Arc::downgrade(port.doorbell()),
+            };
+            let (submission, ticket) = Group::open(levels, Some(owner), token, call);
+            *latest = Some(Arc::clone(&submission.group));
+            port.post_enqueued(submission);
+            ticket
+        });
+        WriteTicket(ticket, PhantomData)
     }
 
     /// Waits until the writes that this handle and its clones have enqueued so far are finished.
     pub(crate) async fn await_enqueued(&self) -> Result<(), Error> {
-        if let Some(pending) = self.pending.get().filter(|it| !it.barrier.is_idle()) {
+        if let Some(outboxes) = self.pending.get().filter(|it| !it.writes.is_idle()) {
             self.caller.check_usable()?;
             check_yielding().await?;
-            pending.barrier.wait().await;
+            outboxes.writes.wait().await;
         }
         Ok(())
     }
 
     /// Returns and forgets the first error whose ticket was dropped unread.
     pub(crate) fn take_enqueued_error(&self) -> Result<(), Error> {
-        self.pending.get().and_then(|it| it.unread_error().take()).map_or(Ok(()), Err)
+        self.pending.get().and_then(|it| it.writes.take_unread_error()).map_or(Ok(()), Err)
     }
 
     /// Returns true if an enqueued write of this key may be unfinished.
     #[inline]
     pub(crate) fn is_pending(&self, token: Token) -> bool {
-        self.pending
-            .get()
-            .map(|it| it.locate(token))
-            .is_some_and(|(word, bits)| word.load(Acquire) & bits == bits)
+        self.pending.get().is_some_and(|it| it.writes.contains(token))
     }
 }

@@ -1,13 +1,15 @@
 //! Idempotent calls, which take effect once however often they are retried.
 
-use gridkv_core::commands::embedded::{Current, Update};
+use gridkv_core::commands::embedded::hashes::HashWrite;
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::{Call, Current, Update};
 use gridkv_core::error::{Error, OnceRefusal};
-use gridkv_core::exec::job::ReplicationHooks;
+use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{RequestId, SetOptions, SetOutcome};
 
-use super::{Handle, KeyRequest};
-use crate::Shard;
+use super::Handle;
 use crate::runtime::closure::{self, Guarded};
+use gridkv_core::shard::View;
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
 ///
@@ -64,9 +66,10 @@ impl Once {
 
     /// Adds `delta` to the integer at `key`. A retry returns the result of the first call, not the
     /// current value.
+    #[doc = cancel_safety!(once)]
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let id = self.request_id(&[b"increment", &delta.to_le_bytes()]);
-        let add = move |shard: &mut Shard, key: &[u8]| {
+        let add = move |shard: &mut View, key: &[u8]| {
             Ok(shard.increment(key, delta)?.to_le_bytes().into())
         };
         self.run(key.as_ref(), id, 0, add).await.and_then(integer_bytes).map(i64::from_le_bytes)
@@ -74,6 +77,7 @@ impl Once {
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
     /// needs a different one. Fails like [`HashHandle::increment`](crate::HashHandle::increment).
+    #[doc = cancel_safety!(once)]
     pub async fn increment_field(
         &self,
         key: impl AsRef<[u8]>,
@@ -83,13 +87,15 @@ impl Once {
         let field = field.into();
         let id = self.request_id(&[b"increment_field", &field, &delta.to_le_bytes()]);
         let bytes = field.len();
-        let add = move |shard: &mut Shard, key: &[u8]| {
-            Ok(shard.hash(key).increment(&field, delta)?.to_le_bytes().into())
+        let add = move |shard: &mut View, key: &[u8]| {
+            let sum = Call::new(HashWrite::Increment(delta), key).with([&field]).run(shard)?;
+            Ok(i64::from_output(sum)?.to_le_bytes().into())
         };
         self.run(key.as_ref(), id, bytes, add).await.and_then(integer_bytes).map(i64::from_le_bytes)
     }
 
     /// Appends to the value of `key`. A retry returns the length in bytes after the first call.
+    #[doc = cancel_safety!(once)]
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
@@ -98,7 +104,7 @@ impl Once {
         let suffix = suffix.into();
         let id = self.request_id(&[b"append", &suffix]);
         let bytes = suffix.len();
-        let append = move |shard: &mut Shard, key: &[u8]| {
+        let append = move |shard: &mut View, key: &[u8]| {
             Ok((shard.append(key, &suffix)? as u64).to_le_bytes().into())
         };
         let len = self.run(key.as_ref(), id, bytes, append).await.and_then(integer_bytes)?;
@@ -107,6 +113,7 @@ impl Once {
 
     /// Like [`Handle::set_with`], with the node's default durability. Returns true if the condition
     /// held, so a caller whose reply was lost can learn, for example, that it acquired a lock.
+    #[doc = cancel_safety!(once)]
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -117,7 +124,7 @@ impl Once {
         let encoded_options = format!("{:?}", (&options.condition, options.expiry));
         let id = self.request_id(&[b"set_with", &value, encoded_options.as_bytes()]);
         let bytes = value.len();
-        let set = move |shard: &mut Shard, key: &[u8]| {
+        let set = move |shard: &mut View, key: &[u8]| {
             let is_written = shard.set_with(key, &value, &options)? != SetOutcome::ConditionFailed;
             Ok(vec![u8::from(is_written)])
         };
@@ -126,6 +133,7 @@ impl Once {
 
     /// Like [`Handle::update_with`], with a result of at most 4 KiB. Closures cannot be compared,
     /// so any update with this ID counts as a retry.
+    #[doc = cancel_safety!(once)]
     pub async fn update_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -133,7 +141,7 @@ impl Once {
     ) -> Result<Vec<u8>, Error> {
         let mut update = closure::update(change);
         let update =
-            move |shard: &mut Shard, key: &[u8]| update(shard, key).map(Guarded::into_inner);
+            move |shard: &mut View, key: &[u8]| update(shard, key).map(Guarded::into_inner);
         self.run(key.as_ref(), self.request_id(&[b"update_with"]), 0, update).await
     }
 
@@ -147,13 +155,12 @@ impl Once {
         key: &[u8],
         id: RequestId,
         bytes: usize,
-        mut work: impl FnMut(&mut Shard, &[u8]) -> Result<Vec<u8>, Error> + Send + 'static,
+        mut work: impl FnMut(&mut View, &[u8]) -> Result<Vec<u8>, Error> + Send + 'static,
     ) -> Result<Vec<u8>, Error> {
-        let once = move |shard: &mut Shard, key: &[u8]| {
+        let once = move |shard: &mut View, key: &[u8]| {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
-        let request = KeyRequest::write(key.to_vec(), bytes);
-        self.handle.on_owner_with(request, once, ReplicationHooks::default()).await
+        self.handle.on_owner_with_payload(Access::Write, key.to_vec(), bytes, once).await
     }
 }
 

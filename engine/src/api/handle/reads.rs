@@ -5,26 +5,27 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::{Instant, Now, WallTime};
+use gridkv_cluster::{Instant, Now, ValueType, WallTime};
+use gridkv_core::commands::embedded::{Call, Output};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::shard::{Condition, Expiry, SAMPLE_INTERVAL, SetOptions, SetOutcome, Versioned};
 use gridkv_storage::Record;
 
 use super::Handle;
-use crate::Shard;
 use crate::api::plugin::ApiState;
 use crate::api::value::ValueGuard;
 use crate::clock::wall_time;
+use gridkv_core::shard::View;
 
 impl Handle {
     /// Returns the value of `key`.
     ///
     /// A string in memory is read on the calling thread, without a message, lock or system call
-    /// ([`Builder::shared_reads`](crate::Builder::shared_reads)). The result is the same as the core
-    /// would return. The future is then ready immediately, so a loop of reads does not yield to
-    /// other tasks. The read goes to the core if the key is on disk, is locked by a transaction, or
-    /// has a write that is not durable yet.
+    /// ([`Builder::shared_reads`](crate::Builder::shared_reads)). The future is then ready
+    /// immediately, so a loop of reads does not yield to other tasks. While a write of the key waits
+    /// for the disk, it returns the last durable value. The read goes to the core if the key is on
+    /// disk or is locked by a transaction.
     ///
     /// In a cluster, this path requires [`Consistency::One`](crate::Consistency::One) and a replica
     /// on this node. With `read_leases`, it also serves linearizable reads of linearizable writes,
@@ -32,18 +33,20 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::WrongType`] for a hash, [`Error::Closed`], [`Error::CoreStopped`] and
+    /// [`Error::WrongType`] for a collection, [`Error::Closed`], [`Error::CoreStopped`] and
     /// [`Error::Interrupted`]. With on-disk storage, also [`Error::Read`], and
     /// [`Error::NotDurable`] for a value whose write cannot be made durable.
+    #[doc = cancel_safety!(read)]
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
+        let get = |shard: &mut View, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
         self.read(key, |it| it.map(|it| it.value.to_vec()), get).await
     }
 
     /// Like [`Handle::get`], but the value is aligned to 16 bytes for zero-copy access such as
     /// `rkyv::access`, and its buffer is reused by the thread's next read.
+    #[doc = cancel_safety!(read)]
     pub async fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(ValueGuard::from));
+        let get = |shard: &mut View, key: &[u8]| Ok(shard.get(key)?.map(ValueGuard::from));
         self.read(key, |it| it.map(|it| it.value.into()), get).await
     }
 
@@ -53,6 +56,7 @@ impl Handle {
     /// Writers do not wait for `visit`, but the shard reuses no memory while it runs, and
     /// [`Engine::shutdown`](crate::Engine::shutdown) waits for it. It may run twice while the node
     /// joins a cluster.
+    #[doc = cancel_safety!(read)]
     pub async fn inspect<T>(
         &self,
         key: impl AsRef<[u8]>,
@@ -65,23 +69,26 @@ impl Handle {
     }
 
     /// Returns the value of `key` with its version, for a later compare-and-set.
+    #[doc = cancel_safety!(read)]
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
         let copy = |it: &Record<'_>| Versioned::new(it.value.to_vec(), it.version, it.expires_at);
-        self.read(key, |it| it.map(copy), Shard::get_versioned).await
+        self.read(key, |it| it.map(copy), View::get_versioned).await
     }
 
     /// Returns true if `key` exists.
+    #[doc = cancel_safety!(read)]
     pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        self.read(key, |it| it.is_some(), Shard::exists).await
+        self.read(key, |it| it.is_some(), View::exists).await
     }
 
     /// Returns the time until `key` expires: `None` if it does not exist, `Some(None)` if it has no
     /// expiry.
+    #[doc = cancel_safety!(read)]
     pub async fn time_to_live(
         &self,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<Option<Duration>>, Error> {
-        let expiry = self.read(key, |it| it.map(|it| it.expires_at), Shard::expires_at);
+        let expiry = self.read(key, |it| it.map(|it| it.expires_at), View::expires_at);
         let remaining = |at: WallTime| at.saturating_since(wall_time());
         Ok(expiry.await?.map(|at| at.map(remaining)))
     }
@@ -97,6 +104,11 @@ impl Handle {
     /// # Errors
     ///
     /// The error of this caller's `load`, and the errors of [`Handle::set`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe: `load` is dropped with the future, and another caller takes over. A value that was
+    /// loaded may still be stored.
     pub async fn get_or_try_insert_with<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -127,7 +139,7 @@ impl Handle {
         &self,
         key: impl AsRef<[u8]>,
         extract: impl Fn(Option<&Record<'_>>) -> T,
-        on_core: fn(&mut Shard, &[u8]) -> Result<T, Error>,
+        on_core: fn(&mut View, &[u8]) -> Result<T, Error>,
     ) -> Result<T, Error> {
         match self.read_shared(key.as_ref(), extract) {
             Some(value) => Ok(value),
@@ -146,12 +158,30 @@ impl Handle {
                     && self.node().config.cluster.has_read_leases))
     }
 
-    /// Reads a key on the calling thread. Returns `None` if the read must go to the key's core.
+    /// Reads a string on the calling thread. Returns `None` if the read must go to the key's core.
     #[inline(always)]
     pub(crate) fn read_shared<T>(
         &self,
         key: &[u8],
         extract: impl Fn(Option<&Record<'_>>) -> T,
+    ) -> Option<T> {
+        self.read_record(key, |record| {
+            record.is_none_or(|it| it.value_type == ValueType::String).then(|| extract(record))
+        })
+    }
+
+    /// Like [`Handle::read_shared`], for a call of any kind.
+    #[inline]
+    pub(crate) fn read_call(&self, call: &Call) -> Option<Output> {
+        (call.access() == Access::Read && !call.operation().has_second_key())
+            .then(|| self.read_record(call.key(), |record| call.read(record, wall_time)))?
+    }
+
+    #[inline(always)]
+    fn read_record<T>(
+        &self,
+        key: &[u8],
+        extract: impl Fn(Option<&Record<'_>>) -> Option<T>,
     ) -> Option<T> {
         let node = self.node();
         if !self.allows_shared_reads() {
@@ -168,9 +198,9 @@ impl Handle {
         let is_sampled = should_sample();
         let value = if self.is_replicated() && self.level == Level::Linearizable {
             let clock = || Now::new(Instant::ZERO + node.started_at.elapsed(), wall_time());
-            reader.read_leased(token, key, clock, extract)?
+            reader.read_leased(token, key, clock, extract)??
         } else {
-            reader.read(token, key, wall_time, extract)?
+            reader.read_any(token, key, wall_time, extract)?
         };
         if is_sampled {
             reader.sample(token);

@@ -4,11 +4,11 @@ use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::embedded::{Current, Update};
 use gridkv_core::error::Error;
 use gridkv_core::exec::job::{Access, JobHeader, ReplicationHooks, retryable_with_key};
-use gridkv_core::shard::Shards;
+use gridkv_core::shard::{Shards, View};
 
 use super::Handle;
-use crate::Shard;
 use crate::api::local::{JoinHandle, Local, run_and_report};
+use crate::api::operations::shard::Shard;
 use crate::runtime::closure::{self, Guarded};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
@@ -27,6 +27,7 @@ impl Handle {
     /// # Errors
     ///
     /// [`Error::Replicated`] in a cluster, and the errors of [`Handle::get`].
+    #[doc = cancel_safety!(write)]
     pub async fn run_on<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -39,7 +40,7 @@ impl Handle {
         let core = self.node().layout.core_of(token);
         self.await_enqueued().await?;
         let work = Guarded::new(work);
-        let work = |shard: &mut Shard| closure::run(shard, work.into_inner());
+        let work = |view: &mut View| closure::run(view, |it| work.into_inner()(Shard::of(it)));
         let work = move |shards: &mut Shards| shards.by_token(token).with_blocking_reads(work);
         // The closure may access any key, so it waits until none is locked.
         let receiver = self.caller.post_to_shards(core, Access::Any, work).await?;
@@ -70,6 +71,7 @@ impl Handle {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc = cancel_safety!(write)]
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -81,6 +83,7 @@ impl Handle {
     /// Like [`Handle::update`], but `change` also receives the current time and sets the expiry.
     /// The `rate_limit` example uses it for a token bucket that works on a single node and in a
     /// cluster.
+    #[doc = cancel_safety!(write)]
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -90,21 +93,23 @@ impl Handle {
         self.on_owner(Access::Write, key.as_ref().to_vec(), update).await.map(Guarded::into_inner)
     }
 
-    /// Runs `work` with the shard of `key` on the core that owns it, and commits all its writes
-    /// atomically. See [`Shard::transaction`]. Unlike [`Handle::run_on`], it never blocks the core:
-    /// if a value must be read from disk, `work` is rerun once the value is in memory. `work` must
-    /// therefore have no side effects outside the shard.
+    /// Runs `work` on the core that owns `key`, and commits all its writes atomically, or none if it
+    /// fails. It is serializable, and never blocks the core.
     ///
-    /// Every key that it accesses must have the same hash tag (the part in braces) as `key`, such
-    /// as `{alice}:visits` and `{alice}:seen`. Other keys fail with [`Error::WrongTag`], regardless
-    /// of the number of shards.
+    /// On a standalone engine, `work` may use any keys. It is fastest if all are in the shard of
+    /// `key`, which holds for those with the same hash tag (the part in braces), such as
+    /// `{alice}:visits` and `{alice}:seen`. A cluster requires that, and fails other keys with
+    /// [`Error::WrongTag`].
+    ///
+    /// `work` may run several times, so it must have no side effects outside the shard. An attempt
+    /// that needs the disk or another core, or meets a conflict, is ended by unwinding from within a
+    /// call on the shard; no panic is reported. A later attempt is suspended there instead. `work`
+    /// must therefore hold no lock of the application across such a call.
     ///
     /// In a cluster the transaction is linearizable, and takes one round trip on the leader of the
     /// tag's slot. Any other node runs `work` on records from the leader, which costs a request for
-    /// each key, or for each [`Shard::get_many`], and one to commit. It runs three times, and again
-    /// after a conflicting write. The versions that `work` sees for its
-    /// own writes are provisional. It is suspended while it waits for a record, so it must hold no
-    /// lock of the application across a call on the shard.
+    /// each key, or for each [`Shard::get_many`], and one to commit. The versions that `work` sees
+    /// for its own writes are provisional.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -132,6 +137,7 @@ impl Handle {
     ///
     /// The errors of `work` and of [`Shard::transaction`], in which case nothing was written,
     /// and the errors of [`Handle::set`].
+    #[doc = cancel_safety!(write)]
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -140,8 +146,8 @@ impl Handle {
         self.await_enqueued().await?;
         let mut work = Guarded::new(work);
         if self.is_replicated() {
-            let work = move |shard: &mut Shard, key: &[u8]| {
-                Ok(closure::transaction(shard, key, &mut work))
+            let work = move |view: &mut View, key: &[u8]| {
+                Ok(closure::transaction(view, Some(key), |it| work.get_mut()(Shard::of(it))))
             };
             let handle = self.with_consistency(Level::Linearizable);
             let result = handle.on_owner(Access::Write, key.as_ref().to_vec(), work).await?;
@@ -149,9 +155,10 @@ impl Handle {
         }
         let token = self.token_of(key.as_ref());
         let core = self.node().layout.core_of(token);
-        let key = key.as_ref().to_vec();
-        let header = JobHeader { key: key.clone(), ..JobHeader::ANY_KEY };
-        let work = move |shard: &mut Shard| Ok(closure::transaction(shard, &key, &mut work));
+        let header = JobHeader { key: key.as_ref().to_vec(), ..JobHeader::ANY_KEY };
+        let work = move |view: &mut View| {
+            Ok(closure::transaction(view, None, |it| work.get_mut()(Shard::of(it))))
+        };
         let hooks = ReplicationHooks::default();
         let (job, receiver) = retryable_with_key(header, token, work, hooks);
         self.caller.post(core, Message::Job(job)).await?;
@@ -187,6 +194,10 @@ impl Handle {
     /// [`Error::Closed`], [`Error::CoreStopped`]. The returned future fails with
     /// [`Error::Panicked`], or with [`Error::Interrupted`] if the core stops before the task
     /// completes.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: the task may start, and is then detached.
     pub async fn spawn_on<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -212,6 +223,10 @@ impl Handle {
     ///
     /// [`Error::Replicated`] in a cluster, and the errors of [`Handle::get`]. `work` may still have
     /// run on other cores.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: `work` may run on some of the shards.
     pub async fn run_on_all<T: Send + 'static>(
         &self,
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
@@ -221,7 +236,7 @@ impl Handle {
         }
         self.await_enqueued().await?;
         let work = Guarded::new(work);
-        let work = move |shard: &mut Shard| closure::run(shard, work.get());
+        let work = move |view: &mut View| closure::run(view, |it| work.get()(Shard::of(it)));
         let results = self.on_all_shards(Access::Any, work).await?;
         results.into_iter().map(|it| it.map(Guarded::into_inner)).collect()
     }

@@ -18,7 +18,7 @@ use gridkv_core::exec::job;
 use gridkv_core::exec::job::JobResult;
 use gridkv_core::scan::{self, Cursor, STEP_INDEX_SLOTS};
 use gridkv_core::shard::Shards;
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use crate::api::handle::Handle;
 use crate::api::plugin::ScanStep;
@@ -30,6 +30,7 @@ type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 #[derive(Clone, Debug, Default)]
 struct Position {
     range: KeyRange,
+    order: KeyOrder,
     /// The next token, if the store does not maintain key order.
     token: Option<Token>,
 }
@@ -77,6 +78,7 @@ impl Handle {
     /// # Errors
     ///
     /// Returns the same errors as [`Handle::get`]. The call can be retried.
+    #[doc = cancel_safety!(read)]
     pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         self.await_enqueued().await?;
         let (mut keys, mut next) = (Vec::new(), from.token());
@@ -121,12 +123,14 @@ impl Keys {
     fn restrict(mut self, keys: KeyRange) -> Self {
         self.buffered.retain(|key| keys.contains(key));
         self.step = None;
-        self.position = self.position.and_then(|Position { range, token }| {
+        self.position = self.position.and_then(|Position { range, order, token }| {
             let first = range.first.max(keys.first);
             let end = range.end.into_iter().chain(keys.end).min();
-            end.as_ref()
-                .is_none_or(|end| first < *end)
-                .then_some(Position { range: KeyRange { first, end }, token })
+            end.as_ref().is_none_or(|end| first < *end).then_some(Position {
+                range: KeyRange { first, end },
+                order,
+                token,
+            })
         });
         self
     }
@@ -169,6 +173,24 @@ impl Keys {
         self.restrict(KeyRange { first, end })
     }
 
+    /// Makes the remaining part of the scan run in descending order, at the same cost. Like the
+    /// ascending order, this needs a store that keeps its keys in order; see [`Keys::range`].
+    #[must_use]
+    pub fn rev(mut self) -> Self {
+        match &mut self.position {
+            Some(
+                Position { token: Some(_), .. } | Position { order: KeyOrder::Descending, .. },
+            ) => {}
+            Some(position) => {
+                // The keys of the last step now come last.
+                self.buffered.drain(..).take(1).for_each(|first| position.range.first = first);
+                (position.order, self.step) = (KeyOrder::Descending, None);
+            }
+            None => self.buffered.make_contiguous().sort_unstable_by(|a, b| b.cmp(a)),
+        }
+        self
+    }
+
     /// Converts this into a scan over keys and values. Values are read shortly after their keys; a
     /// key that no longer exists by then is skipped.
     #[must_use]
@@ -176,12 +198,12 @@ impl Keys {
         Entries { keys: self, buffered: VecDeque::new() }
     }
 
-    /// Returns the next key, or `None` at the end of the scan. Dropping the future early does not
-    /// lose a key.
+    /// Returns the next key, or `None` at the end of the scan.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Handle::get`]. The scan can continue after an error.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         std::future::poll_fn(|context| self.poll_key(context)).await.transpose()
     }
@@ -223,14 +245,21 @@ pub struct Entries {
 }
 
 impl Entries {
+    /// Changes the scan of the keys. The values that have been read ahead are read again.
+    pub(crate) fn map_keys(mut self, change: impl FnOnce(Keys) -> Keys) -> Self {
+        let unread = self.buffered.into_iter().flatten().rev();
+        unread.for_each(|(key, _)| self.keys.buffered.push_front(key));
+        change(self.keys).entries()
+    }
+
     /// Returns the next key that holds a string, with its value, or `None` at the end of the scan.
-    /// Hashes are skipped; use [`Keys`] to find them. Dropping the future early does not lose a
-    /// key.
+    /// Collections are skipped; use [`Keys`] to find them.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Handle::get`]. The scan can continue; a key whose value could
     /// not be read is skipped.
+    #[doc = cancel_safety!(stream)]
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         /// The number of values read per batch.
         const BATCH: usize = 32;
@@ -238,11 +267,9 @@ impl Entries {
             let Some(first) = self.keys.next().await? else { break };
             let Keys { handle, buffered: keys, .. } = &mut self.keys;
             keys.push_front(first);
-            let batch =
-                keys.iter().take(BATCH).fold(handle.batch(), |batch, key| batch.get(&key[..]));
-            let results = batch.run().await;
-            for (key, result) in keys.drain(..results.len()).zip(results) {
-                let entry = result.map(|it| Some((key, it.into_value()?)));
+            let values = handle.get_each(keys.iter().take(BATCH)).await;
+            for (key, value) in keys.drain(..values.len()).zip(values) {
+                let entry = value.map(|it| Some((key, it?)));
                 self.buffered.extend(entry.transpose());
             }
         }
@@ -267,6 +294,12 @@ impl BlockingKeys {
         Self(self.0.range(keys))
     }
 
+    /// Makes the scan run in descending order; see [`Keys::rev`].
+    #[must_use]
+    pub fn rev(self) -> Self {
+        Self(self.0.rev())
+    }
+
     /// Converts this into an iterator over keys and values; see [`Keys::entries`].
     pub fn entries(self) -> impl Iterator<Item = Result<KeyValue, Error>> {
         let mut entries = self.0.entries();
@@ -285,16 +318,16 @@ impl Iterator for BlockingKeys {
 /// Runs one scan step in key order, or in token order if the store does not maintain key order.
 async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
     handle.await_enqueued().await?;
-    let Position { range, token } = position;
+    let Position { range, order, token } = position;
     if token.is_none()
-        && let Some((keys, next)) = ordered::step(&handle, &range).await?
+        && let Some((keys, next)) = ordered::step(&handle, &range, order).await?
     {
         let position =
-            next.map(|first| Position { range: KeyRange { first, ..range }, token: None });
+            next.map(|next| Position { range: range.resume_at(next, order), order, token: None });
         return Ok((keys, position));
     }
     let (keys, next) = step_by_token(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
-    Ok((keys, next.map(|token| Position { range, token: Some(token) })))
+    Ok((keys, next.map(|token| Position { range, order, token: Some(token) })))
 }
 
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.

@@ -8,7 +8,7 @@ use gridkv_cluster::ShardRange;
 use gridkv_core::error::Error;
 use gridkv_core::scan;
 use gridkv_core::shard::Shards;
-use gridkv_storage::KeyRange;
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::start_step;
 use crate::api::handle::Handle;
@@ -21,17 +21,22 @@ const STEP_KEYS: usize = 256;
 type OrderedStep = ScanStep<Vec<u8>>;
 
 /// Returns the next keys of a range, or `None` if a store does not maintain key order.
-pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
+pub(super) async fn step(
+    handle: &Handle,
+    range: &KeyRange,
+    order: KeyOrder,
+) -> Result<Option<OrderedStep>, Error> {
     if let Some(cluster) = handle.cluster() {
-        return cluster.scan_by_key(handle, range, STEP_KEYS).await;
+        return cluster.scan_by_key(handle, range, order, STEP_KEYS).await;
     }
-    step_local(handle, range, STEP_KEYS).await
+    step_local(handle, range, order, STEP_KEYS).await
 }
 
 /// Like [`step`], but scans only this node's local data.
 pub(crate) async fn step_local(
     handle: &Handle,
     range: &KeyRange,
+    order: KeyOrder,
     budget: usize,
 ) -> Result<Option<OrderedStep>, Error> {
     let layout = handle.node().layout;
@@ -39,12 +44,12 @@ pub(crate) async fn step_local(
     for shard in 0..layout.shard_count {
         let first = ShardRange::new(shard, layout.shard_count).first();
         let range = range.clone();
-        let work = move |shards: &mut Shards| scan::by_key(shards, first, &range, budget);
+        let work = move |shards: &mut Shards| scan::by_key(shards, first, &range, order, budget);
         receivers.push(start_step(handle, layout.core_of(first), work).await?);
     }
     let mut steps = Vec::with_capacity(receivers.len());
     for receiver in receivers {
         steps.push(handle.caller().wait_for(receiver).await??);
     }
-    Ok(steps.into_iter().collect::<Option<_>>().map(scan::merge))
+    Ok(steps.into_iter().collect::<Option<_>>().map(|steps| scan::merge(steps, order)))
 }

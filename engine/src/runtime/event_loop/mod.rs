@@ -29,6 +29,7 @@ use super::plugin::{Driver, DriverEvent};
 use super::routing;
 use super::state::CoreState;
 use crate::config::Idle;
+use crate::runtime::calls::runner;
 use crate::runtime::spin::{self, AdaptiveSpin};
 use crate::telemetry::stalls::{Phase, Stopwatch};
 
@@ -395,8 +396,9 @@ impl<D: Driver> EventLoop<'_, D> {
     /// of the iteration.
     fn sleep_timeout(&self) -> Duration {
         let state = self.driver.state();
-        let until_tick =
-            self.collects_until.unwrap_or(self.next_tick_at).saturating_duration_since(state.now);
+        let tick_at = self.collects_until.unwrap_or(self.next_tick_at);
+        let tick_at = state.alarms.keys().next().map_or(tick_at, |at| tick_at.min(*at));
+        let until_tick = tick_at.saturating_duration_since(state.now);
         let due_at = state.core.poll_timeout().into_iter().chain(self.driver.poll_timeout()).min();
         due_at.map_or(until_tick, |at| at.saturating_since(state.instant()).min(until_tick))
     }
@@ -491,9 +493,8 @@ impl<D: Driver> EventLoop<'_, D> {
         }
         // Waking a caller may preempt the core, so consecutive single-key calls complete together.
         match &message {
-            Message::Job(job) | Message::Enqueued(job)
-                if matches!(job.access(), Access::Read | Access::Write) =>
-            {
+            Message::Calls(_) => state.core.hold_results(),
+            Message::Job(job) if matches!(job.access(), Access::Read | Access::Write) => {
                 state.core.hold_results();
             }
             _ => state.core.send_results(),
@@ -503,16 +504,15 @@ impl<D: Driver> EventLoop<'_, D> {
                 self.has_served_caller = true;
                 state.core.start_job(job);
             }
-            Message::Enqueued(job) => {
-                if self.collects_until.replace(state.now + COLLECTION_WINDOW).is_none() {
-                    state.port().is_collecting.store(true, Ordering::Relaxed);
+            Message::Calls(calls) => {
+                self.has_served_caller |= !calls.is_enqueued;
+                if calls.is_enqueued {
+                    if self.collects_until.replace(state.now + COLLECTION_WINDOW).is_none() {
+                        state.port().is_collecting.store(true, Ordering::Relaxed);
+                    }
+                    self.callers_active_until = state.now + TICK_INTERVAL;
                 }
-                self.callers_active_until = state.now + TICK_INTERVAL;
-                state.core.start_job(job);
-            }
-            Message::Batch(call) => {
-                self.has_served_caller = true;
-                call(state);
+                runner::run(&mut state.core, calls);
             }
             Message::Call(call) => call(state),
             Message::Mail(Mail::Requests(mut batch)) => {
@@ -565,6 +565,9 @@ impl<D: Driver> EventLoop<'_, D> {
     /// Runs the periodic work. Returns true if there was any.
     fn run_timers(&mut self) -> bool {
         let (state, _) = self.driver.parts();
+        while let Some(due) = state.alarms.first_entry().filter(|it| *it.key() <= state.now) {
+            due.remove().into_iter().for_each(|alarm| alarm());
+        }
         if state.now >= self.next_tick_at {
             self.next_tick_at = state.now + TICK_INTERVAL;
             state.routing.is_due = true;
@@ -626,8 +629,8 @@ fn request_count(message: &Message) -> usize {
 /// Returns true if the message accesses keys, so that its work may have to be parked.
 fn accesses_keys(message: &Message) -> bool {
     match message {
-        Message::Job(job) | Message::Enqueued(job) => job.token().is_some(),
-        Message::Mail(Mail::Requests(_)) | Message::Batch(_) => true,
+        Message::Job(job) => job.token().is_some(),
+        Message::Mail(Mail::Requests(_)) | Message::Calls(_) => true,
         _ => false,
     }
 }

@@ -72,6 +72,7 @@ pub(super) fn build_core<D: Driver>(
         tasks: Rc::new(tasks),
         recorder,
         now,
+        alarms: Default::default(),
         last_message_at: now,
     };
     D::new(state, ring)

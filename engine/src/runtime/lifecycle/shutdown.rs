@@ -7,9 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::error::ShutdownError;
+use crate::runtime::calls::undelivered;
 use crate::runtime::lifecycle::startup::{CoreThreads, POLL_INTERVAL};
 use crate::runtime::mailbox::{Message, Port, is_full};
-use crate::runtime::undelivered;
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.

@@ -24,6 +24,7 @@ use crate::clock::wall_time;
 use crate::config::Config;
 use crate::error::OpenError;
 use crate::runtime::caller::Caller;
+use crate::runtime::calls::undelivered::Undelivered;
 use crate::runtime::change_logs::ChangeLogs;
 use crate::runtime::closure::OnRemoval;
 use crate::runtime::data::{DataDir, random_secret};
@@ -42,7 +43,6 @@ use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::ShardAccess;
 use crate::runtime::token_keys::TokenKeys;
-use crate::runtime::undelivered::Undelivered;
 use crate::telemetry::process::resident_bytes;
 
 /// Polling interval during shutdown.

@@ -11,7 +11,7 @@ use gridkv_cluster::leader::Lease;
 use gridkv_cluster::{Slot, Token, WallTime};
 
 use super::reads::ReadBuffer;
-use super::stripe::{ALL_KEYS, Stripe};
+use super::stripe::{ALL_KEYS, Durable, Stripe};
 use crate::backend::{Durability, LogPosition};
 
 const STRIPE_COUNT: usize = 1_024;
@@ -40,8 +40,18 @@ pub(super) struct Samples {
     leased_slots: [AtomicU64; SLOT_COUNT / 64],
 }
 
+/// The filters of one stripe, in one cache line.
+#[derive(Default)]
+#[repr(align(16))]
+struct Filters {
+    hidden: Stripe,
+    /// The keys whose previous records are shown instead of those in the table.
+    pending: Stripe,
+}
+
 pub(crate) struct State {
-    stripes: [Stripe; STRIPE_COUNT + 1],
+    stripes: [Filters; STRIPE_COUNT + 1],
+    pub(super) durable: Durable,
     /// One bit for each slot that is served.
     slots: [AtomicU64; SLOT_COUNT / 64],
     /// The lease of each slot, once there has been any. The first word is 0 if there is none.
@@ -63,7 +73,15 @@ impl State {
     #[inline]
     pub(super) fn check(&self, token: Token) -> Option<[u32; 2]> {
         let (index, bits) = locate(token);
-        Some([self.stripes[SHARD_STRIPE].check(ALL_KEYS)?, self.stripes[index].check(bits)?])
+        let shard = self.stripes[SHARD_STRIPE].hidden.check(ALL_KEYS)?;
+        Some([shard, self.stripes[index].hidden.check(bits)?])
+    }
+
+    /// Returns true if the key may have a write that is not shown yet.
+    #[inline]
+    pub(super) fn is_pending(&self, token: Token) -> bool {
+        let (index, bits) = locate(token);
+        self.stripes[index].pending.check(bits).is_none()
     }
 
     #[inline]
@@ -100,11 +118,19 @@ struct Holds {
     lock_count: u32,
     /// The bits of the keys that were locked since the count was last 0.
     lock_bits: u64,
-    /// For each of its entries in the queue, the position and the bits of the written keys.
-    writes: VecDeque<(LogPosition, u64)>,
+    /// One for each of its entries in the queue.
+    writes: VecDeque<Writes>,
 }
 
-/// The writing end of a shard's gate, used by the shard and its store. It takes about 130 KiB, and
+/// The filter bits of the keys of one stripe that were written at one position.
+#[derive(Default)]
+struct Writes {
+    position: LogPosition,
+    hidden: u64,
+    pending: u64,
+}
+
+/// The writing end of a shard's gate, used by the shard and its store. It takes about 140 KiB, and
 /// another 256 KiB with leases.
 pub struct ReadGate {
     pub(crate) state: Arc<State>,
@@ -113,6 +139,11 @@ pub struct ReadGate {
     queue: RefCell<VecDeque<(LogPosition, usize)>>,
     waits_for_log: Cell<bool>,
     is_single_write: Cell<bool>,
+    is_reply_early: Cell<bool>,
+    /// See [`ReadGate::show_previous_while`].
+    shows_previous: Box<dyn Fn() -> bool>,
+    /// The highest position of a write whose key is pending.
+    pending_until: Cell<LogPosition>,
 }
 
 impl ReadGate {
@@ -120,7 +151,8 @@ impl ReadGate {
     #[must_use]
     pub fn new(durability: Durability) -> Self {
         let state = State {
-            stripes: from_fn(|_| Stripe::default()),
+            stripes: from_fn(|_| Filters::default()),
+            durable: Durable::default(),
             slots: from_fn(|_| AtomicU64::new(u64::MAX)),
             leases: OnceLock::new(),
             reads: OnceLock::new(),
@@ -137,37 +169,88 @@ impl ReadGate {
             queue: RefCell::default(),
             waits_for_log: Cell::new(durability == Durability::Commit),
             is_single_write: Cell::new(false),
+            is_reply_early: Cell::new(false),
+            shows_previous: Box::new(|| false),
+            pending_until: Cell::default(),
+        }
+    }
+
+    /// Lets readers see the previous record of a key until its write is durable. `condition` must be
+    /// false while anybody can learn of a write earlier than that.
+    #[must_use]
+    pub fn show_previous_while(self, condition: impl Fn() -> bool + 'static) -> Self {
+        Self { shows_previous: Box::new(condition), ..self }
+    }
+
+    /// Declares whether the current command returns before its writes are durable. Returns the
+    /// previous setting.
+    pub fn set_early_reply(&self, is_early: bool) -> bool {
+        self.is_reply_early.replace(is_early)
+    }
+
+    /// Returns the position up to which writes are shown.
+    pub(crate) fn durable(&self) -> LogPosition {
+        LogPosition(self.state.durable.load())
+    }
+
+    /// Returns true if a write of this key may use [`ReadGate::defer`] instead of hiding it.
+    pub(crate) fn may_defer(&self, token: Token, position: LogPosition) -> bool {
+        let (index, bits) = locate(token);
+        self.waits_for_log.get()
+            && !self.is_reply_early.get()
+            && position > self.durable()
+            && self.holds[index].borrow().lock_bits & bits != bits
+            && (self.shows_previous)()
+    }
+
+    /// Sends readers to the previous record of a key that is about to be written.
+    pub(crate) fn defer(&self, token: Token, position: LogPosition) {
+        let (index, bits) = locate(token);
+        self.state.stripes[index].pending.hide(bits);
+        self.pending_until.set(position.max(self.pending_until.get()));
+        self.enqueue(index, Writes { position, pending: bits, hidden: 0 });
+    }
+
+    /// Hides all keys until none of the pending writes is left.
+    pub(crate) fn hide_pending(&self) {
+        if self.pending_until.get() > self.durable() {
+            self.hide_all(self.pending_until.get());
         }
     }
 
     /// Hides a key that is about to be written, until [`ReadGate::reveal`] has reached `position`. A
     /// store without a write-ahead log passes the default position.
     pub fn hide(&self, token: Token, position: LogPosition) {
-        self.enqueue(locate(token), position);
+        self.hide_bits(locate(token), position);
     }
 
     /// Like [`ReadGate::hide`], for all keys.
     pub fn hide_all(&self, position: LogPosition) {
-        self.enqueue((SHARD_STRIPE, ALL_KEYS), position);
+        self.hide_bits((SHARD_STRIPE, ALL_KEYS), position);
     }
 
-    fn enqueue(&self, (index, bits): (usize, u64), position: LogPosition) {
+    fn hide_bits(&self, (index, bits): (usize, u64), position: LogPosition) {
         let position = if self.waits_for_log.get() { position } else { LogPosition::default() };
         if self.is_single_write.get() && position == LogPosition::default() {
             return;
         }
-        self.state.stripes[index].hide(bits);
+        self.state.stripes[index].hidden.hide(bits);
+        self.enqueue(index, Writes { position, hidden: bits, pending: 0 });
+    }
+
+    fn enqueue(&self, index: usize, new: Writes) {
         let writes = &mut self.holds[index].borrow_mut().writes;
-        if let Some((_, written)) = writes.back_mut().filter(|(last, _)| *last == position) {
-            *written |= bits;
+        if let Some(last) = writes.back_mut().filter(|last| last.position == new.position) {
+            (last.hidden, last.pending) = (last.hidden | new.hidden, last.pending | new.pending);
         } else {
-            writes.push_back((position, bits));
-            self.queue.borrow_mut().push_back((position, index));
+            self.queue.borrow_mut().push_back((new.position, index));
+            writes.push_back(new);
         }
     }
 
     /// Shows the writes up to `durable`. No command may be in progress.
     pub fn reveal(&self, durable: LogPosition) {
+        self.state.durable.advance(durable.0);
         let mut queue = self.queue.borrow_mut();
         while let Some(&(position, index)) = queue.front()
             && position <= durable
@@ -180,10 +263,14 @@ impl ReadGate {
     /// Hides a key until [`ReadGate::unlock`].
     pub fn lock(&self, token: Token) {
         let (index, bits) = locate(token);
+        // The transaction may derive a write to another shard from a pending value.
+        if self.state.is_pending(token) {
+            self.hide(token, self.pending_until.get());
+        }
         let mut holds = self.holds[index].borrow_mut();
         holds.lock_count += 1;
         holds.lock_bits |= bits;
-        self.state.stripes[index].hide(bits);
+        self.state.stripes[index].hidden.hide(bits);
     }
 
     /// Undoes one [`ReadGate::lock`].
@@ -200,11 +287,13 @@ impl ReadGate {
     fn release(&self, index: usize, remove: impl FnOnce(&mut Holds)) {
         let mut holds = self.holds[index].borrow_mut();
         remove(&mut holds);
-        self.state.stripes[index]
-            .reset(holds.writes.iter().fold(holds.lock_bits, |all, (_, bits)| all | bits));
+        let Filters { hidden, pending } = &self.state.stripes[index];
+        // The count of `hidden` also validates the lookups that have used `pending`.
+        hidden.reset(holds.writes.iter().fold(holds.lock_bits, |all, it| all | it.hidden));
+        pending.reset(holds.writes.iter().fold(0, |all, it| all | it.pending));
     }
 
-    /// Declares whether the current command writes at most one string, once. Such a write is
+    /// Declares whether the current command writes at most one key, once. Such a write is
     /// atomic, so it is hidden only if it has to become durable.
     #[inline]
     pub fn set_single_write(&self, is_single_write: bool) {
@@ -213,6 +302,7 @@ impl ReadGate {
 
     /// Changes the durability that writes need to be shown, including those up to `appended`.
     pub fn set_durability(&self, durability: Durability, appended: LogPosition) {
+        self.hide_pending();
         self.waits_for_log.set(durability == Durability::Commit);
         self.hide_all(appended);
     }

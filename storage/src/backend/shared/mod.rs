@@ -9,6 +9,9 @@
 //! - A key is hidden from before a write until its command has ended and is durable enough, and
 //!   while a transaction has locked it. Other keys may be hidden with it: about one in 4 million for
 //!   each key.
+//! - A key whose write waits only for the log may be *pending* instead of hidden. Readers then see
+//!   its record as of the durable position. That is linearizable, because nobody has been told of
+//!   the write yet.
 //! - A slot is closed before its records become incomplete.
 //! - A record counts as expired only once the core's own time has passed its expiry. Until then, a
 //!   command may still extend it.
@@ -27,6 +30,7 @@ pub use self::gate::ReadGate;
 use self::gate::SAMPLE_COUNT;
 pub(crate) use self::gate::State;
 pub(crate) use self::reads::ReadBuffer;
+use super::LogPosition;
 use super::record::Record;
 
 /// A read makes this many attempts, because most keys are hidden for less than a microsecond.
@@ -40,6 +44,18 @@ pub trait SharedTable: Send + Sync {
     /// store can tell. The lookup must acquire the write that it observes.
     fn find(&self, token: Token, key: &[u8], visit: &mut dyn FnMut(Option<&Record<'_>>, Version));
 
+    /// Visits the record that a pending key had at `durable`, if it was written after that. Returns
+    /// whether it was, or `None` if only the store can tell. Only the built-in stores have such keys.
+    fn find_previous(
+        &self,
+        _token: Token,
+        _key: &[u8],
+        _durable: LogPosition,
+        _visit: &mut dyn FnMut(Option<&Record<'_>>),
+    ) -> Option<bool> {
+        None
+    }
+
     /// Starts loading the memory that a lookup of `token` reads first.
     fn prefetch(&self, token: Token);
 
@@ -47,7 +63,7 @@ pub trait SharedTable: Send + Sync {
     fn key_of(&self, token: Token, token_key: &TokenKey) -> Option<Vec<u8>>;
 }
 
-/// Reads the strings of one shard from any thread.
+/// Reads the records of one shard from any thread.
 #[derive(Clone)]
 pub struct SharedReader {
     state: Arc<State>,
@@ -67,7 +83,7 @@ impl SharedReader {
         self.table.prefetch(token);
     }
 
-    /// Passes the live record of `key` to `extract`, or returns `None` if the read must go to the
+    /// Passes the live string of `key` to `extract`, or returns `None` if the read must go to the
     /// core. `clock` is read only for a record with an expiry. The store reuses no memory while
     /// `extract` runs, and waits for it when it is dropped.
     #[inline(always)]
@@ -78,12 +94,25 @@ impl SharedReader {
         clock: impl Fn() -> WallTime,
         extract: impl Fn(Option<&Record<'_>>) -> T,
     ) -> Option<T> {
+        self.read_any(token, key, clock, |it| is_string(it).then(|| extract(it)))
+    }
+
+    /// Like [`SharedReader::read`], for a record of any type, which `extract` may leave to the core.
+    #[inline(always)]
+    pub fn read_any<T>(
+        &self,
+        token: Token,
+        key: &[u8],
+        clock: impl Fn() -> WallTime,
+        extract: impl Fn(Option<&Record<'_>>) -> Option<T>,
+    ) -> Option<T> {
         // This is loaded first, so that the lookup sees all commands that ran at an earlier time.
         let core_millis = self.state.now_millis.load(Acquire);
-        self.find(token, key, |record, _| match record.and_then(|it| it.expires_at) {
-            Some(at) if at.as_millis() <= core_millis => Some(extract(None)),
+        self.find(token, key, |record, latest| match record.and_then(|it| it.expires_at) {
+            // A pending write may have extended the expiry of a previous record.
+            Some(at) if at.as_millis() <= core_millis => latest.and_then(|_| extract(None)),
             Some(at) if at <= clock() => None,
-            _ => Some(extract(record)),
+            _ => extract(record),
         })
     }
 
@@ -102,7 +131,8 @@ impl SharedReader {
             return None;
         }
         self.state.swap_lease_use(token.slot(), true);
-        self.find(token, key, |record, version| {
+        self.find(token, key, |record, latest| {
+            let version = latest.filter(|_| is_string(record))?;
             let is_committed =
                 version == Version::ZERO || (version != Version::MAX && version.is_from_leader());
             let is_live = record.and_then(|it| it.expires_at).is_none_or(|at| at > now.wall);
@@ -111,29 +141,41 @@ impl SharedReader {
         })
     }
 
+    /// `visit` receives the version of the record, or `None` if it is a previous one.
     #[inline(always)]
     fn find<T>(
         &self,
         token: Token,
         key: &[u8],
-        visit: impl Fn(Option<&Record<'_>>, Version) -> Option<T>,
+        visit: impl Fn(Option<&Record<'_>>, Option<Version>) -> Option<T>,
     ) -> Option<T> {
         for _ in 0..ATTEMPT_COUNT {
             let before = self.state.check(token);
             if !self.state.serves(token.slot()) || is_hidden(key) {
                 break;
             }
-            let (mut result, mut is_valid) = (None, before.is_some());
-            if is_valid {
-                self.table.find(token, key, &mut |record, version| {
+            if before.is_some() {
+                let durable = LogPosition(self.state.durable.load());
+                let (mut result, mut is_valid, mut is_found) = (None, true, false);
+                let mut offer = |record: Option<&Record<'_>>, latest| {
                     is_valid = self.state.check(token) == before;
-                    if is_valid && record.is_none_or(|it| it.value_type == ValueType::String) {
-                        result = visit(record, version);
+                    result = if is_valid { visit(record, latest) } else { None };
+                };
+                self.table.find(token, key, &mut |record, version| {
+                    is_found = true;
+                    if !self.state.is_pending(token)
+                        || self.table.find_previous(token, key, durable, &mut |it| offer(it, None))
+                            == Some(false)
+                    {
+                        offer(record, Some(version));
                     }
                 });
-            }
-            if is_valid {
-                return result;
+                if !is_found && self.state.is_pending(token) {
+                    self.table.find_previous(token, key, durable, &mut |it| offer(it, None));
+                }
+                if is_valid {
+                    return result;
+                }
             }
             std::hint::spin_loop();
         }
@@ -171,4 +213,9 @@ impl SharedReader {
         let tokens = numbers.take(SAMPLE_COUNT).map(take).filter(|token| *token != 0);
         tokens.map(|token| self.table.key_of(Token(token), token_key)).collect()
     }
+}
+
+#[inline(always)]
+fn is_string(record: Option<&Record<'_>>) -> bool {
+    record.is_none_or(|it| it.value_type == ValueType::String)
 }

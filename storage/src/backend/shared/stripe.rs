@@ -35,3 +35,23 @@ impl Stripe {
         (word & bits != bits).then_some((word >> 32) as u32)
     }
 }
+
+/// The log position up to which writes are shown. One store switches all keys of a commit.
+///
+/// It advances before the stripes of that commit are reset. A reader loads it after its first check
+/// of a stripe and before its lookup, so a position that is outdated by a reset fails the validation.
+#[derive(Default)]
+pub(super) struct Durable(AtomicU64);
+
+impl Durable {
+    pub(super) fn advance(&self, position: u64) {
+        if self.0.load(Relaxed) != position {
+            self.0.store(position, Release);
+        }
+    }
+
+    #[inline]
+    pub(super) fn load(&self) -> u64 {
+        self.0.load(Acquire)
+    }
+}

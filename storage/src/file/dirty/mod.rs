@@ -27,7 +27,7 @@ mod set;
 
 use gridkv_cluster::model::delta;
 use gridkv_cluster::model::mutation::payload_bytes;
-use gridkv_cluster::model::token::hidden::is_lane;
+use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{Instant, Mutation, Token, WallTime};
 
 pub(super) use self::set::{Dirty, DirtySet, Link};
@@ -249,8 +249,10 @@ impl<D: Disk> FileStorage<D> {
             let mut dirty = Dirty::new(key_id, meta, key, image.expect("the record is in memory"));
             dirty.since = self.log.client_bytes;
             self.dirty.insert(token, dirty);
-            self.cache.before_write(token, || self.log.appended());
-            self.cache.remove_record(token, key);
+            // Other threads keep reading the cached record until the change that follows.
+            if !self.cache.is_shared() || is_hidden(key) {
+                self.cache.remove_record(token, key);
+            }
         }
     }
 
@@ -263,7 +265,7 @@ impl<D: Disk> FileStorage<D> {
             log.version_max = log.version_max.max(dirty.meta.version);
             // Other threads read only the cache, where nothing changes in place.
             if cache.is_shared() && !dirty.meta.is_hidden {
-                cache.before_write(token, || log.appended());
+                cache.before_write(token, &dirty.key, log.appended());
                 if dirty.value.len() <= delta::MOVABLE_BYTES_MAX {
                     cache.put_record(token, &dirty.record().mutation(&dirty.key), *now);
                 } else {
@@ -379,7 +381,7 @@ impl<D: Disk> FileStorage<D> {
         self.mark_dead(&dirty.meta);
         self.mark_live(&meta);
         if dirty.position > self.stable() {
-            self.cache.before_write(token, || dirty.position);
+            self.cache.before_write(token, &dirty.key, dirty.position);
         }
         self.cache.put_record(token, &mutation, dirty.accessed_at.max(self.now));
     }

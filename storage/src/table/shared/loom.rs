@@ -21,7 +21,7 @@ use ::loom::sync::atomic as sync;
 
 use self::bucket::{Bucket, Tag, find_shared};
 use self::epochs::Epochs;
-use self::stripe::Stripe;
+use self::stripe::{Durable, Stripe};
 use crate::table::slot::{self, HeapRef};
 
 const TAG: Tag = Tag::from_token(7);
@@ -33,6 +33,10 @@ struct Model {
     items: [::loom::cell::Cell<(char, u8)>; 4],
     epochs: Epochs,
     stripes: [Stripe; 2],
+    pending: [Stripe; 2],
+    durable: Durable,
+    /// For each stripe, the value that commit 1 has replaced, or 0.
+    previous: [sync::AtomicU8; 2],
 }
 
 impl Model {
@@ -61,6 +65,32 @@ impl Model {
         (self.stripes[stripe].check(1)? == before).then_some(value)
     }
 
+    /// Like [`Model::find_gated`], for a key that commit 1 may have made pending.
+    fn find_durable(&self, stripe: usize, key: char) -> Option<u8> {
+        let before = self.stripes[stripe].check(1)?;
+        let (durable, mut value) = (self.durable.load(), self.find(key));
+        if self.pending[stripe].check(1).is_none() {
+            let previous = self.previous[stripe].load(sync::Ordering::Acquire);
+            value = Some(previous).filter(|it| *it != 0 && durable < 1).or(value);
+        }
+        value.filter(|_| self.stripes[stripe].check(1) == Some(before))
+    }
+
+    fn defer(&self, stripe: usize) {
+        self.previous[stripe].store(1, sync::Ordering::Release);
+        self.pending[stripe].hide(1);
+    }
+
+    /// Shows commit 1 in these stripes, and removes their previous records.
+    fn reveal(&self, stripes: std::ops::Range<usize>) {
+        self.durable.advance(1);
+        for stripe in stripes.clone() {
+            self.stripes[stripe].reset(0);
+            self.pending[stripe].reset(0);
+        }
+        self.previous[stripes].iter().for_each(|it| it.store(0, sync::Ordering::Release));
+    }
+
     /// Replaces the item in `cell` by the next one, and frees all that have become unreachable.
     fn overwrite(&self, cell: usize) {
         self.buckets[0].set_slot(0, self.item(cell + 1, ('a', 2)));
@@ -81,6 +111,9 @@ fn race(write: fn(&Rc<Model>), read: fn(&Rc<Model>)) {
                 items,
                 epochs: Epochs::new(3),
                 stripes,
+                pending: Default::default(),
+                durable: Durable::default(),
+                previous: Default::default(),
             });
             model.buckets[0].put(0, TAG, model.item(0, ('a', 1)));
             model.find_pinned(0);
@@ -168,4 +201,35 @@ fn writes_of_a_command_appear_together() {
     race(write, |it| {
         assert!(it.find_gated(0, 'a') != Some(Some(2)) || it.find_gated(1, 'b') != Some(None));
     });
+}
+
+#[test]
+fn pending_key_shows_only_durable_values() {
+    let write = |it: &Rc<Model>| {
+        it.defer(0);
+        it.buckets[0].set_slot(0, it.item(1, ('a', 2)));
+        it.buckets[0].set_slot(0, it.item(2, ('a', 3)));
+        it.reveal(0..1);
+    };
+    race(write, |it| match it.find_durable(0, 'a') {
+        Some(3) => assert_eq!(it.durable.load(), 1),
+        found => assert!(matches!(found, None | Some(1))),
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn keys_of_a_commit_appear_together() {
+    let check = |it: &Rc<Model>| {
+        (0..2).for_each(|stripe| it.defer(stripe));
+        it.buckets[0].set_slot(0, it.item(1, ('a', 2)));
+        it.buckets[0].put(1, TAG, it.item(2, ('b', 2)));
+        let reader = Rc::clone(it);
+        ::loom::thread::spawn(move || {
+            let found = [reader.find_durable(0, 'a'), reader.find_durable(1, 'b')];
+            assert_ne!(found, [Some(2), Some(1)]);
+        });
+        it.reveal(0..2);
+    };
+    race(check, |_| {});
 }

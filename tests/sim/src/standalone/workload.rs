@@ -11,8 +11,8 @@ use gridkv_core::resp::Value;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan;
 use gridkv_core::shard::{Key, Shard, View, roll_logs};
-use gridkv_storage::KeyRange;
 use gridkv_storage::file::{RestoreWindow, cuts_of_copies, read_copies};
+use gridkv_storage::{KeyOrder, KeyRange};
 
 use super::connection::Connection;
 use super::history::{Action, List, Outcome};
@@ -104,7 +104,7 @@ pub(super) async fn run_client(client: Connection) {
             20..25 => client.append_merged(keys).await,
             25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
-            52..57 => client.append_in_closure(&keys[client.random(keys.len())]).await,
+            52..57 => client.append_in_closure(&keys[client.random(keys.len())..]).await,
             57..65 => client.rename().await,
             65..67 => client.scan_keys().await,
             67..69 if options.has_disks => client.snapshot(keys).await,
@@ -239,13 +239,14 @@ impl Connection {
 
     /// Appends through a closure, as `Handle::transaction` does, so the core does not know in
     /// advance which keys are used.
-    async fn append_in_closure(&self, key: &str) {
-        let key = key.to_owned();
-        let number = self.begin(std::slice::from_ref(&key), Action::Append);
-        let token = token_of(key.as_bytes());
-        let append =
-            move |view: &mut View| view.append(key.as_bytes(), format!("{number},").as_bytes());
-        let work = move |view: &mut View| view.transaction(&append);
+    async fn append_in_closure(&self, keys: &[String]) {
+        let (number, keys) = (self.begin(keys, Action::Append), keys.to_vec());
+        let (token, suffix) =
+            (token_of(keys[self.random(keys.len())].as_bytes()), format!("{number},"));
+        let append = move |view: &mut View| {
+            keys.iter().try_for_each(|key| view.append(key.as_bytes(), suffix.as_bytes()).map(drop))
+        };
+        let work = move |view: &mut View| view.with_any_key(|it| it.transaction(&append));
         let (job, job_result) = job::retryable_with_key(
             JobHeader::ANY_KEY,
             token.slot().first(),
@@ -396,20 +397,23 @@ impl Connection {
     async fn scan_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let (mut all, mut range) = (Vec::new(), KeyRange::from_prefix(FILLER.into()));
         let shard_count = self.node().options.layout.shard_count;
+        let order = [KeyOrder::Ascending, KeyOrder::Descending][self.random(2)];
         loop {
             let mut steps = Vec::new();
             for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
                 let range = range.clone();
-                let (job, job_result) =
-                    job::scan_step(move |shards| scan::by_key(shards, first, &range, budget));
+                let (job, job_result) = job::scan_step(move |shards| {
+                    scan::by_key(shards, first, &range, order, budget)
+                });
                 let step = self.call(self.core_of(first), job, job_result).await?;
                 steps.push(step.expect("shards keep the order of keys"));
             }
-            let (keys, next) = scan::merge(steps);
+            let (keys, next) = scan::merge(steps, order);
             all.extend(keys);
             let Some(next) = next else { break };
-            range.first = next;
+            range = range.resume_at(next, order);
         }
+        let all: Vec<_> = order.arrange(all.into_iter()).collect();
         assert!(all.is_sorted(), "a range scan is out of order");
         self.node().report.count("range scans");
         Ok(all)

@@ -71,6 +71,8 @@ impl SharedReads {
         let Some(found) = self.read(token, key, now) else {
             return core.publish(Key { bytes: key, token }, Access::Read);
         };
+        let (is_standalone, durable) =
+            (core.replication.is_none(), core.shards.shard(token).durable());
         if let Some(replication) = &core.replication {
             let view = replication.coordinator().view();
             let is_replica = view.and_then(|it| it.local_replica(token)).is_some();
@@ -80,6 +82,10 @@ impl SharedReads {
             assert!(replication.serves_locally(token), "shared read that the core would not serve");
         }
         let store = core.shards.shard(token).store_mut();
+        // The history checks which of the earlier records a reader may see.
+        if is_standalone && store.appended() > durable {
+            return;
+        }
         // A clock that is set back can revive a value whose absence is cached.
         let stored = store.peek(token, key, if found.is_some() { now } else { WallTime::MAX });
         let is_same = stored.record().is_ok_and(|record| copy(record.as_ref()) == found);

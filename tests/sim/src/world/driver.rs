@@ -13,7 +13,6 @@ use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::resolve;
 use gridkv_core::error::Error;
-use gridkv_core::exec::equivalent;
 use gridkv_core::exec::equivalent::OwnedArgs;
 use gridkv_core::exec::job::{Access, Job};
 use gridkv_core::exec::request::RequestHeader;
@@ -451,11 +450,11 @@ impl Job for SimulatedCall {
     }
 
     fn command(&self) -> Option<OwnedArgs> {
-        matches!(self.call, Call::Delete).then(|| equivalent::delete(&self.key))
+        matches!(self.call, Call::Delete).then(|| vec![b"DEL".to_vec(), self.key.clone()])
     }
 
     fn on_reply(&mut self, reply: Value) -> bool {
-        let found = equivalent::to_bool(reply);
+        let found = if let Value::Integer(count) = reply { Some(count != 0) } else { None };
         self.result = found.map(|existed| Ok(existed.then(Vec::new)));
         found.is_some()
     }

@@ -95,12 +95,8 @@ impl<'a> StreamRead<'a> {
             return Ok(false);
         }
         let ids = self.write_first(stream, ranks, quota, reply)?;
-        for &id in ids.iter().filter(|_| !self.skips_pending) {
-            let consumer = consumer.serial;
-            stream.set_pending(
-                group,
-                Pending { id, consumer, delivered_at: now, delivery_count: 1 },
-            )?;
+        if !self.skips_pending {
+            stream.deliver(group, name, &ids)?;
         }
         stream.advance(&mut group, &ids)?;
         stream.set_group(group_name, group)?;

@@ -1,79 +1,141 @@
 //! The operations on hashes.
 
-use std::collections::BTreeMap;
+use gridkv_cluster::{ValueType, WallTime};
+use gridkv_storage::Record;
 
-use smallvec::smallvec;
-
+use super::{Args, FieldMap, Output, collect, exactly, pairs};
+use crate::account::Quota;
+use crate::coroutine::paced;
 use crate::error::Result;
-use crate::shard::{Role, View};
-use crate::types::hash::large::Selection;
-use crate::types::hash::{Edit, Field, borrow_hash, edit_hash, increment_field};
+use crate::shard::{Key, View};
+use crate::types::hash::large::{POSITION_END, Selection, Summary, position};
+use crate::types::hash::{Edit, Field, Fields, edit_hash, increment_field, read_field, read_hash};
 
-/// The names and values of all fields of a hash.
-pub type FieldMap = BTreeMap<Vec<u8>, Vec<u8>>;
+/// The memory for a result that is computed on the caller's thread. The core has a larger budget.
+const SHARED_BYTES_MAX: usize = 1 << 20;
 
-/// The hash stored under one key. See [`View::hash`].
-///
-/// All methods fail with `Error::WrongType` if the key holds a string, and otherwise with the
-/// errors of [`View::get`] or [`View::set`]. An absent key is treated as an empty hash.
-#[derive(Debug)]
-pub struct ShardHash<'a> {
-    view: &'a mut View,
-    key: &'a [u8],
+/// A read of a hash. Its arguments are names of fields.
+#[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum HashRead {
+    /// `HLEN`
+    Count,
+    /// `HEXISTS`
+    Contains,
+    /// `HGET`
+    Get,
+    /// `HMGET`
+    GetMany,
+    /// `HGETALL`
+    All,
+    /// `HSCAN` with a cursor and a count.
+    Scan(u64, u64),
 }
 
-impl<'a> ShardHash<'a> {
-    /// Returns the value of a field, borrowed from the store.
-    pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>> {
-        let (key, now) = (self.view.checked_key(self.key)?, self.view.now());
-        Ok(borrow_hash(self.view, key, Selection::Names(&[field]))?
-            .get(field, now)
-            .map(|field| field.value))
-    }
-
-    /// Returns the names and values of all fields in name order, borrowed from the store.
-    pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>> {
-        let (key, now) = (self.view.checked_key(self.key)?, self.view.now());
-        Ok(borrow_hash(self.view, key, Selection::All)?
-            .live(now)
-            .map(|field| (field.name, field.value)))
-    }
-
-    /// Sets a field without an expiry. Returns true if the field is new.
-    pub fn set(self, field: &[u8], value: &[u8]) -> Result<bool> {
-        self.set_all([(field, value)]).map(|new_count| new_count > 0)
-    }
-
-    /// Sets several fields atomically. Returns the number of new fields.
-    pub fn set_all<'f>(
-        self,
-        fields: impl IntoIterator<Item = (&'f [u8], &'f [u8])>,
-    ) -> Result<usize> {
-        let key = self.view.checked_key(self.key)?;
-        let set = |(name, value)| Edit::Set(Field { name, value, expires_at: None });
-        edit_hash(self.view, key, &mut fields.into_iter().map(set).collect())
-    }
-
-    /// Removes a field, and the key if that was its last field. Returns true if the field existed.
-    pub fn delete(self, field: &[u8]) -> Result<bool> {
-        let key = self.view.checked_key(self.key)?;
-        let edits = &mut smallvec![Edit::Remove(field)];
-        self.view.with_role(Role::Consumer, |it| edit_hash(it, key, edits)).map(|count| count > 0)
-    }
-
-    /// Adds `delta` to the decimal integer in a field and returns the sum. The field keeps its
-    /// expiry, and an absent field counts as 0. Can also fail with `Error::NotAnInteger` or
-    /// `Error::Overflow`.
-    pub fn increment(self, field: &[u8], delta: i64) -> Result<i64> {
-        let key = self.view.checked_key(self.key)?;
-        increment_field(self.view, key, field, delta)
-    }
+/// A write of a hash.
+#[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum HashWrite {
+    /// `HSET` of one field.
+    Set,
+    /// `HSET` with names and values in turn.
+    SetAll,
+    /// `HSETNX`
+    SetIfAbsent,
+    /// `HDEL` of one field.
+    Delete,
+    /// `HDEL`
+    DeleteAll,
+    /// `HINCRBY`
+    Increment(i64),
 }
 
-impl View {
-    /// Returns an accessor for one operation on the hash under `key`.
+impl HashRead {
+    pub(super) fn run(&self, view: &mut View, key: Key<'_>, args: Args<'_>) -> Result<Output> {
+        let selection = match *self {
+            Self::All => Selection::All,
+            Self::Scan(from, count) => {
+                Selection::Page { from, count: count.try_into().unwrap_or(usize::MAX) }
+            }
+            _ => Selection::Names(args),
+        };
+        let (now, quota) = (view.now(), view.quota());
+        read_hash(view, key, selection, |it, summary| self.compute(it, summary, args, now, quota))?
+    }
+
+    /// See [`Call::read`](super::Call::read).
     #[inline]
-    pub const fn hash<'a>(&'a mut self, key: &'a [u8]) -> ShardHash<'a> {
-        ShardHash { view: self, key }
+    pub(super) fn read(
+        &self,
+        record: Option<&Record<'_>>,
+        args: Args<'_>,
+        clock: fn() -> WallTime,
+    ) -> Option<Output> {
+        let fields = match record {
+            Some(it) => (it.value_type == ValueType::Hash).then(|| Fields::new(it.value))?,
+            None => Fields::default(),
+        };
+        // A command that runs at an earlier time may still extend a field that has just expired.
+        let is_decided = !fields.has_expiries() || !fields.has_expired_field(clock());
+        let quota = Quota::new(SHARED_BYTES_MAX);
+        is_decided.then(|| self.compute(fields, None, args, WallTime::EPOCH, quota).ok())?
+    }
+
+    #[inline]
+    fn compute(
+        &self,
+        fields: Fields<'_>,
+        summary: Option<Summary>,
+        args: Args<'_>,
+        now: WallTime,
+        quota: Quota,
+    ) -> Result<Output> {
+        let get = |name| fields.get(name, now).map(|it| it.value);
+        let all = |from: u64| {
+            let live = paced(fields.live(now)).filter(|it| from == 0 || position(it.name) >= from);
+            live.map(|it| (it.name.to_vec(), it.value.to_vec())).collect::<FieldMap>()
+        };
+        Ok(match *self {
+            Self::Count => {
+                (summary.map_or_else(|| fields.live_count(now), |it| it.live_count) as u64).into()
+            }
+            Self::Contains => get(exactly::<1>(args)?[0]).is_some().into(),
+            Self::Get => get(exactly::<1>(args)?[0]).map(<[u8]>::to_vec).into(),
+            Self::GetMany => collect(quota, |add| {
+                let mut values = paced(args).map(|name| get(name));
+                values.try_for_each(|it| add(it.map_or(0, <[u8]>::len), it.map(<[u8]>::to_vec)))
+            })?
+            .into(),
+            Self::All => all(0).into(),
+            Self::Scan(from, _) => {
+                (all(from), summary.map_or(0, |it| it.page_end % POSITION_END)).into()
+            }
+        })
+    }
+}
+
+impl HashWrite {
+    pub(super) const fn is_producer(&self) -> bool {
+        !matches!(self, Self::Delete | Self::DeleteAll)
+    }
+
+    pub(super) fn run(&self, view: &mut View, key: Key<'_>, args: Args<'_>) -> Result<Output> {
+        let mut edits = match *self {
+            Self::Increment(delta) => {
+                return increment_field(view, key, exactly::<1>(args)?[0], delta).map(Into::into);
+            }
+            Self::SetIfAbsent
+                if read_field(view, key, exactly::<2>(args)?[0], |it| it.is_some())? =>
+            {
+                return Ok(false.into());
+            }
+            Self::Set | Self::SetAll | Self::SetIfAbsent => paced(pairs(args)?)
+                .map(|&[name, value]| Edit::Set(Field { name, value, expires_at: None }))
+                .collect(),
+            Self::Delete | Self::DeleteAll => paced(args).map(|name| Edit::Remove(name)).collect(),
+        };
+        let count = edit_hash(view, key, &mut edits)? as u64;
+        let is_bulk = matches!(self, Self::SetAll | Self::DeleteAll);
+        Ok(if is_bulk { count.into() } else { (count > 0).into() })
     }
 }

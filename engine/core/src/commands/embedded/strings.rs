@@ -1,11 +1,196 @@
 //! The operations on strings, and on keys of any type.
 
-use gridkv_cluster::{Token, Version, WallTime};
+use std::time::Duration;
 
+use gridkv_cluster::{Token, ValueType, Version, WallTime};
+use gridkv_storage::{Durability, Record};
+
+use super::output::VersionParts;
+use super::{Args, Output, exactly};
 use crate::error::{Error, Result};
 use crate::shard::view::task_reads::Usage;
 use crate::shard::{Condition, Expiry, Key, SetOptions, SetOutcome, Versioned, View};
 use crate::types::set_expiry;
+
+/// A read of a string, or of a key of any type.
+#[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum StringRead {
+    /// `GET`
+    Get,
+    /// `GET` with the version.
+    GetVersioned,
+    /// `EXISTS`
+    Exists,
+    /// `PTTL`
+    TimeToLive,
+}
+
+/// A write of a string, or of a key of any type. Its first argument is the value.
+#[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum StringWrite {
+    /// `SET`
+    Set,
+    /// `SET` with options. The durability applies only on this node.
+    SetWith(
+        Test,
+        When,
+        #[cfg_attr(feature = "commands", rkyv(with = rkyv::with::Skip))] Option<Durability>,
+    ),
+    /// `DEL`
+    Delete,
+    /// `DEL` of this version.
+    DeleteVersion(VersionParts),
+    /// `GETDEL`
+    Take,
+    /// `GETEX`
+    GetAndExpire(When),
+    /// `PEXPIRE` or `PERSIST`
+    Expire(When),
+    /// `APPEND`
+    Append,
+    /// `INCRBY`
+    Increment(i64),
+}
+
+/// A [`Condition`] as part of an operation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum Test {
+    /// None.
+    Always,
+    /// Whether the key exists.
+    Exists(bool),
+    /// The value equals the second argument.
+    Equals,
+    /// The value has this version.
+    Version(VersionParts),
+}
+
+/// An [`Expiry`] as part of an operation. Times are in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
+pub enum When {
+    /// No expiry.
+    Never,
+    /// The current expiry.
+    Keep,
+    /// A time to live.
+    After(u64),
+    /// A Unix time.
+    At(u64),
+}
+
+impl From<Expiry> for When {
+    fn from(expiry: Expiry) -> Self {
+        match expiry {
+            Expiry::Never => Self::Never,
+            Expiry::Keep => Self::Keep,
+            Expiry::After(duration) => Self::After((WallTime::EPOCH + duration).as_millis()),
+            Expiry::At(time) => Self::At(time.as_millis()),
+        }
+    }
+}
+
+impl From<When> for Expiry {
+    fn from(when: When) -> Self {
+        match when {
+            When::Never => Self::Never,
+            When::Keep => Self::Keep,
+            When::After(millis) => Self::After(Duration::from_millis(millis)),
+            When::At(millis) => Self::At(WallTime::from_millis(millis)),
+        }
+    }
+}
+
+impl StringRead {
+    pub(super) fn run(&self, view: &mut View, key: Key<'_>) -> Result<Output> {
+        let now = view.now();
+        Ok(match self {
+            Self::Get => view.read(key)?.map(|it| it.value.to_vec()).into(),
+            Self::GetVersioned => view.read(key)?.map(Versioned::from).into(),
+            Self::Exists => view.touch(key)?.into(),
+            Self::TimeToLive => view.peek(key)?.map(|it| time_to_live(&it, || now)).into(),
+        })
+    }
+
+    /// See [`Call::read`](super::Call::read).
+    #[inline]
+    pub(super) fn read(
+        &self,
+        record: Option<&Record<'_>>,
+        clock: fn() -> WallTime,
+    ) -> Option<Output> {
+        let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
+        is_string.then(|| match self {
+            Self::Get => record.map(|it| it.value.to_vec()).into(),
+            Self::GetVersioned => record.copied().map(Versioned::from).into(),
+            Self::Exists => record.is_some().into(),
+            Self::TimeToLive => record.map(|it| time_to_live(it, clock)).into(),
+        })
+    }
+}
+
+fn time_to_live(record: &Record<'_>, clock: impl Fn() -> WallTime) -> Option<Duration> {
+    record.expires_at.map(|at| at.saturating_since(clock()))
+}
+
+impl StringWrite {
+    /// Returns the operation for `options`, and its second argument.
+    #[must_use]
+    pub fn with_options(options: &SetOptions) -> (Self, &[u8]) {
+        let (test, expected) = match &options.condition {
+            Condition::Always => (Test::Always, &[][..]),
+            Condition::Absent => (Test::Exists(false), &[][..]),
+            Condition::Present => (Test::Exists(true), &[][..]),
+            Condition::Equals(value) => (Test::Equals, &value[..]),
+            Condition::Version(version) => (Test::Version((*version).into()), &[][..]),
+        };
+        (Self::SetWith(test, options.expiry.into(), options.durability), expected)
+    }
+
+    pub(super) const fn is_producer(&self) -> bool {
+        matches!(self, Self::Set | Self::SetWith(..) | Self::Append | Self::Increment(_))
+    }
+
+    #[inline]
+    pub(super) fn run(&self, view: &mut View, key: Key<'_>, args: Args<'_>) -> Result<Output> {
+        Ok(match *self {
+            Self::Set => view.write(key, exactly::<1>(args)?[0], None).map(drop)?.into(),
+            Self::SetWith(test, when, durability) => {
+                let [value, expected] = exactly(args)?;
+                let condition = match test {
+                    Test::Always => Condition::Always,
+                    Test::Exists(false) => Condition::Absent,
+                    Test::Exists(true) => Condition::Present,
+                    Test::Equals => Condition::Equals(expected.to_vec()),
+                    Test::Version(version) => Condition::Version(version.into()),
+                };
+                let options = SetOptions { expiry: when.into(), condition, durability };
+                Output::Written(match view.set_with(key.bytes, value, &options)? {
+                    SetOutcome::Written(version) => Some(version.into()),
+                    SetOutcome::ConditionFailed => None,
+                })
+            }
+            Self::Delete => view.remove(key)?.into(),
+            Self::DeleteVersion(version) => {
+                view.compare_and_delete(key.bytes, version.into())?.into()
+            }
+            Self::Take => view.take(key.bytes)?.into(),
+            Self::GetAndExpire(when) => {
+                let value = view.read(key)?.map(|it| it.value.to_vec());
+                if value.is_some() {
+                    view.expire(key.bytes, when.into())?;
+                }
+                value.into()
+            }
+            Self::Expire(when) => view.expire(key.bytes, when.into())?.into(),
+            Self::Append => (view.append_value(key, exactly::<1>(args)?[0])? as u64).into(),
+            Self::Increment(delta) => view.increment_value(key, delta)?.into(),
+        })
+    }
+}
 
 impl View {
     /// Returns the value of `key`, borrowed from the store.
@@ -33,11 +218,9 @@ impl View {
         mut visit: impl FnMut(usize, Option<&[u8]>),
     ) -> Result<()> {
         const BATCH: usize = 32;
-        keys.iter().try_for_each(|key| self.check_tag(key))?;
         // The first batch is checked below, using the tokens that it needs anyway.
-        if keys.iter().skip(BATCH).any(|key| !self.owns(key)) {
-            return Err(Error::WrongShard);
-        }
+        keys.iter().take(BATCH).try_for_each(|key| self.check_tag(key))?;
+        keys.iter().skip(BATCH).try_for_each(|key| self.checked_key(key).map(drop))?;
         if self.is_task() {
             self.read_ahead_keys(keys.iter().map(|key| (*key, Usage::Access)))?;
         }
@@ -47,7 +230,7 @@ impl View {
             for (token, key) in tokens.iter_mut().zip(keys) {
                 *token = self.token_key().token(key);
                 if !self.range().contains(*token) {
-                    return Err(Error::WrongShard);
+                    return Err(self.on_foreign_key());
                 }
             }
             self.prefetch(&tokens[..keys.len()]);

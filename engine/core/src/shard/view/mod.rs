@@ -61,6 +61,16 @@ enum Overlay {
     WriteSet(WriteSet),
 }
 
+/// The keys that the running call may use.
+enum KeyScope {
+    /// Those of the shard.
+    Shard,
+    /// Those with this hash tag.
+    Tag(SmallVec<[u8; 32]>),
+    /// All. A key of another shard ends an inline attempt.
+    Node,
+}
+
 /// The resources of the tasks that run on a shard.
 #[derive(Default)]
 pub(crate) struct TaskPool {
@@ -81,8 +91,7 @@ pub struct View {
     pub(crate) batch: batch::BatchAccess,
     /// The role of the running command.
     pub(crate) role: Role,
-    /// The hash tag that all keys of the current call must have.
-    hash_tag: Option<SmallVec<[u8; 32]>>,
+    key_scope: KeyScope,
     pub(crate) slice: TimeSlice,
     pub(crate) tasks: TaskPool,
     token_key: TokenKey,
@@ -135,7 +144,7 @@ impl View {
             overlay: None,
             batch: batch::BatchAccess::default(),
             role: Role::Producer,
-            hash_tag: None,
+            key_scope: KeyScope::Shard,
             slice: TimeSlice::new(STEP_WORK),
             tasks: TaskPool::default(),
             token_key,
@@ -298,17 +307,28 @@ impl View {
             return work(self);
         }
         self.store().write_durability = durability;
-        let result = work(self);
+        let is_weaker = durability.is_some_and(|it| it != Durability::Commit);
+        let result = if is_weaker { self.with_early_reply(work) } else { work(self) };
         self.store().write_durability = None;
+        result
+    }
+
+    /// Runs `work`, whose caller learns of its writes before they are durable.
+    pub fn with_early_reply<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let mut was_early = false;
+        self.store().shard.with_gate(|gate| was_early = gate.set_early_reply(true));
+        let result = work(self);
+        self.store().shard.with_gate(|gate| _ = gate.set_early_reply(was_early));
         result
     }
 
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
     pub fn reset_after_panic(&mut self) {
-        (self.overlay, self.hash_tag, self.role) = (None, None, Role::Producer);
+        (self.overlay, self.key_scope, self.role) = (None, KeyScope::Shard, Role::Producer);
         self.slice.end();
         let store = self.store();
         (store.write_durability, store.hold) = (None, None);
+        store.shard.with_gate(|gate| _ = gate.set_early_reply(false));
         store.end_blocking_reads();
     }
 
@@ -325,23 +345,47 @@ impl View {
     /// Runs `work` restricted to the hash tag of `key`. Keys with a different hash tag fail,
     /// regardless of which shard owns them.
     pub fn with_hash_tag<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
-        self.hash_tag = Some(self.token_key.hash_tag(key).into());
+        self.with_key_scope(KeyScope::Tag(self.token_key.hash_tag(key).into()), work)
+    }
+
+    /// Runs the `work` of a job that may access any key. If it uses another shard, it is repeated
+    /// as a transaction of the node.
+    pub fn with_any_key<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        self.with_key_scope(KeyScope::Node, work)
+    }
+
+    fn with_key_scope<T>(&mut self, scope: KeyScope, work: impl FnOnce(&mut Self) -> T) -> T {
+        self.key_scope = scope;
         let result = work(self);
-        self.hash_tag = None;
+        self.key_scope = KeyScope::Shard;
         result
+    }
+
+    /// Returns true within [`Self::with_hash_tag`] and [`Self::with_any_key`]. [`Error::Busy`] and
+    /// [`Error::Closed`] then mean that the result of the work will be discarded.
+    #[inline]
+    pub const fn is_repeatable(&self) -> bool {
+        !matches!(self.key_scope, KeyScope::Shard)
     }
 
     #[inline]
     pub(crate) fn check_tag(&self, key: &[u8]) -> Result<()> {
-        let is_allowed =
-            self.hash_tag.as_deref().is_none_or(|tag| tag == self.token_key.hash_tag(key));
-        if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
+        match &self.key_scope {
+            KeyScope::Tag(tag) if **tag != *self.token_key.hash_tag(key) => Err(Error::WrongTag),
+            _ => Ok(()),
+        }
     }
 
     /// Computes the token of a key, after checking that the current call may access it.
-    pub(crate) fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>> {
+    pub(crate) fn checked_key<'k>(&mut self, bytes: &'k [u8]) -> Result<Key<'k>> {
         self.check_tag(bytes)?;
         let key = self.key(bytes);
-        if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }
+        if self.range.contains(key.token) { Ok(key) } else { Err(self.on_foreign_key()) }
+    }
+
+    /// Returns the error for a key of another shard.
+    #[cold]
+    pub(crate) fn on_foreign_key(&mut self) -> Error {
+        if matches!(self.key_scope, KeyScope::Node) { self.suspend() } else { Error::WrongShard }
     }
 }

@@ -109,15 +109,6 @@ pub enum SetOutcome {
     ConditionFailed,
 }
 
-impl SetOutcome {
-    /// Sets the version if the value was written.
-    pub fn stamp(&mut self, version: Version) {
-        if let Self::Written(written) = self {
-            *written = version;
-        }
-    }
-}
-
 /// A value with its version, for a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

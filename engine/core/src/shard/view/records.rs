@@ -210,12 +210,6 @@ impl View {
         store.shard.replica.store_mut().share(key.token, key.bytes)
     }
 
-    /// Keeps a copy for a caller that borrows it.
-    pub(crate) fn lend(&mut self, copy: Vec<u8>) -> &[u8] {
-        self.scratch = copy;
-        &self.scratch
-    }
-
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
     /// the past.
     #[inline]

@@ -117,6 +117,36 @@ pub fn replace_collection<T, E: From<Error>>(
     with_collection(view, key, kind, Mode::Replace, work)
 }
 
+/// The source of a collection that is read without its store.
+struct NoPages;
+
+impl PageSource for NoPages {
+    fn read_page(&mut self, _: &PageKey) -> Result<Option<&[u8]>> {
+        Err(Error::Busy)
+    }
+}
+
+/// Like [`read_collection`], on any thread, for a `root` without pages. `work` must not use the time.
+#[inline]
+pub(crate) fn read_root<T>(
+    root: Option<&[u8]>,
+    kind: Kind,
+    work: impl FnOnce(&mut Collection<'_>) -> Result<T>,
+) -> Result<T> {
+    if root.is_some_and(|it| Kind::of(it) != Some(kind)) {
+        return Err(Error::WrongType);
+    }
+    // The thread may be exiting.
+    let mut buffers = SPARE.try_with(|it| it.borrow_mut().pop()).ok().flatten().unwrap_or_default();
+    let (source, pager, exists) = (&mut NoPages, &mut buffers.pager, root.is_some());
+    pager.open(root)?;
+    let (now, expires_at, value_bytes_max) = (WallTime::EPOCH, None, 0);
+    let result =
+        work(&mut Collection { source, pager, kind, exists, now, expires_at, value_bytes_max });
+    let _ = SPARE.try_with(|it| it.borrow_mut().push(buffers));
+    result
+}
+
 /// Returns the kind of the collection under `key`, or `None` if the key holds none.
 pub fn collection_kind(view: &mut View, key: Key<'_>) -> Result<Option<Kind>> {
     let root = view.peek(key)?.filter(|it| it.value_type == ValueType::Collection);

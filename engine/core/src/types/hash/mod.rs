@@ -96,20 +96,6 @@ pub(crate) fn read_field<T>(
     read_hash(view, key, Selection::Names(&[name]), |fields, _| work(fields.get(name, now)))
 }
 
-/// Like [`read_hash`], for a caller that keeps the fields. Costs a second lookup.
-pub(crate) fn borrow_hash<'a>(
-    view: &'a mut View,
-    key: Key<'_>,
-    selection: Selection<'_>,
-) -> Result<Fields<'a>> {
-    if small_fields(view.read_any(key)?)?.is_some() {
-        return Ok(small_fields(view.peek(key)?)?.unwrap_or_default());
-    }
-    let mut copy = Vec::new();
-    copy_fields(view, key, selection, &mut copy)?;
-    Ok(Fields::new(view.lend(copy)))
-}
-
 /// Appends the selected fields of a large hash to `out`, in the encoding of a small one.
 pub(crate) fn copy_fields(
     view: &mut View,

@@ -110,7 +110,7 @@ impl<'a> Fields<'a> {
         FieldExpiries(self.expiries).first_ms()
     }
 
-    pub(super) fn has_expired_field(&self, now: WallTime) -> bool {
+    pub(crate) fn has_expired_field(&self, now: WallTime) -> bool {
         self.first_expiry_ms() <= now.as_millis()
     }
 

@@ -15,7 +15,7 @@ use gridkv_core::exec::is_keyword;
 use gridkv_core::machine::Core;
 use gridkv_core::resp::failure::Failure;
 use gridkv_core::scan::{SAMPLE_COUNT, STEP_INDEX_SLOTS, by_database};
-use gridkv_core::shard::{Shards, View};
+use gridkv_core::shard::Shards;
 use gridkv_storage::Stats;
 
 use super::reads::{join_all, type_of};
@@ -281,7 +281,8 @@ pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
     if call.client.database == Database::ZERO && !handle.is_replicated() {
         // This finds out which databases a reopened store has. Otherwise all count as used.
         census::recent(handle).await?;
-        let shared = |it: &mut View| it.store().shard.has_databases().then(|| it.range());
+        let shared =
+            |it: &mut crate::Shard| it.view().store().shard.has_databases().then(|| it.range());
         let before = handle.run_on_all(shared).await?;
         handle.transact(call.core, Core::flush_unshared).await?;
         let after = handle.run_on_all(shared).await?;
@@ -295,8 +296,9 @@ pub(crate) async fn flush_database(mut call: TaskCall) -> Result {
     let mut step =
         scan.step().await.map_err(|it| if handle.is_replicated() { it } else { partly(it) })?;
     while let Some(keys) = step {
-        let batch = keys.into_iter().fold(handle.batch(), |batch, key| batch.delete(key));
-        batch.run().await.into_iter().try_for_each(|it| it.map(drop)).map_err(partly)?;
+        let batch = handle.batch();
+        keys.iter().for_each(|key| _ = batch.delete(key));
+        batch.run().await.check().map_err(partly)?;
         step = scan.step().await.map_err(partly)?;
     }
     call.reply_ok();

@@ -1,0 +1,93 @@
+//! Sends typed calls to their cores.
+
+use gridkv_cluster::Token;
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::{Call, Output};
+use gridkv_core::error::Error;
+
+use super::Handle;
+use crate::api::operations::reply::{Reply, Step};
+use crate::api::operations::{AsyncStore, Store};
+use crate::runtime::calls::group::{Group, Levels};
+use crate::runtime::calls::undelivered::reversible_job;
+use crate::runtime::mailbox::Message;
+use crate::runtime::{spin, tasks};
+
+impl Store for Handle {
+    type Reply<'a, T: FromOutput> = Reply<'a, T>;
+
+    #[inline]
+    fn call<T: FromOutput>(&self, call: Call) -> Reply<'_, T> {
+        Reply::new(self, call, Self::start)
+    }
+}
+
+impl AsyncStore for Handle {
+    fn scope(&self) -> (&Handle, Option<&crate::Keyspace>) {
+        (self, None)
+    }
+}
+
+impl Handle {
+    /// Returns the levels of a call for this key.
+    #[inline]
+    pub(crate) fn levels(&self, token: Token) -> Levels {
+        let ordered_at =
+            self.pending.get().filter(|it| it.writes.contains(token)).map(|it| it.level);
+        (self.is_replicated().then_some(self.level), ordered_at)
+    }
+
+    /// Completes a call on this thread, or sends it, without allocating if it need not wait.
+    #[inline]
+    fn start<T: FromOutput>(&self, call: &mut Option<Call>) -> Step<'_, T> {
+        if let Some(output) = call.as_ref().and_then(|it| self.read_call(it)) {
+            return Step::Done(T::from_output(output));
+        }
+        self.send(call.take().expect("a call starts once"))
+    }
+
+    fn send<T: FromOutput>(&self, call: Call) -> Step<'_, T> {
+        let token = self.token_of(call.key());
+        let (core, access) = (self.node().layout.core_of(token), call.access());
+        if call.needs_undo()
+            || call.operation().has_second_key()
+            || tasks::is_in_task()
+            || !self.node().ports[core].has_capacity()
+        {
+            return Step::Boxed(Box::pin(async move { T::from_output(self.on_core(call).await?) }));
+        }
+        if let Err(error) = self.caller.check_usable() {
+            return Step::Done(Err(error));
+        }
+        let (submission, ticket) = Group::open(self.levels(token), None, token, call);
+        self.node().ports[core].post_now(Message::Calls(submission));
+        let ticket = spin::wait_for(self.node().config.idle, ticket);
+        Step::Sent { handle: self, ticket, access, core, convert: T::from_output }
+    }
+
+    /// Runs any call on its core. If the future is dropped, a removal is undone.
+    pub(crate) async fn on_core(&self, call: Call) -> Result<Output, Error> {
+        if call.operation().has_second_key() {
+            self.check_tags(&call)?;
+            self.await_enqueued().await?;
+        }
+        let token = self.token_of(call.key());
+        let (core, access) = (self.node().layout.core_of(token), call.access());
+        let (sender, receiver) = oneshot::async_channel();
+        // The receiver may have been dropped.
+        let job =
+            reversible_job(&self.caller, self.levels(token), call, |it| drop(sender.send(it)));
+        self.caller.post(core, Message::Job(job)).await?;
+        let result = self.caller.wait_for(receiver).await.flatten();
+        let (output, delivery) = result.map_err(|error| self.refine(error, access, core))?;
+        delivery.map_or(Ok(()), |it| it.accept()).map(|()| output)
+    }
+
+    /// Checks that a cluster can change all keys of a call atomically.
+    pub(crate) fn check_tags(&self, call: &Call) -> Result<(), Error> {
+        let token_key = self.node().token_keys.current();
+        let has_one_tag =
+            || call.keys().all(|it| token_key.hash_tag(it) == token_key.hash_tag(call.key()));
+        if !self.is_replicated() || has_one_tag() { Ok(()) } else { Err(Error::WrongTag) }
+    }
+}

@@ -1,0 +1,261 @@
+//! The keys of a store, as a closure on a core sees them.
+
+use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use gridkv_cluster::{ShardRange, Version, WallTime};
+use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::{Call, Current, Update};
+use gridkv_core::error::Error;
+use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Versioned, View};
+use gridkv_storage::Stats;
+use ref_cast::{RefCastCustom, ref_cast_custom};
+
+use super::Store;
+use crate::runtime::closure::abandon_on;
+
+/// The keys that a closure on a core can use: those of one shard, or all that a
+/// [transaction](crate::Handle::transaction) may span. It has the operations of a
+/// [`Handle`](crate::Handle), which return at once. Not `Send`: it stays on its core.
+///
+/// # Errors
+///
+/// Those of the same method of a `Handle`, and [`Error::WrongShard`] or [`Error::WrongTag`] for a key
+/// that is out of reach. Outside a transaction, a write can also fail with [`Error::Busy`]. After an
+/// error, the key is unchanged.
+#[derive(Debug, RefCastCustom)]
+#[repr(transparent)]
+pub struct Shard(View);
+
+/// The [`Store`] of the collections of a [`Shard`].
+#[derive(Debug)]
+pub struct InShard<'s>(pub(super) RefCell<&'s mut Shard>);
+
+impl Store for InShard<'_> {
+    type Reply<'a, T: FromOutput>
+        = Result<T, Error>
+    where
+        Self: 'a;
+
+    fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
+        self.0.borrow_mut().run(|view| call.run(view)).and_then(T::from_output)
+    }
+}
+
+/// Why the closure of a nested transaction has not succeeded.
+enum Exit<E> {
+    Failed(E),
+    Unwinding(Box<dyn std::any::Any + Send>),
+    Store(Error),
+}
+
+impl<E> From<Error> for Exit<E> {
+    fn from(error: Error) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl Shard {
+    #[ref_cast_custom]
+    pub(crate) fn of(view: &mut View) -> &mut Self;
+
+    /// For the server and the tests of the engine.
+    #[doc(hidden)]
+    pub const fn view(&mut self) -> &mut View {
+        &mut self.0
+    }
+
+    /// Runs an operation, and keeps the errors that only end an attempt from the application.
+    #[inline]
+    fn run<'s, T>(
+        &'s mut self,
+        work: impl FnOnce(&'s mut View) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let is_repeatable = self.0.is_repeatable();
+        work(&mut self.0).inspect_err(|error| {
+            if is_repeatable {
+                abandon_on(error);
+            }
+        })
+    }
+
+    /// Returns the range of tokens that the shard owns.
+    #[must_use]
+    pub fn range(&self) -> ShardRange {
+        self.0.range()
+    }
+
+    /// Returns true if the shard owns `key`.
+    #[must_use]
+    pub fn owns(&self, key: impl AsRef<[u8]>) -> bool {
+        self.0.owns(key.as_ref())
+    }
+
+    /// Returns the time against which expiry is evaluated: the wall clock at the core's last event
+    /// loop iteration or the last [`Shard::refresh_time`].
+    #[must_use]
+    pub fn now(&self) -> WallTime {
+        self.0.now()
+    }
+
+    /// Rereads the wall clock. A closure that uses a shard for milliseconds should call this so
+    /// that values expire on time.
+    pub fn refresh_time(&mut self) {
+        self.0.refresh_time();
+    }
+
+    /// Returns the statistics of the shard's store.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.0.stats()
+    }
+
+    /// Runs `work` and applies all its writes atomically, or none if it fails. After a crash, either
+    /// all or none are present. `work` sees its own writes. A nested transaction becomes part of the
+    /// outer one. The writes have the node's durability, regardless of [`SetOptions::durability`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of `work`. Its writes can fail with those of [`Shard::set`],
+    /// [`Error::RequestMemory`] and [`Error::TransactionTooLarge`].
+    pub fn transaction<T, E: From<Error>>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        // The savepoint must end before the unwinding continues.
+        let result = self.0.transaction(|view| {
+            let result = catch_unwind(AssertUnwindSafe(|| work(Self::of(view))));
+            result.map_err(Exit::Unwinding)?.map_err(Exit::Failed)
+        });
+        result.map_err(|exit| match exit {
+            Exit::Failed(error) => error,
+            Exit::Unwinding(payload) => resume_unwind(payload),
+            Exit::Store(error) => error.into(),
+        })
+    }
+
+    /// Calls `visit` with the index and value of each of `keys`, in order. This is faster than
+    /// separate calls of [`Shard::get`], because the records are fetched together. A collection is
+    /// reported as absent.
+    pub fn get_many(
+        &mut self,
+        keys: &[&[u8]],
+        visit: impl FnMut(usize, Option<&[u8]>),
+    ) -> Result<(), Error> {
+        self.run(|view| view.get_many(keys, visit))
+    }
+
+    /// Returns the value of `key`, borrowed from the store.
+    #[inline]
+    pub fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
+        self.run(|view| view.get(key.as_ref()))
+    }
+
+    /// Like [`Shard::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to numeric
+    /// slices require. In-memory values of 512 bytes or more are not copied.
+    #[inline]
+    pub fn get_aligned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<&[u8]>, Error> {
+        self.run(|view| view.get_aligned(key.as_ref()))
+    }
+
+    /// Returns the value of `key` with its version.
+    #[inline]
+    pub fn get_versioned(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
+        self.run(|view| view.get_versioned(key.as_ref()))
+    }
+
+    /// Returns true if `key` exists.
+    #[inline]
+    pub fn exists(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.run(|view| view.exists(key.as_ref()))
+    }
+
+    /// Returns the expiry of `key`: `None` if the key is absent, and `Some(None)` if it never expires.
+    #[inline]
+    pub fn expires_at(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Option<WallTime>>, Error> {
+        self.run(|view| view.expires_at(key.as_ref()))
+    }
+
+    /// Sets `key` to a value that does not expire.
+    #[inline]
+    pub fn set(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.run(|view| view.set(key.as_ref(), value.as_ref()))
+    }
+
+    /// Sets `key` to a value if the condition in `options` holds.
+    #[inline]
+    pub fn set_with(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        options: &SetOptions,
+    ) -> Result<SetOutcome, Error> {
+        self.run(|view| view.set_with(key.as_ref(), value.as_ref(), options))
+    }
+
+    /// Deletes `key`, of any type. Returns true if it existed.
+    #[inline]
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
+        self.run(|view| view.delete(key.as_ref()))
+    }
+
+    /// Deletes `key` if its value still has `version`. Returns true if it was deleted.
+    #[inline]
+    pub fn compare_and_delete(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        version: Version,
+    ) -> Result<bool, Error> {
+        self.run(|view| view.compare_and_delete(key.as_ref(), version))
+    }
+
+    /// Deletes `key` and returns its value.
+    #[inline]
+    pub fn take(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        self.run(|view| view.take(key.as_ref()))
+    }
+
+    /// Sets or removes the expiry of `key`, of any type. Returns true if the key exists.
+    #[inline]
+    pub fn expire(&mut self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
+        self.run(|view| view.expire(key.as_ref(), expiry))
+    }
+
+    /// Appends to the value of `key`, keeping its expiry. Returns the new length in bytes.
+    #[inline]
+    pub fn append(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        suffix: impl AsRef<[u8]>,
+    ) -> Result<usize, Error> {
+        self.run(|view| view.append(key.as_ref(), suffix.as_ref()))
+    }
+
+    /// Adds `delta` to the decimal integer at `key` and returns the sum. A missing key counts as 0.
+    #[inline]
+    pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
+        self.run(|view| view.increment(key.as_ref(), delta))
+    }
+
+    /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None` deletes
+    /// the key. Returns the second value that `change` returned.
+    #[inline]
+    pub fn update<T>(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        change: impl FnOnce(Option<&[u8]>) -> (Option<Vec<u8>>, T),
+    ) -> Result<T, Error> {
+        self.run(|view| view.update(key.as_ref(), change))
+    }
+
+    /// Like [`Shard::update`], but `change` also receives the current time and chooses the expiry. An
+    /// unchanged record is not written.
+    #[inline]
+    pub fn update_with<T>(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        change: impl FnOnce(Current<'_>) -> (Update, T),
+    ) -> Result<T, Error> {
+        self.run(|view| view.update_with(key.as_ref(), change))
+    }
+}

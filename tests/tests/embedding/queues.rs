@@ -1,0 +1,175 @@
+//! Work queues.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use futures_lite::future::block_on;
+use gridkv::{Engine, Error};
+use gridkv_tests::checks::check_queue;
+use gridkv_tests::cluster::free_address;
+use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::process::KillOnDrop;
+use gridkv_tests::{DEADLINE, wait_for};
+
+#[test]
+fn queue_works_on_every_shape() {
+    for shape in SHAPES {
+        let directory = tempfile::tempdir().unwrap();
+        let node = Node::open(builder(shape).storage("file").data(directory.path()));
+        node.blocking().wait(check_queue(&node.handle(), &node.handle())).unwrap();
+    }
+}
+
+#[test]
+fn redis_clients_can_push_and_inspect() {
+    let node = Node::on_two_cores();
+    let (mut client, store) = (node.connect(), node.blocking().with_timeout(DEADLINE));
+    let id = client.cmd_text("XADD {mail} * payload hello");
+    let job = store.queue("mail").claim().unwrap();
+    assert_eq!((job.id().to_string(), job.payload()), (id.clone(), &b"hello"[..]));
+    assert_eq!(client.cmd_text("ZRANGE {mail}:schedule 0 -1"), format!("{id}:1"));
+    // A job that a client has deleted is not delivered again.
+    client.cmd(&format!("XDEL {{mail}} {id}"));
+    assert_eq!(store.wait(job.retry_after(Duration::ZERO)), Ok(true));
+    assert!(store.queue("mail").try_claim().unwrap().is_none());
+    assert_eq!(client.cmd_text("EXISTS {mail}:schedule"), "0");
+
+    let queue = node.handle().keyspace("space").unwrap().queue("mail");
+    store.wait(queue.push("other")).unwrap();
+    assert_eq!(store.wait(queue.claim()).unwrap().payload(), b"other");
+}
+
+#[test]
+fn failing_job_does_not_starve_the_others() {
+    let node = Node::on_one_core();
+    let queue = node.blocking().with_timeout(DEADLINE).queue("jobs");
+    ["bad", "good"].iter().for_each(|job| _ = queue.push(job).unwrap());
+    let payloads = [(); 3].map(|()| queue.claim().unwrap().payload().to_vec());
+    assert_eq!(payloads[..2], [b"bad".to_vec(), b"good".to_vec()]);
+}
+
+struct Counter(AtomicUsize);
+
+impl Wake for Counter {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn job_wakes_one_of_many_workers() {
+    let node = Node::on_one_core();
+    let (store, counter) = (node.blocking(), Arc::new(Counter(AtomicUsize::new(0))));
+    let (queues, waker) = (
+        Vec::from_iter((0..100).map(|_| node.handle().queue("jobs"))),
+        Waker::from(counter.clone()),
+    );
+    let mut claims = Vec::from_iter(queues.iter().map(|it| Box::pin(it.claim())));
+    assert!(
+        claims.iter_mut().all(|it| it.as_mut().poll(&mut Context::from_waker(&waker)).is_pending())
+    );
+    store.queue("jobs").push("a").unwrap();
+    wait_for("a worker is woken", || counter.0.load(Ordering::SeqCst) > 0);
+    (0..10).for_each(|_| store.sync().unwrap());
+    assert_eq!(counter.0.load(Ordering::SeqCst), 1);
+    // The job passes on from workers that are cancelled.
+    let last = claims.pop().unwrap();
+    drop(claims);
+    assert_eq!(store.with_timeout(DEADLINE).wait(last).unwrap().deliveries(), 1);
+}
+
+#[test]
+fn shutdown_releases_jobs_and_wakes_workers() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Engine::builder().cores(1).data(directory.path()).open().unwrap();
+    let engine = open();
+    let queue = engine.handle().queue("jobs").with_timeout(Duration::MAX);
+    block_on(queue.push("a")).unwrap();
+    let job = block_on(queue.claim()).unwrap();
+    let worker = std::thread::spawn(move || block_on(queue.claim()).map(drop));
+    engine.shutdown().unwrap();
+    assert_eq!(
+        (worker.join().unwrap(), block_on(job.ack())),
+        (Err(Error::Closed), Err(Error::Closed))
+    );
+    let job = open().handle().blocking().queue("jobs").try_claim().unwrap().unwrap();
+    assert_eq!(job.deliveries(), 2);
+}
+
+/// Starts a `queue_node`, and sends the lines that it prints with `index`.
+fn start(args: &[String], index: usize, lines: Sender<(usize, String)>) -> KillOnDrop {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_queue_node"));
+    let mut child = command.args(args).stdout(Stdio::piped()).spawn().expect("the binary exists");
+    let output = BufReader::new(child.stdout.take().expect("it is piped"));
+    std::thread::spawn(move || {
+        output.lines().map_while(Result::ok).try_for_each(|it| lines.send((index, it)))
+    });
+    KillOnDrop(child)
+}
+
+/// Kills a random node whenever the latest one has pushed some jobs. `KILLS` sets how often.
+#[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
+fn check_kills(node_count: usize) {
+    let kill_count = std::env::var("KILLS").map_or(3, |it| it.parse().unwrap());
+    let (root, (sender, lines)) = (tempfile::tempdir().unwrap(), channel());
+    let addresses = Vec::from_iter((0..node_count).map(|_| free_address().to_string()));
+    let start = |index: usize, round: String| {
+        let data = root.path().join(index.to_string()).display().to_string();
+        let cluster = [addresses[index].clone(), addresses[0].clone()];
+        start(
+            &[&[data, round][..], &cluster[..if node_count > 1 { 2 } else { 0 }]].concat(),
+            index,
+            sender.clone(),
+        )
+    };
+    let mut pushed = Vec::new();
+    let mut await_pushes = |node: usize, count: usize| {
+        let own = std::iter::from_fn(|| {
+            Some(lines.recv_timeout(3 * DEADLINE).expect("the queue makes progress"))
+        })
+        .inspect(|(_, line)| pushed.extend(line.strip_prefix("pushed ").map(str::to_owned)))
+        .inspect(|(_, line)| assert!(line.starts_with("pushed "), "{line}"));
+        own.filter(|it| it.0 == node).take(count).count()
+    };
+    let mut nodes = Vec::from_iter((0..node_count).map(|it| Some(start(it, format!("first{it}")))));
+    (0..node_count).for_each(|node| _ = await_pushes(node, 1));
+    for round in 0..kill_count {
+        let victim = fastrand::usize(..node_count);
+        nodes[victim] = None;
+        nodes[victim] = Some(start(victim, format!("round{round}")));
+        await_pushes(victim, fastrand::usize(20..60));
+    }
+    nodes.clear();
+    let _nodes = Vec::from_iter((0..node_count).map(|it| start(it, "drain".into())));
+    let mut done = std::collections::BTreeSet::new();
+    loop {
+        match lines.recv_timeout(3 * DEADLINE).expect("the queue is drained") {
+            (0, line) if line == "drained" => break,
+            (_, line) => match line.split_once(' ').unwrap_or((&line, "")) {
+                ("pushed", job) => pushed.push(job.to_owned()),
+                ("done", job) => _ = done.insert(job.to_owned()),
+                (other, _) => assert_eq!(other, "drained", "{line}"),
+            },
+        }
+    }
+    let lost = Vec::from_iter(pushed.iter().filter(|it| !done.contains(*it)));
+    assert!(lost.is_empty() && pushed.len() > kill_count, "lost {lost:?} of {}", pushed.len());
+    gridkv_tests::process::print_line(&format!("{} jobs, {kill_count} kills", pushed.len()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn kills_lose_no_job() {
+    check_kills(1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn kills_of_replicas_lose_no_job() {
+    check_kills(3);
+}
