@@ -47,7 +47,7 @@ impl Handle {
 impl Store for Blocking {
     type Reply<'a, T: FromOutput> = Result<T, Error>;
 
-    #[inline]
+    #[inline(always)]
     fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
         let is_read = call.operation().effect() == Effect::Read;
         // Creating and polling a future would be a noticeable part of a shared read.

@@ -173,8 +173,15 @@ impl Handle {
     /// Like [`Handle::read_shared`], for a call of any kind.
     #[inline]
     pub(crate) fn read_call(&self, call: &Call) -> Option<Output> {
-        (call.access() == Access::Read && !call.operation().has_second_key())
-            .then(|| self.read_record(call.key(), |record| call.read(record, wall_time)))?
+        if call.access() != Access::Read || call.operation().has_second_key() {
+            return None;
+        }
+        // Returning the output through each level of the lookup would copy it several times.
+        let output = Cell::new(None);
+        self.read_record(call.key(), |record| {
+            call.read(record, wall_time).map(|it| output.set(Some(it)))
+        })?;
+        output.into_inner()
     }
 
     #[inline(always)]

@@ -58,7 +58,7 @@ macro_rules! collection {
                 Self { store, key: super::KeyBytes::from_slice(key) }
             }
 
-            #[inline]
+            #[inline(always)]
             fn call(&self, operation: impl Into<gridkv_core::commands::embedded::Operation>) -> gridkv_core::commands::embedded::Call {
                 gridkv_core::commands::embedded::Call::new(operation, &self.key)
             }

@@ -147,7 +147,7 @@ pub struct Call {
 
 impl Call {
     /// Creates a call without arguments.
-    #[inline]
+    #[inline(always)]
     pub fn new(operation: impl Into<Operation>, key: &[u8]) -> Self {
         let mut call = Self { operation: operation.into(), bytes: SmallVec::new() };
         call.push(key);
@@ -160,12 +160,12 @@ impl Call {
         if self.bytes.len() + LENGTH_BYTES + arg.len() > 2 * self.bytes.capacity() {
             self.bytes.reserve_exact(LENGTH_BYTES + arg.len());
         }
-        self.bytes.extend_from_slice(&arg.len().to_ne_bytes());
+        self.bytes.extend(arg.len().to_ne_bytes());
         self.bytes.extend_from_slice(arg);
     }
 
     /// Appends arguments.
-    #[inline]
+    #[inline(always)]
     #[must_use]
     pub fn with(mut self, args: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
         args.into_iter().for_each(|arg| self.push(arg.as_ref()));
@@ -198,7 +198,7 @@ impl Call {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn args(&self) -> SmallVec<[&[u8]; 4]> {
         self.strings().skip(1).collect()
     }
