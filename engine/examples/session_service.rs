@@ -38,7 +38,7 @@ fn save(shard: &mut Shard, session: &str, user: &str) -> Result<(), Error> {
     let (now, index) = (shard.now(), format!("sessions:{user}"));
     let expires_at = now + SESSION_TTL;
     let options = SetOptions::default().with_expiry(Expiry::At(expires_at));
-    shard.set_with(format!("session:{session}"), user, &options)?;
+    shard.set_with(format!("session:{session}"), user, options)?;
     shard.sorted_set(&index).remove_by_score(..=now.as_millis() as f64)?;
     shard.sorted_set(&index).insert(session, expires_at.as_millis() as f64)?;
     shard.expire(&index, Expiry::At(expires_at)).map(drop)

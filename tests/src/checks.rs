@@ -210,7 +210,7 @@ pub async fn check_queue(producer: &Handle, worker: &Handle) -> Result<(), Error
     assert_eq!((slow.deliveries(), job.deliveries(), slow.extend(HOUR).await?), (3, 4, false));
     assert_eq!((slow.ack().await?, job.ack().await?), (true, false));
 
-    // More jobs than one attempt examines.
+    // More jobs than one step examines.
     for _ in 0..70 {
         queue.push_after(HOUR, "late").await?;
     }

@@ -25,6 +25,7 @@ macro_rules! check_operations {
         check!(increment("{t}n", 2), 2);
         check!(append("{t}n", "0"), 2);
         check!(expire("{t}n", gridkv::Expiry::Never), true);
+        check!(get_and_expire("{t}n", gridkv::Expiry::Never), Some(b"20".to_vec()));
         check!(take("{t}n"), Some(b"20".to_vec()));
 
         check!(hash("{t}h").set_all([("a", "1"), ("b", "2"), ("c", "3")]), 3);

@@ -283,7 +283,7 @@ fn write(
 ) -> Result<(), Error> {
     match request.time_to_live {
         None => shard.set(key, value),
-        Some(ttl) => shard.set_with(key, value, &ttl_options(ttl)).map(|_| ()),
+        Some(ttl) => shard.set_with(key, value, ttl_options(ttl)).map(|_| ()),
     }
 }
 

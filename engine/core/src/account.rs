@@ -199,6 +199,7 @@ pub struct LongScripts(Mutex<Vec<Weak<AtomicBool>>>);
 
 impl LongScripts {
     /// Adds a script until the result is dropped. The result is set if the script must stop.
+    #[cfg(feature = "scripts")]
     pub(crate) fn register(&self) -> Arc<AtomicBool> {
         let (is_killed, mut scripts) = (Arc::default(), self.scripts());
         scripts.retain(|it| it.strong_count() > 0);

@@ -356,6 +356,11 @@ impl Keyspace {
         &self.name
     }
 
+    /// Returns the key that changes when the prefix of the keyspace does, unless that is fixed.
+    pub(super) fn catalog_key(&self) -> Option<&'static [u8]> {
+        self.database.is_none().then_some(CATALOG_KEY.as_bytes())
+    }
+
     /// Returns the prefix of this keyspace's keys in the store, for use with [`Handle::typed`],
     /// batches and transactions. It is valid until the keyspace is dropped. Creates the keyspace if
     /// necessary.
@@ -405,7 +410,7 @@ impl Keyspace {
 
     /// Returns the same call on the keys of this keyspace. Only a call that may create a key creates
     /// the keyspace.
-    async fn resolve(&self, call: &Call) -> Result<Call, Error> {
+    pub(super) async fn resolve(&self, call: &Call) -> Result<Call, Error> {
         let prefix = match call.operation().effect() {
             Effect::Read => self.existing_prefix(self.handle.level()).await?,
             Effect::Consume => self.existing_prefix(Level::Linearizable).await?,

@@ -8,13 +8,15 @@ use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use futures_lite::future::block_on;
-use gridkv::{Engine, Error};
+use futures_lite::future::{block_on, poll_once, try_zip};
+use gridkv::{End, Engine, EntryId, Error, Eviction, Job};
 use gridkv_tests::checks::check_queue;
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::process::KillOnDrop;
 use gridkv_tests::{DEADLINE, wait_for};
+
+const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn queue_works_on_every_shape() {
@@ -29,19 +31,106 @@ fn queue_works_on_every_shape() {
 fn redis_clients_can_push_and_inspect() {
     let node = Node::on_two_cores();
     let (mut client, store) = (node.connect(), node.blocking().with_timeout(DEADLINE));
-    let id = client.cmd_text("XADD {mail} * payload hello");
+    let id = client.cmd_text("XADD {mail} * trace 7 payload hello");
     let job = store.queue("mail").claim().unwrap();
     assert_eq!((job.id().to_string(), job.payload()), (id.clone(), &b"hello"[..]));
     assert_eq!(client.cmd_text("ZRANGE {mail}:schedule 0 -1"), format!("{id}:1"));
     // A job that a client has deleted is not delivered again.
     client.cmd(&format!("XDEL {{mail}} {id}"));
-    assert_eq!(store.wait(job.retry_after(Duration::ZERO)), Ok(true));
+    assert_eq!(store.wait(job.retry_after(Duration::ZERO)), Ok(false));
     assert!(store.queue("mail").try_claim().unwrap().is_none());
     assert_eq!(client.cmd_text("EXISTS {mail}:schedule"), "0");
 
     let queue = node.handle().keyspace("space").unwrap().queue("mail");
     store.wait(queue.push("other")).unwrap();
     assert_eq!(store.wait(queue.claim()).unwrap().payload(), b"other");
+}
+
+#[test]
+fn receipt_is_valid_only_in_its_queue() {
+    let node = Node::on_one_core();
+    let store = node.blocking();
+    let push = |shard: &mut gridkv::Shard| {
+        Ok::<_, Error>([shard.queue("").push("a")?, shard.queue("}").push("b")?])
+    };
+    let [first, second] = store.transaction("", push).unwrap();
+    let job = store.queue("").claim().unwrap();
+    assert_eq!([first, second], [job.id(); 2]);
+    assert!(matches!(store.queue("}").ack(job.receipt()), Err(Error::InvalidArgument(_))));
+    assert_eq!(store.queue("}").claim().unwrap().payload(), b"b");
+}
+
+#[test]
+fn delayed_jobs_do_not_block_ready_ones() {
+    let engine = Engine::builder().storage("memory").max_memory(1 << 20, Eviction::Refuse);
+    let engine = engine.open().unwrap();
+    let queue = engine.handle().blocking().queue("jobs");
+    let mut count = 0;
+    while queue.push_after(HOUR, "late").is_ok() {
+        count += 1;
+        if count == 3_000 {
+            queue.push("ready").unwrap();
+        }
+    }
+    assert_eq!(queue.counts().map(|it| (it.total, it.scheduled)), Ok((count + 1, count)));
+    let job = queue.try_claim().unwrap().unwrap();
+    assert_eq!(job.payload(), b"ready");
+    assert!(queue.try_claim().unwrap().is_none());
+}
+
+#[test]
+fn delay_is_independent_of_the_id() {
+    let node = Node::on_one_core();
+    let (mut client, queue) = (node.connect(), node.blocking().with_timeout(DEADLINE).queue("q"));
+    client.cmd("XADD {q} 9000000000000-0 payload first");
+    queue.push_after(Duration::from_millis(1), "second").unwrap();
+    client.cmd("XADD {q} * payload third due 1");
+    let jobs = [(); 3].map(|()| queue.claim().unwrap());
+    let mut payloads = jobs.each_ref().map(Job::payload);
+    payloads[1..].sort_unstable();
+    assert_eq!(payloads, [&b"first"[..], b"second", b"third"]);
+    assert!(queue.try_claim().unwrap().is_none());
+}
+
+#[test]
+fn jobs_outlast_their_schedule() {
+    let node = Node::on_one_core();
+    let (store, queue) = (node.blocking(), node.blocking().queue("q").with_timeout(HOUR));
+    queue.push_after(HOUR, "late").and_then(|_| queue.push("a")).unwrap();
+    let mut jobs = vec![queue.claim().unwrap()];
+    for is_pushed_first in [false, true] {
+        assert_eq!(store.delete("{q}:schedule"), Ok(true));
+        if is_pushed_first {
+            queue.push_after(HOUR, "later").unwrap();
+        }
+        jobs.extend(queue.try_claim().unwrap());
+        assert!(queue.try_claim().unwrap().is_none());
+    }
+    assert_eq!(Vec::from_iter(jobs.iter().map(Job::payload)), [b"a"; 3]);
+    assert_eq!(queue.counts().map(|it| (it.total, it.scheduled)), Ok((3, 3)));
+}
+
+#[test]
+fn waiters_follow_a_dropped_keyspace() {
+    let node = Node::on_two_cores();
+    let (store, space) =
+        (node.blocking().with_timeout(DEADLINE), node.handle().keyspace("space").unwrap());
+    let (queue, list, stream) = (space.queue("q"), space.list("l"), space.stream("s"));
+    let receiver = list.receiver(End::Front);
+    store.wait(space.set("key", "")).unwrap();
+    let mut waiters = Box::pin(try_zip(
+        try_zip(queue.claim(), receiver.recv()),
+        stream.wait(EntryId::default(), 1),
+    ));
+    for _ in 0..20 {
+        assert!(block_on(poll_once(&mut waiters)).is_none());
+        store.sync().unwrap();
+    }
+    assert_eq!(store.wait(node.handle().drop_keyspace("space")), Ok(true));
+    store.wait(queue.push("a")).and_then(|_| store.wait(list.push(End::Back, "b"))).unwrap();
+    store.wait(stream.add([("name", "c")])).unwrap();
+    let ((job, element), entries) = store.wait(waiters).unwrap();
+    assert_eq!((job.payload(), &element[..], entries.len()), (&b"a"[..], &b"b"[..], 1));
 }
 
 #[test]

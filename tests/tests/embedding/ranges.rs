@@ -52,9 +52,12 @@ fn range_has_the_same_keys_on_every_storage() {
         assert!(found.into_iter().eq((2_000..=7_000).map(key)), "{storage}");
         let found = in_order(store.keys().unwrap().prefix("key:012").map(Result::unwrap).collect());
         assert!(found.into_iter().eq((1_200..1_300).map(key)), "{storage}");
-        let found = store.keys().unwrap().range(key(100)..key(1_900)).rev().map(Result::unwrap);
-        let found = in_order(Vec::from_iter(found).into_iter().rev().collect());
-        assert!(found.into_iter().eq((100..1_900).map(key)), "{storage}");
+        let found = Vec::from_iter(store.keys().unwrap().range(key(100)..key(1_900)).rev());
+        if is_ordered {
+            assert!(found.into_iter().eq((100..1_900).rev().map(key).map(Ok)), "{storage}");
+        } else {
+            assert!(matches!(found[..], [Err(gridkv::Error::InvalidArgument(_))]), "{storage}");
+        }
         assert_eq!(store.keys().unwrap().range("o"..).count(), 1);
         assert_eq!(store.keys().unwrap().range("z".."a").count(), 0);
         store.clear().unwrap();

@@ -16,8 +16,9 @@ macro_rules! cancel_safety {
          the write to take effect, as a whole and at a later time. Its result is lost."
     };
     (undo) => {
-        "\n# Cancel safety\n\nCancel safe: if the future is dropped, what it has removed is put back by \
-         a write in the background."
+        "\n# Cancel safety\n\nCancel safe in that nothing is lost: if the future is dropped, a write in the \
+         background puts back what it has removed. That write can follow later calls, so it may change the \
+         order of elements, or create the key again without its expiry."
     };
     (once) => {
         "\n# Cancel safety\n\nCancel safe if the call is repeated: it takes effect once, and the repetition \
@@ -171,12 +172,12 @@ accessors!(Enqueued<'_, Blocking>, [&self], Self, *self);
 accessors!(Batch, [&self], &Self, self);
 accessors!(Shard, [&mut self], InShard<'_>, InShard(RefCell::new(self)));
 
-/// Returns the same call on the keys of a keyspace, if there is one. That is created if necessary.
-async fn resolve(keyspace: Option<&Keyspace>, call: Call) -> Result<Call, Error> {
-    Ok(match keyspace {
-        Some(keyspace) => call.with_prefix(&keyspace.prefix().await?),
-        None => call,
-    })
+/// Returns the same call on the keys of a keyspace, if there is one.
+async fn resolve(keyspace: Option<&Keyspace>, call: &Call) -> Result<Call, Error> {
+    match keyspace {
+        Some(keyspace) => keyspace.resolve(call).await,
+        None => Ok(call.clone()),
+    }
 }
 
 /// Converts a range of indexes or ranks.

@@ -46,8 +46,8 @@ const SCHEDULE_SUFFIX: &[u8] = b":schedule";
 /// The jobs are the entries of the stream `{NAME}`, so a Redis client can list them with `XRANGE` and
 /// push one with `XADD {NAME} * payload BYTES`. The sorted set `{NAME}:schedule` has the claimed and
 /// the delayed ones. A name that has a hash tag gets no further braces, so in a cluster, a transaction
-/// on `{user}` can push to `{user}:mail`. An eviction policy may remove both keys. Each call takes
-/// O(log n).
+/// on `{user}` can push to `{user}:mail`. If the schedule is evicted or deleted, its jobs are
+/// delivered again; if the stream is, they are lost. Each call takes amortized O(log n).
 ///
 /// # Errors
 ///
@@ -64,7 +64,12 @@ pub struct Queue<S = Handle> {
 impl<S> Queue<S> {
     pub(super) fn new(store: S, name: &[u8]) -> Self {
         let is_tagged = hash_tag(name).len() < name.len();
-        let parts: [&[u8]; 3] = if is_tagged { [b"", name, b""] } else { [b"{", name, b"}"] };
+        let parts: [&[u8]; 3] = match name {
+            _ if is_tagged => [b"", name, b""],
+            // An empty pair of braces is not a tag.
+            [] | [b'}', ..] => [b"{{", name, b"}"],
+            _ => [b"{", name, b"}"],
+        };
         let jobs: KeyBytes = parts.into_iter().flatten().copied().collect();
         let schedule = jobs.iter().chain(SCHEDULE_SUFFIX).copied().collect();
         let membership = Membership::default();
@@ -87,19 +92,19 @@ impl<S: Store> Queue<S> {
     /// Adds a job. Returns its ID.
     #[doc = cancel_safety!(write)]
     pub fn push(&self, payload: impl AsRef<[u8]>) -> S::Reply<'_, EntryId> {
-        self.push_after(Duration::ZERO, payload)
+        self.store.call(Call::new(QueueOperation::Push, &self.jobs).with([payload]))
     }
 
     /// Adds a job that becomes available after `delay`, in whole milliseconds. Returns its ID.
     #[doc = cancel_safety!(write)]
     pub fn push_after(&self, delay: Duration, payload: impl AsRef<[u8]>) -> S::Reply<'_, EntryId> {
-        self.store.call(Call::new(QueueOperation::Push(delay), &self.jobs).with([payload]))
+        self.store.call(self.call(QueueOperation::PushAfter(delay)).with([payload]))
     }
 
     /// Removes the job of a [receipt](Job::receipt). Returns false if it was already removed.
     ///
     /// In a transaction, this makes the other writes take effect exactly once for the job, provided
-    /// that they are made only if it returns true.
+    /// that they are made only if it returns true. The receipt of another queue is an `InvalidArgument`.
     #[doc = cancel_safety!(write)]
     pub fn ack(&self, receipt: Receipt) -> S::Reply<'_, bool> {
         self.store.call(self.call(QueueOperation::Acknowledge(receipt)))
@@ -113,14 +118,15 @@ impl<S: Store> Queue<S> {
 
     async fn claim_in(&self, store: &impl AsyncStore) -> Result<Job, Error> {
         let (handle, keyspace) = store.scope();
-        let claim = resolve(keyspace, self.call(QueueOperation::Claim(self.timeout))).await?;
-        let attempt = Attempt::from_output(self.membership.next(handle, &claim).await?)?;
-        Job::new(handle, claim, attempt.job.expect("a result that can be undone has a job"))
+        let claim = self.call(QueueOperation::Claim(self.timeout));
+        let (claim, output) = self.membership.next(handle, keyspace, &claim).await?;
+        let job = Attempt::from_output(output)?.job;
+        Job::new(handle, claim, job.expect("a result that can be undone has a job"))
     }
 
     async fn try_claim_in(&self, store: &impl AsyncStore) -> Result<Option<Job>, Error> {
         let (handle, keyspace) = store.scope();
-        let claim = resolve(keyspace, self.call(QueueOperation::Claim(self.timeout))).await?;
+        let claim = resolve(keyspace, &self.call(QueueOperation::Claim(self.timeout))).await?;
         loop {
             match Attempt::from_output(handle.on_core(claim.clone()).await?)? {
                 Attempt { job: None, retry_after: Some(Duration::ZERO) } => {}
@@ -133,7 +139,8 @@ impl<S: Store> Queue<S> {
 }
 
 impl<S: AsyncStore> Queue<S> {
-    /// Waits for a job and claims it. Each job wakes one waiting caller.
+    /// Waits for a job and claims it. Each job wakes one waiting caller, so a future that is kept but
+    /// no longer polled can hold up a job until its timeout.
     ///
     /// # Cancel safety
     ///

@@ -2,12 +2,14 @@
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
 
 use gridkv_cluster::{ShardRange, Version, WallTime};
 use gridkv_core::commands::embedded::output::FromOutput;
+use gridkv_core::commands::embedded::strings::{StringRead, StringWrite};
 use gridkv_core::commands::embedded::{Call, Current, Update};
 use gridkv_core::error::Error;
-use gridkv_core::shard::{Expiry, SetOptions, SetOutcome, Versioned, View};
+use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Versioned, View};
 use gridkv_storage::Stats;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 
@@ -38,7 +40,7 @@ impl Store for InShard<'_> {
         Self: 'a;
 
     fn call<T: FromOutput>(&self, call: Call) -> Result<T, Error> {
-        self.0.borrow_mut().run(|view| call.run(view)).and_then(T::from_output)
+        self.0.borrow_mut().call(&call)
     }
 }
 
@@ -188,9 +190,9 @@ impl Shard {
         &mut self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-        options: &SetOptions,
+        options: SetOptions,
     ) -> Result<SetOutcome, Error> {
-        self.run(|view| view.set_with(key.as_ref(), value.as_ref(), options))
+        self.run(|view| view.set_with(key.as_ref(), value.as_ref(), &options))
     }
 
     /// Deletes `key`, of any type. Returns true if it existed.
@@ -257,5 +259,37 @@ impl Shard {
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T, Error> {
         self.run(|view| view.update_with(key.as_ref(), change))
+    }
+
+    /// Like [`Handle::compare_and_set`](crate::Handle::compare_and_set).
+    pub fn compare_and_set(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        version: Version,
+        value: impl AsRef<[u8]>,
+    ) -> Result<SetOutcome, Error> {
+        let options = SetOptions::default().with_condition(Condition::Version(version));
+        self.set_with(key, value, options.with_expiry(Expiry::Keep))
+    }
+
+    /// Like [`Handle::get_and_expire`](crate::Handle::get_and_expire).
+    pub fn get_and_expire(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        expiry: Expiry,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        self.call(&Call::new(StringWrite::GetAndExpire(expiry.into()), key.as_ref()))
+    }
+
+    /// Like [`Handle::time_to_live`](crate::Handle::time_to_live).
+    pub fn time_to_live(
+        &mut self,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<Option<Duration>>, Error> {
+        self.call(&Call::new(StringRead::TimeToLive, key.as_ref()))
+    }
+
+    fn call<T: FromOutput>(&mut self, call: &Call) -> Result<T, Error> {
+        self.run(|view| call.run(view)).and_then(T::from_output)
     }
 }

@@ -3,6 +3,7 @@
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
+use futures_lite::future::or;
 use gridkv_core::commands::embedded::output::FromOutput;
 use gridkv_core::commands::embedded::streams::{StreamRead, StreamWrite, encode_id};
 use gridkv_core::commands::embedded::{Call, End, EntryId, PendingEntry, StreamEntry};
@@ -10,6 +11,8 @@ use gridkv_core::error::Error;
 use gridkv_core::pubsub::{Topic, TopicKind};
 
 use super::{AsyncStore, Store, bounds, resolve, with_pairs};
+use crate::api::handle::Handle;
+use crate::api::keyspaces::Keyspace;
 
 collection! {
     /// The stream at one key. Each of its consumer groups delivers an entry to one consumer, and keeps
@@ -185,23 +188,36 @@ impl<S: AsyncStore> StreamHandle<S> {
 
     async fn wait_for_entries(&self, call: Call) -> Result<Vec<StreamEntry>, Error> {
         let (handle, keyspace) = self.store.scope();
-        let (call, mut changes) = (resolve(keyspace, call).await?, None::<crate::Subscription>);
+        let (mut watched, mut subscriptions) = (None, Vec::<crate::Subscription>::new());
         loop {
+            let call = resolve(keyspace, &call).await?;
             let entries = Vec::<StreamEntry>::from_output(handle.on_core(call.clone()).await?)?;
             if !entries.is_empty() {
                 return Ok(entries);
             }
-            if let Some(changes) = &mut changes {
-                // The changes end when the key's core stops, which the next attempt reports.
-                changes.next().await;
-                continue;
+            // The changes end when the key's core stops, which the next attempt reports.
+            match &mut subscriptions[..] {
+                [key] if watched.as_ref() == Some(&call) => _ = key.next().await,
+                [key, catalog] if watched.as_ref() == Some(&call) => {
+                    or(key.next(), catalog.next()).await;
+                }
+                // The next attempt sees the changes that precede the subscriptions.
+                _ => {
+                    subscriptions.clear();
+                    let catalog_key = keyspace.and_then(Keyspace::catalog_key);
+                    for key in [Some(call.key()), catalog_key].into_iter().flatten() {
+                        subscriptions.push(watch(handle, key).await?);
+                    }
+                    watched = Some(call);
+                }
             }
-            // The next attempt sees the changes that precede the subscription.
-            let token = handle.token_of(call.key());
-            let core = handle.node().layout.core_of(token);
-            handle.caller().on_shards(core, move |it| it.shard(token).report_changes()).await?;
-            let topic = Topic { kind: TopicKind::Key, name: call.key().to_vec() };
-            changes = Some(handle.subscribe_to(topic).await?);
         }
     }
+}
+
+async fn watch(handle: &Handle, key: &[u8]) -> Result<crate::Subscription, Error> {
+    let token = handle.token_of(key);
+    let core = handle.node().layout.core_of(token);
+    handle.caller().on_shards(core, move |it| it.shard(token).report_changes()).await?;
+    handle.subscribe_to(Topic { kind: TopicKind::Key, name: key.to_vec() }).await
 }

@@ -24,6 +24,8 @@ use crate::api::handle::Handle;
 use crate::api::plugin::ScanStep;
 use crate::runtime::mailbox::Message;
 
+const UNORDERED: Error = Error::InvalidArgument("a reverse scan needs `ordered_index` or `lsm`");
+
 type StepResult<P = Token> = Result<ScanStep<P>, Error>;
 
 /// The remaining part of a scan.
@@ -175,12 +177,11 @@ impl Keys {
 
     /// Makes the remaining part of the scan run in descending order, at the same cost. Like the
     /// ascending order, this needs a store that keeps its keys in order; see [`Keys::range`].
+    /// Otherwise the scan ends with [`Error::InvalidArgument`].
     #[must_use]
     pub fn rev(mut self) -> Self {
         match &mut self.position {
-            Some(
-                Position { token: Some(_), .. } | Position { order: KeyOrder::Descending, .. },
-            ) => {}
+            Some(Position { order: KeyOrder::Descending, .. }) => {}
             Some(position) => {
                 // The keys of the last step now come last.
                 self.buffered.drain(..).take(1).for_each(|first| position.range.first = first);
@@ -220,7 +221,10 @@ impl Keys {
             self.step = None;
             match result {
                 Ok((keys, position)) => (self.buffered, self.position) = (keys.into(), position),
-                Err(error) => return Poll::Ready(Some(Err(error))),
+                Err(error) => {
+                    self.position.take_if(|_| error == UNORDERED);
+                    return Poll::Ready(Some(Err(error)));
+                }
             }
         }
     }
@@ -325,6 +329,9 @@ async fn advance(handle: Handle, position: Position) -> StepResult<Position> {
         let position =
             next.map(|next| Position { range: range.resume_at(next, order), order, token: None });
         return Ok((keys, position));
+    }
+    if order == KeyOrder::Descending {
+        return Err(UNORDERED);
     }
     let (keys, next) = step_by_token(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
     Ok((keys, next.map(|token| Position { range, order, token: Some(token) })))

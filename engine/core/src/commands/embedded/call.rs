@@ -100,7 +100,7 @@ impl Operation {
             Self::SortedSetWrite(it) => it.is_producer(),
             Self::StreamWrite(it) => it.is_producer(),
             Self::Queue(QueueOperation::Count) => return Effect::Read,
-            Self::Queue(it) => matches!(it, QueueOperation::Push(_)),
+            Self::Queue(it) => matches!(it, QueueOperation::Push | QueueOperation::PushAfter(_)),
             _ => return Effect::Read,
         };
         if is_producer { Effect::Produce } else { Effect::Consume }
@@ -111,7 +111,7 @@ impl Operation {
     pub const fn has_second_key(&self) -> bool {
         match self {
             Self::ListWrite(ListWrite::Move(..)) | Self::SetWrite(SetWrite::Move) => true,
-            Self::Queue(it) => !matches!(it, QueueOperation::Push(_)),
+            Self::Queue(it) => !matches!(it, QueueOperation::Push),
             _ => false,
         }
     }

@@ -93,6 +93,6 @@ mod tests {
         let operation = rkyv::to_bytes::<rancor::Error>(&operation).unwrap();
         let output = rkyv::to_bytes::<rancor::Error>(&Output::Id(Default::default())).unwrap();
         let hashes = [&operation, &output].map(|it| xxhash_rust::xxh3::xxh3_64(it) as u32);
-        assert_eq!((FORMAT, hashes), (&b"1"[..], [4_006_809_765, 2_255_802_176]));
+        assert_eq!((FORMAT, hashes), (&b"1"[..], [3_454_514_226, 291_224_600]));
     }
 }

@@ -1,38 +1,42 @@
 //! A work queue with at-least-once delivery, in a stream and a sorted set of one slot.
 //!
 //! ```text
-//!   jobs       stream      ID -> payload PAYLOAD [delay MILLISECONDS]
+//!   jobs       stream      ID -> payload PAYLOAD [due UNIX_MILLISECONDS]
 //!              its consumer group "queue" marks the last job that has left the line
 //!   schedule   sorted set  "ID:DELIVERIES" -> Unix time in milliseconds at which the job is due
 //! ```
 //!
 //! A claim does not remove a job. It schedules it again for the end of its timeout, like the
 //! visibility timeout of Amazon SQS. A delay, a release, a timeout and a crash are therefore the same
-//! case. The schedule is the first argument of all operations but a push.
+//! case. The schedule is the first argument of all operations but a push without a delay.
 //!
 //! # Invariants
 //!
-//! - Until it is acknowledged, a job either follows the mark or has one member in the schedule.
+//! - Until it is acknowledged, a job follows the mark or has one member in the schedule. A delayed job
+//!   can do both, and is not delivered before the mark has passed it.
 //! - Jobs are claimed in the order in which they have become available.
+//! - The stream alone suffices to deliver every job: if the schedule is lost, the mark is reset.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use gridkv_cluster::WallTime;
 
 use super::sorted_sets::scored;
-use super::streams::{add, entries};
+use super::streams::add;
 use super::{Args, End, EntryId, Output, exactly};
 use crate::error::{Error, Result};
 use crate::exec::parse_number;
 use crate::shard::{Key, View};
-use crate::types::btree::Direction;
-use crate::types::{Cut, Group, SortedSet, Stream, StreamId, span};
+use crate::types::{Cut, EntryFields, Group, SortedSet, Stream, StreamId, span};
 
 const GROUP: &[u8] = b"queue";
 const PAYLOAD: &[u8] = b"payload";
-const DELAY: &[u8] = b"delay";
-/// An attempt schedules at most this many delayed jobs, and then asks for another attempt.
-const STEP_COUNT_MAX: usize = 64;
+const DUE: &[u8] = b"due";
+/// An attempt asks for another one after this many steps that deliver nothing.
+const STEP_COUNT_MAX: usize = 16;
+/// The number of delayed jobs that the mark passes in one step.
+const SKIP_COUNT_MAX: usize = 64;
 
 /// Identifies one delivery of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub struct Receipt {
     pub id: EntryId,
     /// The number of times that the job has been delivered, including this one.
     pub deliveries: u64,
+    /// A hash of the queue's key, because jobs in different queues often have the same ID.
+    queue: u64,
 }
 
 /// A job that has been claimed.
@@ -71,8 +77,7 @@ pub struct Attempt {
 pub struct QueueCounts {
     /// All of them.
     pub total: u64,
-    /// Those that are claimed, or wait for the end of a delay. A job that was pushed with a delay
-    /// counts only once the jobs before it have been claimed.
+    /// Those that are claimed, or wait for the end of a delay.
     pub scheduled: u64,
 }
 
@@ -80,8 +85,10 @@ pub struct QueueCounts {
 #[derive(Clone, Debug, PartialEq)]
 #[cfg_attr(feature = "commands", derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize))]
 pub enum QueueOperation {
-    /// Adds the payload in the argument, which becomes available after this delay.
-    Push(Duration),
+    /// Adds the payload in the argument.
+    Push,
+    /// Adds the payload in the second argument, which becomes available after this delay.
+    PushAfter(Duration),
     /// Delivers the next job, and hides it for this long.
     Claim(Duration),
     /// Undoes a claim whose result nobody has seen.
@@ -95,14 +102,18 @@ pub enum QueueOperation {
 }
 
 impl Receipt {
+    fn new(jobs: Key<'_>, id: EntryId, deliveries: u64) -> Self {
+        Self { id, deliveries, queue: xxhash_rust::xxh3::xxh3_64(jobs.bytes) }
+    }
+
     fn member(self) -> Vec<u8> {
         format!("{}:{}", self.id, self.deliveries).into_bytes()
     }
 
-    fn parse(member: &[u8]) -> Option<Self> {
+    fn parse(jobs: Key<'_>, member: &[u8]) -> Option<Self> {
         let mut numbers = member.splitn(3, |it| matches!(it, b'-' | b':'));
         let mut next = || str::from_utf8(numbers.next()?).ok()?.parse().ok();
-        Some(Self { id: EntryId { millis: next()?, sequence: next()? }, deliveries: next()? })
+        Some(Self::new(jobs, EntryId { millis: next()?, sequence: next()? }, next()?))
     }
 }
 
@@ -111,26 +122,25 @@ fn score(time: WallTime) -> f64 {
     time.as_millis() as f64
 }
 
-/// A job that has been taken from the line or from the schedule.
-struct Next {
-    /// Has the deliveries so far.
-    receipt: Receipt,
-    payload: Vec<u8>,
-    due_at: WallTime,
-}
-
 impl QueueOperation {
     pub(super) fn run(&self, view: &mut View, jobs: Key<'_>, args: Args<'_>) -> Result<Output> {
-        let [arg] = exactly(args)?;
-        if let Self::Push(delay) = self {
-            let mut text = itoa::Buffer::new();
-            let millis = text.format((WallTime::EPOCH + *delay).as_millis()).as_bytes();
-            let fields = &[PAYLOAD, arg, DELAY, millis][..if delay.is_zero() { 2 } else { 4 }];
-            return Stream::update(view, jobs, |stream| add(stream, fields)).map(Into::into);
+        let (&arg, rest) = args.split_first().unwrap_or((&&[][..], &[]));
+        if *self == Self::Push {
+            return Stream::update(view, jobs, |it| add(it, &[PAYLOAD, arg])).map(Into::into);
         }
         let (schedule, now) = (view.checked_key(arg)?, view.now());
         match *self {
-            Self::Push(_) => unreachable!("a push has no schedule"),
+            Self::Push => unreachable!("a push has no schedule"),
+            Self::PushAfter(delay) => view.transaction(|view| {
+                let ([payload], due_at) = (exactly(rest)?, now + delay);
+                let mut text = itoa::Buffer::new();
+                let fields = [PAYLOAD, payload, DUE, text.format(due_at.as_millis()).as_bytes()];
+                reset_if_unscheduled(view, jobs, schedule)?;
+                let id = Stream::update(view, jobs, |it| add(it, &fields))?;
+                let member = Receipt::new(jobs, id, 0).member();
+                SortedSet::update(view, schedule, |set| set.insert(&member, score(due_at)))?;
+                Ok(id.into())
+            }),
             Self::Claim(timeout) => {
                 view.transaction(|view| claim(view, jobs, schedule, timeout)).map(Into::into)
             }
@@ -141,11 +151,21 @@ impl QueueOperation {
                 Ok((set.remove(&receipt.member())? && set.insert(&previous.member(), score(at))?)
                     .into())
             }),
-            Self::Reschedule(receipt, delay) => SortedSet::update(view, schedule, |set| {
-                let member = receipt.member();
-                let exists = set.members().score(&member)?.is_some();
-                Ok((exists && !set.insert(&member, score(now + delay))?).into())
-            }),
+            Self::Reschedule(receipt, delay) => {
+                let id = receipt.id.into();
+                let has_job = Stream::read(view, jobs, |it| it.get(id).map(|it| it.is_some()))?;
+                SortedSet::update(view, schedule, |set| {
+                    let member = receipt.member();
+                    if !has_job {
+                        return set.remove(&member).map(|_| false.into());
+                    }
+                    let exists = set.members().score(&member)?.is_some();
+                    Ok((exists && !set.insert(&member, score(now + delay))?).into())
+                })
+            }
+            Self::Acknowledge(it) if it != Receipt::new(jobs, it.id, it.deliveries) => {
+                Err(Error::InvalidArgument("the receipt is from another queue"))
+            }
             Self::Acknowledge(receipt) => view.transaction(|view| {
                 SortedSet::update(view, schedule, |set| set.remove(&receipt.member()))?;
                 Stream::update(view, jobs, |it| it.delete(receipt.id.into())).map(Into::into)
@@ -161,70 +181,122 @@ impl QueueOperation {
     }
 }
 
+/// Moves the mark to the start if jobs have left the line but the schedule is empty, which means that
+/// it has been evicted or deleted.
+fn reset_if_unscheduled(view: &mut View, jobs: Key<'_>, schedule: Key<'_>) -> Result<()> {
+    if SortedSet::read(view, schedule, |set| Ok::<_, Error>(set.len() > 0))? {
+        return Ok(());
+    }
+    Stream::update(view, jobs, |stream| {
+        if line(stream)?.start > 0 { set_mark(stream, StreamId::MIN) } else { Ok(()) }
+    })
+}
+
 fn claim(view: &mut View, jobs: Key<'_>, schedule: Key<'_>, timeout: Duration) -> Result<Attempt> {
     let now = view.now();
+    reset_if_unscheduled(view, jobs, schedule)?;
     for _ in 0..STEP_COUNT_MAX {
         let first =
             SortedSet::read(view, schedule, |set| scored(set, 0..set.len().min(1), End::Front))?;
         // The conversion saturates.
         let first = first.first().map(|(member, at)| (member, WallTime::from_millis(*at as u64)));
         let due = first.filter(|(_, at)| *at <= now);
-        let next = Stream::update(view, jobs, |it| leave_line(it, due.map(|(_, at)| at)))?;
-        let next = match (next, due) {
-            (Some(next), _) => Some(next),
-            (None, Some((member, _))) => leave_schedule(view, jobs, schedule, member)?,
-            (None, None) => {
+        let receipt = due.and_then(|(member, _)| Receipt::parse(jobs, member));
+        let is_next = |id: StreamId| {
+            due.is_none_or(|(_, at)| WallTime::from_millis(id.millis()) <= at)
+                || receipt.is_some_and(|it| id <= it.id.into())
+        };
+        let receipt = match (Stream::update(view, jobs, |it| leave_line(it, is_next))?, due) {
+            (Left::Ready(id), _) => Some(Receipt::new(jobs, id.into(), 0)),
+            (Left::Delayed(delayed), _) => {
+                schedule_missing(view, jobs, schedule, &delayed).map(|()| None)?
+            }
+            (Left::Nothing, Some((member, _))) => {
+                SortedSet::update(view, schedule, |set| set.remove(member)).map(|_| receipt)?
+            }
+            (Left::Nothing, None) => {
                 let retry_after = first.map(|(_, at)| at.saturating_since(now));
                 return Ok(Attempt { job: None, retry_after });
             }
         };
-        let Some(Next { mut receipt, payload, due_at }) = next else { continue };
-        let is_due = due_at <= now;
-        receipt.deliveries = receipt.deliveries.saturating_add(is_due.into());
-        let at = if is_due { now + timeout } else { due_at };
-        SortedSet::update(view, schedule, |set| set.insert(&receipt.member(), score(at)))?;
-        if is_due {
-            return Ok(Attempt { job: Some(Claimed { receipt, payload }), retry_after: None });
-        }
+        let Some(mut receipt) = receipt else { continue };
+        let Some(payload) = payload(view, jobs, receipt.id)? else { continue };
+        receipt.deliveries = receipt.deliveries.saturating_add(1);
+        let at = score(now + timeout);
+        SortedSet::update(view, schedule, |set| set.insert(&receipt.member(), at))?;
+        return Ok(Attempt { job: Some(Claimed { receipt, payload }), retry_after: None });
     }
     Ok(Attempt { job: None, retry_after: Some(Duration::ZERO) })
 }
 
-/// Moves the mark past the next job, unless that was pushed after a scheduled one became due.
-fn leave_line(stream: &mut Stream<'_, '_>, due_at: Option<WallTime>) -> Result<Option<Next>> {
-    let group = stream.group(GROUP)?;
-    let first = group.map_or(StreamId::MIN, |it| it.last_id).successors();
-    let ranks = stream.ranks(first)?;
-    let pushed_at = |id: StreamId| WallTime::from_millis(id.millis());
-    match due_at {
-        _ if ranks.is_empty() => return Ok(None),
-        Some(at) if at < pushed_at(stream.id_at(ranks.start)?) => return Ok(None),
-        _ => {}
-    }
-    let entry = entries(stream, ranks, Direction::Forward, 1)?.pop().ok_or(Error::Corrupt)?;
-    let last_id = entry.id.into();
-    match group {
-        Some(group) => stream.set_group(GROUP, Group { last_id, read_count: None, ..group })?,
-        None => _ = stream.create_group(GROUP, last_id, None)?,
-    }
-    let mut fields = entry.fields.into_iter();
-    let payload = fields.next().unwrap_or_default().1;
-    let delay = fields.find(|it| it.0 == DELAY).and_then(|it| parse_number(&it.1));
-    let due_at = delay.map_or(WallTime::EPOCH, |it| pushed_at(last_id) + Duration::from_millis(it));
-    Ok(Some(Next { receipt: Receipt { id: entry.id, deliveries: 0 }, payload, due_at }))
+/// What has left the line in one step.
+enum Left {
+    Nothing,
+    Ready(StreamId),
+    /// With the times at which they are due.
+    Delayed(Vec<(StreamId, WallTime)>),
 }
 
-/// Removes a member that is due. Returns `None` if its job no longer exists.
-fn leave_schedule(
+/// Returns the ranks of the jobs that follow the mark.
+fn line(stream: &mut Stream<'_, '_>) -> Result<Range<u64>> {
+    let mark = stream.group(GROUP)?.map_or(StreamId::MIN, |it| it.last_id);
+    let start = stream.ranks(StreamId::MIN..=mark)?.end;
+    Ok(start..stream.len())
+}
+
+fn set_mark(stream: &mut Stream<'_, '_>, last_id: StreamId) -> Result<()> {
+    match stream.group(GROUP)? {
+        Some(group) => stream.set_group(GROUP, Group { last_id, read_count: None, ..group }),
+        None => stream.create_group(GROUP, last_id, None).map(drop),
+    }
+}
+
+fn field<'a>(mut fields: EntryFields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+    std::iter::from_fn(|| fields.next().zip(fields.next())).find(|it| it.0 == name).map(|it| it.1)
+}
+
+/// Moves the mark past the next job if `is_next` accepts it, or past several delayed ones.
+fn leave_line(stream: &mut Stream<'_, '_>, is_next: impl Fn(StreamId) -> bool) -> Result<Left> {
+    let mut delayed = Vec::new();
+    for rank in line(stream)?.take(SKIP_COUNT_MAX) {
+        let id = stream.id_at(rank)?;
+        match stream.get(id)?.and_then(|it| parse_number(field(it, DUE)?)) {
+            _ if !is_next(id) => break,
+            Some(millis) => delayed.push((id, WallTime::from_millis(millis))),
+            None if delayed.is_empty() => return set_mark(stream, id).map(|()| Left::Ready(id)),
+            None => break,
+        }
+    }
+    match delayed.last() {
+        Some(&(id, _)) => set_mark(stream, id).map(|()| Left::Delayed(delayed)),
+        None => Ok(Left::Nothing),
+    }
+}
+
+/// Schedules the delayed jobs that a Redis client has pushed, or whose schedule was lost.
+fn schedule_missing(
     view: &mut View,
     jobs: Key<'_>,
     schedule: Key<'_>,
-    member: &[u8],
-) -> Result<Option<Next>> {
-    SortedSet::update(view, schedule, |set| set.remove(member))?;
-    let Some(receipt) = Receipt::parse(member) else { return Ok(None) };
+    delayed: &[(StreamId, WallTime)],
+) -> Result<()> {
+    SortedSet::update(view, schedule, |set| {
+        for &(id, due_at) in delayed {
+            let member = Receipt::new(jobs, id.into(), 0).member();
+            if set.members().score(&member)?.is_none() {
+                set.insert(&member, score(due_at))?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns `None` if the job no longer exists. Without a field of that name, the first one is used.
+fn payload(view: &mut View, jobs: Key<'_>, id: EntryId) -> Result<Option<Vec<u8>>> {
     Stream::read(view, jobs, |stream| {
-        let payload = stream.get(receipt.id.into())?.and_then(|mut it| it.nth(1));
-        Ok(payload.map(|it| Next { receipt, payload: it.to_vec(), due_at: WallTime::EPOCH }))
+        let fields = stream.get(id.into())?;
+        Ok(fields
+            .and_then(|mut it| field(it.clone(), PAYLOAD).or_else(|| it.nth(1)))
+            .map(Vec::from))
     })
 }

@@ -81,7 +81,7 @@ fn copy(id: StreamId, mut items: EntryFields<'_>) -> (usize, StreamEntry) {
     (bytes, StreamEntry { id: id.into(), fields: fields.collect() })
 }
 
-pub(super) fn entries(
+fn entries(
     stream: &mut Stream<'_, '_>,
     ranks: Range<u64>,
     direction: Direction,
