@@ -351,3 +351,22 @@ impl ReadGate {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_hides_pending_key_until_durable() {
+        let (gate, token) = (ReadGate::new(Durability::Commit), Token(1));
+        gate.open_slots(token.slot(), 1);
+        gate.defer(token, LogPosition(2));
+        assert!(gate.state.check(token).is_some());
+        gate.lock(token);
+        gate.unlock(token);
+        gate.reveal(LogPosition(1));
+        assert!(gate.state.check(token).is_none());
+        gate.reveal(LogPosition(2));
+        assert!(gate.state.check(token).is_some() && !gate.state.is_pending(token));
+    }
+}
