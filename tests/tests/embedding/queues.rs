@@ -23,7 +23,10 @@ fn queue_works_on_every_shape() {
     for shape in SHAPES {
         let directory = tempfile::tempdir().unwrap();
         let node = Node::open(builder(shape).storage("file").data(directory.path()));
-        node.blocking().wait(check_queue(&node.handle(), &node.handle())).unwrap();
+        node.blocking()
+            .with_timeout(DEADLINE)
+            .wait(check_queue(&node.handle(), &node.handle()))
+            .unwrap();
     }
 }
 

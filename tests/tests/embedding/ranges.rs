@@ -56,7 +56,7 @@ fn range_has_the_same_keys_on_every_storage() {
         if is_ordered {
             assert!(found.into_iter().eq((100..1_900).rev().map(key).map(Ok)), "{storage}");
         } else {
-            assert!(matches!(found[..], [Err(gridkv::Error::InvalidArgument(_))]), "{storage}");
+            assert!(matches!(found[..], [Err(Error::InvalidArgument(_))]), "{storage}");
         }
         assert_eq!(store.keys().unwrap().range("o"..).count(), 1);
         assert_eq!(store.keys().unwrap().range("z".."a").count(), 0);

@@ -286,26 +286,33 @@ fn reads_return_the_last_durable_version() {
     wait_for("the old records are freed", || writer.stats().unwrap().retired_bytes == 0);
 }
 
+/// Checks that the old value of `key` is not served once `write` has made a new one known.
+fn check_known_write(write: impl FnOnce(&Node)) {
+    let directory = tempfile::tempdir().expect("a directory is created");
+    let (node, gate) = gated_node(&directory);
+    node.blocking().set("key", "1").expect("the key is set");
+    gate.close();
+    write(&node);
+    let read = poll_now(node.handle().get("key"));
+    gate.open();
+    assert_ne!(read, Some(Some("1".into())));
+}
+
 #[test]
 fn known_write_hides_the_last_durable_version() {
-    let directory = tempfile::tempdir().unwrap();
-    let (node, gate) = gated_node(&directory);
-    let (store, writer) = (node.handle(), node.blocking());
-    let keys = ["weak", "local", "announced"];
-    keys.iter().for_each(|key| writer.set(key, "1").unwrap());
-    gate.close();
     let weak = SetOptions::default().with_durability(Durability::None);
-    node.blocking().set_with("weak", "2", weak).unwrap();
-    let task = async |local: gridkv::Local| local.with("local", |shard| shard.set("local", "2"));
-    block_on(async { store.spawn_on("local", task).await?.await?? }).unwrap();
-    let (mut subscriber, mut client) = (node.connect(), node.connect());
-    subscriber.cmd_ok("CONFIG SET notify-keyspace-events KA");
-    subscriber.cmd("SUBSCRIBE __keyspace@0__:announced");
-    client.send_raw(b"SET announced 2\r\n");
-    let is_old = |key| poll_now(store.get(key)) == Some(Some("1".into()));
-    wait_for("the write has run", || !is_old("announced"));
-    assert!(!is_old("weak") && !is_old("local"));
-    gate.open();
+    check_known_write(|node| _ = node.blocking().set_with("key", "2", weak).unwrap());
+    check_known_write(|node| {
+        let task = async |local: gridkv::Local| local.with("key", |shard| shard.set("key", "2"));
+        block_on(async { node.handle().spawn_on("key", task).await?.await?? }).unwrap();
+    });
+    check_known_write(|node| {
+        let (mut subscriber, mut writer) = (node.connect(), node.connect());
+        subscriber.cmd_ok("CONFIG SET notify-keyspace-events KA");
+        subscriber.cmd("SUBSCRIBE __keyspace@0__:key");
+        writer.send(&["SET", "key", "2"]);
+        assert!(subscriber.reply_text().ends_with("set"));
+    });
 }
 
 #[test]
