@@ -39,9 +39,6 @@ const EVICTIONS_PER_CALL: usize = 1_024;
 pub(super) const PAUSE_TICKS: u8 = 6;
 /// Number of keys sampled to choose a victim.
 pub(crate) const SAMPLE_LEN: usize = 8;
-/// The same for LFU. In a well-filled cache, few keys are rarely used, so a sample of eight often has
-/// none, which costs half a percentage point of hits at Zipf 0.99.
-const LFU_SAMPLE_LEN: usize = 16;
 /// Maximum number of buckets examined per sample. Buckets may be empty or hold only records that
 /// the policy exempts.
 const SAMPLE_BUCKETS_MAX: usize = 16;
@@ -373,10 +370,6 @@ impl MemoryStorage {
         (!excluded(token)).then_some(token)
     }
 
-    const fn sample_len(&self) -> usize {
-        if self.lfu.is_some() { LFU_SAMPLE_LEN } else { SAMPLE_LEN }
-    }
-
     /// Returns the number of further buckets that a sample needs because pages or tombstones dilute it.
     fn extra_bucket_count(&self) -> usize {
         let totals = self.table.totals();
@@ -384,7 +377,7 @@ impl MemoryStorage {
             return 0;
         }
         let key_count = (totals.key_count - totals.hidden_count).max(1);
-        let needed_count = self.sample_len() as u64 * self.table.sampled_bucket_count() / key_count;
+        let needed_count = SAMPLE_LEN as u64 * self.table.sampled_bucket_count() / key_count;
         needed_count.min(EXTRA_BUCKETS_MAX) as usize
     }
 
@@ -412,7 +405,7 @@ impl MemoryStorage {
                     lowest = Some((rank, slot));
                 }
                 sampled += 1;
-                if sampled == self.sample_len() || rank == LOWEST_RANK {
+                if sampled == SAMPLE_LEN || rank == LOWEST_RANK {
                     return lowest.map(|(_, slot)| slot);
                 }
             }
