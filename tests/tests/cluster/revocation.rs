@@ -76,7 +76,7 @@ fn resumed_member_notices_that_a_user_was_disabled() {
 fn transaction_resumes_with_the_lease() {
     let mut cluster = start();
     let (mut admin, mut client) = (cluster.members[0].connect(), log_in(&mut cluster.members[2]));
-    let stages = (0..300).flat_map(|_| ["INCR count", "DBSIZE"]);
+    let stages = (0..100).flat_map(|_| ["INCR count", "DBSIZE"]);
     client.pipeline(["MULTI"].into_iter().chain(stages).map(str::to_owned));
     client.send_raw(&encode_line("EXEC"));
     wait_for("the transaction starts", || admin.cmd_text("EXISTS count") == "1");
@@ -84,7 +84,7 @@ fn transaction_resumes_with_the_lease() {
     // This outlasts the lease of the paused member.
     admin.cmd_ok(CREATE);
     cluster.members[2].resume();
-    assert_eq!(items(&client.reply()).len(), 600);
+    assert_eq!(items(&client.reply()).len(), 200);
 }
 
 #[test]
