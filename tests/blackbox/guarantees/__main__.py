@@ -25,6 +25,10 @@ from registry import CHECKS, check
 # No client of a server can observe these promises. The tests that they name use the public API of the library.
 EMBEDDED = [
     "An embedded read that runs in the caller's thread sees every write and flush that was acknowledged before it.",
+    "An embedded read on a standalone node returns the last durable version, and never a write that a crash could "
+    "undo at `commit` durability.",
+    "A work queue loses no job when processes are killed, alone or on three replicas.",
+    "Dropping the future of a cancel-safe call loses nothing. Other calls take effect as a whole or not at all.",
     "A handle reads its own enqueued writes, and applies those of a key in order.",
     "A dropped keyspace is empty immediately, and the space of its keys is reclaimed.",
 ]
