@@ -104,7 +104,7 @@ pub struct WorkloadOptions {
     /// takes a few seconds. Fails if over 1 % of the commands or keys cannot be reproduced.
     #[arg(long, value_name = "URL", conflicts_with = "replay")]
     pub like: Option<super::TargetName>,
-    /// What --like has derived.
+    /// The workload that --like has read from a server, with its caveats. `None` without --like.
     #[arg(skip)]
     pub derived: Option<DerivedOptions>,
     /// Replay the requests in this file: MONITOR output, an append-only file, or a CSV with the

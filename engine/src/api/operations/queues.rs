@@ -51,7 +51,9 @@ const SCHEDULE_SUFFIX: &[u8] = b":schedule";
 ///
 /// # Errors
 ///
-/// As for a [`StreamHandle`](crate::StreamHandle).
+/// As for a [`StreamHandle`](crate::StreamHandle). `WrongType` means that one of the two keys has
+/// another type. A push whose [outcome](Error::outcome) is unknown may have added its job, so
+/// repeating it can add a second one.
 #[derive(Clone, Debug)]
 pub struct Queue<S = Handle> {
     store: S,

@@ -42,7 +42,7 @@ pub(crate) struct Owner {
     pub(crate) writes: Arc<PendingWrites>,
     /// See [`PendingWrites::begin_group`].
     pub(crate) epoch: u32,
-    /// Rung when somebody starts to wait, because the core may be waiting for more writes.
+    /// Rung when a caller starts to wait, because the core may be waiting for more writes.
     pub(crate) doorbell: Weak<Doorbell>,
 }
 
