@@ -27,6 +27,12 @@ impl Redis {
         Self::launch(binary, &[])
     }
 
+    /// Starts Valkey 9.1.
+    #[must_use]
+    pub fn valkey() -> Self {
+        Self::launch("valkey-server", &[])
+    }
+
     /// Starts a server that loads an RDB file.
     pub fn load(file: &Path) -> Self {
         let name =
@@ -39,8 +45,9 @@ impl Redis {
         // Valkey packages also install a `redis-server`, whose replies differ from those in the
         // tables.
         let version = Command::new(binary).arg("--version").output();
-        let is_redis = version.is_ok_and(|it| it.stdout.starts_with(b"Redis server"));
-        assert!(is_redis, "{binary} is not installed, or is not Redis");
+        let name = if binary == "valkey-server" { "Valkey server v=9.1" } else { "Redis server" };
+        let is_expected = version.is_ok_and(|it| it.stdout.starts_with(name.as_bytes()));
+        assert!(is_expected, "{binary} is not installed, or is not {name}");
         // Redis cannot choose a free port itself.
         let address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a port is free");
         let mut command = Command::new(binary);

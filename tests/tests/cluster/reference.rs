@@ -84,6 +84,7 @@ fn reference_has_all_options_commands_and_metrics() {
     text.push_str("\n## Commands\n");
     let mut found = Vec::new();
     commands(&member.connect().cmd("COMMAND DOCS"), &mut found);
+    found.retain(|(_, name, _)| !name.ends_with(" HELP"));
     found.sort_unstable();
     let mut group = String::new();
     for (command_group, name, summary) in found {

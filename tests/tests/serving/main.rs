@@ -3,6 +3,7 @@
 mod bad_input;
 mod blocking;
 mod client_side_caching;
+mod command_metadata;
 mod commands;
 mod core_ports;
 mod data_types;

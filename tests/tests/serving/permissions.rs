@@ -48,22 +48,19 @@ impl Case {
     fn command(&self, containers: &BTreeSet<String>) -> String {
         let args = self.args();
         let name = args[0].to_lowercase();
-        if containers.contains(&name) && args[1] != "HELP" {
+        if containers.contains(&name) && args.len() > 1 {
             return format!("{name}|{}", args[1].to_lowercase());
         }
         name
     }
 }
 
-/// Returns the names of all commands, and the names of the commands that have subcommands.
+/// Returns the names of the commands without subcommands, and of those with them.
 fn list_commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
     for info in items(&client.cmd("COMMAND")).iter().map(items) {
         let inner = items(&info[9]);
-        if !inner.is_empty() {
-            containers.insert(text(&info[0]));
-        }
-        all.insert(text(&info[0]));
+        if inner.is_empty() { &mut all } else { &mut containers }.insert(text(&info[0]));
         all.extend(inner.iter().map(|subcommand| text(&items(subcommand)[0])));
     }
     (all, containers)
@@ -107,13 +104,11 @@ fn command_permissions_match_the_table() {
     USERS.iter().for_each(|(user, rules)| set_user(&mut client, &user.to_string(), rules));
     for line in Case::all() {
         let command = line.command(&containers);
-        let (letters, mut categories) = query_permissions(&mut client, &line, &command);
+        let (letters, categories) = query_permissions(&mut client, &line, &command);
         assert_eq!(letters, line.allowed, "{}", line.request);
         if line.is_gridkv_only {
             continue;
         }
-        // These categories do not exist in Redis.
-        categories.retain(|name| !["@server", "@cluster"].contains(&name.as_str()));
         assert_eq!(categories, line.categories, "{command}");
     }
 }
@@ -128,11 +123,7 @@ fn table_of_permissions_matches_redis() {
     let mut client = Client::connect(redis.address);
     USERS.iter().for_each(|(user, rules)| set_user(&mut client, &user.to_string(), rules));
     for line in Case::all().iter().filter(|line| !line.is_gridkv_only) {
-        let mut command = line.command(&containers);
-        // Redis has the category `@stream` on the `HELP` subcommand, and GridKV on its container.
-        if ["xgroup", "xinfo"].contains(&command.as_str()) {
-            command += "|help";
-        }
+        let command = line.command(&containers);
         let in_redis = query_permissions(&mut client, line, &command);
         assert_eq!(
             in_redis,

@@ -1,8 +1,6 @@
 //! Redis commands that GridKV does not support, listed so that error replies can name the missing
 //! feature.
 
-use super::table::all;
-
 /// Unsupported data types and their commands.
 const DATA_TYPES: [(&str, &str); 3] = [
     (
@@ -54,19 +52,19 @@ pub(crate) fn is_module_command(name: &str) -> bool {
 /// Returns true if an ACL rule names a command or category that exists only in Redis or Valkey.
 /// `name` must be lowercase.
 pub(crate) fn is_unsupported(name: &str) -> bool {
-    let (container, subcommand) = name.split_once('|').unwrap_or((name, ""));
+    let (container, _) = name.split_once('|').unwrap_or((name, ""));
     let is_well_formed =
         name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
     let is_known = data_type_of(container).is_some()
         || OTHER_NAMES.split(' ').any(|it| it == name || it == container)
-        || is_module_command(name)
-        || (subcommand == "help" && all().iter().any(|it| it.name == container));
+        || is_module_command(name);
     is_well_formed && is_known
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::table::all;
 
     #[test]
     fn families_contain_only_unsupported_commands() {

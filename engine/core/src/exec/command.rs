@@ -97,7 +97,7 @@ pub enum Run {
     /// Runs the command that follows a request ID, unless its key already has a reply recorded for
     /// that ID.
     Once,
-    /// The parent of a group of subcommands. On its own it only describes them.
+    /// Describes a group of subcommands. It is their parent, or its subcommand `HELP`.
     Container,
 }
 
@@ -123,9 +123,9 @@ pub struct Command {
     pub keys: KeySpec,
     /// How the command accesses its keys.
     pub uses: AccessSpec,
-    /// The flags, as listed by `COMMAND INFO`.
-    pub flags: &'static [Flag],
-    /// One bit for each of `flags`.
+    /// The basis of [`Command::listed_flags`].
+    pub(crate) flags: &'static [Flag],
+    /// One bit for each of `flags`, and for each flag that clients do not see.
     pub(crate) flag_bits: u64,
     /// The kinds of writes that it may make.
     pub effects: Effects,
@@ -157,20 +157,29 @@ pub(crate) enum Options {
     ImpliedExpiry,
 }
 
-/// The properties of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The properties of a command, in the order in which `COMMAND INFO` lists them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "most are Redis flags of the same name")]
 pub enum Flag {
     Write,
     ReadOnly,
     DenyOom,
     Admin,
-    Fast,
-    Loading,
-    Stale,
-    NoAuth,
+    PubSub,
     NoScript,
     Blocking,
+    Loading,
+    Stale,
+    SkipMonitor,
+    SkipCommandLog,
+    Fast,
+    NoAuth,
+    NoMandatoryKeys,
+    NoAsyncLoading,
+    /// It cannot be queued. A transaction has one user, one protocol and one reply.
+    NoMulti,
+    MovableKeys,
+    AllowBusy,
     /// The arguments may contain passwords and are never logged.
     Secret,
     /// Sent only between nodes. Clients cannot use it.
@@ -183,8 +192,6 @@ pub enum Flag {
     BlindWrite,
     /// It runs at once between `MULTI` and `EXEC`, instead of being queued.
     Immediate,
-    /// It cannot be queued. A transaction has one user, one protocol and one reply.
-    NoMulti,
     /// A RESP2 client may send it while it has subscriptions.
     WhileSubscribed,
     /// In a cluster, it waits until the other members have the new users.
@@ -213,9 +220,6 @@ pub enum Flag {
     FlushesScripts,
     /// It decides whether the client caches the reply to the next request.
     SetsCaching,
-    /// Its ACL category is `@slow`, although it is fast.
-    ListedAsSlow,
-
     /// It has subcommands, but also runs on its own.
     Subcommands,
 }
@@ -234,6 +238,14 @@ impl Flag {
             Self::NoAuth => "no_auth",
             Self::NoScript => "noscript",
             Self::Blocking => "blocking",
+            Self::PubSub => "pubsub",
+            Self::SkipMonitor => "skip_monitor",
+            Self::SkipCommandLog => "skip_commandlog",
+            Self::NoMandatoryKeys => "no_mandatory_keys",
+            Self::NoAsyncLoading => "no_async_loading",
+            Self::NoMulti => "no_multi",
+            Self::MovableKeys => "movablekeys",
+            Self::AllowBusy => "allow_busy",
             _ => return None,
         })
     }

@@ -2,8 +2,10 @@
 //!
 //! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
+use gridkv_cluster::wire::pubsub::TopicKind;
+
 use super::effects::Effects;
-use super::{Command, Flag, KeySearch, KeySpec};
+use super::{Command, Flag, KeySearch, KeySpec, Run};
 use crate::replies::Gather;
 
 /// How a command accesses one key.
@@ -60,6 +62,12 @@ pub(crate) const MOVES: KeyUses = &[TAKE, APPEND];
 pub(crate) const MERGES: KeyUses = &[KeyUse { flags: &["RW", "access", "insert"], ..UPDATE }, READ];
 pub(crate) const RENAMES: KeyUses = &[TAKE, SET];
 pub(crate) const RENAMES_NEW: KeyUses = &[TAKE, ADD];
+// Valkey's flags for these do not imply the permissions that the commands need.
+pub(crate) const COUNTS: KeyUses = &[KeyUse { flags: &["RW", "access"], ..READ }];
+pub(crate) const READS_AND_EXPIRES: KeyUses = &[KeyUse { flags: &["RW", "access"], ..UPDATE }];
+pub(crate) const COMPARES_AND_DELETES: KeyUses = &[KeyUse { flags: DELETE.flags, ..TAKE }];
+/// A shard channel or a cursor, by which clients route a request as if it were a key.
+const ROUTING_ONLY: KeyUse = KeyUse { flags: &["not_key"], ..METADATA };
 
 /// Determines from the arguments of a request how it accesses its key.
 pub(crate) type KeyUsesFn = fn(&[&[u8]]) -> KeyUses;
@@ -142,8 +150,8 @@ impl Command {
 
     /// Returns the key specifications, for clients that locate the keys themselves.
     pub fn key_series(&self) -> Vec<KeySeries> {
-        let KeySpec { first, last, step, search } = self.keys;
-        let uses = self.uses.broadest;
+        let KeySpec { first, last, step, search } = self.listed_keys();
+        let uses = if first == self.keys.first { self.uses.broadest } else { &[ROUTING_ONLY] };
         let series = |(index, key_use): (usize, &KeyUse)| {
             let is_last = index + 1 == uses.len();
             let start = first + index * step;
@@ -152,7 +160,23 @@ impl Command {
             let (last, search) = if is_last { (distance, search) } else { (0, KeySearch::None) };
             KeySeries { key_use: *key_use, first: start, last, search }
         };
-        uses.iter().enumerate().map(series).collect()
+        let mut all: Vec<_> = uses.iter().enumerate().map(series).collect();
+        if matches!(self.name, "sort" | "sort_ro") {
+            // The keys that the patterns of `BY` and `GET` name.
+            all.insert(1, KeySeries { key_use: READ, first: 0, last: 0, search: KeySearch::Store });
+        }
+        all
+    }
+
+    /// Returns the positions of the arguments by which clients route a request.
+    pub fn listed_keys(&self) -> KeySpec {
+        let up_to = |last| KeySpec { first: 1, last, step: 1, search: KeySearch::None };
+        match self.run {
+            Run::Publish(TopicKind::Shard) => up_to(1),
+            Run::Subscribe(TopicKind::Shard) | Run::Unsubscribe(TopicKind::Shard) => up_to(-1),
+            Run::Task if self.name == "clusterscan" => up_to(1),
+            _ => self.keys,
+        }
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use gridkv_cluster::catalog::{Catalog, Kind};
+use gridkv_core::commands::acl::DEFAULT_USER;
 use gridkv_core::commands::acl::denied::Reason;
 use gridkv_core::commands::acl::rules::{Selector, matching_commands};
-use gridkv_core::commands::acl::{DEFAULT_USER, rules};
 use gridkv_core::commands::table::{all, lookup, resolve};
-use gridkv_core::exec::{Flag, integer, is_keyword, text};
+use gridkv_core::exec::{Command, Flag, integer, is_keyword, text};
 use gridkv_core::resp::Reply;
 use gridkv_core::resp::failure::Failure;
 
@@ -110,7 +110,7 @@ pub(super) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
     let matching: Vec<String> = match call.arguments[2..] {
         [] => {
-            let all = all().iter().flat_map(rules::categories);
+            let all = all().iter().flat_map(Command::listed_categories);
             let names: BTreeSet<&str> = all.collect();
             names.into_iter().map(|name| name.trim_start_matches('@').to_owned()).collect()
         }

@@ -1,7 +1,6 @@
 //! COMMAND and its subcommands, which describe the commands to clients.
 
-use gridkv_core::commands::acl::rules::categories;
-use gridkv_core::commands::table::{ALL, find, resolve};
+use gridkv_core::commands::table::{ALL, lookup, resolve};
 use gridkv_core::exec::key_use::KeySeries;
 use gridkv_core::exec::{Command, Flag, KeySearch, Run, is_keyword, text};
 use gridkv_core::glob;
@@ -21,8 +20,9 @@ fn top_level() -> impl Iterator<Item = &'static Command> + Clone {
 
 fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
     let prefix = format!("{container}|");
-    let is_public = |command: &&Command| !command.has(Flag::Internal);
-    ALL.iter().filter(is_public).filter(move |command| command.name.starts_with(&prefix))
+    let from = &ALL[ALL.partition_point(|command| command.name < prefix.as_str())..];
+    let all = from.iter().take_while(move |command| command.name.starts_with(&prefix));
+    all.filter(|command| !command.has(Flag::Internal))
 }
 
 /// Maximum length of a pattern for command or setting names. All names are matched without
@@ -82,64 +82,24 @@ pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Returns the Redis command tips, which tell cluster-aware clients how to fan out a command and if
-/// its output is nondeterministic.
-fn tips(name: &str) -> &'static [&'static str] {
-    match name {
-        "dbsize" => &["request_policy:all_shards", "response_policy:agg_sum"],
-        "del" | "exists" | "touch" | "unlink" => {
-            &["request_policy:multi_shard", "response_policy:agg_sum"]
-        }
-        "mget" => &["request_policy:multi_shard"],
-        "mset" => &["request_policy:multi_shard", "response_policy:all_succeeded"],
-        "msetnx" => &["request_policy:multi_shard", "response_policy:agg_min"],
-        "flushall" | "flushdb" | "ping" => {
-            &["request_policy:all_shards", "response_policy:all_succeeded"]
-        }
-        "wait" => &["request_policy:all_shards", "response_policy:agg_min"],
-        "config|set" | "script|flush" | "script|load" | "slowlog|reset" => {
-            &["request_policy:all_nodes", "response_policy:all_succeeded"]
-        }
-        "script|kill" => &["request_policy:all_shards", "response_policy:one_succeeded"],
-        "script|exists" => &["request_policy:all_shards", "response_policy:agg_logical_and"],
-        "slowlog|get" => &["request_policy:all_nodes", "nondeterministic_output"],
-        "slowlog|len" => {
-            &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"]
-        }
-        "info" => {
-            &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]
-        }
-        "randomkey" => &["request_policy:all_shards", "nondeterministic_output"],
-        "client|info" | "client|list" | "lastsave" | "pttl" | "time" | "ttl" => {
-            &["nondeterministic_output"]
-        }
-        "keys" => &["request_policy:all_shards", "nondeterministic_output_order"],
-        "scan" => &["nondeterministic_output", "request_policy:special", "response_policy:special"],
-        _ => &[],
-    }
-}
-
 /// Writes the ten-element `COMMAND INFO` entry of a command.
 fn write_info(reply: &mut Reply<'_>, command: &Command) {
-    let has_movable_keys = command.keys.search != KeySearch::None;
-    let (first, last, step) = if command.keys.last == 0 {
+    let keys = command.listed_keys();
+    let (first, last, step) = if keys.last == 0 {
         (0, 0, 0)
     } else {
-        let last = i64::try_from(command.keys.last).unwrap_or(0);
-        (to_i64(command.keys.first), last, to_i64(command.keys.step))
+        (to_i64(keys.first), i64::try_from(keys.last).unwrap_or(0), to_i64(keys.step))
     };
     reply.array(10);
     reply.bulk(command.name.as_bytes());
     reply.integer(i64::from(command.arity));
-    let flags = command.flags.iter().filter_map(|flag| flag.name());
-    // For these commands, clients find the keys with `COMMAND GETKEYS`.
-    let flags: Vec<_> = flags.chain(has_movable_keys.then_some("movablekeys")).collect();
+    let flags: Vec<_> = command.listed_flags().into_iter().filter_map(Flag::name).collect();
     reply.simple_set(&flags);
     reply.integer(first);
     reply.integer(last);
     reply.integer(step);
-    reply.simple_set(&categories(command));
-    let tips = tips(command.name);
+    reply.simple_set(&command.listed_categories());
+    let tips = command.tips();
     reply.set(tips.len());
     tips.iter().for_each(|tip| reply.bulk(tip.as_bytes()));
     let all_series = command.key_series();
@@ -159,7 +119,7 @@ fn write_key_spec(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) 
     let variable_flag = command.uses.by_args.is_some().then_some(&"variable_flags");
     let flags: Vec<&str> = series.key_use.flags.iter().chain(variable_flag).copied().collect();
     reply.simple_set(&flags);
-    let step = ("keystep", to_i64(command.keys.step));
+    let step = ("keystep", to_i64(command.listed_keys().step));
     match series.search {
         KeySearch::None => {
             let last = i64::try_from(series.last).unwrap_or(0);
@@ -232,7 +192,7 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
 pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
-    let mut commands: Vec<&Command> = top_level().collect();
+    let mut commands: Vec<&Command> = ALL.iter().filter(|it| !it.has(Flag::Internal)).collect();
     match call.arguments[2..] {
         [] => {}
         [arg, kind, value] if is_keyword(arg, "FILTERBY") => {
@@ -241,7 +201,7 @@ pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
                 commands.clear();
             } else if is_keyword(kind, "ACLCAT") {
                 let category = format!("@{}", text(&value));
-                commands.retain(|command| categories(command).contains(&category.as_str()));
+                commands.retain(|command| command.listed_categories().contains(&category.as_str()));
             } else if is_keyword(kind, "PATTERN") {
                 commands.retain(|command| glob::matches(&value, command.name.as_bytes()));
             } else {
@@ -277,21 +237,18 @@ pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Resu
 
 /// Returns the command of a request and its key arguments.
 fn resolve_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)> {
-    let subcommand = |container: &'static Command| {
-        let name = text(request.get(1)?).to_ascii_lowercase();
-        subcommands(container.name).find(|it| it.name.ends_with(&format!("|{name}")))
-    };
-    let command = match find(request[0]) {
-        Some(container) if matches!(container.run, Run::Container) => subcommand(container),
-        command => command,
-    };
+    let command = lookup(request).filter(|command| !command.has(Flag::Internal));
+    let command = command.filter(|it| it.name.contains('|') || !matches!(it.run, Run::Container));
     let command = command.ok_or_else(|| Failure::text("ERR Invalid command specified"))?;
+    if command.keys.first == 0 {
+        return Err(Failure::text("ERR The command has no key arguments"));
+    }
     if !command.accepts_arity(request.len()) {
         return Err(Failure::text("ERR Invalid number of arguments specified for command"));
     }
     let keys = command.key_args(request);
-    if keys.is_empty() {
-        return Err(Failure::text("ERR The command has no key arguments"));
+    if keys.is_empty() && !command.is_script() {
+        return Err(Failure::text("ERR Invalid arguments specified for command"));
     }
     Ok((command, keys.into_vec()))
 }
@@ -313,8 +270,6 @@ pub(crate) fn container_help(call: &mut SessionCall<'_, '_>) -> Result {
         lines.push(short_name.to_ascii_uppercase());
         lines.push(format!("    {}", subcommand.summary));
     }
-    lines.push("HELP".to_owned());
-    lines.push("    Print this help.".to_owned());
     call.reply.array(lines.len());
     for line in lines {
         call.reply.simple(&line);

@@ -11,7 +11,7 @@ use crate::commands::databases::{is_anchor, parse_database};
 use crate::commands::table::{all, index_of};
 use crate::commands::unsupported::is_unsupported;
 use crate::exec::key_use::KeyUse;
-use crate::exec::{Command, Flag, Run};
+use crate::exec::{Command, Flag};
 use crate::glob;
 use crate::pubsub::TopicKind;
 
@@ -134,51 +134,10 @@ impl fmt::Display for CommandRules {
 pub fn matching_commands(name: &str) -> Vec<&'static Command> {
     let subcommand_prefix = format!("{name}|");
     let is_selected = |command: &&Command| match name.strip_prefix('@') {
-        Some(_) => categories(command).contains(&name),
+        Some(_) => command.acl_categories().contains(&name),
         None => command.name == name || command.name.starts_with(&subcommand_prefix),
     };
     all().iter().filter(is_selected).collect()
-}
-
-/// Returns the ACL categories of a command: those of Redis, plus `@server` and `@cluster`, which
-/// Redis does not have.
-pub fn categories(command: &Command) -> Vec<&'static str> {
-    let is_fast = command.has(Flag::Fast) && !command.has(Flag::ListedAsSlow);
-    let speed = if is_fast { "@fast" } else { "@slow" };
-    // A container only describes its subcommands.
-    if matches!(command.run, Run::Container) {
-        return if command.group == "stream" { vec!["@stream", speed] } else { vec![speed] };
-    }
-    let of_group = [match command.group {
-        "generic" => "@keyspace",
-        "string" => "@string",
-        "hash" => "@hash",
-        "list" => "@list",
-        "set" => "@set",
-        "sorted-set" => "@sortedset",
-        "stream" => "@stream",
-        "hyperloglog" => "@hyperloglog",
-        "bitmap" => "@bitmap",
-        "connection" => "@connection",
-        "pubsub" => "@pubsub",
-        "transactions" => "@transaction",
-        "scripting" => "@scripting",
-        "cluster" => "@cluster",
-        _ => "@server",
-    }];
-    let mut categories =
-        if command.categories.is_empty() { &of_group } else { command.categories }.to_vec();
-    if command.has(Flag::Admin) {
-        categories.extend(["@admin", "@dangerous"]);
-    }
-    categories.extend(command.has(Flag::Blocking).then_some("@blocking"));
-    // Whether a script reads or writes depends on the commands that it calls.
-    if !command.is_script() {
-        categories.extend(command.has(Flag::Write).then_some("@write"));
-        categories.extend(command.has(Flag::ReadOnly).then_some("@read"));
-    }
-    categories.push(speed);
-    categories
 }
 
 /// Returns true if `text` contains a NUL or a byte that separates words in an ACL file.

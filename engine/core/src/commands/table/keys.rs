@@ -36,7 +36,7 @@ pub(super) const ROWS: &[Command] = &[
     command("delex", -2, WRITE_FAST, "string", "8.4.0", Run::Key(conditional::delete_if),
         "Deletes a key if its value meets a condition.").with_keys(ONE_KEY, TAKES),
     command("delifeq", 3, WRITE_FAST, "string", "9.0.0", Run::Key(conditional::delete_if_equal),
-        "Deletes a key if its value equals the argument.").with_keys(ONE_KEY, TAKES),
+        "Deletes a key if its value equals the argument.").with_keys(ONE_KEY, COMPARES_AND_DELETES),
     command("digest", 2, READ_FAST, "string", "8.4.0", Run::Key(conditional::digest),
         "Returns the XXH3 hash of a value.").with_keys(ONE_KEY, READS),
     command("dump", 2, READ, "generic", "2.6.0", Run::Key(dumps::dump),
@@ -79,7 +79,7 @@ pub(super) const ROWS: &[Command] = &[
     command("hgetdel", -5, WRITE_FAST, "hash", "8.0.0", Run::Key(fields::get_delete),
         "Returns the values of fields and removes them.").with_keys(ONE_KEY, TAKES).with_event("hdel"),
     command("hgetex", -5, WRITE_FAST, "hash", "8.0.0", Run::Key(fields::get_expire),
-        "Returns the values of fields and sets their expiry.").with_keys(ONE_KEY, UPDATES)
+        "Returns the values of fields and sets their expiry.").with_keys(ONE_KEY, READS_AND_EXPIRES)
         .with_flag(Flag::RepeatsFields).with_event("hexpire").with_options(Options::BeforeFields),
     command("hincrby", 4, WRITE_OOM_FAST, "hash", "2.0.0", Run::Key(hashes::increment),
         "Increments an integer in a field.").with_keys(ONE_KEY, UPDATES),
@@ -112,7 +112,7 @@ pub(super) const ROWS: &[Command] = &[
     command("hset", -4, WRITE_OOM_FAST, "hash", "2.0.0", Run::Key(hashes::set),
         "Sets the values of fields, and counts the new ones.").with_keys(ONE_KEY, CHANGES),
     command("hsetex", -6, WRITE_OOM_FAST, "hash", "8.0.0", Run::Key(fields::set_expire),
-        "Sets the values of fields, with one expiry.").with_keys(ONE_KEY, CHANGES).with_event("hset")
+        "Sets the values of fields, with one expiry.").with_keys(ONE_KEY, APPENDS).with_event("hset")
         .with_options(Options::BeforeFields),
     command("hsetnx", 4, WRITE_OOM_FAST, "hash", "2.0.0", Run::Key(hashes::set_if_absent),
         "Sets the value of a field if it has none.").with_keys(ONE_KEY, APPENDS).with_event("hset"),
@@ -155,6 +155,7 @@ pub(super) const ROWS: &[Command] = &[
         "Returns the encoding that Redis would use for a value.").with_keys(SUBCOMMAND_KEY, READS_METADATA),
     command("object|freq", 3, READ, "generic", "4.0.0", Run::Key(keys::object_frequency),
         "Returns the access frequency of a key.").with_keys(SUBCOMMAND_KEY, READS_METADATA),
+    help("object|help", "generic", "2.2.3"),
     command("object|idletime", 3, READ, "generic", "2.2.3", Run::Key(keys::object_idle_time),
         "Returns the time since the last access to a key.").with_keys(SUBCOMMAND_KEY, READS_METADATA),
     command("object|refcount", 3, READ, "generic", "2.2.3", Run::Key(keys::object_refcount),
@@ -184,9 +185,9 @@ pub(super) const ROWS: &[Command] = &[
         .with_flag(Flag::BlindWrite).with_categories(categories::DANGEROUS_KEYSPACE),
     command("scan", -2, READ, "generic", "2.8.0", Run::Task,
         "Iterates over the keys.").with_flag(Flag::ListsKeys),
-    command("set", -3, WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::set),
+    command("set", -3, WRITE_OOM, "string", "1.0.0", Run::Key(strings::set),
         "Sets the value of a key.").with_varying_key(strings::set_use).with_flag(Flag::BlindWrite)
-        .with_options(Options::AfterValue).with_flag(Flag::ListedAsSlow),
+        .with_options(Options::AfterValue).with_flag(Flag::Fast),
     command("setbit", 4, WRITE_OOM, "bitmap", "2.2.0", Run::Key(bits::set_bit),
         "Sets or clears a bit of a value.").with_keys(ONE_KEY, UPDATES),
     command("setex", 4, WRITE_OOM, "string", "2.0.0", Run::Key(strings::set_seconds),
@@ -208,10 +209,10 @@ pub(super) const ROWS: &[Command] = &[
         "Returns the type of a value.").with_keys(ONE_KEY, READS_METADATA),
     command("unlink", -2, WRITE_FAST, "generic", "4.0.0", Run::PerKey(KeyOp::Count(View::remove)),
         "Deletes keys.").with_keys(KEY_LIST, DELETES),
-    command("wait", 3, CONNECTION, "generic", "3.0.0", Run::Session,
+    command("wait", 3, &[Flag::Blocking], "generic", "3.0.0", Run::Session,
         "Returns how many replicas have this connection's writes.")
-        .with_categories(categories::CONNECTION_BLOCKING),
-    command("waitaof", 4, CONNECTION, "generic", "7.2.0", Run::Session,
+        .with_categories(categories::CONNECTION),
+    command("waitaof", 4, &[Flag::Blocking], "generic", "7.2.0", Run::Session,
         "Returns how many nodes have this connection's writes on disk.")
-        .with_categories(categories::CONNECTION_BLOCKING),
+        .with_categories(categories::CONNECTION),
 ];

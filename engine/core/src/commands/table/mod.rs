@@ -2,6 +2,7 @@
 
 #[cfg(feature = "commands")]
 mod collections;
+mod description;
 #[cfg(feature = "commands")]
 mod keys;
 #[cfg(feature = "commands")]

@@ -4,8 +4,8 @@
 pub(super) use crate::exec::Options;
 use crate::exec::effects::Effects;
 pub(super) use crate::exec::key_use::{
-    ADDS, APPENDS, CHANGES, COMBINES, COPIES, DELETES, MERGES, MOVES, READS, READS_METADATA,
-    REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
+    ADDS, APPENDS, CHANGES, COMBINES, COMPARES_AND_DELETES, COPIES, COUNTS, DELETES, MERGES, MOVES,
+    READS, READS_AND_EXPIRES, READS_METADATA, REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
 };
 use crate::exec::key_use::{AccessSpec, KeyUses, KeyUsesFn};
 use crate::exec::{Command, Flag, KeySearch, KeySpec, Run};
@@ -25,15 +25,21 @@ pub(super) const WRITE_OOM_BLOCKING: Flags = &[Flag::Write, Flag::DenyOom, Flag:
 pub(super) const WRITE_FAST_BLOCKING: Flags = &[Flag::Write, Flag::Blocking, Flag::Fast];
 pub(super) const CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale];
 pub(super) const FAST_CONNECTION: Flags = &[Flag::Fast, Flag::Loading, Flag::Stale];
+pub(super) const CLIENT_STATE: Flags =
+    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::AllowBusy];
+pub(super) const TRANSACTION: Flags =
+    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::AllowBusy];
+pub(super) const BEFORE_TRANSACTION: Flags =
+    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoMulti, Flag::AllowBusy];
+pub(super) const LOG: Flags = &[Flag::Admin, Flag::Loading, Flag::Stale];
+pub(super) const SAVES: Flags = &[Flag::Admin, Flag::NoScript, Flag::NoAsyncLoading, Flag::NoMulti];
 /// The flags of commands that a client may send before it has authenticated.
 pub(super) const PRE_AUTH: Flags =
-    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth];
+    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth, Flag::AllowBusy];
 pub(super) const SERVER: Flags = &[Flag::Loading, Flag::Stale];
 pub(super) const FAST_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Fast];
 pub(super) const ADMIN: Flags = &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale];
 /// The flags of commands whose arguments may contain passwords or nested requests.
-pub(super) const SECRET_PRE_AUTH: Flags =
-    &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth, Flag::Secret];
 pub(super) const SECRET_ADMIN: Flags =
     &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
 pub(super) const SECRET_CONNECTION: Flags =
@@ -47,7 +53,6 @@ pub(super) mod categories {
 
     pub(crate) const ADMIN: Names = &["@server", "@admin", "@dangerous"];
     pub(crate) const CONNECTION: Names = &["@connection"];
-    pub(crate) const CONNECTION_BLOCKING: Names = &["@connection", "@blocking"];
     pub(crate) const DANGEROUS_KEYSPACE: Names = &["@keyspace", "@dangerous"];
     pub(crate) const DANGEROUS_SERVER: Names = &["@server", "@dangerous"];
     pub(crate) const KEYSPACE: Names = &["@keyspace"];
@@ -118,6 +123,11 @@ pub(super) const fn command(
         summary,
         run,
     }
+}
+
+/// Defines the subcommand `HELP` of a container.
+pub(super) const fn help(name: &'static str, group: &'static str, since: &'static str) -> Command {
+    command(name, 2, SERVER, group, since, Run::Container, "Lists the subcommands.")
 }
 
 impl Command {
