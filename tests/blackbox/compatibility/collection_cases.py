@@ -1,9 +1,10 @@
-"""The cases of differential.py for lists, sets, sorted sets, streams and HyperLogLogs."""
+"""The cases of differential.py for lists, sets, sorted sets, geospatial indexes, streams and HyperLogLogs."""
 
 import re
 
 # A key's letter is its usual type. All members of `n` have the same score, as ranges of names require.
 KEYS = {"list": "l1 l2", "set": "s1 s2 s3", "zset": "z1 z2", "names": "n1", "stream": "x1 x2", "sketch": "h1 h2"}
+KEYS |= {"places": "g1 g2"}
 # These straddle the limits of Valkey's encodings, and of GridKV's single records, pages and tree levels.
 SIZES = [0, 1, 3, 3, 8, 8, 30, 60, 127, 129, 250, 520]
 PADDINGS = [0, 0, 0, 0, 12, 61, 245, 300]
@@ -18,10 +19,15 @@ WORDS = {
     "consumer": ["c", "d", ""],
     "idle": ["0", "0", "9999999"],
     "pattern": ["*", "1*", "?"],
+    "unit": ["m", "KM", "ft", "mi"],
 }
 STRANGE = ["x", "0", "-1", "1.5", "nan", "COUNT", "LIMIT", "WITHSCORES", str(2**63)]
 LIMIT = "[LIMIT count index]"
 COMBINE = "(1 zset|2 zset zset|2 zset set WEIGHTS score score|3 zset set zset) [AGGREGATE MIN|AGGREGATE MAX|AGGREGATE SUM]"
+AREA = "(FROMMEMBER item|FROMLONLAT east north) (BYRADIUS length km|BYRADIUS length mi|BYBOX length length km)"
+POLYGON = "BYPOLYGON (3|4 east north|5 east north east north) east north east north east north"
+SELECTION = "[ASC|DESC] [COUNT count|COUNT 9999 ANY]"
+DETAILS = "[WITHDIST] [WITHHASH] [WITHCOORD]"
 # The notation is that of FORMS in differential.py. A form that starts with `!` is never sent with strange arguments,
 # with which it could block, or give a reply that depends on chance or on the time.
 FORMS = {
@@ -71,6 +77,19 @@ FORMS = {
         ZRANGE names name name BYLEX [REV] {LIMIT}
         (ZLEXCOUNT|ZLEXCOUNT|ZREMRANGEBYLEX) names name name
     """,
+    "places": f"""
+        !GEOADD places [NX|XX] [CH] east north item [east north item]
+        (GEOPOS|GEOHASH|ZMSCORE) places item [item]
+        GEODIST places item item [unit]
+        GEOSEARCH places {AREA} {SELECTION} {DETAILS}
+        !GEOSEARCH places {POLYGON} {SELECTION} {DETAILS}
+        !GEOSEARCHSTORE places places {AREA} {SELECTION}
+        !GEOSEARCHSTORE distances places {AREA} {SELECTION} STOREDIST
+        (GEORADIUS|GEORADIUS_RO) places east north length unit {SELECTION} {DETAILS}
+        (GEORADIUSBYMEMBER|GEORADIUSBYMEMBER_RO) places item length km {SELECTION} {DETAILS}
+        !(GEORADIUS places east north|GEORADIUSBYMEMBER places item) length km {SELECTION} (STORE places|STOREDIST distances)
+        ZRANGE distances 0 -1
+    """,
     "stream": """
         XADD stream [NOMKSTREAM] [MAXLEN count|MINID = id] (id|600-*|600-*) f item [item item]
         (XLEN stream|XDEL stream id id|XTRIM stream MAXLEN count|XTRIM stream MINID id)
@@ -94,6 +113,7 @@ FORMS = {
     """,
 }
 GENERIC = "!(TYPE any|DEL any|RENAME any any|COPY any any REPLACE|PEXPIREAT any 4102444800000|PEXPIREAT any 4102444800000)"
+ADDS = {"list": "RPUSH item", "set": "SADD item", "zset": "ZADD score item", "names": "ZADD 0 item", "places": "GEOADD east north item"}
 READS = {"list": "LRANGE 0 -1", "set": "SMEMBERS", "stream": "XRANGE - +", "sketch": "PFCOUNT"}
 # The fields of XINFO that depend on the time or on Valkey's data structures.
 UNCOMPARED = b"radix-tree-keys radix-tree-nodes idle inactive seen-time active-time lag".split()
@@ -107,6 +127,9 @@ def draw_case(rng, tag):
     keys = {kind: [tag + key for key in KEYS[kind].split()] for kind in family.split()}
     size, padding = rng.choice(SIZES), "p" * rng.choice(PADDINGS)
     words = {**WORDS, **keys, "any": keys[family.split()[0]], "weights": [tag + "w*"], "fields": [tag + "f*->f"]}
+    words["distances"] = [tag + "d"]
+    # The places of a case are within `degrees` of a centre. Valkey misses some in much larger areas, and near the poles.
+    centre, degrees = (rng.uniform(-170, 170), rng.uniform(-60, 60)), rng.choice([0.01, 0.3, 5])
 
     def fill(word):
         number = str(rng.randint(0, size + 2))
@@ -114,6 +137,9 @@ def draw_case(rng, tag):
             return tag + rng.choice(["w1", "f2", "none"])
         drawn = {"item": [number + padding], "id": [number, number, number + "-1"]}
         drawn |= {"from": ["-", number, "(" + number], "to": ["+", number, "(" + number]}
+        if word in ("east", "north", "length"):
+            offset = rng.uniform(-degrees, degrees)
+            return str(abs(offset) * 150 if word == "length" else centre[word == "north"] + offset)
         return rng.choice(drawn.get(word) or words.get(word, [word]))
 
     def draw_command():
@@ -135,7 +161,7 @@ def draw_case(rng, tag):
         elif kind == "sketch":
             case.append(["PFADD", key, *(str(rng.random()) for _ in range(8 * count))])
         else:
-            name, *form = {"list": "RPUSH item", "set": "SADD item", "zset": "ZADD score item", "names": "ZADD 0 item"}[kind].split()
+            name, *form = ADDS[kind].split()
             case.append([name, key, *map(fill, form * count)])
         name, *rest = READS.get(kind, "ZRANGE 0 -1 WITHSCORES").split()
         checks += [[name, key, *rest], ["PEXPIRETIME", key]]
@@ -160,14 +186,28 @@ INFO_FIELDS = b"""name length pending consumers groups entries pel-count entries
     last-delivered-id last-generated-id max-deleted-entry-id recorded-first-entry-id""".split()
 
 
+def with_doubles(reply):
+    """Parses coordinates. After a script has returned one, Valkey's digits are not always the fewest possible."""
+    if type(reply) is list:
+        return [with_doubles(it) for it in reply]
+    digits = re.fullmatch(r",?(-?\d+\.\d{9,})", reply.decode() if type(reply) is bytes else str(reply))
+    return (type(reply), float(digits[1])) if digits else reply
+
+
 def normalize(words, reply):
     """Removes from a reply what is unspecified, or what depends on the time."""
     name = words[0]
     if name == "XINFO":
         return without_times(reply)
+    if isinstance(reply, str) and "Redis command" in reply:
+        return type(reply)(reply.replace("Redis command", "command"))
     if type(reply) is not list:
         # GridKV has no negative zero among its scores.
         return {b"-0": b"0", ",-0": ",0"}.get(reply, reply) if name[0] == "Z" and type(reply) in (bytes, str) else reply
+    if name.startswith("GEO"):
+        reply = with_doubles(reply)
+    if re.match("GEO(SEARCH|RADIUS)", name) and not {"ASC", "DESC"} & set(words):
+        return reply if "COUNT" in words and "ANY" not in words else sorted(reply, key=repr)
     if name in ("SSCAN", "ZSCAN"):
         return [reply[0], sorted(reply[1])]
     if name == "XPENDING" and len(words) > 3:

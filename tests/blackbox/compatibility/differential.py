@@ -125,7 +125,7 @@ Difference = collections.namedtuple("Difference", "words ours theirs before valk
 
 def is_refusal(reply):
     """Returns whether the reply is an error about the arguments of a command."""
-    return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|argument|range|size|fields|string values)", reply)
+    return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|argument|range|size|fields|string values|numeric|unit|negative)", reply)
 
 
 def is_far(words):
@@ -190,6 +190,11 @@ KNOWN = {
     ),
     "With a negative offset, Valkey's range depends on the encoding. GridKV's is empty.": (
         lambda it: re.match(r"Z\w*RANGE.* LIMIT -\d", " ".join(it.words), re.S) and it.ours in ([], 0)
+    ),
+    "A search checks all its arguments first. Valkey looks up the key and the member in between.": (
+        lambda it: it.words[0].startswith("GEO")
+        and type(it.ours) is Error
+        and (it.theirs == [] and "BYMEMBER" in it.words[0] or re.match("WRONGTYPE|ERR member", str(it.theirs)))
     ),
     "Valkey accepts any argument in place of FIELDS.": (
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]

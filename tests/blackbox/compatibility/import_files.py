@@ -171,7 +171,7 @@ def check_import(cluster, path, expected):
         theirs, ours = expected.get(key), found.get(key)
         # Such a key may be skipped only because of an unsupported command on it or on a key that it derives from.
         reason = skipped.get(key, b"")
-        is_excused = re.search(rb"GEOADD|IDMP|XADD failed|skipped key", reason) or reason and theirs and theirs[2] is None
+        is_excused = re.search(rb"IDMP|XADD failed|skipped key", reason) or reason and theirs and theirs[2] is None
         if ours != (None if is_excused else theirs):
             problems.append(f"{key}: source {theirs}, GridKV {ours}, skipped: {reason}")
     kinds = [kind for kind, _, _ in found.values()]

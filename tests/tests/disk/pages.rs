@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use gridkv_tests::client::{Client, encode_line};
+use gridkv_tests::client::{Client, encode_line, items};
 use gridkv_tests::cluster::free_address;
 use gridkv_tests::data::{on_disk, reopened, restore, temp_path, utf8, wal_files};
 use gridkv_tests::node::{Node, SHAPES, with};
@@ -159,4 +159,35 @@ fn change_of_a_large_hash_writes_little() {
     (0..20).for_each(|it| assert_eq!(client.cmd_text(&format!("HINCRBY h new{it} 1")), "1"));
     let bytes = (program.metric("gridkv_wal_written_bytes_total") - before) / 20;
     assert!(bytes <= 16 << 10, "{bytes}");
+}
+
+/// The index has about 1,500 pages, and none is in memory after the restart.
+#[test]
+#[ignore = "slow"]
+fn geospatial_search_reads_only_nearby_pages() {
+    const SIDE: usize = 150;
+    let (_root, data) = temp_path("data");
+    let node = Node::open(on_disk(SHAPES[0], &data));
+    let mut client = node.connect();
+    for row in 0..SIDE {
+        let place =
+            |column| format!(" 10.{column:03} 50.{row:03} {}", element(row * SIDE + column, 40));
+        client.cmd(&format!("GEOADD g{}", (0..SIDE).map(place).collect::<String>()));
+    }
+    node.stop();
+
+    let node = Node::open(reopened(1, &data));
+    let read_count = || node.blocking().log_stats().unwrap().unwrap().read_count;
+    let mut client = node.connect();
+    let mut search = |area: &str| {
+        let before = read_count();
+        (items(&client.cmd(&format!("GEOSEARCH g {area}"))).len(), read_count() - before)
+    };
+    let near = search("FROMLONLAT 10.07 50.07 BYRADIUS 120 m");
+    let row = search("FROMLONLAT 10.07 50.02 BYBOX 100000 10 m");
+    let first = search("FROMLONLAT 10 50 BYRADIUS 100 km COUNT 3 ANY");
+    let all = search("BYPOLYGON 3 9 49 12 49 10 52");
+    assert_eq!([near.0, row.0, first.0, all.0], [5, SIDE, 3, SIDE * SIDE]);
+    assert!(near.1 > 0 && near.1.max(first.1) * 10 < all.1, "{near:?} {first:?} {all:?}");
+    assert!(row.1 * 3 < all.1, "{row:?} {all:?}");
 }

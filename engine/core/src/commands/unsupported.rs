@@ -2,12 +2,7 @@
 //! feature.
 
 /// Unsupported data types and their commands.
-const DATA_TYPES: [(&str, &str); 3] = [
-    (
-        "geospatial indexes",
-        "GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO \
-         GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE",
-    ),
+const DATA_TYPES: [(&str, &str); 2] = [
     (
         "arrays",
         "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET \
@@ -39,7 +34,7 @@ const OTHER_NAMES: &str = "\
     memory|purge memory|stats migrate module|load module|loadex module|unload monitor \
     pfselftest psync replicaof restore-asking script|debug script|show slaveof \
     pfdebug swapdb trimslots xackdel xcfgset xdelex xidmprecord xnack @array @bloom @cms @cuckoo \
-    @geo @json @search @tdigest @timeseries @topk";
+    @json @search @tdigest @timeseries @topk";
 
 /// The command prefixes (before the dot) of the modules bundled with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];

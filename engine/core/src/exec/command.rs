@@ -60,6 +60,8 @@ pub enum KeySearch {
     Streams,
     /// The argument after the last `STORE`.
     Store,
+    /// The argument after the last `STORE` or `STOREDIST`, among the options from this position on.
+    RadiusStore(usize),
 }
 
 /// The handler of a single-key command.
@@ -409,6 +411,10 @@ impl Command {
             KeySearch::Store => {
                 option_positions(args, 2, "STORE").last().map_or((0, 0), |at| (at + 1, 1))
             }
+            KeySearch::RadiusStore(start) => {
+                let last = |name| option_positions(args, start, name).last();
+                last("STORE").max(last("STOREDIST")).map_or((0, 0), |at| (at + 1, 1))
+            }
         };
         let found = (first..args.len()).step_by(self.keys.step.max(1)).take(count);
         self.key_indexes(args.len()).chain(found)
@@ -492,8 +498,8 @@ impl Command {
     }
 }
 
-/// Returns the positions of the option `name` of `SORT`, `XREAD` or `XREADGROUP`, whose options begin
-/// at `start`. The values of options are skipped, because they may look like options.
+/// Returns the positions of the option `name` of `SORT`, `GEORADIUS`, `XREAD` or `XREADGROUP`, whose
+/// options begin at `start`. The values of options are skipped, because they may look like options.
 pub(crate) fn option_positions(
     args: &[&[u8]],
     start: usize,
@@ -502,7 +508,7 @@ pub(crate) fn option_positions(
     let next = |at: &usize| {
         let arg = args.get(*at)?;
         let is_among = |names: &[&str]| names.iter().any(|name| is_keyword(arg, name));
-        let has_one_value = is_among(&["BLOCK", "BY", "COUNT", "GET", "STORE"]);
+        let has_one_value = is_among(&["BLOCK", "BY", "COUNT", "GET", "STORE", "STOREDIST"]);
         Some(at + 1 + if is_among(&["GROUP", "LIMIT"]) { 2 } else { usize::from(has_one_value) })
     };
     std::iter::successors(Some(start), next)

@@ -24,6 +24,7 @@ const VARIANTS: &[(&str, &str, &str)] = &[
 
 const CLASSES: &[(&str, u8)] = &[
     ("generic", b'g'),
+    ("geo", b'z'),
     ("hash", b'h'),
     ("list", b'l'),
     ("set", b's'),

@@ -93,6 +93,8 @@ pub struct KeySeries {
     pub last: isize,
     /// Replaces `first` and `last` if the positions depend on the arguments.
     pub search: KeySearch,
+    /// The option that precedes the key, for [`KeySearch::RadiusStore`].
+    pub keyword: &'static str,
 }
 
 impl Command {
@@ -158,12 +160,15 @@ impl Command {
             // Convert an absolute position into one relative to the first key.
             let distance = if last < 0 { last } else { (last - start.cast_signed()).max(0) };
             let (last, search) = if is_last { (distance, search) } else { (0, KeySearch::None) };
-            KeySeries { key_use: *key_use, first: start, last, search }
+            KeySeries { key_use: *key_use, first: start, last, search, keyword: "STORE" }
         };
         let mut all: Vec<_> = uses.iter().enumerate().map(series).collect();
         if matches!(self.name, "sort" | "sort_ro") {
             // The keys that the patterns of `BY` and `GET` name.
-            all.insert(1, KeySeries { key_use: READ, first: 0, last: 0, search: KeySearch::Store });
+            all.insert(1, KeySeries { key_use: READ, search: KeySearch::Store, ..all[0] });
+        }
+        if matches!(search, KeySearch::RadiusStore(_)) {
+            all.push(KeySeries { keyword: "STOREDIST", ..all[1] });
         }
         all
     }
@@ -206,6 +211,10 @@ mod tests {
             ("ZUNIONSTORE a 1 b WEIGHTS 2", &["a OW update", "b RO access"]),
             ("XREADGROUP GROUP streams c STREAMS a b > >", &["a RO access", "b RO access"]),
             ("SORT a STORE b STORE c BY store ALPHA", &["a RO access", "c OW update"]),
+            (
+                "GEORADIUSBYMEMBER a store 1 m STORE b STOREDIST store",
+                &["a RO access", "store OW update"],
+            ),
             ("EVAL x 1 a b", &["a RW access update"]),
         ] {
             assert_eq!(uses(request), expected, "{request}");

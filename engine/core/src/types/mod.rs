@@ -5,6 +5,7 @@
 //! or with [`Error::Corrupt`]. Costs are O(log n) per element that is read or changed, unless stated.
 
 pub mod btree;
+pub(crate) mod geohash;
 mod groups;
 pub mod hash;
 mod hyperloglog;

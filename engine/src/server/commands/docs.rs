@@ -131,21 +131,29 @@ fn write_key_spec(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) 
             write_search(reply, "find_keys", "keynum", &[("keynumidx", 0), ("firstkey", 1), step]);
         }
         KeySearch::Streams => {
-            reply.bulk(b"begin_search");
-            reply.map(2);
-            reply.bulk_entry("type", "keyword");
-            reply.bulk(b"spec");
-            reply.map(2);
-            reply.bulk_entry("keyword", "STREAMS");
             // The shortest request ends with the keyword, a key and an ID.
-            reply.number_entry("startfrom", command.arity.abs() - 3);
+            write_keyword_search(reply, "STREAMS", command.arity.unsigned_abs() as usize - 3);
             write_search(reply, "find_keys", "range", &[("lastkey", -1), step, ("limit", 2)]);
+        }
+        KeySearch::RadiusStore(start) => {
+            write_keyword_search(reply, series.keyword, start);
+            write_search(reply, "find_keys", "range", &[("lastkey", 0), step, ("limit", 0)]);
         }
         KeySearch::Store => {
             write_search(reply, "begin_search", "unknown", &[]);
             write_search(reply, "find_keys", "unknown", &[]);
         }
     }
+}
+
+fn write_keyword_search(reply: &mut Reply<'_>, keyword: &str, start: usize) {
+    reply.bulk(b"begin_search");
+    reply.map(2);
+    reply.bulk_entry("type", "keyword");
+    reply.bulk(b"spec");
+    reply.map(2);
+    reply.bulk_entry("keyword", keyword);
+    reply.number_entry("startfrom", start);
 }
 
 /// Writes one of the two search steps of a key specification.

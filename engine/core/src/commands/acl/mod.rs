@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn unsupported_rules_change_no_permissions() {
-        let rules = "+get +geoadd +@geo -swapdb +hotkeys|get +script|debug +json.get";
+        let rules = "+get +arset +@array -swapdb +hotkeys|get +script|debug +json.get";
         let user = user(rules);
         let allowed = all().iter().filter(|it| user.root.commands.allows(it));
         assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);

@@ -135,20 +135,13 @@ impl Operation {
             None => return None,
         };
         let mut keys = match name {
-            "georadius" => store_target(args, 6),
-            "georadiusbymember" => store_target(args, 5),
             "json.mset" | "ts.madd" => (1..args.len()).step_by(3).collect(),
             // These commands create no key, and their first argument is not a key.
             _ if name.starts_with("ft.") => Vec::new(),
             _ => vec![1],
         };
         keys.retain(|at| *at < args.len());
-        // A geospatial index is a sorted set.
-        Some(if name.starts_with("geo") {
-            Self::WriteInexact(keys)
-        } else {
-            Self::WriteOtherType(kind, keys)
-        })
+        Some(Self::WriteOtherType(kind, keys))
     }
 
     fn key_positions(self) -> Vec<usize> {
@@ -160,19 +153,6 @@ impl Operation {
             _ => Vec::new(),
         }
     }
-}
-
-/// Returns the position of the key after the last `STORE` option, searching from position `at`.
-fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
-    let mut target = Vec::new();
-    while let Some(arg) = args.get(at) {
-        let stores = is_keyword(arg, "STORE") || is_keyword(arg, "STOREDIST");
-        if stores {
-            target = vec![at + 1];
-        }
-        at += if stores { 2 } else { 1 };
-    }
-    target
 }
 
 /// Returns the type in the payload of a failed `RESTORE`, if it failed because GridKV does not

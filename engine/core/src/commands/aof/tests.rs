@@ -138,7 +138,8 @@ fn collection_commands_are_replayed() {
             "RPUSH l 1; SORT l STORE a; SORT l BY w* STORE b; LMOVE b c LEFT LEFT",
             "a:list(1) b? c? l:list(1)",
         ),
-        ("GEOADD g 1 1 a 2 2 b; ZREM g a; ZADD g 1 c", "g?"),
+        ("GEOADD g 1 1 a 2 2 b; ZREM g a; ZADD g 1 c", "g:zset(2)"),
+        ("GEOADD g 1 1 STORE; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "g:zset(1) s:zset(1)"),
     ]);
 }
 
@@ -146,7 +147,6 @@ fn collection_commands_are_replayed() {
 fn other_types_replace_and_release_keys() {
     check(&[
         ("SET s 1; ARSET l 0 x; RENAME l s", "s:array"),
-        ("MSET s 1 STORE 2; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "STORE=2 s?"),
         ("ARSET l 0 x; ARDEL l 0; INCR l; ARSET m 0 x; ARDEL m 0; HSETNX m f v", "l=1 m={f=v}"),
         ("ARSET l 0 x; SET l 1 XX; ARSET s 0 x; MSETEX 1 s 2 XX KEEPTTL", "l=1 s=2"),
         ("ARSET z 0 x; DELEX z; ARSET l 0 x; PEXPIREAT l 9", "l:array@9"),

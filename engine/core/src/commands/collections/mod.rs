@@ -1,13 +1,16 @@
-//! Commands on lists, sets, sorted sets, streams and HyperLogLogs, with the replies of Valkey 9.1.
-//! The handlers parse arguments and write replies; the data structures are in [`crate::types`].
+//! Commands on lists, sets, sorted sets, geospatial indexes, streams and HyperLogLogs, with the
+//! replies of Valkey 9.1. The handlers parse arguments and write replies; the data structures are in
+//! [`crate::types`].
 //!
 //! The handler of a blocking command makes one attempt and replies with null if there is no data.
 //! That is its behaviour in a transaction or script. Otherwise [`super::blocking`] repeats it.
 
 pub(super) mod algebra;
+pub(super) mod areas;
 pub(super) mod groups;
 pub(super) mod hyperloglogs;
 pub(super) mod lists;
+pub(super) mod positions;
 pub(super) mod ranges;
 pub(super) mod sets;
 pub(crate) mod sort;

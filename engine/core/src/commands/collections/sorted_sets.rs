@@ -11,12 +11,12 @@ pub(super) const ENDS: [&str; 2] = ["MIN", "MAX"];
 
 /// The options of `ZADD`.
 #[derive(Default)]
-struct AddOptions {
-    only_new: bool,
-    only_existing: bool,
+pub(super) struct AddOptions {
+    pub(super) only_new: bool,
+    pub(super) only_existing: bool,
     only_greater: bool,
     only_less: bool,
-    counts_changes: bool,
+    pub(super) counts_changes: bool,
     increments: bool,
 }
 
@@ -77,6 +77,16 @@ fn add_with(call: &mut KeyCall<'_, '_>, mut options: AddOptions) -> Result {
     for [score, member] in options.parse(&call.args[2..])? {
         pairs.push((*member, parse_score(score).ok_or(Failure::NotAFloat)?));
     }
+    add_pairs(call, &options, &pairs)
+}
+
+/// Gives members their scores, and writes the reply of `ZADD`.
+#[inline]
+pub(super) fn add_pairs(
+    call: &mut KeyCall<'_, '_>,
+    options: &AddOptions,
+    pairs: &[(&[u8], f64)],
+) -> Result {
     SortedSet::update(call.view, call.key, |set| {
         let (mut count, mut new) = (0, None);
         for pairs in pairs.chunks(PRELOAD_KEY_COUNT) {

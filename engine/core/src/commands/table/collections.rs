@@ -1,11 +1,13 @@
-//! The commands on lists, sets, sorted sets, streams and HyperLogLogs, sorted by name.
+//! The commands on lists, sets, sorted sets, geospatial indexes, streams and HyperLogLogs, sorted by
+//! name.
 
 use super::row::*;
 use crate::commands::collections::algebra::{self, DIFFERENCE, INTERSECTION, UNION};
+use crate::commands::collections::areas::{self, AROUND_MEMBER, AROUND_POSITION, SEARCH};
 use crate::commands::collections::ranges::{self, BY_NAME, BY_RANK, BY_SCORE};
 use crate::commands::collections::{
-    BACK, FRONT, groups, hyperloglogs, lists, sets, sort, sorted_sets, stream_info, stream_reads,
-    streams,
+    BACK, FRONT, groups, hyperloglogs, lists, positions, sets, sort, sorted_sets, stream_info,
+    stream_reads, streams,
 };
 use crate::exec::{Command, Flag, Run};
 
@@ -33,6 +35,28 @@ pub(super) const ROWS: &[Command] = &[
     command("bzpopmin", -3, WRITE_FAST_BLOCKING, "sorted-set", "5.0.0", Run::MultiKey(sorted_sets::blocking_pop::<FRONT>),
         "Pops the member with the lowest score, waiting if necessary.").with_keys(KEYS_BEFORE_TIMEOUT, TAKES)
         .with_event("zpopmin"),
+    command("geoadd", -5, WRITE_OOM, "geo", "3.2.0", Run::Key(positions::add),
+        "Adds members to a geospatial index or changes their positions.").with_keys(ONE_KEY, CHANGES).with_event("zadd"),
+    command("geodist", -4, READ, "geo", "3.2.0", Run::Key(positions::distance),
+        "Returns the distance between two members.").with_keys(ONE_KEY, READS),
+    command("geohash", -2, READ, "geo", "3.2.0", Run::Key(positions::geohashes),
+        "Returns the geohashes of members.").with_keys(ONE_KEY, READS),
+    command("geopos", -2, READ, "geo", "3.2.0", Run::Key(positions::positions),
+        "Returns the positions of members.").with_keys(ONE_KEY, READS),
+    command("georadius", -6, WRITE_OOM, "geo", "3.2.0", Run::MultiKey(areas::store::<AROUND_POSITION>),
+        "Returns or stores the members within a distance of a position.").with_keys(RADIUS_KEYS, COPIES)
+        .with_event("georadiusstore"),
+    command("georadius_ro", -6, READ, "geo", "3.2.10", Run::Key(areas::search::<AROUND_POSITION>),
+        "Returns the members within a distance of a position.").with_keys(ONE_KEY, READS),
+    command("georadiusbymember", -5, WRITE_OOM, "geo", "3.2.0", Run::MultiKey(areas::store::<AROUND_MEMBER>),
+        "Returns or stores the members within a distance of a member.").with_keys(MEMBER_RADIUS_KEYS, COPIES)
+        .with_event("georadiusstore"),
+    command("georadiusbymember_ro", -5, READ, "geo", "3.2.10", Run::Key(areas::search::<AROUND_MEMBER>),
+        "Returns the members within a distance of a member.").with_keys(ONE_KEY, READS),
+    command("geosearch", -7, READ, "geo", "6.2.0", Run::Key(areas::search::<SEARCH>),
+        "Returns the members within a circle, box or polygon.").with_keys(ONE_KEY, READS),
+    command("geosearchstore", -8, WRITE_OOM, "geo", "6.2.0", Run::MultiKey(areas::store::<SEARCH>),
+        "Stores the members within a circle, box or polygon.").with_keys(TWO_KEYS, COMBINES),
     command("lindex", 3, READ, "list", "1.0.0", Run::Key(lists::get),
         "Returns the element at an index.").with_keys(ONE_KEY, READS),
     command("linsert", 5, WRITE_OOM, "list", "2.2.0", Run::Key(lists::insert),

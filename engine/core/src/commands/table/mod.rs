@@ -57,11 +57,11 @@ type NameBucket = Option<(u128, &'static Command)>;
 /// Open-addressing hash table of the top-level commands, keyed by packed name.
 static BY_NAME: LazyLock<Box<[NameBucket]>> = LazyLock::new(|| {
     let mut slots = vec![None; SLOT_COUNT].into_boxed_slice();
-    let mut commands: Vec<_> = ALL.iter().filter(|command| !command.name.contains('|')).collect();
+    let mut commands: Vec<_> = top_level().collect();
     // The shortest names, which include GET and SET, win collisions.
     commands.sort_by_key(|command| command.name.len());
     for command in commands {
-        let name = pack(command.name.as_bytes()).expect("names are short");
+        let Some(name) = pack(command.name.as_bytes()) else { continue };
         let mut slot = home_slot(name);
         while slots[slot].is_some() {
             slot = (slot + 1) % SLOT_COUNT;
@@ -70,6 +70,20 @@ static BY_NAME: LazyLock<Box<[NameBucket]>> = LazyLock::new(|| {
     }
     slots
 });
+
+/// The few top-level commands whose names are too long for [`pack`].
+static LONG_NAMED: LazyLock<Box<[&'static Command]>> =
+    LazyLock::new(|| top_level().filter(|it| pack(it.name.as_bytes()).is_none()).collect());
+
+fn top_level() -> impl Iterator<Item = &'static Command> {
+    ALL.iter().filter(|command| !command.name.contains('|'))
+}
+
+#[cold]
+#[inline(never)]
+fn find_long(name: &[u8]) -> Option<&'static Command> {
+    LONG_NAMED.iter().copied().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+}
 
 /// Packs a name of at most 16 bytes into a case-insensitive integer.
 #[inline]
@@ -112,7 +126,7 @@ fn home_slot(name: u128) -> usize {
 /// Returns the top-level command with this name, ignoring case.
 #[inline]
 pub fn find(name: &[u8]) -> Option<&'static Command> {
-    let name = pack(name)?;
+    let Some(name) = pack(name) else { return find_long(name) };
     let slots = &*BY_NAME;
     let mut slot = home_slot(name);
     while let Some((packed_name, command)) = slots[slot] {

@@ -77,6 +77,9 @@ pub(super) const TARGET_AND_COUNTED_KEYS: KeySpec =
     KeySpec { search: KeySearch::Counted(2), ..ONE_KEY };
 pub(super) const STREAM_KEYS: KeySpec = KeySpec { search: KeySearch::Streams, ..range(2, 0, 1) };
 pub(super) const SORT_KEYS: KeySpec = KeySpec { search: KeySearch::Store, ..ONE_KEY };
+pub(super) const RADIUS_KEYS: KeySpec = KeySpec { search: KeySearch::RadiusStore(6), ..ONE_KEY };
+pub(super) const MEMBER_RADIUS_KEYS: KeySpec =
+    KeySpec { search: KeySearch::RadiusStore(5), ..ONE_KEY };
 
 const fn range(first: usize, last: isize, step: usize) -> KeySpec {
     KeySpec { first, last, step, search: KeySearch::None }
@@ -102,7 +105,7 @@ pub(super) const fn command(
         (_, Run::Publish(_)) => Effects::ANNOUNCEMENT,
         (_, Run::Session | Run::Task | Run::Container) => Effects::NONE,
         _ if flag_bits & 1 << Flag::Write as u32 == 0 => Effects::NONE,
-        (b"list" | b"sorted-set" | b"stream", _) => Effects::ANNOUNCEMENT,
+        (b"list" | b"sorted-set" | b"geo" | b"stream", _) => Effects::ANNOUNCEMENT,
         (b"string" | b"bitmap" | b"hyperloglog" | b"hash" | b"set", _) => Effects::DATA,
         (b"generic", Run::Key(_) | Run::PerKey(_)) => Effects::UNTYPED,
         _ => Effects::ANY,
