@@ -16,7 +16,7 @@ class Suite(NamedTuple):
     exclusive: bool = False  # Runs alone, because it needs all CPUs or involves the timers of other programs.
 
 
-VALKEY, MOUNT = "valkey-server 9.1", "the right to mount file systems"
+VALKEY, REDIS, MOUNT = "valkey-server 9.1", "redis-server-8", "the right to mount file systems"
 FAULTS = ["libfaketime", "mkfs.ext4", "fsfreeze", "loop devices", MOUNT]
 NODE = ["node", "npm", install_node]
 APPS = [*NODE, "Sidekiq", "haproxy"]
@@ -29,7 +29,7 @@ SUITES = [
     Suite("full", "backlog", "the same libraries and Laravel with a backlog, a cold cache and a new leader", "apps/backlog",
           ["--setups node --patient", "--setups kill --patient"], BACKLOG),
     Suite("full", "differential", "the replies to random commands, compared with Valkey's", "compatibility/differential.py",
-          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY]),
+          ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY, REDIS]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
@@ -39,7 +39,8 @@ SUITES = [
           ["--jobs 3"], FAULTS, exclusive=True),
     Suite("nightly", "differential-random", "new seeds, also on disk and on a cluster", "compatibility/differential.py",
           [f"--seconds 180 {setup}" for setup in
-           ("", "--storage file", "--storage lsm", "--tiny-cache", "--database 1", "--cluster", "--cluster --database 1")], [VALKEY]),
+           ("", "--storage file", "--storage lsm", "--tiny-cache", "--database 1", "--cluster", "--cluster --database 1")],
+          [VALKEY, REDIS]),
     Suite("nightly", "apps-long", "the apps with more jobs, and on Valkey as a control", "apps",
           ["--jobs 200", "--setups valkey"], [*APPS, VALKEY]),
     Suite("nightly", "backlog-delayed", "BullMQ's backlog with the default timeouts and 2 ms links", "apps/backlog",

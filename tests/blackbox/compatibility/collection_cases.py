@@ -4,7 +4,7 @@ import re
 
 # A key's letter is its usual type. All members of `n` have the same score, as ranges of names require.
 KEYS = {"list": "l1 l2", "set": "s1 s2 s3", "zset": "z1 z2", "names": "n1", "stream": "x1 x2", "sketch": "h1 h2"}
-KEYS |= {"places": "g1 g2"}
+KEYS |= {"places": "g1 g2", "removal": ""}
 # These straddle the limits of Valkey's encodings, and of GridKV's single records, pages and tree levels.
 SIZES = [0, 1, 3, 3, 8, 8, 30, 60, 127, 129, 250, 520]
 PADDINGS = [0, 0, 0, 0, 12, 61, 245, 300]
@@ -28,6 +28,7 @@ AREA = "(FROMMEMBER item|FROMLONLAT east north) (BYRADIUS length km|BYRADIUS len
 POLYGON = "BYPOLYGON (3|4 east north|5 east north east north) east north east north east north"
 SELECTION = "[ASC|DESC] [COUNT count|COUNT 9999 ANY]"
 DETAILS = "[WITHDIST] [WITHHASH] [WITHCOORD]"
+REFERENCES = "(KEEPREF|DELREF|ACKED|ACKED|)"
 # The notation is that of FORMS in differential.py. A form that starts with `!` is never sent with strange arguments,
 # with which it could block, or give a reply that depends on chance or on the time.
 FORMS = {
@@ -107,6 +108,18 @@ FORMS = {
         !XAUTOCLAIM stream group consumer idle from [COUNT count] [JUSTID]
         XINFO (STREAM stream|STREAM stream FULL COUNT count|GROUPS stream|CONSUMERS stream group)
     """,
+    # Only Redis has these, so it is the reference for the whole case.
+    "stream removal": f"""
+        XADD stream {REFERENCES} [MAXLEN count|MINID = id] 600-* f item
+        XTRIM stream (MAXLEN count|MINID id) {REFERENCES}
+        !XTRIM stream (MAXLEN ~ count|MINID ~ id) (DELREF|ACKED)
+        (XDELEX stream|XACKDEL stream group) {REFERENCES} IDS (1|2 id|3 id id) id
+        (XDELEX stream|XACKDEL stream group) IDS 2 id id {REFERENCES}
+        !(XACK stream group id id id id|XDEL stream id|XPENDING stream group - + 999)
+        !(XGROUP CREATE stream h 0|XGROUP CREATE stream h $|XGROUP DESTROY stream group)
+        !XREADGROUP GROUP group c COUNT count [NOACK] STREAMS stream >
+        !XREADGROUP GROUP g d [NOACK] STREAMS stream >
+    """,
     "sketch": """
         PFADD sketch [item] [item]
         (PFCOUNT|PFMERGE) sketch [sketch] [sketch]
@@ -168,6 +181,10 @@ def draw_case(rng, tag):
     for _ in range(rng.randint(20, 60)):
         case += [["MULTI"], draw_command(), draw_command(), ["EXEC"]] if rng.random() < 0.1 else [draw_command()]
     return case + checks
+
+
+def needs_redis(case):
+    return any({"XDELEX", "XACKDEL", "KEEPREF", "DELREF", "ACKED"} & set(words) for words in case)
 
 
 def without_times(reply):

@@ -4,6 +4,7 @@ Each case starts with empty stores and ends by reading all keys. The first diffe
 shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
 
 Every other case is one of collection_cases.py. With --cluster, only those run, on three nodes.
+Redis 8.8 is the reference for the cases with commands that only it has.
 With --database, the cases run in that database. A cluster then runs all cases, without hash tags.
 With --tiny-cache, the larger collections do not fit into memory, so their commands have to wait for the disk.
 
@@ -325,7 +326,7 @@ def as_script(words, protocol, is_cluster=False):
 
 
 class Store:
-    """A connection to one of the two servers."""
+    """A connection to one of the servers."""
 
     def __init__(self, server, database, is_cluster=False, clear=("FLUSHALL",)):
         self.client, self.database, self.is_cluster = server.connect(exact=True), str(database), is_cluster
@@ -449,8 +450,10 @@ def start(cluster, options):
     node = cluster.start(**flags | (TINY_CACHE if options.tiny_cache else {}))[-1]
     until(lambda: not any(map(failed, node.client.pipeline([["INCR", TAG], ["DBSIZE"]]))), "all slots to be served")
     valkey = cluster.valkey("--save", "", "--hz", 500, "--proto-max-bulk-len", "16mb")
+    # Redis ends a trim with ACKED at the border of a node. With one node per stream, that does not affect the result.
+    redis = cluster.valkey("--save", "", "--stream-node-max-entries", 0, "--stream-node-max-bytes", 0, binary="redis-server-8")
     clear = dict(clear=DELETE_ALL) if options.tiny_cache else {}
-    return [Store(node, options.database, options.cluster, **clear), Store(valkey, options.database)]
+    return [Store(node, options.database, options.cluster, **clear), Store(valkey, options.database), Store(redis, options.database)]
 
 
 def main():
@@ -471,13 +474,14 @@ def main():
     counts = collections.Counter()
     print(f"seed {options.seed}", flush=True)
     with Cluster(options.binary, 3 if options.cluster else 1, options.storage) as cluster:
-        servers = start(cluster, options)
+        gridkv, valkey, redis = start(cluster, options)
         if not (options.cluster or options.tiny_cache):
-            compare_fixed_scripts(servers, options.record, counts)
+            compare_fixed_scripts([gridkv, valkey], options.record, counts)
         end = time.monotonic() + options.seconds
         cases = draw_cases(options.seed, options.cluster and not options.database)
         while time.monotonic() < end:
             case, protocol = next(cases)
+            servers = [gridkv, redis if collection_cases.needs_redis(case) else valkey]
             if first := find_difference(servers, case, protocol, counts):
                 print(f"first difference: {first!r:.2000}", flush=True)
                 # Removing commands can cause an unrelated difference, such as a nested MULTI.
@@ -486,7 +490,7 @@ def main():
                 words, ours, theirs, *_ = find_difference(servers, case, protocol, counts) or first
                 shown = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
                 print(f"HELLO {protocol[0]}", *map(shlex.join, shown), sep="\n")
-                sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, Valkey {theirs!r}")
+                sys.exit(f"{shlex.join(words)}: GridKV says {ours!r}, the reference {theirs!r}")
         if options.tiny_cache:
             read_count = int(cluster.nodes[0].metric("wal_reads_total"))
             expect(read_count > 0, "no record was read from disk")

@@ -1,6 +1,6 @@
 //! Properties of the commands on collections that a table of replies cannot express.
 
-use gridkv_tests::client::{numbered_keys, scan_with, variadic};
+use gridkv_tests::client::{items, numbered_keys, scan_with, text, variadic};
 use gridkv_tests::node::Node;
 
 #[test]
@@ -37,4 +37,23 @@ fn sort_patterns_need_access_to_all_keys() {
     client.cmd_ok("ACL SETUSER default resetkeys ~l");
     assert_eq!(client.cmd_text("SORT l BY nosort GET #"), "secret");
     client.assert_error("SORT l ALPHA GET *", "ERR GET option of SORT denied");
+}
+
+/// Runs of pending entries alternate with acknowledged ones, over many pages and steps.
+#[test]
+fn acked_trimming_skips_pending_entries() {
+    let node = Node::on_one_core();
+    let mut client = node.connect();
+    let fill = "for id = 1, 1500 do redis.call('XADD', 's', id, 'f', 'v') end";
+    client.call(&["EVAL", fill, "0"]);
+    client.cmd_ok("XGROUP CREATE s g 0");
+    client.cmd("XREADGROUP GROUP g c COUNT 1400 STREAMS s >");
+    let is_pending = |id: &usize| id % 100 < 40;
+    let acknowledged = (1..=1_400).filter(|id| !is_pending(id));
+    client.call(&variadic("XACK s g", acknowledged.clone().map(|id| id.to_string())));
+    assert_eq!(client.cmd_text("XTRIM s MAXLEN 670 ACKED"), "830");
+    let removed: Vec<_> = acknowledged.take(830).collect();
+    let kept = (1..=1_500).filter(|id| !removed.contains(id)).map(|id| format!("{id}-0"));
+    assert!(items(&client.cmd("XRANGE s - +")).iter().map(|it| text(&items(it)[0])).eq(kept));
+    assert_eq!(client.cmd_text("XTRIM s MAXLEN 0 ACKED"), "10");
 }

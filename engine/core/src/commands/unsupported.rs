@@ -33,7 +33,7 @@ const OTHER_NAMES: &str = "\
     function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
     memory|purge memory|stats migrate module|load module|loadex module|unload monitor \
     pfselftest psync replicaof restore-asking script|debug script|show slaveof \
-    pfdebug swapdb trimslots xackdel xcfgset xdelex xidmprecord xnack @array @bloom @cms @cuckoo \
+    pfdebug swapdb trimslots xcfgset xidmprecord xnack @array @bloom @cms @cuckoo \
     @json @search @tdigest @timeseries @topk";
 
 /// The command prefixes (before the dot) of the modules bundled with Redis 8.

@@ -143,7 +143,12 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
     let options = options(command, args);
     let has = |option: &str| options.iter().any(|it| is_keyword(it, option));
     let (class, name) = main_event(command, has);
-    let is_unchanged = reply == b":0\r\n" && matches!(name, "sadd" | "pfadd" | "xtrim");
+    let is_unchanged = match (name, reply) {
+        ("sadd" | "pfadd" | "xtrim", b":0\r\n") => true,
+        // The reply for each ID is 1 if its entry was deleted.
+        ("xdel", [b'*', ..]) => memchr::memmem::find(reply, b":1\r").is_none(),
+        _ => false,
+    };
     if name.is_empty() || is_unchanged || writes.is_empty() {
         return entries;
     }

@@ -55,6 +55,7 @@ pub(crate) const CHANGES: KeyUses = &[CHANGE];
 pub(crate) const UPDATES: KeyUses = &[UPDATE];
 pub(crate) const DELETES: KeyUses = &[DELETE];
 pub(crate) const REMOVES: KeyUses = &[REMOVE];
+pub(crate) const CHANGES_AND_REMOVES: KeyUses = &[KeyUse::write_only(&["RW", "update", "delete"])];
 pub(crate) const TAKES: KeyUses = &[TAKE];
 pub(crate) const COPIES: KeyUses = &[READ, SET];
 pub(crate) const COMBINES: KeyUses = &[SET, READ];

@@ -164,9 +164,9 @@ impl Stream<'_, '_> {
         Ok(existed)
     }
 
-    /// Removes the oldest `count` entries.
-    pub(crate) fn trim(&mut self, count: u64) -> Result<()> {
-        self.0.remove_range(ENTRIES, 0..count)
+    /// Removes the entries at `ranks`. No group may have yet to read them, unless they are the oldest.
+    pub(crate) fn trim(&mut self, ranks: Range<u64>) -> Result<()> {
+        self.0.remove_range(ENTRIES, ranks)
     }
 
     /// Requests the pages of several entries from disk at once.

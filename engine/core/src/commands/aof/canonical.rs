@@ -41,7 +41,7 @@ fn remove_trim_hints(args: &mut Args) {
         match &option.to_ascii_uppercase()[..] {
             b"LIMIT" => drop(args.drain(at..at + 2)),
             b"KEEPREF" => drop(args.remove(at)),
-            b"NOMKSTREAM" => at += 1,
+            b"NOMKSTREAM" | b"DELREF" | b"ACKED" => at += 1,
             b"MAXLEN" | b"MINID" => at += 2 + usize::from(value == b"="),
             _ => return,
         }

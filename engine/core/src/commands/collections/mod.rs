@@ -12,6 +12,7 @@ pub(super) mod hyperloglogs;
 pub(super) mod lists;
 pub(super) mod positions;
 pub(super) mod ranges;
+pub(super) mod removals;
 pub(super) mod sets;
 pub(crate) mod sort;
 pub(super) mod sorted_sets;

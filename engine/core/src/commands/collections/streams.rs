@@ -1,5 +1,6 @@
 //! Commands on the entries of a stream, and the syntax of IDs.
 
+use super::removals::References;
 use super::*;
 use crate::exec::KeyCall;
 use crate::types::{EntryFields, Stream, StreamId, span, window};
@@ -93,6 +94,7 @@ struct TrimOptions {
     threshold: Option<Threshold>,
     is_approximate: bool,
     limit: Option<u64>,
+    references: Option<References>,
     requires_stream: bool,
 }
 
@@ -104,6 +106,9 @@ impl TrimOptions {
             let mut rest = Options(rest);
             match &*keyword(option) {
                 "NOMKSTREAM" => parsed.requires_stream = true,
+                name @ ("KEEPREF" | "DELREF" | "ACKED") if parsed.references.is_none() => {
+                    parsed.references = References::parse(name);
+                }
                 _ if rest.0.is_empty() => break,
                 "LIMIT" => {
                     parsed.limit =
@@ -146,17 +151,18 @@ impl TrimOptions {
 
     /// Trims the stream and returns the number of removed entries.
     fn apply(&self, stream: &mut Stream<'_, '_>) -> Result<u64> {
-        let mut count = match self.threshold {
+        let (mut count, end) = match self.threshold {
             None => return Ok(0),
-            Some(Threshold::Length(len)) => stream.len().saturating_sub(len),
-            Some(Threshold::Id(id)) => stream.ranks(id..=id)?.start,
+            Some(Threshold::Length(len)) => (stream.len().saturating_sub(len), stream.len()),
+            Some(Threshold::Id(id)) => stream.ranks(id..=id).map(|it| (it.start, it.start))?,
         };
         let limit = self.limit.map_or(TRIM_COUNT_MAX, or_unlimited);
+        let references = self.references.unwrap_or_default();
         if self.is_approximate && (count < stream.len() || count > limit) {
-            count = limit.min(count - count % TRIM_STEP);
+            let step = if references == References::Keep { TRIM_STEP } else { 1 };
+            count = limit.min(count - count % step);
         }
-        stream.trim(count)?;
-        Ok(count)
+        references.trim(stream, count, end)
     }
 }
 
@@ -164,7 +170,8 @@ fn non_negative(arg: &[u8], message: &str) -> Result<u64> {
     integer(arg)?.try_into().map_err(|_| error(message))
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] id field value [...]`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID [= | ~] threshold
+/// [LIMIT count]] id field value [...]`
 pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
     let arity = || Failure::Arity("xadd".to_owned());
     let (options, rest) = TrimOptions::parse(&call.args[2..])?;
@@ -199,7 +206,7 @@ pub(crate) fn add(call: &mut KeyCall<'_, '_>) -> Result {
     })
 }
 
-/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
+/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]`
 pub(crate) fn trim(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, rest) = TrimOptions::parse(&call.args[2..])?;
     ensure(rest.is_empty() && !options.requires_stream, "syntax error")?;

@@ -144,7 +144,7 @@ impl StreamWrite {
     }
 
     pub(super) fn run(&self, stream: &mut Stream<'_, '_>, args: Args<'_>) -> Result<Output> {
-        let trim = |stream: &mut Stream<'_, '_>, count: u64| stream.trim(count).map(|()| count);
+        let trim = |stream: &mut Stream<'_, '_>, count: u64| stream.trim(0..count).map(|()| count);
         Ok(match *self {
             Self::Add => add(stream, args)?.into(),
             Self::Delete => count_changes(args, |id| stream.delete(decode_id(id)?))?.into(),

@@ -6,8 +6,8 @@ use crate::commands::collections::algebra::{self, DIFFERENCE, INTERSECTION, UNIO
 use crate::commands::collections::areas::{self, AROUND_MEMBER, AROUND_POSITION, SEARCH};
 use crate::commands::collections::ranges::{self, BY_NAME, BY_RANK, BY_SCORE};
 use crate::commands::collections::{
-    BACK, FRONT, groups, hyperloglogs, lists, positions, sets, sort, sorted_sets, stream_info,
-    stream_reads, streams,
+    BACK, FRONT, groups, hyperloglogs, lists, positions, removals, sets, sort, sorted_sets,
+    stream_info, stream_reads, streams,
 };
 use crate::exec::{Command, Flag, Run};
 
@@ -141,6 +141,9 @@ pub(super) const ROWS: &[Command] = &[
         "Stores the union of sets.").with_keys(KEY_LIST, COMBINES),
     command("xack", -4, WRITE_FAST, "stream", "5.0.0", Run::Key(groups::acknowledge),
         "Acknowledges pending entries of a consumer group.").with_keys(ONE_KEY, CHANGES).with_event(""),
+    command("xackdel", -6, WRITE_FAST, "stream", "8.2.0", Run::Key(removals::acknowledge_and_delete),
+        "Acknowledges pending entries and removes them from the stream.").with_keys(ONE_KEY, CHANGES_AND_REMOVES)
+        .with_event("xdel"),
     command("xadd", -5, WRITE_OOM_FAST, "stream", "5.0.0", Run::Key(streams::add),
         "Appends an entry to a stream.").with_keys(ONE_KEY, CHANGES),
     command("xautoclaim", -6, WRITE_FAST, "stream", "6.2.0", Run::Key(groups::claim_idle),
@@ -149,6 +152,8 @@ pub(super) const ROWS: &[Command] = &[
         "Transfers the specified pending entries to a consumer.").with_keys(ONE_KEY, CHANGES).with_event(""),
     command("xdel", -3, WRITE_FAST, "stream", "5.0.0", Run::Key(streams::delete),
         "Removes entries of a stream.").with_keys(ONE_KEY, REMOVES),
+    command("xdelex", -5, WRITE_FAST, "stream", "8.2.0", Run::Key(removals::delete),
+        "Removes entries of a stream, with regard to its consumer groups.").with_keys(ONE_KEY, REMOVES).with_event("xdel"),
     command("xgroup", -2, WRITE, "stream", "5.0.0", Run::Container,
         "A container for consumer group commands."),
     command("xgroup|create", -5, WRITE_OOM, "stream", "5.0.0", Run::Key(groups::create),

@@ -4,8 +4,9 @@
 pub(super) use crate::exec::Options;
 use crate::exec::effects::Effects;
 pub(super) use crate::exec::key_use::{
-    ADDS, APPENDS, CHANGES, COMBINES, COMPARES_AND_DELETES, COPIES, COUNTS, DELETES, MERGES, MOVES,
-    READS, READS_AND_EXPIRES, READS_METADATA, REMOVES, RENAMES, RENAMES_NEW, SETS, TAKES, UPDATES,
+    ADDS, APPENDS, CHANGES, CHANGES_AND_REMOVES, COMBINES, COMPARES_AND_DELETES, COPIES, COUNTS,
+    DELETES, MERGES, MOVES, READS, READS_AND_EXPIRES, READS_METADATA, REMOVES, RENAMES,
+    RENAMES_NEW, SETS, TAKES, UPDATES,
 };
 use crate::exec::key_use::{AccessSpec, KeyUses, KeyUsesFn};
 use crate::exec::{Command, Flag, KeySearch, KeySpec, Run};
