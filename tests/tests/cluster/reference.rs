@@ -9,6 +9,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use gridkv::OPTIONS;
+use gridkv_core::commands::unsupported;
 use gridkv_core::resp::Value;
 use gridkv_tests::cluster::{Cluster, Spec};
 
@@ -63,6 +64,14 @@ fn commands(docs: &Value, found: &mut Vec<(String, String, String)>) {
     }
 }
 
+fn unsupported_commands(text: &mut String) {
+    table(text, "## Unsupported commands", &["feature", "commands of Valkey 9.1 and Redis 8.8"]);
+    for (feature, names) in unsupported::by_feature() {
+        let quoted = |name: &String| format!("`{}`", name.replace('|', " ").to_uppercase());
+        row(text, &[feature, &names.iter().map(quoted).collect::<Vec<_>>().join(", ")]);
+    }
+}
+
 fn metrics(text: &mut String, page: &str) {
     table(text, "## Metrics", &["metric", "type", ""]);
     let about = |line: &'static str| page.lines().filter_map(move |it| it.strip_prefix(line));
@@ -94,6 +103,7 @@ fn reference_has_all_options_commands_and_metrics() {
         }
         row(&mut text, &[&format!("`{name}`"), &summary]);
     }
+    unsupported_commands(&mut text);
     metrics(&mut text, &member.program().http_get("/metrics").1);
     // Collapse the double space in empty cells.
     let text = text.replace("|  |", "| |");

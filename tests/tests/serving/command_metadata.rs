@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gridkv_core::commands::unsupported;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, flatten, items, text};
 use gridkv_tests::node::Node;
@@ -96,6 +97,21 @@ fn keys_of_requests_equal_those_of_valkey() {
         }
     }
     assert!(diffs.is_empty(), "{}", diffs.join("\n"));
+}
+
+#[test]
+#[ignore = "needs Valkey and Redis 8"]
+fn each_command_is_supported_or_listed() {
+    let (node, servers) = (Node::on_one_core(), [Redis::valkey(), Redis::start("redis-server-8")]);
+    let ours = names(&node.connect().cmd("COMMAND LIST"));
+    let theirs =
+        servers.iter().flat_map(|it| names(&Client::connect(it.address).cmd("COMMAND LIST")));
+    let listed = unsupported::by_feature().into_iter().flat_map(|(_, names)| names);
+    let listed: BTreeSet<_> = listed.filter(|name| !name.ends_with(".*")).collect();
+    let is_covered = |name: &str| name.split_once('|').is_some_and(|it| listed.contains(it.0));
+    let missing = theirs.map(|name| name.to_lowercase());
+    let missing: BTreeSet<_> = missing.filter(|it| !ours.contains(it) && !is_covered(it)).collect();
+    assert_eq!(missing, listed);
 }
 
 /// A user with one category may send exactly the commands that are reported to be in it.

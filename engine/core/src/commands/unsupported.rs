@@ -1,5 +1,5 @@
-//! Redis commands that GridKV does not support, listed so that error replies can name the missing
-//! feature.
+//! Redis commands that GridKV does not support, listed so that error replies and the manual can
+//! name the missing feature.
 
 /// Unsupported data types and their commands.
 const DATA_TYPES: [(&str, &str); 2] = [
@@ -21,23 +21,54 @@ pub fn data_type_of(name: &str) -> Option<&'static str> {
     DATA_TYPES.iter().find(|(_, names)| contains_name(names)).map(|(data_type, _)| *data_type)
 }
 
-/// The remaining commands and ACL categories that exist only in Redis 8 or Valkey 9.
-const OTHER_NAMES: &str = "\
-    bgrewriteaof client|capa client|import-source cluster|addslots cluster|addslotsrange \
-    cluster|bumpepoch cluster|cancelslotmigrations cluster|count-failure-reports cluster|delslots \
-    cluster|delslotsrange cluster|failover cluster|flushslot cluster|flushslots cluster|forget \
-    cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots cluster|migration \
-    cluster|myshardid cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
-    cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats cluster|syncslots \
-    failover fcall fcall_ro function|delete function|dump function|kill function|load \
-    function|restore function|stats hotkeys latency|graph lolwut memory|doctor memory|malloc-stats \
-    memory|purge memory|stats migrate module|load module|loadex module|unload monitor \
-    pfselftest psync replicaof restore-asking script|debug script|show slaveof \
-    pfdebug swapdb trimslots xcfgset xidmprecord xnack @array @bloom @cms @cuckoo \
-    @json @search @tdigest @timeseries @topk";
+/// The remaining commands of Redis 8 and Valkey 9, by purpose. A container stands for all its
+/// subcommands.
+const OTHER_COMMANDS: [(&str, &str); 7] = [
+    (
+        "replication and failover, which are automatic",
+        "client|capa client|import-source failover psync replicaof slaveof",
+    ),
+    (
+        "administration of Redis Cluster; see `gridkv --help`",
+        "cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
+         cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover \
+         cluster|flushslot cluster|flushslots cluster|forget cluster|getslotmigrations \
+         cluster|links cluster|meet cluster|migrateslots cluster|migration cluster|myshardid \
+         cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
+         cluster|set-config-epoch cluster|setslot cluster|slaves cluster|slot-stats \
+         cluster|syncslots migrate restore-asking trimslots",
+    ),
+    ("loading modules", "module|load module|loadex module|unload"),
+    ("idempotent producers and negative acknowledgements of streams", "xcfgset xidmprecord xnack"),
+    (
+        "diagnosis",
+        "hotkeys latency|graph pfdebug pfselftest script|debug script|show \
+         memory|doctor memory|malloc-stats memory|purge memory|stats \
+         monitor",
+    ),
+    (
+        "functions",
+        "fcall fcall_ro function|delete function|dump function|kill function|load \
+         function|restore function|stats",
+    ),
+    ("other", "bgrewriteaof lolwut swapdb"),
+];
+
+/// The ACL categories that only Redis 8 and its modules have.
+const CATEGORIES: [&str; 9] =
+    ["@array", "@bloom", "@cms", "@cuckoo", "@json", "@search", "@tdigest", "@timeseries", "@topk"];
 
 /// The command prefixes (before the dot) of the modules bundled with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
+
+/// Returns each missing feature with the lowercase names of its commands, for the manual. A name
+/// that ends in `.*` stands for all commands of a module.
+pub fn by_feature() -> Vec<(&'static str, Vec<String>)> {
+    let listed = DATA_TYPES.iter().chain(&OTHER_COMMANDS);
+    let listed = listed
+        .map(|(feature, names)| (*feature, names.split(' ').map(str::to_lowercase).collect()));
+    listed.chain([("modules of Redis 8", MODULES.map(|it| format!("{it}.*")).into())]).collect()
+}
 
 /// Returns true if the command belongs to a module bundled with Redis 8. `name` must be lowercase.
 pub(crate) fn is_module_command(name: &str) -> bool {
@@ -51,7 +82,11 @@ pub(crate) fn is_unsupported(name: &str) -> bool {
     let is_well_formed =
         name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
     let is_known = data_type_of(container).is_some()
-        || OTHER_NAMES.split(' ').any(|it| it == name || it == container)
+        || OTHER_COMMANDS
+            .iter()
+            .flat_map(|it| it.1.split(' '))
+            .any(|it| it == name || it == container)
+        || CATEGORIES.contains(&name)
         || is_module_command(name);
     is_well_formed && is_known
 }
