@@ -19,6 +19,7 @@ mod eviction;
 mod faults;
 mod forming;
 mod full;
+mod handshakes;
 mod hashes;
 mod kubernetes;
 mod leases;

@@ -133,7 +133,7 @@ fn every_node_reports_the_actual_slot_placement() {
             assert_eq!(shards[address].0, led);
         }
         assert_eq!(info(client, "INFO cluster")["cluster_enabled"], "1");
-        assert_eq!(info(client, "INFO server")["redis_mode"], "cluster");
+        assert_eq!(info(client, "INFO server")["redis_mode"], "standalone");
         let enabled = client.cmd("CONFIG GET cluster-enabled");
         assert_eq!(text(&items(&enabled)[1]), "yes");
         let state = info(client, "CLUSTER INFO");

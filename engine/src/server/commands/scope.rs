@@ -15,6 +15,7 @@ use gridkv_cluster::model::token::database::Database;
 use gridkv_core::account::ClientAccounts;
 use gridkv_core::commands::acl::User;
 
+use super::cluster::mode::Expectation;
 use super::transactions::Watches;
 use crate::peers::redis_view::router::{CorePort, Router};
 use crate::peers::redis_view::slot_map::{Role, SlotScope};
@@ -78,6 +79,8 @@ pub(crate) struct TaskClient {
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) core_port: Option<Arc<CorePort>>,
     pub(crate) is_tls: bool,
+    pub(crate) mode: &'static str,
+    pub(crate) expects: Expectation,
     pub(crate) database: Database,
     pub(crate) scope: Scope,
     pub(crate) watches: Watches,

@@ -160,14 +160,13 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-fn write_hello(SessionCall { client, state, reply, .. }: &mut SessionCall<'_, '_>) {
+fn write_hello(SessionCall { client, reply, .. }: &mut SessionCall<'_, '_>) {
     reply.map(7);
     reply.bulk_entry("server", "redis");
     reply.bulk_entry("version", REDIS_VERSION);
     reply.number_entry("proto", if client.protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.number_entry("id", client.id);
-    let is_cluster = state.is_replicated() || client.core_port.is_some();
-    reply.bulk_entry("mode", if is_cluster { "cluster" } else { "standalone" });
+    reply.bulk_entry("mode", client.mode());
     reply.bulk_entry("role", "master");
     reply.bulk(b"modules");
     reply.array(0);

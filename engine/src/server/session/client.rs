@@ -14,6 +14,7 @@ use gridkv_core::resp::Protocol;
 
 use crate::config::ClientAddress;
 use crate::peers::redis_view::router::CorePort;
+use crate::server::commands::cluster::mode::Expectation;
 use crate::server::commands::scope::{Liveness, Scope, TaskClient};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::invalidations::Tracking;
@@ -61,6 +62,8 @@ pub(crate) struct ClientProfile {
     pub(crate) last_command: Option<&'static Command>,
     /// True once it has sent a command on keys or channels.
     pub(crate) has_used_data: bool,
+    /// The kind of server that it takes this node for.
+    pub(crate) expects: Expectation,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
     /// True while a blocking command waits for its keys.
@@ -148,6 +151,7 @@ impl Client {
             active_at: now,
             last_command: None,
             has_used_data: false,
+            expects: Expectation::Unknown,
             wants_close: false,
             is_blocked: false,
             consistency: Level::Quorum,
@@ -162,6 +166,7 @@ impl Client {
         if !self.has_used_data {
             self.has_used_data =
                 command.has_channels() || command.key_positions(args).next().is_some();
+            self.expects.on_command(command);
         }
     }
 
@@ -203,6 +208,8 @@ impl Client {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),
             core_port: self.core_port.clone(),
             is_tls: self.is_tls,
+            mode: self.mode(),
+            expects: self.expects,
             database: self.database,
             scope: self.scope,
             watches: self.watches.clone(),

@@ -6,6 +6,7 @@
 //! Commands on the keys of a slot see only the live keys stored on this node, whether or not it is
 //! in a cluster.
 
+pub(crate) mod mode;
 pub(crate) mod sentinel;
 
 use gridkv_cluster::model::endpoint::Endpoint;
@@ -116,6 +117,9 @@ pub(crate) async fn my_id(call: TaskCall) -> Result {
 /// `CLUSTER NODES`: lists each master with its slots. Replica ports are omitted, because the format
 /// allows a replica only one master.
 pub(crate) async fn nodes(call: TaskCall) -> Result {
+    if call.client.core_port.is_none() {
+        call.client.expects.check_cluster_probe()?;
+    }
     let (view, status) = (load_view(&call).await?, Status::collect(&call.handle).await?);
     let (map, myself) = (&view.routes.map, own_group(&call, &view));
     let shards = map.shards();

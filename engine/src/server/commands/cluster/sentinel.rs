@@ -20,6 +20,7 @@ use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::resp::Reply;
 use gridkv_core::resp::failure::Failure;
 
+use super::mode::Expectation;
 use crate::peers::redis_view::router::Routes;
 use crate::peers::redis_view::slot_map::MapNode;
 use crate::server::Server;
@@ -114,6 +115,9 @@ pub(crate) fn master_address(call: &mut SessionCall<'_, '_>) -> Result {
 /// `SENTINEL MASTERS` and `SENTINEL MASTER name`. To make it try the next node, redis-py needs a
 /// flag from the first, and node-redis an error from the second.
 pub(crate) fn masters(call: &mut SessionCall<'_, '_>) -> Result {
+    if call.arguments.len() == 2 {
+        call.client.on_sentinel_probe()?;
+    }
     let (local, others) = discover(call)?;
     if call.arguments.len() == 2 {
         call.reply.array(1);
@@ -136,9 +140,12 @@ pub(crate) fn masters(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `SENTINEL SENTINELS name` and `SENTINEL REPLICAS name`
 pub(crate) fn other_nodes(call: &mut SessionCall<'_, '_>) -> Result {
-    let (Instance { endpoint: Endpoint { host, port }, .. }, others) = discover(call)?;
-    let port = port.to_string();
-    let role: &[_] = if is_keyword(call.arguments[1], "SENTINELS") {
+    let (Instance { endpoint: Endpoint { host, port }, .. }, mut others) = discover(call)?;
+    let (port, are_sentinels) = (port.to_string(), is_keyword(call.arguments[1], "SENTINELS"));
+    if !are_sentinels && call.client.expects == Expectation::ProbedSentinel {
+        others.clear();
+    }
+    let role: &[_] = if are_sentinels {
         &[("flags", "sentinel")]
     } else {
         &[

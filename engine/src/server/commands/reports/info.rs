@@ -107,18 +107,12 @@ fn field(report: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(report, "{name}:{value}\r\n");
 }
 
-/// The main port of a standalone node reports standalone mode, so that clients which detect the
-/// mode keep using it for all keys.
-fn is_cluster_mode(call: &TaskCall) -> bool {
-    call.handle.is_replicated() || call.client.core_port.is_some()
-}
-
 fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
     let node = call.handle.node();
     let uptime = node.started_at.elapsed().as_secs();
     field(report, "redis_version", REDIS_VERSION);
     field(report, "gridkv_version", env!("CARGO_PKG_VERSION"));
-    field(report, "redis_mode", if is_cluster_mode(call) { "cluster" } else { "standalone" });
+    field(report, "redis_mode", call.client.mode);
     field(report, "os", format!("Linux {}", rustix::system::uname().release().to_string_lossy()));
     field(report, "arch_bits", 64);
     let is_portable = node.is_portable.load(std::sync::atomic::Ordering::Relaxed);
@@ -315,7 +309,8 @@ fn info_cpu(report: &mut String, _: &TaskCall, _: &InfoData) {
 }
 
 fn info_cluster(report: &mut String, call: &TaskCall, _: &InfoData) {
-    field(report, "cluster_enabled", u8::from(is_cluster_mode(call)));
+    let is_enabled = call.handle.is_replicated() || call.client.core_port.is_some();
+    field(report, "cluster_enabled", u8::from(is_enabled));
 }
 
 /// A core port reports the keys that its own cores store, because tools add up all masters.
