@@ -6,7 +6,7 @@ use futures_lite::future::zip;
 use gridkv::{End, EntryId, Error, Handle};
 use gridkv_core::resp::Value;
 
-use crate::client::{Client, encode_line, error_text, numbered_keys, text, variadic};
+use crate::client::{Client, encode_line, error_text, numbered_keys, scan_with, text, variadic};
 use crate::{assert_contains, wait_for};
 
 /// Checks that `WATCH` notices the expiry of a hash field, although the hash keeps its version.
@@ -40,6 +40,32 @@ pub fn check_replies(client: &mut Client, script: &str) {
     for step in script.split(';').map(str::trim) {
         let (request, reply) = step.split_once(" => ").unwrap_or((step, "OK"));
         assert_eq!(client.cmd_text(request), reply, "{request}");
+    }
+}
+
+/// Checks that one call scans a few keys among many other records, and a small collection in order.
+pub fn check_small_scans(client: &mut Client) {
+    for database in [0, 1] {
+        client.cmd_ok(&format!("SELECT {database}"));
+        client.fill(500);
+        client.cmd_ok("FLUSHDB");
+        client.call(&variadic("RPUSH list", vec!["v".repeat(2_000); 200]));
+        check_replies(
+            client,
+            "ZADD z 3 a 1 b 2 c 0 d => 4; HSET h b 1 a 2 => 2; SADD s x => 1;
+             SCAN 0 MATCH l* => 0 list; SCAN 0 TYPE zset => 0 z;
+             ZSCAN z 0 COUNT 1 => 0 d 0 b 1 c 2 a 3; HSCAN h 0 COUNT 1 => 0 a 2 b 1;
+             SSCAN s 0 COUNT 1 => 0 x",
+        );
+        client.fill(500);
+        let mut call_count = 0;
+        let keys = scan_with(|cursor| {
+            assert!(cursor.len() <= 14, "Lua 5.1 would format {cursor} with an exponent");
+            call_count += 1;
+            client.cmd(&format!("SCAN {cursor}"))
+        });
+        assert_eq!(keys.len(), 504);
+        assert!((10..=51).contains(&call_count), "{call_count} calls do not follow COUNT");
     }
 }
 

@@ -525,7 +525,7 @@ pub trait Keyspace {
     /// budget. Returns the token at which to resume, or `None` at the end of the range. If records
     /// must be read from disk first, the call visits none.
     ///
-    /// Client cursors can only represent tokens whose lowest 11 bits are 0, so a step should end at
+    /// Client cursors can only represent tokens whose lowest 18 bits are 0, so a step should end at
     /// such a token where possible. A `from` below the store's range starts at the beginning of the
     /// range; a `from` above it ends the scan.
     ///

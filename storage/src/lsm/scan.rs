@@ -17,7 +17,7 @@ pub(super) const STEP_COUNT_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 8 << 20;
 
 /// A step ends at a token that is a multiple of this, so that a client cursor can represent it.
-const CURSOR_ALIGNMENT: u64 = 1 << 11;
+const CURSOR_ALIGNMENT: u64 = 1 << 18;
 
 /// Sorts after every key in `expiries`.
 const LAST_EXPIRY: [u8; 8] = [0xff; 8];

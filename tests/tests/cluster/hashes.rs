@@ -1,6 +1,6 @@
 //! Hashes in a cluster.
 
-use gridkv_tests::checks::check_watch_of_expiring_field;
+use gridkv_tests::checks::{check_small_scans, check_watch_of_expiring_field};
 use gridkv_tests::cluster::{Cluster, Spec};
 
 /// If hashes were merged by last-write-wins, one hash would replace all fields of the other.
@@ -37,4 +37,11 @@ fn fields_set_through_all_nodes_are_kept() {
 fn watch_notices_an_expired_field() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     check_watch_of_expiring_field(&mut cluster.members[0].connect());
+}
+
+#[test]
+#[ignore = "slow"]
+fn small_cluster_scans_complete_in_one_call() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory().with_long_timeout());
+    check_small_scans(&mut cluster.members[0].connect());
 }

@@ -1,7 +1,17 @@
 //! Properties of the commands on collections that a table of replies cannot express.
 
+use gridkv_tests::checks::check_small_scans;
 use gridkv_tests::client::{items, numbered_keys, scan_with, text, variadic};
-use gridkv_tests::node::Node;
+use gridkv_tests::data::on_disk;
+use gridkv_tests::node::{Node, SHAPES};
+
+#[test]
+#[ignore = "slow"]
+fn small_scans_complete_in_one_call() {
+    Node::of_each_shape().for_each(|node| check_small_scans(&mut node.connect()));
+    let directory = tempfile::tempdir().unwrap();
+    check_small_scans(&mut Node::open(on_disk(SHAPES[2], directory.path())).connect());
+}
 
 #[test]
 fn set_scan_survives_page_splits() {

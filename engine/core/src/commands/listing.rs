@@ -119,7 +119,7 @@ impl Listing<'_> {
                     keys.extend(is_wanted.then_some(key));
                 }
             }
-            scan.on_step((keys, next), budget)?;
+            scan.on_step((keys, next))?;
         }
         Ok(scan.into_reply())
     }

@@ -3,7 +3,7 @@
 //! A [`ScanCommand`] is a sans-I/O state machine. Its driver executes each step from
 //! [`ScanCommand::poll_step`] on a core or in the cluster, and calls [`ScanCommand::on_step`].
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use gridkv_cluster::model::token::database::name_of;
@@ -32,6 +32,11 @@ const MATCH_STEPS_MAX: u64 = 5_000_000;
 /// The `COUNT` of a request without that option, as in Redis.
 const DEFAULT_COUNT: usize = 10;
 
+/// A SCAN call stops after this many steps that found no key. Until then only keys count towards its
+/// `COUNT`, so a few keys are returned at once, however many shards, free slots, tombstones and pages
+/// surround them.
+const EMPTY_STEPS_MAX: usize = 128;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScanKind {
     Scan,
@@ -49,8 +54,11 @@ pub struct ScanCommand {
     slot: Option<Slot>,
     /// The next token, or `None` at the end of the keyspace.
     next: Option<Token>,
-    /// The number of index slots that may still be examined.
+    /// The number of keys that may still be examined.
     budget: usize,
+    empty_step_count: usize,
+    /// The minimum size of the next step, which grows while steps find nothing.
+    step_slots_min: usize,
     key_count: usize,
     key_bytes: usize,
     /// The keys so far, encoded in RESP. There is always at least one chunk.
@@ -64,7 +72,7 @@ pub struct StepRequest {
     pub from: Token,
     /// The approximate number of index slots to examine.
     pub budget: usize,
-    /// The pattern that the keys must match.
+    /// The pattern with which every key of the database must be compared.
     pub pattern: Pattern,
 }
 
@@ -85,6 +93,8 @@ impl ScanCommand {
             slot: None,
             next: Some(Token::MIN),
             budget: DEFAULT_COUNT,
+            empty_step_count: 0,
+            step_slots_min: 1,
             key_count: 0,
             key_bytes: 0,
             chunks: vec![Vec::new()],
@@ -162,24 +172,34 @@ impl ScanCommand {
         let is_in_slot = |token: &Token| self.slot.is_none_or(|slot| slot == token.slot());
         self.next = self.next.and_then(first_in_scope).filter(is_in_slot);
         let from = self.next?;
-        let is_full = self.key_bytes >= SCAN_BYTES_MAX && !matches!(self.kind, ScanKind::Keys(_));
+        let is_full = self.key_bytes >= SCAN_BYTES_MAX || self.empty_step_count >= EMPTY_STEPS_MAX;
+        let is_full = is_full && !matches!(self.kind, ScanKind::Keys(_));
         // A request may end only at a position that a cursor can represent.
         if (self.budget == 0 || is_full) && Cursor::before(from).is_some() {
             return None;
         }
         self.pattern.steps_left.store(MATCH_STEPS_MAX, Ordering::Relaxed);
-        let budget = self.budget.clamp(1, STEP_INDEX_SLOTS);
+        let budget = self.budget.clamp(self.step_slots_min, STEP_INDEX_SLOTS);
         Some(StepRequest { from, budget, pattern: self.pattern.clone() })
     }
 
-    /// Adds the matching keys of a step that used `cost` of the budget. Fails if matching the
-    /// pattern took too long, or if the reply to KEYS is too large.
-    pub fn on_step(&mut self, (keys, next): ScanStep<Token>, cost: usize) -> Result<(), Failure> {
+    /// Adds the matching keys of a step. Fails if matching the pattern took too long, or if the reply
+    /// to KEYS is too large.
+    pub fn on_step(&mut self, (keys, next): ScanStep<Token>) -> Result<(), Failure> {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
             return Err(Failure::limit("matching the keys against this pattern takes too long"));
         }
         self.next = next;
-        self.budget = self.budget.saturating_sub(cost);
+        let examined_count = self.pattern.examined_count.swap(0, Ordering::Relaxed);
+        self.budget = self.budget.saturating_sub(examined_count);
+        // A large `COUNT` pays for its empty steps first.
+        if examined_count == 0 && self.budget > STEP_INDEX_SLOTS * EMPTY_STEPS_MAX {
+            self.budget -= STEP_INDEX_SLOTS;
+        } else if examined_count == 0 {
+            self.empty_step_count += 1;
+        }
+        self.step_slots_min =
+            if examined_count > 0 { 1 } else { STEP_INDEX_SLOTS.min(4 * self.step_slots_min) };
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
         if matches!(self.kind, ScanKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
             return Err(Failure::limit("more keys than output_limit allows: use SCAN"));
@@ -225,15 +245,22 @@ pub struct Pattern {
     /// `None` matches all keys.
     text: Option<Arc<[u8]>>,
     steps_left: Arc<AtomicU64>,
+    /// The number of keys that the current step has compared with it.
+    examined_count: Arc<AtomicUsize>,
 }
 
 impl Pattern {
     fn new(text: &[u8]) -> Self {
-        Self { text: (text != b"*").then(|| text.into()), steps_left: Arc::default() }
+        Self {
+            text: (text != b"*").then(|| text.into()),
+            steps_left: Arc::default(),
+            examined_count: Arc::default(),
+        }
     }
 
     /// Returns true if the name of `key` matches. None does once the budget is exhausted.
     pub fn matches(&self, key: &[u8]) -> bool {
+        self.examined_count.fetch_add(1, Ordering::Relaxed);
         let Some(text) = &self.text else { return true };
         // Only one core uses the pattern at a time.
         let mut remaining = self.steps_left.load(Ordering::Relaxed);
@@ -279,9 +306,10 @@ mod tests {
     #[test]
     fn scan_ends_only_at_a_cursor_position() {
         let mut scan = ScanCommand::parse(&["SCAN", "0", "COUNT", "1"], 0).unwrap();
-        for next in [Token(1), Token(1 << 11)] {
-            assert_eq!(scan.poll_step(Some).unwrap().budget, 1);
-            scan.on_step((vec![b"k".to_vec()], Some(next)), 1).unwrap();
+        for next in [Token(1), Token(1 << 18)] {
+            let step = scan.poll_step(Some).unwrap();
+            assert!(step.budget == 1 && step.pattern.matches(b"k"));
+            scan.on_step((vec![b"k".to_vec()], Some(next))).unwrap();
         }
         assert!(scan.poll_step(Some).is_none());
         assert_eq!(scan.into_reply().concat(), b"*2\r\n$1\r\n1\r\n*2\r\n$1\r\nk\r\n$1\r\nk\r\n");

@@ -26,8 +26,8 @@ pub const SAMPLE_COUNT: usize = 8;
 /// A position in a scan over all keys (`Handle::scan`). Its text form is the cursor of the Redis
 /// `SCAN` command.
 ///
-/// A cursor is below 2^53, because clients store it in signed integers (phpredis) and in
-/// floating-point numbers (Lua, JavaScript). It therefore omits the lowest bits of its token.
+/// A cursor is below 10^14, because clients store it in floating-point numbers, and Lua 5.1 formats
+/// larger ones with an exponent. It therefore omits the lowest bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor(u64);
 
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn cursor_exists_only_for_aligned_tokens() {
-        assert_eq!(Cursor::before(Token(3 << 62)), Some(Cursor(3 << 51)));
+        assert_eq!(Cursor::before(Token(3 << 62)), Some(Cursor(3 << 44)));
         assert_eq!(Cursor::before(Token((3 << 62) + 1)), None);
         assert_eq!("18446744073709551615".parse::<Cursor>().unwrap().token(), None);
     }

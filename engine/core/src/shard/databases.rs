@@ -8,7 +8,7 @@ use super::{Shard, Store};
 use crate::error::Result;
 
 /// The bits of a token that the cursor of a client cannot represent.
-pub(crate) const CURSOR_OMITTED_BITS: u32 = 11;
+pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;
 
 /// The counts of keys and expiries, by database. They include expired keys that are still stored.
 pub type DatabaseCounts = [Stats; Database::COUNT];

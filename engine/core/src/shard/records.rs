@@ -170,8 +170,17 @@ impl Store {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Result<Option<Token>> {
         self.hold_for_scan();
+        let mut last = from;
+        let visit = &mut |entry: Entry<'_>| {
+            last = entry.token;
+            visit(entry);
+        };
         match self.shard.replica.store_mut().scan(from, budget, self.shard.now, visit) {
-            Step::Done(next) => Ok(next),
+            // Resume slightly earlier if a cursor can represent that position and no key repeats.
+            Step::Done(next) => Ok(next.map(|next| {
+                let aligned = Token(next.0 & u64::MAX << super::CURSOR_OMITTED_BITS);
+                if aligned > last { aligned } else { next }
+            })),
             Step::Loading(ticket) => Err(self.missing.need_ticket(ticket)),
         }
     }

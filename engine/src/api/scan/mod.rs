@@ -393,7 +393,7 @@ mod tests {
         (0..5_000).for_each(|number| writer.set(format!("{number}"), "").unwrap());
         let (mut at, mut found) = (Some(Cursor::START), Vec::new());
         while let Some(from) = at {
-            assert!(from.to_string().parse::<u64>().unwrap() < 1 << 53);
+            assert!(from.to_string().parse::<u64>().unwrap() < 10_u64.pow(14));
             assert_eq!(from.token().and_then(Cursor::before), Some(from));
             let page = block_on(store.scan(from, "")).unwrap();
             found.extend(page.keys);

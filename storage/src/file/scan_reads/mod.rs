@@ -70,7 +70,7 @@ const KEY_BYTES_GUESS: usize = 512;
 /// Length of a record prefix that always contains the key.
 const KEY_BYTES_MAX: usize = RECORD_HEADER_BYTES + KEY_LEN_MAX;
 /// Client cursors can only represent tokens that are multiples of this.
-const CURSOR_ALIGNMENT: u64 = 1 << 11;
+const CURSOR_ALIGNMENT: u64 = 1 << 18;
 
 /// The read-ahead windows of all scans.
 #[derive(Default)]

@@ -156,7 +156,7 @@ impl Connection {
                 scan::by_token(shards, from, budget, |key| pattern.matches(key))
             });
             let core = self.node().options.layout.core_of(from);
-            listing.on_step(self.call(core, job, job_result).await?, budget).expect(line);
+            listing.on_step(self.call(core, job, job_result).await?).expect(line);
         }
         let reply = parse_reply(&listing.into_reply().concat()).expect("replies are RESP");
         Ok(reply.expect("the reply is complete").0)

@@ -7,7 +7,8 @@ use crate::glob;
 use crate::resp::Protocol;
 use crate::resp::reply::write_double;
 use crate::root::Kind;
-use crate::types::{Members, Set};
+use crate::types::btree::Direction;
+use crate::types::{Members, Set, SortedSet};
 
 /// A scan returns a collection of up to this many members in one call, as Redis does.
 const SINGLE_SCAN_COUNT_MAX: u64 = 128;
@@ -225,7 +226,7 @@ pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
         reply.bulk(itoa::Buffer::new().format(next).as_bytes());
         let (start, mut len, mut steps) = (reply.buffer().len(), 0, MATCH_STEPS_MAX);
         let (mut quota, mut digits) = (empty_quota.clone(), Vec::new());
-        members.for_each(positions, |member, score| -> Result {
+        let visit = |member: &[u8], score| -> Result {
             steps += MATCH_STEPS_PER_BYTE * member.len() as u64;
             let is_match =
                 pattern.map_or(Some(true), |it| glob::matches_within(it, member, &mut steps));
@@ -239,7 +240,13 @@ pub(super) fn scan_members(call: &mut KeyCall<'_, '_>, kind: Kind) -> Result {
                 }
             }
             Ok(())
-        })?;
+        };
+        // Programs rely on the order in which Redis returns a small sorted set.
+        if kind == Kind::SortedSet && positions == (0..members.len()) {
+            SortedSet(members.0).for_each(positions, Direction::Forward, visit)?;
+        } else {
+            members.for_each(positions, visit)?;
+        }
         insert_header(reply, start, |reply| reply.array(len));
         Ok(())
     })

@@ -37,14 +37,11 @@ pub(crate) async fn list_keys(call: TaskCall) -> Result {
     while let Some(StepRequest { from, budget, pattern }) = scan.poll_step(next_in_scope) {
         check_connected(&call)?;
         let value_type = scan.type_filter();
-        let (((mut keys, next), undecided), cost) = if handle.is_replicated() {
+        let ((mut keys, next), undecided) = if handle.is_replicated() {
             let (mut keys, next) =
                 replicated::step_by_token(handle, from, budget, scope.as_ref()).await?;
-            // The step stops at the first slot that is outside the scope, so charge only for the
-            // keys it returned.
-            let cost = keys.len().clamp(1, budget);
             keys.retain(|key| database.contains(key) && pattern.matches(key));
-            (((Vec::new(), next), keys), cost)
+            ((Vec::new(), next), keys)
         } else {
             // A step stays within one shard, and the scope of a port consists of whole shards.
             let step = move |shards: &mut Shards| {
@@ -52,13 +49,13 @@ pub(crate) async fn list_keys(call: TaskCall) -> Result {
                     pattern.matches(key)
                 })
             };
-            (step_at(handle, from, step).await?, budget)
+            step_at(handle, from, step).await?
         };
         keys.extend(filter_by_type(handle, undecided, value_type).await?);
         if let Some(slot) = scan.slot_filter() {
             keys.retain(|key| handle.token_of(key).slot() == slot);
         }
-        scan.on_step((keys, next), cost)?;
+        scan.on_step((keys, next))?;
     }
     let mut chunks = scan.into_reply();
     call.out.replace(chunks.pop().unwrap_or_default());
