@@ -2,7 +2,8 @@
 
 use gridkv_tests::checks::wait_for_blocked;
 use gridkv_tests::client::{Client, encode_line, error_text};
-use gridkv_tests::node::Node;
+use gridkv_tests::data::on_disk;
+use gridkv_tests::node::{Node, SHAPES};
 
 /// Sends each request on its own connection, once the previous one has blocked.
 fn block<const N: usize>(node: &Node, requests: [&str; N]) -> [Client; N] {
@@ -95,4 +96,23 @@ fn pipelined_pop_does_not_overtake_a_waiter() {
     let ([mut waiter], mut writer) = (block(&node, ["BLPOP l 0"]), node.connect());
     writer.send_raw(&["RPUSH l 1 2", "BLPOP l 0"].map(encode_line).concat());
     assert_eq!(waiter.reply_text(), "l 1");
+}
+
+/// The `file` backend reports only the token of an expired key.
+#[test]
+#[ignore = "slow"]
+fn group_reader_notices_an_expired_stream() {
+    let directory = tempfile::tempdir().unwrap();
+    for node in [Node::on_two_cores(), Node::open(on_disk(SHAPES[1], directory.path()))] {
+        for database in [0, 1] {
+            let [mut writer, mut reader] = [node.connect(), node.connect()];
+            writer.cmd_ok(&format!("SELECT {database}"));
+            reader.cmd_ok(&format!("SELECT {database}"));
+            writer.cmd_ok("XGROUP CREATE s g 0 MKSTREAM");
+            reader.send_raw(&encode_line("XREADGROUP GROUP g c BLOCK 0 STREAMS s >"));
+            wait_for_blocked(&mut writer, 1);
+            writer.cmd("PEXPIRE s 300");
+            assert!(error_text(&reader.reply()).starts_with("NOGROUP"));
+        }
+    }
 }

@@ -125,6 +125,9 @@ impl ChangedKeys {
             StoreEvent::Removed { token, key: Some(key), .. } if is_watched(token, key) => {
                 (Some(key), None)
             }
+            StoreEvent::Removed { token, key: None, .. } => {
+                return self.directory.on_unnamed_expiry(token.slot());
+            }
             StoreEvent::Cleared => (None, None),
             _ => return,
         };

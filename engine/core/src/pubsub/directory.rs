@@ -201,6 +201,8 @@ pub struct Directory {
     is_observed: AtomicBool,
     wants_events: AtomicBool,
     watched_keys: KeyFilter,
+    /// True if a key for which a client may wait has expired, and its store did not know its name.
+    has_unnamed_expiry: AtomicBool,
     /// Locked before `table`.
     waiters: Mutex<Waiters>,
 }
@@ -325,6 +327,18 @@ impl Directory {
     pub(super) fn is_watched(&self, slot: Slot, key: &[u8]) -> bool {
         self.watched_keys.counter(slot).load(Ordering::Acquire) > 0
             && self.read().topics[TopicKind::Key as usize].contains_key(key)
+    }
+
+    /// Records that a key of `slot` has expired whose name is unknown.
+    pub(super) fn on_unnamed_expiry(&self, slot: Slot) {
+        if self.watched_keys.counter(slot).load(Ordering::Acquire) > 0 {
+            self.has_unnamed_expiry.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns true if a watched key may have expired without a wake-up since the last call.
+    pub fn take_unnamed_expiry(&self) -> bool {
+        self.has_unnamed_expiry.swap(false, Ordering::AcqRel)
     }
 
     /// Returns a number that changes whenever the table changes.

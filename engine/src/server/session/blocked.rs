@@ -268,6 +268,9 @@ impl ServerState {
         if self.is_replicated() {
             self.routing.router.wake_waiters(None, None);
             interval += RECHECK_INTERVAL_PER_KEY * key_count.min(15_000) as u32;
+        } else if self.routing.router.directory().take_unnamed_expiry() {
+            // The readers of a group must learn that it is gone.
+            self.routing.router.wake_waiters(None, Some(b"none"));
         }
         self.blocked.recheck_at = Some(self.now + interval);
     }
