@@ -151,10 +151,16 @@ impl ServerState {
 
     /// Logs a request if it exceeded the slow log threshold.
     pub(crate) fn log_if_slow(&mut self, elapsed: Duration, arguments: &[&[u8]], client: &Client) {
-        if self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold) {
+        if self.settings.slowlog_threshold.is_some_and(|threshold| elapsed >= threshold) {
             let args = redacted_arguments(arguments);
             self.add_to_slowlog(LogKind::Slow, micros(elapsed), &args, client);
         }
+    }
+
+    /// Returns true if the threshold of the slow log is 0. Each request is then logged when it starts.
+    #[inline]
+    pub(crate) fn logs_every_request(&self) -> bool {
+        self.settings.slowlog_threshold == Some(Duration::ZERO)
     }
 
     /// Logs a request if it or its reply is large.
@@ -183,6 +189,7 @@ impl ServerState {
     /// One cause often delays many requests, and the first represents them all.
     fn should_log_delay(&self, elapsed: Duration) -> bool {
         self.delay_logged_at != Some(self.now)
+            && !self.logs_every_request()
             && self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold)
     }
 

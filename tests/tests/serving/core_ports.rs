@@ -38,6 +38,19 @@ fn routed_requests_never_cross_cores() {
 }
 
 #[test]
+fn core_ports_count_each_subscriber_once() {
+    for node in Node::of_each_shape() {
+        let map = SlotMap::fetch(&mut node.connect());
+        let mut subscribers = map.connect_masters();
+        subscribers.push(node.connect());
+        subscribers.iter_mut().for_each(|it| drop(it.cmd("SUBSCRIBE news")));
+        let count = |mut it: Client| integer::<usize>(&items(&it.cmd("PUBSUB NUMSUB news"))[1]);
+        assert_eq!(map.connect_masters().into_iter().map(count).sum::<usize>(), subscribers.len());
+        assert_eq!(count(node.connect()), subscribers.len());
+    }
+}
+
+#[test]
 fn core_ports_partition_scans_and_counts() {
     let node = Node::start(SHAPES[2]);
     let mut main = node.connect();

@@ -194,3 +194,13 @@ fn failed_calls_include_forwarded_requests() {
     let stats = text(&client.cmd("INFO commandstats"));
     assert!(stats.contains(&format!("failed_calls={}\r", keys.len())), "{stats}");
 }
+
+#[test]
+fn zero_threshold_logs_each_request_once() {
+    let node = Node::on_two_cores();
+    let mut client = node.connect();
+    client.cmd_ok("CONFIG SET slowlog-log-slower-than 0");
+    client.pipeline((0..10).map(|it| format!("GET key:{it}")));
+    (10..20).for_each(|it| drop(client.cmd(&format!("GET key:{it}"))));
+    assert_eq!(client.cmd_text("SLOWLOG GET -1").matches("GET key:").count(), 20);
+}

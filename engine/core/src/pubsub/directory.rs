@@ -81,7 +81,15 @@ pub struct Audience {
     pub is_joining: bool,
 }
 
+/// Selects cores by their index. Subscriptions of the embedded API count as those of core 0.
+pub type CoreFilter<'a> = &'a dyn Fn(usize) -> bool;
+
 impl Audience {
+    fn count_on(&self, is_selected: CoreFilter<'_>) -> usize {
+        let all = self.cores.iter().copied().chain([(0, self.listeners.len())]);
+        all.filter(|(core, _)| is_selected(*core)).map(|(_, count)| count).sum()
+    }
+
     fn add_clients(&mut self, core: usize, count: usize) {
         match self.cores.iter_mut().find(|(index, _)| *index == core) {
             Some((_, existing)) => *existing += count,
@@ -397,6 +405,28 @@ impl Directory {
         self.read().topics[kind as usize].get(name).map_or(0, |it| it.count)
     }
 
+    /// Like [`Directory::subscriber_count`], for the subscriptions on some cores.
+    pub fn subscriber_count_on(
+        &self,
+        kind: TopicKind,
+        name: &[u8],
+        cores: CoreFilter<'_>,
+    ) -> usize {
+        self.read().topics[kind as usize].get(name).map_or(0, |it| it.count_on(cores))
+    }
+
+    /// Like [`Directory::for_each_topic`], for the subscriptions on some cores.
+    pub fn for_each_topic_on(
+        &self,
+        kind: TopicKind,
+        cores: CoreFilter<'_>,
+        mut visit: impl FnMut(&[u8]),
+    ) {
+        let table = self.read();
+        let topics = table.topics[kind as usize].iter();
+        topics.filter(|(_, it)| it.count_on(cores) > 0).for_each(|(name, _)| visit(name));
+    }
+
     /// Returns the nodes that track changed keys, each with a number that changes when the node
     /// restarts tracking.
     pub(super) fn tracking_epochs(&self) -> BTreeMap<NodeId, u64> {
@@ -409,10 +439,8 @@ impl Directory {
     }
 
     /// Visits, in order, the topics of `kind` that have subscribers on this node.
-    pub fn for_each_topic(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
-        let table = self.read();
-        let topics = table.topics[kind as usize].iter();
-        topics.filter(|(_, audience)| audience.count > 0).for_each(|(name, _)| visit(name));
+    pub fn for_each_topic(&self, kind: TopicKind, visit: impl FnMut(&[u8])) {
+        self.for_each_topic_on(kind, &|_| true, visit);
     }
 
     /// Returns the number of changes to this node's set of topics. Always 0 outside a cluster.

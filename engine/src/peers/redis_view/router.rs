@@ -103,6 +103,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Router {
+    /// Returns the group of a core. A core without ports counts for the first group.
+    pub(crate) fn group_of(&self, core: usize) -> usize {
+        self.masters.iter().find(|port| port.cores.contains(&core)).map_or(0, |port| port.group)
+    }
+
     /// Creates a router with an empty map. `run_id` must differ between the processes of a node.
     pub(crate) fn new(run_id: u64, ports: NodePorts, masters: Vec<Arc<CorePort>>) -> Self {
         let inputs = Inputs { exchange: Exchange::new(run_id, ports.clone()), leaders: None };

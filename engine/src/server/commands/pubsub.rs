@@ -2,6 +2,7 @@
 //! session.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use gridkv_core::exec::{integer, is_keyword, text};
 use gridkv_core::pubsub::TopicKind;
@@ -11,8 +12,10 @@ use gridkv_core::resp::failure::Failure;
 use gridkv_core::{KEY_BYTES_MAX, glob};
 
 use super::reply::ReplyExt as _;
+use super::scope::Scope;
 use super::session::parse_on_off;
 use super::{Result, SessionCall, TaskCall};
+use crate::peers::redis_view::slot_map::Role;
 use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
 use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
@@ -24,6 +27,17 @@ const LIST_STEPS_MAX: u64 = 50_000_000;
 fn topic_kind(call: &SessionCall<'_, '_>) -> TopicKind {
     let is_sharded = call.arguments[1].to_ascii_uppercase().starts_with(b"SHARD");
     if is_sharded { TopicKind::Shard } else { TopicKind::Channel }
+}
+
+/// Returns a test for the cores whose subscribers a connection sees. A cluster-aware client adds up
+/// the replies of all core ports, so each subscriber must count for exactly one of them.
+fn visible_cores(call: &SessionCall<'_, '_>) -> impl Fn(usize) -> bool + use<> {
+    let port = call.client.core_port.clone().filter(|_| call.client.scope == Scope::Auto);
+    let node = Arc::clone(&call.state.node);
+    move |core| {
+        port.as_ref()
+            .is_none_or(|it| it.role == Role::Master && it.group == node.router().group_of(core))
+    }
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`
@@ -41,13 +55,17 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
     // Becomes `None` when the steps run out.
     let mut names = Some(Vec::new());
     let mut steps = LIST_STEPS_MAX;
-    call.state.node.pubsub.directory.for_each_topic(topic_kind(call), |name| {
-        let Some(matching) = &mut names else { return };
-        match glob::matches_within(pattern, name, &mut steps) {
-            Some(is_match) => matching.extend(is_match.then(|| name.to_vec())),
-            None => names = None,
-        }
-    });
+    call.state.node.pubsub.directory.for_each_topic_on(
+        topic_kind(call),
+        &visible_cores(call),
+        |name| {
+            let Some(matching) = &mut names else { return };
+            match glob::matches_within(pattern, name, &mut steps) {
+                Some(is_match) => matching.extend(is_match.then(|| name.to_vec())),
+                None => names = None,
+            }
+        },
+    );
     let message = "ERR matching the channels against this pattern takes too long";
     call.reply.bulk_array(&names.ok_or_else(|| Failure::text(message))?);
     Ok(())
@@ -56,8 +74,9 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
 /// `PUBSUB NUMSUB [channel ...]`, `PUBSUB SHARDNUMSUB [channel ...]`
 pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(2 * (call.arguments.len() - 2));
+    let (kind, cores) = (topic_kind(call), visible_cores(call));
     for name in &call.arguments[2..] {
-        let count = call.state.node.pubsub.directory.subscriber_count(topic_kind(call), name);
+        let count = call.state.node.pubsub.directory.subscriber_count_on(kind, name, &cores);
         call.reply.bulk(name);
         call.reply.number(count);
     }
@@ -66,7 +85,9 @@ pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `PUBSUB NUMPAT`
 pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.number(call.state.node.pubsub.directory.topic_count(TopicKind::Pattern));
+    let (directory, mut count) = (&call.state.node.pubsub.directory, 0_usize);
+    directory.for_each_topic_on(TopicKind::Pattern, &visible_cores(call), |_| count += 1);
+    call.reply.number(count);
     Ok(())
 }
 

@@ -79,7 +79,10 @@ impl Session {
         request_bytes: usize,
     ) {
         let command = header.command;
-        if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
+        if request_bytes < TIMED_REQUEST_BYTES
+            && command.has(Flag::Fast)
+            && !state.logs_every_request()
+        {
             return self.run(state, header, args);
         }
         let start = Instant::now();
