@@ -41,13 +41,15 @@ pub enum Kind {
     LoadedScript,
     /// The same from `EVAL`. These have their own limits, because some clients generate many.
     EvaluatedScript,
+    /// The value of an option that `CONFIG SET` has changed for all members.
+    Setting,
 }
 
 impl Kind {
     /// Returns the maximum number of entries, and of their bytes.
     const fn limits(self) -> (usize, usize) {
         match self {
-            Self::User | Self::ScriptFlush => (16_384, 4 << 20),
+            Self::User | Self::ScriptFlush | Self::Setting => (16_384, 4 << 20),
             Self::LoadedScript => (4_096, 8 << 20),
             Self::EvaluatedScript => (500, 4 << 20),
         }
@@ -231,9 +233,9 @@ impl Catalog {
         Delta { is_complete: true, ..delta }
     }
 
-    /// Serializes the users for a file: `| XXH3 of the rest, 8 | entries (rkyv) |`.
+    /// Serializes the users and settings for a file: `| XXH3 of the rest, 8 | entries (rkyv) |`.
     pub fn encode_users(&self) -> Vec<u8> {
-        let users: Vec<_> = self.all(Kind::User).cloned().collect();
+        let users: Vec<_> = self.all(Kind::User).chain(self.all(Kind::Setting)).cloned().collect();
         let bytes =
             rkyv::to_bytes::<rancor::Error>(&users).expect("writing into memory does not fail");
         [&xxh3_64(&bytes).to_le_bytes(), &bytes[..]].concat()

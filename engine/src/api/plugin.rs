@@ -83,6 +83,9 @@ pub(crate) trait Cluster: Send + Sync {
     /// Returns the problems of the other members, and their consequences.
     fn problems<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<ClusterProblems, Error>>;
 
+    /// Returns the options that were changed for all members, and override their configuration.
+    fn shared_options(&self, node: &Node) -> Vec<(&'static str, String)>;
+
     /// Deletes all keys on all members.
     fn clear<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<(), Error>>;
 

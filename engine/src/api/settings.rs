@@ -116,6 +116,10 @@ impl Engine {
         // set `eviction`.
         let mut config = config.clone();
         config.set_retention(current.retention).map_err(|error| error.to_string())?;
+        for (name, value) in handle.cluster().iter().flat_map(|it| it.shared_options(handle.node()))
+        {
+            config.set(name, &value).map_err(|error| error.to_string())?;
+        }
         let mut report = ReloadReport::default();
         let mut changes = OptionChanges::new();
         for option in OPTIONS {

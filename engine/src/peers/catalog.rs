@@ -112,8 +112,14 @@ impl SharedCatalog {
         let State { catalog, change_count, .. } = &mut *self.lock();
         let entries = draft(catalog);
         let entries = catalog.merge(entries);
-        *change_count += u64::from(entries.iter().any(|it| it.kind == Kind::User));
+        *change_count +=
+            u64::from(entries.iter().any(|it| matches!(it.kind, Kind::User | Kind::Setting)));
         (self.install)(catalog, &entries);
+    }
+
+    /// Runs `read` while the catalog is locked.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        read(&self.lock().catalog)
     }
 
     fn is_durable(&self) -> bool {
@@ -161,7 +167,11 @@ pub(crate) async fn persist(handle: &Handle) -> io::Result<()> {
 /// Merges a peer's message, and returns the next one for it.
 pub(super) async fn on_delta(handle: &Handle, mut received: Delta) -> io::Result<Box<Delta>> {
     let shared = handle.node().catalog();
+    let has_settings = received.entries.iter().any(|it| it.kind == Kind::Setting);
     shared.update(|_| std::mem::take(&mut received.entries));
+    if has_settings {
+        super::settings::wait_until_applied(handle).await;
+    }
     let delta = shared.lock().catalog.delta(Some(&received));
     persist(handle).await.map(|()| Box::new(delta))
 }

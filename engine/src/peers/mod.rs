@@ -38,6 +38,7 @@ pub(crate) mod redis_view;
 pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod scan;
+pub(crate) mod settings;
 mod shared;
 pub(crate) mod start;
 pub(crate) mod status;

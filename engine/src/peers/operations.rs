@@ -35,6 +35,10 @@ const LEAVE_GRACE: Duration = Duration::from_millis(250);
 pub(crate) struct ClusterOps;
 
 impl Cluster for ClusterOps {
+    fn shared_options(&self, node: &Node) -> Vec<(&'static str, String)> {
+        super::settings::current(node)
+    }
+
     fn members<'a>(&self, handle: &'a Handle) -> BoxFuture<'a, Result<Vec<ClusterMember>, Error>> {
         Box::pin(async {
             let members = Status::collect(handle).await?.members.into_iter();

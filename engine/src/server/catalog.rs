@@ -19,7 +19,7 @@ const SOURCE_BYTES_MAX: usize = 2 << 20;
 /// Puts the entries that are new in `catalog` into effect.
 pub(super) fn install(server: &ServerNode, catalog: &Catalog, entries: &[Entry]) {
     let (users, mut scripts): (Vec<_>, Vec<_>) =
-        entries.iter().partition(|it| it.kind == Kind::User);
+        entries.iter().filter(|it| it.kind != Kind::Setting).partition(|it| it.kind == Kind::User);
     if !users.is_empty() {
         server.users.install(&users);
     }
@@ -77,6 +77,7 @@ impl ServerCore {
     pub(super) fn tick_catalog(&mut self) {
         let state = &self.state;
         if state.id == CONTROL_CORE {
+            crate::peers::settings::advance(state);
             state.node.catalog().update(|catalog| {
                 let sources = state.shared.scripts.take_recent().into_iter();
                 sources.filter_map(|it| draft_script(catalog, Kind::EvaluatedScript, &it)).collect()

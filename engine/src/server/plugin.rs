@@ -32,6 +32,7 @@ use crate::peers::auth::trust::reload_trust;
 use crate::peers::catalog::SharedCatalog;
 use crate::peers::host::PeerHost;
 use crate::peers::operations::ClusterOps;
+use crate::peers::settings::AppliedSettings;
 use crate::peers::start::{ClusterNode, check_standalone};
 use crate::peers::status::events::EventLog;
 use crate::peers::status::reports::Reports;
@@ -99,6 +100,7 @@ impl Plugin for ServerPlugin {
             let install =
                 Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
             resources.state.push(Arc::new(SharedCatalog::open(&cluster, install)?));
+            resources.state.push(Arc::<AppliedSettings>::default());
             if !config.cluster.otlp.is_empty() {
                 let collector =
                     crate::telemetry::otlp::Collector::start(&config.cluster.otlp, cluster.name());

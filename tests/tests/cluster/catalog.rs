@@ -1,4 +1,4 @@
-//! Users and scripts reach all members.
+//! Users, scripts and settings reach all members.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -146,4 +146,29 @@ fn restarted_member_delays_authentication() {
     cluster.members[2].start();
     // After two seconds, the member may rely on its own copy.
     assert!(!accepts(&mut cluster.members[2], "old a") || started_at.elapsed().as_secs() >= 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn application_settings_reach_all_members_durably() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    let get = "CONFIG GET notify-keyspace-events";
+    cluster.members[2].kill();
+    let mut client = cluster.members[0].connect();
+    client.cmd_ok("CONFIG SET notify-keyspace-events Eg maxclients 77");
+    let mut subscriber = cluster.members[1].connect();
+    wait_for(get, || subscriber.cmd_text(get) == "notify-keyspace-events gE");
+    assert_ne!(subscriber.cmd_text("CONFIG GET maxclients"), "maxclients 77");
+    subscriber.cmd("SUBSCRIBE __keyevent@0__:del");
+    client.cmd_ok("SET k v");
+    client.cmd("DEL k");
+    assert_eq!(subscriber.reply_text(), "message __keyevent@0__:del k");
+
+    cluster.members[1].kill();
+    let request = "CONFIG SET notify-keyspace-events KA";
+    client.assert_error(request, "NOQUORUM");
+    client.cmd_ok("CONFIG SET maxclients 78");
+    cluster.members[0].kill();
+    start_with_joiner(&mut cluster);
+    wait_for_reply(&mut cluster, get, "notify-keyspace-events gE");
 }

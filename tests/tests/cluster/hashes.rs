@@ -42,6 +42,6 @@ fn watch_notices_an_expired_field() {
 #[test]
 #[ignore = "slow"]
 fn small_cluster_scans_complete_in_one_call() {
-    let mut cluster = Cluster::start_ready(3, &Spec::memory().with_long_timeout());
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
     check_small_scans(&mut cluster.members[0].connect());
 }

@@ -228,9 +228,7 @@ fn authorize(call: &TaskCall, users: &Users) -> Result {
 /// could otherwise let a deleted user make a change that outlasts them.
 pub(super) async fn confirm_caller(call: &TaskCall) -> Result {
     if !reconcile(&call.handle, Goal::Read).await {
-        return Err(Failure::text(
-            "NOQUORUM changing access rights needs a majority of the members",
-        ));
+        return Err(Failure::text("NOQUORUM this change needs a majority of the members"));
     }
     let users = &call.handle.node().server().users;
     users.set_current();

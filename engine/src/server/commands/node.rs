@@ -13,6 +13,8 @@ use super::session::describe_client;
 use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{OptionChanges, ReconfigureError};
 use crate::config::{ClientAddress, Config};
+use crate::peers::catalog::{Goal, persist, reconcile};
+use crate::peers::settings::{self, SHARED_OPTIONS};
 use crate::server::connection::affinity::on_all_clients;
 use crate::server::driver::ServerCore;
 use crate::server::session::{Client, Session};
@@ -148,7 +150,8 @@ fn from_redis_size(value: &str) -> String {
     }
 }
 
-/// `CONFIG SET parameter value [parameter value ...]`. Applies all settings or none.
+/// `CONFIG SET parameter value [parameter value ...]`. Applies all settings or none. In a
+/// cluster, the [shared ones](settings) then reach all members.
 pub(super) async fn config_set(call: TaskCall) -> Result {
     if !call.arguments.len().is_multiple_of(2) {
         return Err(Failure::Syntax);
@@ -175,7 +178,9 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
     let grants_access = |name: &String| {
         matches!(&name[..], "requirepass" | "protected-mode" | "cluster-secret" | "trusted-keys")
     };
-    if call.handle.is_replicated() && names.iter().any(grants_access) {
+    let is_shared = call.handle.is_replicated()
+        && changes.iter().any(|(name, _)| SHARED_OPTIONS.contains(name));
+    if is_shared || (call.handle.is_replicated() && names.iter().any(grants_access)) {
         super::acl::confirm_caller(&call).await?;
     }
     call.handle.reconfigure(changes.clone()).await.map_err(|error| match error {
@@ -183,6 +188,14 @@ pub(super) async fn config_set(call: TaskCall) -> Result {
         ReconfigureError::Rejected(index, reason) => rejected(&names[index], &reason),
     })?;
     call.handle.node().server().config_overrides.record(&changes);
+    if is_shared {
+        settings::record(call.handle.node(), &changes);
+        if persist(&call.handle).await.is_err() || !reconcile(&call.handle, Goal::Commit).await {
+            return Err(Failure::text(
+                "UNKNOWN the setting is in effect on this node, but a majority has not stored it",
+            ));
+        }
+    }
     call.reply_ok();
     Ok(())
 }
