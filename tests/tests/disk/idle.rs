@@ -68,6 +68,12 @@ fn idle_node_uses_no_cpu() {
             clients.push(client);
         }
     }
+    // The flush makes the timer of the transaction over two shards unnecessary.
+    let flushed = ServerProcess::on_disk(root.path().join("flushed"), "--cores 1 --shards 2");
+    let replies = flushed.connect().pipeline(["MSETNX a 1 b 2", "FLUSHALL"].map(str::to_owned));
+    assert_eq!(replies[0], Value::Integer(1));
+    labels.push("after a flush".to_owned());
+    programs.push(flushed);
     wait_until_quiet(&programs);
     let used = || programs.iter().map(|program| cpu_ticks(program.id())).collect::<Vec<_>>();
     let before = used();

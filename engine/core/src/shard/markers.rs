@@ -78,7 +78,12 @@ impl Markers {
 
     pub(super) fn next_tick_at(&self) -> Option<Instant> {
         let is_due = self.needs_tick || (self.is_awaited && !self.revocable.is_empty());
-        if is_due { Some(Instant::ZERO) } else { self.due_at }
+        if is_due { Some(Instant::ZERO) } else { self.due_at.filter(|_| self.has_work()) }
+    }
+
+    /// Only then is `due_at` renewed. A flush can end the work before that time.
+    fn has_work(&self) -> bool {
+        self.logged.0 < self.last_serial || !self.revocable.is_empty()
     }
 
     fn next_lane(&self) -> u32 {
@@ -143,7 +148,7 @@ impl Shard {
     /// Returns true if [`Store::report_markers`] and [`Store::release_markers`] have work.
     #[inline]
     pub(crate) fn has_markers(&self) -> bool {
-        self.markers.logged.0 < self.markers.last_serial || !self.markers.revocable.is_empty()
+        self.markers.has_work()
     }
 }
 
