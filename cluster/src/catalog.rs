@@ -1,4 +1,4 @@
-//! The catalog: the users and scripts that every member keeps.
+//! The catalog: the users, scripts and function libraries that every member keeps.
 //!
 //! They are not records, because a record is stored only on its replicas, is removed by a flush, and
 //! cannot be read before a client has authenticated. The catalog is a state-based replicated map
@@ -12,7 +12,7 @@
 //!   clocks show.
 //! - Deleting or disabling a user starts a new generation. It therefore wins over changes that did
 //!   not see it, and a node that receives only a later entry can tell that it has happened.
-//! - Users and their tombstones are never dropped. Scripts are dropped oldest first.
+//! - Users, libraries and their tombstones are never dropped. Scripts are dropped oldest first.
 
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
@@ -43,15 +43,23 @@ pub enum Kind {
     EvaluatedScript,
     /// The value of an option that `CONFIG SET` has changed for all members.
     Setting,
+    /// A function library.
+    Library,
 }
 
 impl Kind {
+    /// Returns true if members store entries of this kind on disk.
+    pub const fn is_durable(self) -> bool {
+        matches!(self, Self::User | Self::Setting | Self::Library)
+    }
+
     /// Returns the maximum number of entries, and of their bytes.
     const fn limits(self) -> (usize, usize) {
         match self {
             Self::User | Self::ScriptFlush | Self::Setting => (16_384, 4 << 20),
             Self::LoadedScript => (4_096, 8 << 20),
             Self::EvaluatedScript => (500, 4 << 20),
+            Self::Library => (16_384, 20 << 20),
         }
     }
 }
@@ -162,14 +170,13 @@ impl Catalog {
         Entry { kind: Kind::User, name: name.to_owned(), generation, version, value: Some(rules) }
     }
 
-    /// Returns true if these users stay within the limits, or do not add to the excess. O(n).
-    pub fn has_space_for(&self, users: &[Entry]) -> bool {
-        let mut sizes: BTreeMap<_, _> =
-            self.all(Kind::User).map(|it| (&it.name, it.bytes())).collect();
-        let (count_max, bytes_max) = Kind::User.limits();
+    /// Returns true if entries of `kind` stay within its limits, or do not add to the excess. O(n).
+    pub fn has_space_for(&self, kind: Kind, entries: &[Entry]) -> bool {
+        let mut sizes: BTreeMap<_, _> = self.all(kind).map(|it| (&it.name, it.bytes())).collect();
+        let (count_max, bytes_max) = kind.limits();
         let (count_max, bytes_max) =
             (count_max.max(sizes.len()), bytes_max.max(sizes.values().sum()));
-        sizes.extend(users.iter().map(|it| (&it.name, it.bytes())));
+        sizes.extend(entries.iter().map(|it| (&it.name, it.bytes())));
         sizes.len() <= count_max && sizes.values().sum::<usize>() <= bytes_max
     }
 
@@ -233,9 +240,10 @@ impl Catalog {
         Delta { is_complete: true, ..delta }
     }
 
-    /// Serializes the users and settings for a file: `| XXH3 of the rest, 8 | entries (rkyv) |`.
+    /// Serializes the durable entries for a file: `| XXH3 of the rest, 8 | entries (rkyv) |`.
     pub fn encode_users(&self) -> Vec<u8> {
-        let users: Vec<_> = self.all(Kind::User).chain(self.all(Kind::Setting)).cloned().collect();
+        let entries = self.entries.values().map(|(entry, _)| entry);
+        let users: Vec<_> = entries.filter(|it| it.kind.is_durable()).cloned().collect();
         let bytes =
             rkyv::to_bytes::<rancor::Error>(&users).expect("writing into memory does not fail");
         [&xxh3_64(&bytes).to_le_bytes(), &bytes[..]].concat()

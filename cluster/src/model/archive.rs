@@ -358,7 +358,7 @@ archive_as! {
 
 /// Validates and deserializes an archive in rkyv's default format, for a message that its receiver
 /// keeps. The body of a frame is read in place. Other bytes are first copied if they are misaligned.
-pub(crate) fn read_owned<T: Archive>(bytes: &[u8]) -> Option<T>
+pub fn read_owned<T: Archive>(bytes: &[u8]) -> Option<T>
 where
     T::Archived: for<'a> CheckBytes<rkyv::api::high::HighValidator<'a, rancor::Error>>
         + Deserialize<T, rkyv::api::high::HighDeserializer<rancor::Error>>,

@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -193,28 +193,59 @@ impl WorkBudget {
     }
 }
 
-/// The scripts of a node that have run for more than a time slice, for `SCRIPT KILL`.
+/// A script or function that has run for more than a time slice.
 #[derive(Debug, Default)]
-pub struct LongScripts(Mutex<Vec<Weak<AtomicBool>>>);
+pub(crate) struct LongScript {
+    /// Empty for a script.
+    function: String,
+    cpu_millis: AtomicU64,
+    is_killed: AtomicBool,
+}
+
+#[cfg(feature = "scripts")]
+impl LongScript {
+    pub(crate) fn set_cpu_time(&self, time: Duration) {
+        self.cpu_millis.store(time.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::Relaxed)
+    }
+}
+
+/// The long scripts and functions of a node, for `SCRIPT KILL` and `FUNCTION STATS`.
+#[derive(Debug, Default)]
+pub struct LongScripts(Mutex<Vec<Weak<LongScript>>>);
 
 impl LongScripts {
-    /// Adds a script until the result is dropped. The result is set if the script must stop.
+    /// Adds a script until the result is dropped.
     #[cfg(feature = "scripts")]
-    pub(crate) fn register(&self) -> Arc<AtomicBool> {
-        let (is_killed, mut scripts) = (Arc::default(), self.scripts());
+    pub(crate) fn register(&self, function: &[u8]) -> Arc<LongScript> {
+        let function = String::from_utf8_lossy(function).into_owned();
+        let (script, mut scripts) =
+            (Arc::new(LongScript { function, ..LongScript::default() }), self.scripts());
         scripts.retain(|it| it.strong_count() > 0);
-        scripts.push(Arc::downgrade(&is_killed));
-        is_killed
+        scripts.push(Arc::downgrade(&script));
+        script
     }
 
     /// Stops all of them. Returns false if there were none.
     pub fn kill(&self) -> bool {
         let running: Vec<_> = self.scripts().iter().filter_map(Weak::upgrade).collect();
-        running.iter().for_each(|is_killed| is_killed.store(true, Ordering::Relaxed));
+        running.iter().for_each(|script| script.is_killed.store(true, Ordering::Relaxed));
         !running.is_empty()
     }
 
-    fn scripts(&self) -> MutexGuard<'_, Vec<Weak<AtomicBool>>> {
+    /// Returns the name and the CPU time of the function that has used the most.
+    pub fn longest_function(&self) -> Option<(String, Duration)> {
+        let running: Vec<_> = self.scripts().iter().filter_map(Weak::upgrade).collect();
+        let functions = running.iter().filter(|it| !it.function.is_empty());
+        let (millis, name) =
+            functions.map(|it| (it.cpu_millis.load(Ordering::Relaxed), &it.function)).max()?;
+        Some((name.clone(), Duration::from_millis(millis)))
+    }
+
+    fn scripts(&self) -> MutexGuard<'_, Vec<Weak<LongScript>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

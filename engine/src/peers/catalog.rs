@@ -1,4 +1,5 @@
-//! Reconciles the [catalog](gridkv_cluster::catalog) with the other members, and persists its users.
+//! Reconciles the [catalog](gridkv_cluster::catalog) with the other members, and persists its users
+//! and function libraries.
 //!
 //! A node calls each reachable member that has not confirmed its current digest. A restarted node
 //! has no confirmations, so it calls all of them. While nothing changes, the calls only renew its
@@ -41,7 +42,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a starting member waits for a majority before it relies on its own copy.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of calls in one exchange. A full catalog takes about 70.
+/// Maximum number of calls in one exchange. A full catalog takes about 150.
 const STEP_COUNT_MAX: usize = 256;
 
 /// Puts new entries into effect. Runs while the catalog is locked.
@@ -112,8 +113,7 @@ impl SharedCatalog {
         let State { catalog, change_count, .. } = &mut *self.lock();
         let entries = draft(catalog);
         let entries = catalog.merge(entries);
-        *change_count +=
-            u64::from(entries.iter().any(|it| matches!(it.kind, Kind::User | Kind::Setting)));
+        *change_count += u64::from(entries.iter().any(|it| it.kind.is_durable()));
         (self.install)(catalog, &entries);
     }
 

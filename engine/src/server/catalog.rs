@@ -1,4 +1,4 @@
-//! Connects the users and the script cache of a cluster node to the
+//! Connects the users, the script cache and the function libraries of a cluster node to the
 //! [catalog](gridkv_cluster::catalog).
 
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use gridkv_cluster::catalog::{Catalog, Entry, Kind};
 use gridkv_cluster::user_lease::Standing;
 use gridkv_core::commands::scripts::cache::digest;
+use gridkv_core::commands::scripts::functions::Library;
 
 use super::driver::ServerCore;
 use super::shared::ServerNode;
@@ -18,8 +19,9 @@ const SOURCE_BYTES_MAX: usize = 2 << 20;
 
 /// Puts the entries that are new in `catalog` into effect.
 pub(super) fn install(server: &ServerNode, catalog: &Catalog, entries: &[Entry]) {
-    let (users, mut scripts): (Vec<_>, Vec<_>) =
-        entries.iter().filter(|it| it.kind != Kind::Setting).partition(|it| it.kind == Kind::User);
+    install_libraries(server, entries);
+    let others = entries.iter().filter(|it| !matches!(it.kind, Kind::Setting | Kind::Library));
+    let (users, mut scripts): (Vec<_>, Vec<_>) = others.partition(|it| it.kind == Kind::User);
     if !users.is_empty() {
         server.users.install(&users);
     }
@@ -31,6 +33,32 @@ pub(super) fn install(server: &ServerNode, catalog: &Catalog, entries: &[Entry])
     for source in scripts.iter().filter_map(|it| it.value.as_deref()) {
         server.scripts.insert(&Arc::from(source));
     }
+}
+
+/// A library that cannot be decoded counts as deleted.
+fn install_libraries(server: &ServerNode, entries: &[Entry]) {
+    let change = |entry: &Entry| {
+        let library = entry.value.as_deref().and_then(Library::decode);
+        (entry.name.clone(), library.map(Arc::new))
+    };
+    let changes: Vec<_> =
+        entries.iter().filter(|it| it.kind == Kind::Library).map(change).collect();
+    if !changes.is_empty() {
+        server.functions.install(&changes);
+    }
+}
+
+/// Returns entries for the libraries that a node had before it became a member. Any change within
+/// the cluster supersedes them.
+pub(super) fn standalone_libraries(server: &ServerNode) -> Vec<Entry> {
+    let entry = |library: &Arc<Library>| Entry {
+        kind: Kind::Library,
+        name: library.name.clone(),
+        generation: 0,
+        version: 0,
+        value: Some(library.encode()),
+    };
+    server.functions.current().all().map(entry).collect()
 }
 
 /// Returns the entry for a script, unless the catalog has it.

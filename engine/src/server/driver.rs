@@ -23,6 +23,7 @@ use super::connection::accept::{ClientSocket, post_or_return};
 use super::connection::affinity::MovedClient;
 use super::connection::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
+use super::functions::FunctionCache;
 use super::session::ParsedBatch;
 use super::state::ServerState;
 use crate::config::Idle;
@@ -89,6 +90,7 @@ impl Driver for ServerCore {
             ),
             blocked: BlockedClients::default(),
             scripts: ScriptCache::default(),
+            functions: FunctionCache::default(),
             awaits_catalog: base.is_replicated(),
             user_lease: UserLease::default(),
             awaits_users: false,

@@ -22,6 +22,7 @@ mod core_ports;
 pub(crate) mod driver;
 pub(crate) mod feed;
 mod files;
+mod functions;
 mod held_state;
 mod metrics;
 pub(crate) mod plugin;

@@ -21,6 +21,7 @@ use super::commands::handlers;
 use super::connection::tls::TlsListener;
 use super::core_ports::CorePorts;
 use super::driver::ServerCore;
+use super::functions::Functions;
 use super::rewrite::ConfigOverrides;
 use super::shared::{CoreLoad, ServerNode};
 use super::slot_view::SlotsCache;
@@ -81,6 +82,7 @@ impl Plugin for ServerPlugin {
             next_client_id: AtomicU64::new(1),
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
+            functions: Functions::open(data)?,
             sentinel_use: Default::default(),
             users: config.load_users()?,
         });
@@ -97,9 +99,12 @@ impl Plugin for ServerPlugin {
         if let Some(cluster) = cluster {
             resources.token_secret = cluster.persisted_token_secret();
             resources.cluster = Some(&ClusterOps);
+            let adopted = super::catalog::standalone_libraries(&server);
             let install =
                 Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
-            resources.state.push(Arc::new(SharedCatalog::open(&cluster, install)?));
+            let catalog = SharedCatalog::open(&cluster, install)?;
+            catalog.update(|_| adopted);
+            resources.state.push(Arc::new(catalog));
             resources.state.push(Arc::<AppliedSettings>::default());
             if !config.cluster.otlp.is_empty() {
                 let collector =

@@ -9,6 +9,7 @@ use gridkv_core::commands::scripts::cache::ScriptRegistry;
 use super::commands::Handler;
 use super::connection::tls::TlsListener;
 use super::core_ports::CoreListener;
+use super::functions::Functions;
 use super::slot_view::SlotsCache;
 use super::users::Users;
 use crate::runtime::node::Node;
@@ -34,6 +35,7 @@ pub(crate) struct ServerNode {
     /// The handlers of commands, by their positions in the command table.
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,
+    pub(crate) functions: Functions,
     /// Whether a client has used Sentinel discovery, without and with TLS.
     pub(crate) sentinel_use: [AtomicBool; 2],
     /// The users with their passwords and permissions, and the log of denied commands. Changes

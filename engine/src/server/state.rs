@@ -17,6 +17,7 @@ use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::shard::SAMPLE_INTERVAL;
 
 use super::feed::Feed;
+use super::functions::FunctionCache;
 use super::session::{Client, ParsedBatch};
 use super::shared::ServerNode;
 use crate::clock::wall_time;
@@ -62,6 +63,7 @@ pub(crate) struct ServerState {
     pub(crate) feed: Feed,
     pub(crate) blocked: super::blocked_state::BlockedClients,
     pub(crate) scripts: ScriptCache,
+    pub(crate) functions: FunctionCache,
     /// True until a cluster node has fetched the users and scripts after its start.
     pub(crate) awaits_catalog: bool,
     pub(crate) user_lease: UserLease,

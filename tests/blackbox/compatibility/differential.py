@@ -158,6 +158,13 @@ def keys_of(difference):
     return [key.decode() for key in keys] if type(keys) is list else [""]
 
 
+def sources_of(difference):
+    """Returns the Lua code that the command may have run."""
+    if difference.words[0].startswith("FCALL"):
+        return [words[-1] for words in difference.before if words[:2] == ["FUNCTION", "LOAD"]]
+    return difference.words[1:2] if difference.words[0] == "EVAL" else []
+
+
 def both_ways(difference):
     return [(difference.ours, difference.theirs), (difference.theirs, difference.ours)]
 
@@ -197,6 +204,12 @@ KNOWN = {
         and type(it.ours) is Error
         and (it.theirs == [] and "BYMEMBER" in it.words[0] or re.match("WRONGTYPE|ERR member", str(it.theirs)))
     ),
+    "A library has several mistakes, or its name is taken too; the servers report different ones.": (
+        lambda it: it.words[:2] == ["FUNCTION", "LOAD"] and type(it.ours) is type(it.theirs) is Error
+    ),
+    "In a cluster, a client may repeat the latest change of a library.": (
+        lambda it: "--cluster" in sys.argv and it.words[0] == "FUNCTION" and re.match("ERR Library", str(it.theirs))
+    ),
     "Valkey accepts any argument in place of FIELDS.": (
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
         or is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL)", it.words[0]) and it.words[2] != "FIELDS"
@@ -228,10 +241,10 @@ KNOWN = {
         lambda it: repr(it.ours).replace(str(2**63 - 1), str(-(2**63))) == repr(it.theirs)
     ),
     "Lua 5.1's string.format cuts a short string at its first zero byte.": (
-        lambda it: it.words[0] == "EVAL"
-        and (
-            "string.format, '%s', '\\0" in it.words[1]
-            or "string.format, '%s', ARGV" in it.words[1] and any("\0" in word for word in it.words[2:])
+        lambda it: any(
+            "string.format, '%s', '\\0" in source
+            or "string.format, '%s', ARGV" in source and any("\0" in word for word in it.words[2:])
+            for source in sources_of(it)
         )
     ),
     "WATCH within MULTI does not abort the transaction, as in Redis 8.": (
@@ -305,6 +318,27 @@ def draw_case(rng):
     return case + [[name, key] for key in KEYS for name in ("GET", "HGETALL", "PTTL")]
 
 
+def draw_function_case(rng):
+    """Generates changes of a few libraries, and calls of their functions."""
+
+    def register():
+        name = rng.choice("fgh") if rng.random() < 0.95 else "-"
+        body = rng.choice([*WORDS["script"], draw_program(rng)])
+        callback = f"function(KEYS, ARGV) {body} end"
+        flags = rng.choice(["", "'no-writes'", "'allow-stale', 'allow-oom'"] * 5 + ["'other'"])
+        named = f"{{function_name='{name}', callback={callback}, flags={{{flags}}}, description='d'}}"
+        return "redis.register_function" + rng.choice([named, f"('{name}', {callback})"])
+
+    def draw():
+        library = rng.choice(["a", "A", "b"])
+        code = f"#!lua name={library}\n" + "\n".join(register() for _ in range(rng.choice([0, 1, 1, 1, 2])))
+        call = [rng.choice(["FCALL", "FCALL", "FCALL_RO"]), rng.choice("fFgh"), "1", rng.choice(KEYS), rng.choice(WORDS["value"])]
+        changes = [["LOAD", code], ["LOAD", "REPLACE", code], ["DELETE", library], ["STATS"], ["LIST", "WITHCODE", "LIBRARYNAME", library]]
+        return call if rng.random() < 0.6 else ["FUNCTION", *rng.choice(changes)]
+
+    return [["FUNCTION", "FLUSH"], *(draw() for _ in range(30)), *(["GET", key] for key in KEYS)]
+
+
 def draw_cases(seed, is_cluster):
     """Yields cases with their protocols."""
     basic, rng = random.Random(seed), random.Random(seed)
@@ -312,12 +346,14 @@ def draw_cases(seed, is_cluster):
     while True:
         if not is_cluster:
             yield draw_case(basic), protocol(basic)
+        if not is_cluster and rng.random() < 0.2:
+            yield draw_function_case(rng), rng.choice("23")
         yield collection_cases.draw_case(rng, TAG if is_cluster else rng.choice(["", "", TAG])), protocol(rng)
 
 
 def as_script(words, protocol, is_cluster=False):
     """Wraps a command in a script, unless scripts cannot send it."""
-    if re.fullmatch("EVAL|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
+    if re.fullmatch("EVAL|FCALL.*|FUNCTION|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
         return words
     script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
     keys = words[:20]
@@ -344,10 +380,18 @@ class Store:
         return [reply for batch in batches for reply in self.client.exchange(batch)][4:]
 
 
+def unordered(reply):
+    if type(reply) is dict:
+        return {name: unordered(value) for name, value in reply.items()}
+    return sorted(map(unordered, reply), key=repr) if type(reply) is list else reply
+
+
 def are_same(words, ours, theirs, seconds):
     """Compares two replies that were produced up to `seconds` apart."""
     ours, theirs = (collection_cases.normalize(words, reply) for reply in (ours, theirs))
     if type(ours) is type(theirs) is list and len(ours) == len(theirs):
+        if words[:2] == ["FUNCTION", "LIST"]:
+            return unordered(ours) == unordered(theirs)
         if words[0] == "HSCAN":
             return ours[0] == theirs[0] and are_same(["KEYS"], ours[1], theirs[1], seconds)
         if words[0] == "HRANDFIELD" and words[2] != "100":
@@ -358,7 +402,7 @@ def are_same(words, ours, theirs, seconds):
             return sorted(zip(ours[::2], ours[1::2])) == sorted(zip(theirs[::2], theirs[1::2]))
         if words[0].endswith(("TTL", "EXPIRETIME")):
             return all(are_same([words[0][1:]], *pair, seconds) for pair in zip(ours, theirs))
-    if words[0] == "EVAL" and type(ours) is type(theirs) is Error:
+    if words[0] in ("EVAL", "FCALL", "FCALL_RO") and type(ours) is type(theirs) is Error:
         # Valkey 9.1 omits the digest of the script.
         return ours.partition(" script: ")[0] == theirs.partition(" script: ")[0]
     if words[0] == "HRANDFIELD" and type(ours) is type(theirs) is bytes:

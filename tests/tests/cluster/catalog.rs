@@ -1,10 +1,11 @@
-//! Users, scripts and settings reach all members.
+//! Users, scripts, settings and function libraries reach all members.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use gridkv_tests::client::{flatten, ok};
+use gridkv_tests::client::{bulk, flatten, ok};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::data::{temp_path, utf8};
+use gridkv_tests::server::ServerProcess;
 use gridkv_tests::{assert_contains, wait_for};
 
 /// Starts the stopped members and a new one, without waiting for the migration.
@@ -43,6 +44,55 @@ fn scripts_reach_restarted_and_new_members() {
     cluster.members[3].connect().cmd("SCRIPT LOAD return(7)");
     cluster.members[1].resume();
     wait_for_reply(&mut cluster, &exists, "1 0 0");
+}
+
+fn library(name: &str, value: &str) -> String {
+    let body = format!("redis.call('SET', keys[1], '{value}') return redis.call('GET', keys[1])");
+    format!("#!lua name={name}\nredis.register_function('{name}', function(keys) {body} end)")
+}
+
+#[test]
+#[ignore = "slow"]
+fn libraries_reach_all_members_and_survive_kills() {
+    let mut cluster = Cluster::start_ready(3, &Spec::file());
+    // A cluster client sends the request to each member.
+    for mut client in cluster.connect_all() {
+        assert_eq!(client.call(&["FUNCTION", "LOAD", &library("kept", "old")]), bulk("kept"));
+    }
+    cluster.members[0].connect().call(&["FUNCTION", "LOAD", &library("gone", "x")]);
+    wait_for_reply(&mut cluster, "FCALL gone 1 k", "x");
+    cluster.members[2].kill();
+    let mut client = cluster.members[1].connect();
+    client.call(&["FUNCTION", "LOAD", "REPLACE", &library("kept", "new")]);
+    client.cmd_ok("FUNCTION DELETE gone");
+    let listed = flatten(&client.cmd("FUNCTION LIST WITHCODE"));
+    cluster.members[..2].iter_mut().for_each(Member::kill);
+
+    // Alone, a member has its stored libraries, but cannot change them.
+    cluster.members[0].start();
+    assert_eq!(flatten(&cluster.members[0].connect().cmd("FUNCTION LIST WITHCODE")), listed);
+    cluster.members[0].connect().assert_error("FUNCTION FLUSH", "NOQUORUM");
+    start_with_joiner(&mut cluster);
+    wait_for_reply(&mut cluster, "FUNCTION LIST WITHCODE", &listed);
+    wait_for_reply(&mut cluster, "FCALL kept 1 k", "new");
+    wait_for_reply(&mut cluster, "GRIDKV ONCE id FCALL kept 1 j", "new");
+}
+
+#[test]
+#[ignore = "slow"]
+fn cluster_adopts_libraries_of_a_standalone_node() {
+    let mut cluster = Cluster::new(2, &Spec::file());
+    let mut standalone = ServerProcess::on_disk(&cluster.members[0].data, "");
+    for name in ["kept", "gone"] {
+        standalone.connect().call(&["FUNCTION", "LOAD", &library(name, "x")]);
+    }
+    assert!(standalone.terminate().success());
+    cluster.start_all();
+    wait_for_reply(&mut cluster, "FCALL gone 1 k", "x");
+    cluster.members[1].connect().cmd_ok("FUNCTION DELETE gone");
+    cluster.members[0].kill_and_restart();
+    wait_for_reply(&mut cluster, "FCALL kept 1 k", "x");
+    cluster.members[0].connect().assert_error("FCALL gone 1 k", "ERR Function not found");
 }
 
 #[test]

@@ -10,7 +10,8 @@ use gridkv_tests::redis::Redis;
 use gridkv_tests::script::{MatchKind, Scenario, Step, parse, render};
 use gridkv_tests::wait_for;
 
-const TABLES: [(&str, &str); 12] = [
+const TABLES: [(&str, &str); 13] = [
+    ("functions.txt", include_str!("../../fixtures/tables/functions.txt")),
     ("geo.txt", include_str!("../../fixtures/tables/geo.txt")),
     ("collections.txt", include_str!("../../fixtures/tables/collections.txt")),
     ("once.txt", include_str!("../../fixtures/tables/once.txt")),

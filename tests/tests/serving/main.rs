@@ -11,6 +11,7 @@ mod databases;
 mod deep_pipelines;
 mod disconnects;
 mod event_loop;
+mod functions;
 mod fuzz;
 mod import_export;
 mod large_requests;

@@ -46,7 +46,7 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 17] = [
+const FILE_PLACES: [&str; 18] = [
     "engine/src/bin/gridkv/cli/",
     "engine/src/runtime/identity_files.rs",
     "engine/src/backup/restore/",
@@ -56,6 +56,7 @@ const FILE_PLACES: [&str; 17] = [
     "engine/src/peers/catalog.rs",
     "engine/src/peers/status/disk_probe.rs",
     "engine/src/peers/start.rs",
+    "engine/src/server/functions.rs",
     "engine/src/server/rewrite.rs",
     "engine/src/runtime/lifecycle/cpus.rs",
     "engine/src/runtime/sockets/listen.rs",

@@ -23,7 +23,7 @@ pub fn data_type_of(name: &str) -> Option<&'static str> {
 
 /// The remaining commands of Redis 8 and Valkey 9, by purpose. A container stands for all its
 /// subcommands.
-const OTHER_COMMANDS: [(&str, &str); 7] = [
+const OTHER_COMMANDS: [(&str, &str); 6] = [
     (
         "replication and failover, which are automatic",
         "client|capa client|import-source failover psync replicaof slaveof",
@@ -45,11 +45,6 @@ const OTHER_COMMANDS: [(&str, &str); 7] = [
         "hotkeys latency|graph pfdebug pfselftest script|debug script|show \
          memory|doctor memory|malloc-stats memory|purge memory|stats \
          monitor",
-    ),
-    (
-        "functions",
-        "fcall fcall_ro function|delete function|dump function|kill function|load \
-         function|restore function|stats",
     ),
     ("other", "bgrewriteaof lolwut swapdb"),
 ];

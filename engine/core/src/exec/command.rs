@@ -218,6 +218,10 @@ pub enum Flag {
     CrossesDatabases,
     /// It adds a script to the cache.
     LoadsScript,
+    /// Its first argument names a function, and is replaced before the command runs.
+    CallsFunction,
+    /// It adds or removes function libraries.
+    ChangesFunctions,
     /// It removes scripts from the cache.
     FlushesScripts,
     /// It decides whether the client caches the reply to the next request.

@@ -258,7 +258,10 @@ async fn change_in_cluster(
         };
         let entries: Vec<_> = changes.into_iter().map(draft).collect();
         let full = "ERR a cluster holds at most 16384 user names and 4 MiB of rules";
-        catalog.has_space_for(&entries).then_some(entries).ok_or_else(|| Failure::text(full))
+        catalog
+            .has_space_for(Kind::User, &entries)
+            .then_some(entries)
+            .ok_or_else(|| Failure::text(full))
     };
     let mut outcome = Ok(());
     node.catalog()

@@ -8,7 +8,9 @@ use super::Handler::{self, Session};
 use super::cluster::{self, sentinel};
 use super::keys::{lcs, scan, sync};
 use super::reports::{info, keys, latency};
-use super::{acl, client_pause, docs, node, persistence, pubsub, scripts, session, transactions};
+use super::{
+    acl, client_pause, docs, functions, node, persistence, pubsub, scripts, session, transactions,
+};
 use crate::runtime::executor::Priority;
 
 /// Creates the handler for an `async fn`. `Background` priority is for commands whose cost grows
@@ -91,8 +93,14 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("echo", Session(session::echo)),
     ("flushall", task!(scan::flush_all)),
     ("flushdb", task!(scan::flush_database)),
-    ("function|flush", Session(session::reply_ok)),
-    ("function|list", Session(session::empty_list)),
+    ("function|delete", task!(functions::delete)),
+    ("function|dump", task!(functions::dump)),
+    ("function|flush", task!(functions::flush)),
+    ("function|kill", task!(scripts::kill)),
+    ("function|list", task!(functions::list)),
+    ("function|load", task!(functions::load)),
+    ("function|restore", task!(functions::restore)),
+    ("function|stats", Session(functions::stats)),
     ("gridkv|bigkeys", task!(keys::big_keys_command)),
     ("gridkv|consistency", Session(cluster::consistency)),
     ("gridkv|hotkeys", task!(keys::hot_keys_command)),

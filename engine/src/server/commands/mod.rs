@@ -5,6 +5,7 @@ mod acl;
 pub(crate) mod client_pause;
 pub(crate) mod cluster;
 pub(crate) mod docs;
+mod functions;
 pub(crate) mod handlers;
 pub(crate) mod keys;
 mod node;

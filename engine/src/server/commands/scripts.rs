@@ -53,7 +53,8 @@ pub(super) fn exists(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `SCRIPT KILL`. In a cluster, a script runs at the leader of its slot, so all members are asked.
+/// `SCRIPT KILL` and `FUNCTION KILL`. In a cluster, a script runs at the leader of its slot, so all
+/// members are asked.
 pub(super) async fn kill(call: TaskCall) -> Result {
     let handle = &call.handle;
     let mut has_killed = handle.node().long_scripts.kill();

@@ -337,14 +337,8 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `FUNCTION LIST` and `MODULE LIST`: replies with an empty list.
+/// `MODULE LIST`: replies with an empty list.
 pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(0);
-    Ok(())
-}
-
-/// Replies OK to a command that is a no-op in GridKV.
-pub(super) fn reply_ok(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.ok();
     Ok(())
 }

@@ -24,6 +24,8 @@ pub(crate) struct Multi {
     pub(crate) transaction: Transaction,
     /// True if a request was rejected, so that `EXEC` aborts.
     pub(crate) is_aborted: bool,
+    /// True if a queued request changes the function libraries.
+    pub(crate) changes_functions: bool,
     /// Accounts for the memory of the queued requests.
     pub(crate) memory: ClientCharge,
 
@@ -76,6 +78,7 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     let multi = Multi {
         transaction: Transaction::multi(),
         is_aborted: false,
+        changes_functions: false,
         memory,
 
         database: call.client.database,

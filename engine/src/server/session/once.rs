@@ -32,6 +32,13 @@ impl Session {
             let mut request: Args<'_> = request.into();
             (request[0], request[1]) = (b"EVAL", &script);
             Transaction::single(resolve(b"eval", || None).expect("EVAL is a command"), &request)
+        } else if inner.has(Flag::CallsFunction) {
+            let libraries = state.functions.libraries(&state.shared.functions);
+            let invocation = match libraries.invocation(inner, request[1]) {
+                Ok((invocation, _)) => invocation,
+                Err(failure) => return self.reject(state, &failure),
+            };
+            Transaction::single(inner, &[&[request[0], &invocation], &request[2..]].concat())
         } else {
             if inner.is_script() {
                 state.scripts.add(&state.shared.scripts, request[1]);

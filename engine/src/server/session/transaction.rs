@@ -6,6 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::Token;
 use gridkv_core::commands::databases::parse_database;
 use gridkv_core::commands::listing;
+use gridkv_core::commands::scripts::functions::failed_invocation;
 use gridkv_core::commands::table::{index_of, resolve};
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::scope::PermissionCheck;
@@ -62,12 +63,48 @@ impl Session {
         }
         // A script that was invoked by its digest is already cached.
         if command.is_script() && !matches!(original.run, Run::EvalSha) {
+            if command.has(Flag::CallsFunction) {
+                return self.admit_function(state, header, args, request_bytes);
+            }
             state.scripts.add(&state.shared.scripts, args[1]);
         }
         if self.client.multi.is_some() && !command.has(Flag::Immediate) {
             self.enqueue(state, command, original, args);
         } else {
             self.run_timed(state, header, original, args, request_bytes);
+        }
+    }
+
+    /// Like [`Session::admit`], for `FCALL`. The name of the function is replaced by its invocation.
+    #[inline(never)]
+    fn admit_function(
+        &mut self,
+        state: &mut ServerState,
+        header: RequestHeader,
+        args: &[&[u8]],
+        request_bytes: usize,
+    ) {
+        if self.client.multi.as_ref().is_some_and(|multi| multi.changes_functions) {
+            let text = "ERR FCALL cannot follow a change of the functions within a transaction";
+            return self.reject(state, &Failure::text(text));
+        }
+        let (original, libraries) =
+            (header.command, state.functions.libraries(&state.shared.functions));
+        let (invocation, only_reads) = match libraries.invocation(original, args[1]) {
+            Ok(found) => found,
+            Err(failure) if self.client.multi.is_none() => return self.reject(state, &failure),
+            // As in Valkey, the request is queued, and only it fails.
+            Err(failure) => (failed_invocation(&failure), true),
+        };
+        let name: &[u8] = if only_reads { b"FCALL_RO" } else { b"FCALL" };
+        let command = resolve(name, || None).expect("the command is in the table");
+        let mut args: Args<'_> = args.into();
+        (args[0], args[1]) = (name, &invocation);
+        if self.client.multi.is_some() {
+            self.enqueue(state, command, original, &args);
+        } else {
+            let header = RequestHeader { command, ..header };
+            self.run_timed(state, header, original, &args, request_bytes);
         }
     }
 
@@ -114,6 +151,7 @@ impl Session {
             } else {
                 multi.transaction.push(command, original, args);
             }
+            multi.changes_functions |= command.has(Flag::ChangesFunctions);
             if command.has(Flag::Selects) {
                 multi.database = parse_database(args[1]).unwrap_or(multi.database);
             }

@@ -18,6 +18,7 @@
 mod collections;
 mod commands;
 mod hashes;
+mod libraries;
 mod packed;
 mod skip;
 mod streams;
@@ -40,6 +41,7 @@ use crate::types::hash::Fields;
 pub(crate) use self::collections::store_value;
 pub use self::collections::{Contents, read_value};
 pub use self::commands::Commands;
+pub use self::libraries::{dump_libraries, restore_libraries};
 pub use self::writer::Writer;
 
 /// The version that `DUMP` writes. Redis 5.0 and later and all versions of Valkey accept it.

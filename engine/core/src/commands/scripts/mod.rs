@@ -1,4 +1,4 @@
-//! Scripting: EVAL and EVALSHA.
+//! Scripting: EVAL, EVALSHA and [`functions`].
 //!
 //! A script runs atomically on all its keys, like the requests between MULTI and EXEC
 //! ([`crate::transaction`]). Its writes are applied only after it has completed successfully. A
@@ -10,33 +10,76 @@
 //! It has no functions that reach outside the store.
 
 pub mod cache;
+pub mod functions;
 #[cfg(feature = "scripts")]
 pub mod lua;
 
 #[cfg(feature = "scripts")]
-use self::lua::run;
+use self::lua::{registered_functions, run};
 use crate::exec::integer;
 use crate::exec::scope::TxnScope;
 use crate::resp::Reply;
 use crate::resp::failure::{Failure, Result};
 
+/// The code of a request.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "scripts"), expect(dead_code, reason = "only the interpreter reads it"))]
+enum Program<'a> {
+    Script(&'a [u8]),
+    /// A function, with the source of its library.
+    Function {
+        name: &'a [u8],
+        flags: u8,
+        source: &'a [u8],
+    },
+}
+
 /// `EVAL script numkeys [key ...] [argument ...]`
 pub(crate) fn eval(scope: &mut TxnScope<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
-    let count = integer(args[2])?;
+    run_atomically(scope, Program::Script(args[1]), integer(args[2])?, &args[3..], reply)
+}
+
+/// Runs a program with the first `count` of `args` as its keys.
+#[inline]
+fn run_atomically(
+    scope: &mut TxnScope<'_>,
+    program: Program<'_>,
+    count: i64,
+    args: &[&[u8]],
+    reply: &mut Reply<'_>,
+) -> Result {
     let Ok(count) = usize::try_from(count) else {
         return Err(Failure::text("ERR Number of keys can't be negative"));
     };
-    let Some((keys, arguments)) = args[3..].split_at_checked(count) else {
+    let Some((keys, arguments)) = args.split_at_checked(count) else {
         return Err(Failure::text("ERR Number of keys can't be greater than number of args"));
     };
     scope.atomically(|scope| {
-        run(scope, args[1], keys, arguments, reply)?;
+        run(scope, program, keys, arguments, reply)?;
         // A script that was written for Redis does not expect such an error from `redis.pcall`.
         scope.abort_reason.clone().map_or(Ok(()), |error| Err(error.into()))
     })
 }
 
 #[cfg(not(feature = "scripts"))]
-fn run(_: &mut TxnScope<'_>, _: &[u8], _: &[&[u8]], _: &[&[u8]], _: &mut Reply<'_>) -> Result {
-    Err(Failure::text("ERR this server was built without scripting support: see DELIFEQ and DELEX"))
+const NO_SCRIPTS: &str =
+    "ERR this server was built without scripting support: see DELIFEQ and DELEX";
+
+#[cfg(not(feature = "scripts"))]
+fn run(
+    _: &mut TxnScope<'_>,
+    _: Program<'_>,
+    _: &[&[u8]],
+    _: &[&[u8]],
+    _: &mut Reply<'_>,
+) -> Result {
+    Err(Failure::text(NO_SCRIPTS))
+}
+
+#[cfg(not(feature = "scripts"))]
+fn registered_functions(
+    _: &crate::account::WorkBudget,
+    _: &[u8],
+) -> Result<Vec<functions::Function>> {
+    Err(Failure::text(NO_SCRIPTS))
 }

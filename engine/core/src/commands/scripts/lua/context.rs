@@ -4,13 +4,12 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mlua::{Error, Result};
 
 use super::server::HOST;
-use crate::account::WorkBudget;
+use crate::account::{LongScript, WorkBudget};
 use crate::coroutine;
 use crate::resp::Protocol;
 use crate::shard::view::task_reads::Link;
@@ -23,6 +22,7 @@ const TIME_EXCEEDED: &str =
     "the script exceeded its time limit and was rolled back (script_timeout)";
 
 const KILLED: &str = "Script killed by user with SCRIPT KILL...";
+const LOAD_TIMEOUT: &str = "Error registering functions: ERR FUNCTION LOAD timeout";
 const SUSPENDED: &str = "the script is repeated as a task";
 /// The time for which a script runs inline, and after which it counts as long.
 const SLICE: Duration = Duration::from_millis(8);
@@ -35,11 +35,15 @@ struct Pace {
     /// The link of its task, and the task's CPU time when the script started.
     task: Option<(Rc<Link>, Duration)>,
     /// Set once the script is long.
-    is_killed: Option<Arc<AtomicBool>>,
+    long: Option<Arc<LongScript>>,
+    /// The CPU time of the thread at which code that must not pause fails.
+    deadline: Option<Duration>,
 }
 
 pub(super) struct Context {
     pace: RefCell<Pace>,
+    /// The name of the running function. Empty for a script.
+    function: RefCell<Vec<u8>>,
     /// The time of the coarse clock at which the script pauses or ends its inline attempt.
     pause_at: Cell<Duration>,
     check_count: Cell<u32>,
@@ -58,7 +62,13 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn new(budget: &WorkBudget) -> Self {
         Self {
-            pace: RefCell::new(Pace { budget: budget.clone(), task: None, is_killed: None }),
+            pace: RefCell::new(Pace {
+                budget: budget.clone(),
+                task: None,
+                long: None,
+                deadline: None,
+            }),
+            function: RefCell::default(),
             pause_at: Cell::default(),
             check_count: Cell::new(0),
             output_bytes_left: Cell::new(0),
@@ -72,7 +82,8 @@ impl Context {
     /// Resets the state for a new script.
     pub(super) fn reset(&self, budget: &WorkBudget, link: Option<&Rc<Link>>) {
         let task = link.map(|link| (Rc::clone(link), link.cpu_time.get()));
-        self.pace.replace(Pace { budget: budget.clone(), task, is_killed: None });
+        self.pace.replace(Pace { budget: budget.clone(), task, long: None, deadline: None });
+        self.function.borrow_mut().clear();
         self.pause_at.set(budget.clock().coarse() + SLICE.min(budget.limits().get().script_time));
         self.check_count.set(0);
         self.output_bytes_left.set(budget.limits().get().bytes);
@@ -84,8 +95,19 @@ impl Context {
 
     /// Releases the task of the script that has ended.
     pub(super) fn finish(&self) {
-        let Pace { task, is_killed, .. } = &mut *self.pace.borrow_mut();
-        (*task, *is_killed) = (None, None);
+        let Pace { task, long, .. } = &mut *self.pace.borrow_mut();
+        (*task, *long) = (None, None);
+    }
+
+    /// Records that the script calls this function.
+    pub(super) fn set_function(&self, name: &[u8]) {
+        self.function.borrow_mut().extend_from_slice(name);
+    }
+
+    /// Lets the top-level code of a library run outside a task, for this much CPU time.
+    pub(super) fn run_without_pauses(&self, limit: Duration) {
+        let deadline = self.cpu_time() + limit;
+        self.pace.borrow_mut().deadline = Some(deadline);
     }
 
     pub(super) fn cpu_time(&self) -> Duration {
@@ -155,6 +177,10 @@ impl Context {
 
     #[cold]
     fn pause(&self, is_due: bool) -> Result<()> {
+        if let Some(deadline) = self.pace.borrow().deadline {
+            self.pause_at.set(self.pace.borrow().budget.clock().coarse() + SLICE);
+            return if self.cpu_time() > deadline { Err(self.abort(LOAD_TIMEOUT)) } else { Ok(()) };
+        }
         if self.pace.borrow().task.is_none() {
             return if is_due { Err(self.suspend()) } else { Ok(()) };
         }
@@ -171,18 +197,17 @@ impl Context {
     /// Fails if the script's task has exceeded the time limit, or must stop.
     #[inline]
     pub(super) fn check_cpu_time(&self) -> Result<()> {
-        let Pace { budget, task: Some((link, started_at)), is_killed } =
+        let Pace { budget, task: Some((link, started_at)), long, .. } =
             &mut *self.pace.borrow_mut()
         else {
             return Ok(());
         };
         let cpu_time = link.cpu_time.get().saturating_sub(*started_at);
         if cpu_time >= SLICE {
-            is_killed.get_or_insert_with(|| budget.long_scripts().borrow().register());
+            let register = || budget.long_scripts().borrow().register(&self.function.borrow());
+            long.get_or_insert_with(register).set_cpu_time(cpu_time);
         }
-        if link.is_cancelled.get()
-            || is_killed.as_ref().is_some_and(|it| it.load(Ordering::Relaxed))
-        {
+        if link.is_cancelled.get() || long.as_ref().is_some_and(|it| it.is_killed()) {
             return Err(self.abort(KILLED));
         }
         if cpu_time >= budget.limits().get().script_time {

@@ -15,6 +15,7 @@
 mod binary;
 mod commands;
 mod context;
+mod functions;
 mod json;
 mod library;
 mod msgpack;
@@ -37,14 +38,15 @@ use mlua::{Function, Lua, LuaOptions, StdLib, Value, VmState};
 
 use self::commands::CommandRunner;
 use self::context::{Context, GARBAGE_BYTES_MAX, MEMORY_EXCEEDED};
+pub(super) use self::functions::registered_functions;
 use self::native::{OUT_OF_MEMORY, PRECISION, as_number, error_message, format_number, type_name};
 use self::runner::Runner;
 use self::server::HOST;
-use self::source::split_shebang;
+use self::source::{ScriptFlags, split_shebang};
 use self::stack::Stack;
 use self::values::ReplyWriter;
-use super::Result;
 use super::cache::digest;
+use super::{Program, Result};
 use crate::account::WorkBudget;
 use crate::commands::databases::is_anchor;
 use crate::coroutine;
@@ -67,12 +69,19 @@ thread_local! {
     static IDLE: RefCell<Vec<Box<Interpreter>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// The kind of a source text, which determines its environment.
+#[derive(Clone, Copy)]
+enum Kind {
+    Script,
+    Library,
+}
+
 /// A Lua interpreter, with the scripts that it has compiled.
 struct Interpreter {
     lua: Lua,
     runner: Runner,
-    /// Scripts by their source, without the shebang.
-    compiled: BTreeMap<Box<[u8]>, Rc<Function>>,
+    /// The code of each [`Kind`] by its source, without the shebang.
+    compiled: [BTreeMap<Box<[u8]>, Rc<Function>>; 2],
     compiled_bytes: usize,
     memory_bytes_max: usize,
     context: Rc<Context>,
@@ -92,17 +101,20 @@ fn out_of_memory(budget: &WorkBudget) -> Failure {
     Error::RequestMemory { max_bytes: budget.limits().get().bytes }.into()
 }
 
+/// Rewords the message of the interpreter that clients look for.
+fn in_valkey_terms(message: &str) -> String {
+    message.replace("attempt to modify a readonly", "Attempt to modify a readonly")
+}
+
 /// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
-fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
+fn raised_failure(program: Program<'_>, error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
     let message = match (error, as_number(error)) {
         (Value::Error(error), _) => return Ok(to_failure(error)),
         (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
             return Ok(Failure::limit(MEMORY_EXCEEDED));
         }
         (Value::String(message), _) => {
-            let message = text(&message.as_bytes())
-                .replace("attempt to modify a readonly", "Attempt to modify a readonly");
-            format!("ERR {message}")
+            format!("ERR {}", in_valkey_terms(&text(&message.as_bytes())))
         }
         (Value::Table(table), _) => match table.raw_get("err")? {
             Value::String(message) => text(&message.as_bytes()),
@@ -112,9 +124,14 @@ fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Resu
         (_, Some(number)) => format!("ERR {}", format_number(number, PRECISION)),
         _ => format!("ERR {}", type_name(error)),
     };
-    Ok(Failure::text(match line {
-        Some(line) => format!("{message} script: {}, on @user_script:{line}.", digest(script)),
-        None => message,
+    Ok(Failure::text(match (line, program) {
+        (Some(line), Program::Script(script)) => {
+            format!("{message} script: {}, on @user_script:{line}.", digest(script))
+        }
+        (Some(line), Program::Function { name, .. }) => {
+            format!("{message} script: {}, on @user_function:{line}.", text(name))
+        }
+        (None, _) => message,
     }))
 }
 
@@ -131,23 +148,33 @@ impl Interpreter {
 
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
-        let compiled = BTreeMap::new();
+        let compiled = Default::default();
         Ok(Self { lua, runner, compiled, compiled_bytes: 0, memory_bytes_max: 0, context })
     }
 
-    fn compile(&mut self, source: &[u8]) -> mlua::Result<Rc<Function>> {
-        if let Some(function) = self.compiled.get(source) {
+    fn compile(&mut self, kind: Kind, source: &[u8]) -> mlua::Result<Rc<Function>> {
+        if let Some(function) = self.compiled[kind as usize].get(source) {
             return Ok(Rc::clone(function));
         }
-        let function =
-            Rc::new(source::compile(&self.lua, source, "@user_script", &self.runner.globals)?);
+        let (name, globals) = match kind {
+            Kind::Script => ("@user_script", &self.runner.globals),
+            Kind::Library => ("@user_function", &self.runner.libraries.globals),
+        };
+        let function = Rc::new(source::compile(&self.lua, source, name, globals)?);
         if self.compiled_bytes + source.len() > COMPILED_BYTES_MAX {
-            self.compiled.clear();
+            self.compiled = Default::default();
             self.compiled_bytes = 0;
         }
         self.compiled_bytes += source.len();
-        self.compiled.insert(source.into(), Rc::clone(&function));
+        self.compiled[kind as usize].insert(source.into(), Rc::clone(&function));
         Ok(function)
+    }
+
+    /// Returns a script that runs the top-level code of a library and then calls one function.
+    fn bind_function(&mut self, source: &[u8], name: &[u8]) -> mlua::Result<Rc<Function>> {
+        let chunk = self.compile(Kind::Library, source)?;
+        self.context.set_function(name);
+        self.runner.libraries.bind.call((&*chunk, self.lua.create_string(name)?)).map(Rc::new)
     }
 
     /// Collects garbage if there is much of it. Returns false if that does not free the memory.
@@ -206,25 +233,31 @@ fn with_lua<T>(
 pub fn check(budget: &WorkBudget, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
     source::check_len(source, budget.limits().get().bytes).map_err(Failure::limit)?;
-    with_lua(budget, None, |interpreter| interpreter.compile(source).map(drop))
+    with_lua(budget, None, |interpreter| interpreter.compile(Kind::Script, source).map(drop))
 }
 
 /// Runs a script. Its only lasting effects are its writes and its reply or error.
 pub(super) fn run(
     scope: &mut TxnScope<'_>,
-    script: &[u8],
+    program: Program<'_>,
     keys: &[&[u8]],
     arguments: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let (flags, source) = split_shebang(script)?;
+    let (flags, source) = match program {
+        Program::Script(script) => split_shebang(script)?,
+        Program::Function { flags, source, .. } => (ScriptFlags::of_function(flags), source),
+    };
     source::check_len(source, scope.budget().limits().get().bytes).map_err(Failure::limit)?;
     let (budget, link) = (scope.budget().clone(), scope.view.task_link().cloned());
     let mut commands = CommandRunner::new(scope, keys, flags);
     let names: Args<'_> =
         keys.iter().filter(|key| !is_anchor(key)).map(|key| name_of(key)).collect();
     let result = with_lua(&budget, link.as_ref(), |interpreter| {
-        let function = interpreter.compile(source)?;
+        let function = match program {
+            Program::Script(_) => interpreter.compile(Kind::Script, source)?,
+            Program::Function { name, .. } => interpreter.bind_function(source, name)?,
+        };
         let Interpreter { lua, runner, context, memory_bytes_max, .. } = interpreter;
 
         let write = |stack: &mut Stack| {
@@ -244,7 +277,7 @@ pub(super) fn run(
         if context.is_suspended() {
             Ok(Ok(()))
         } else {
-            raised_failure(script, &error, line).map(Err)
+            raised_failure(program, &error, line).map(Err)
         }
     });
     if result == Err(Error::Busy.into()) {

@@ -299,6 +299,90 @@ setmetatable(globals, table.freeze({
     end,
 }))
 
+-- Function libraries (functions.rs)
+
+-- A library sees only `top_level_globals` while its top-level code runs, and `function_globals` afterwards.
+local lookup, on_register = {}, nil
+local libraries = { globals = table.freeze(setmetatable({}, lookup)) }
+local function_globals = table.freeze(table.clone(globals))
+
+local function restricted(names)
+    return table.freeze(setmetatable(names, getmetatable(globals)))
+end
+
+local registration = only(redis, "LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING log", {})
+only(redis, "REDIS_VERSION REDIS_VERSION_NUM SERVER_NAME", registration)
+function registration.register_function(...)
+    if not on_register then
+        error("server.register_function can only be called on FUNCTION LOAD command", 0)
+    end
+    on_register(...)
+end
+local top_level_globals = restricted({ redis = restricted(registration), server = registration })
+
+local function run_top_level(chunk, register)
+    lookup.__index, on_register = top_level_globals, register
+    chunk()
+    lookup.__index, on_register = function_globals, nil
+end
+
+-- Returns a script that calls the function `name` of a library, which is known to register it.
+function libraries.bind(chunk, name)
+    return function()
+        local callback
+        run_top_level(chunk, function(first, second)
+            if type(first) == "table" then
+                first, second = first.function_name, first.callback
+            end
+            callback = if first == name then second else callback
+        end)
+        return callback(globals.KEYS, globals.ARGV)
+    end
+end
+
+local function expect(condition, message)
+    return condition or error(message, 0)
+end
+
+local FIELD_TYPES = { function_name = "string", callback = "function", description = "string", flags = "table" }
+
+-- Checks the arguments of `register_function`, and returns them as a table.
+local function named_arguments(...)
+    local count, first, second = select("#", ...), ...
+    expect(count == 1 or count == 2, "wrong number of arguments to server.register_function")
+    if count == 2 then
+        expect(type(first) == "string", "first argument to server.register_function must be a string")
+        expect(type(second) == "function", "second argument to server.register_function must be a function")
+        return { function_name = first }
+    end
+    expect(type(first) == "table", "calling server.register_function with a single argument is only applicable to "
+        .. "Lua table (representing named arguments).")
+    for field, value in next, first do
+        local wanted = expect(FIELD_TYPES[field], "unknown argument given to server.register_function")
+        expect(field ~= "flags" or type(value) == wanted,
+            "flags argument to server.register_function must be a table representing function flags")
+        expect(type(value) == wanted, field .. " argument given to server.register_function must be a " .. wanted)
+    end
+    expect(first.function_name, "server.register_function must get a function name argument")
+    expect(first.callback, "server.register_function must get a callback argument")
+    return first
+end
+
+-- Returns the list of the functions that a library registers, or an error message.
+function libraries.describe(chunk, flag_names)
+    local list = {}
+    local ok, failure = pcall(run_top_level, chunk, function(...)
+        local named, is_set, flags = named_arguments(...), {}, 0
+        for _, flag in ipairs(named.flags or {}) do
+            local position = expect(table.find(flag_names, flag), "unknown flag given")
+            flags += if is_set[flag] then 0 else 2 ^ (position - 1)
+            is_set[flag] = true
+        end
+        list[#list + 1] = { name = named.function_name, description = named.description, flags = flags }
+    end)
+    return if ok then list else tostring(select(2, with_message(false, failure)))
+end
+
 -- The error handler of scripts (runner.rs)
 
 local error_line = table.create(1)
@@ -306,7 +390,7 @@ local error_line = table.create(1)
 local function find_error_line(failure)
     for level = 2, 10 do
         local source, line = frame_info(level, "sl")
-        if source == "user_script" then
+        if source == "user_script" or source == "user_function" then
             error_line[1] = line
             break
         end
@@ -314,4 +398,4 @@ local function find_error_line(failure)
     return failure
 end
 
-return find_error_line, error_line
+return find_error_line, error_line, libraries

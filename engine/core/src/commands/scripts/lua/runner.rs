@@ -13,9 +13,18 @@ const ERROR_HANDLER: Position = 2;
 // The body of `Runner::entry`.
 scoped_thread_local!(static mut BODY: for<'a> &'a mut (dyn FnMut(&mut Stack) + 'a));
 
+/// What `prelude.luau` provides for function libraries.
+pub(super) struct LibrarySupport {
+    /// The environment of all libraries.
+    pub(super) globals: Table,
+    pub(super) describe: Function,
+    pub(super) bind: Function,
+}
+
 pub(super) struct Runner {
     /// Read-only while a script runs.
     pub(super) globals: Table,
+    pub(super) libraries: LibrarySupport,
     entry: Function,
     error_handler: Function,
     /// The handler stores the line of an error at index 1.
@@ -27,13 +36,18 @@ impl Runner {
     pub(super) fn new(
         lua: &Lua,
         globals: Table,
-        (error_handler, error_line): (Function, Table),
+        (error_handler, error_line, libraries): (Function, Table, Table),
     ) -> Result<Self> {
         let entry = stack::function(lua, |stack| {
             BODY.with(|body| body(stack));
             Ok(1)
         })?;
-        Ok(Self { globals, entry, error_handler, error_line })
+        let libraries = LibrarySupport {
+            globals: libraries.raw_get("globals")?,
+            describe: libraries.raw_get("describe")?,
+            bind: libraries.raw_get("bind")?,
+        };
+        Ok(Self { globals, libraries, entry, error_handler, error_line })
     }
 
     /// Runs a script with `lists` as `KEYS` and `ARGV`. If it succeeds, calls `on_result` with its

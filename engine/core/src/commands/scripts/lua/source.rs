@@ -8,6 +8,7 @@ use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{Error, Function, Lua, Table};
 
 use super::native::OUT_OF_MEMORY;
+use crate::commands::scripts::functions::{ALLOW_OOM, NO_WRITES};
 use crate::exec::job::Access;
 use crate::exec::text;
 use crate::resp::failure::Failure;
@@ -64,6 +65,13 @@ pub(super) struct ScriptFlags {
     pub(super) access: Access,
     /// `None` if the first write command determines it.
     pub(super) role: Option<Role>,
+}
+
+impl ScriptFlags {
+    pub(super) fn of_function(flags: u8) -> Self {
+        let access = if flags & NO_WRITES == 0 { Access::Write } else { Access::Read };
+        Self { access, role: (flags & ALLOW_OOM != 0).then_some(Role::Consumer) }
+    }
 }
 
 /// Parses a first line such as `#!lua flags=no-writes`. Returns its flags, and the
