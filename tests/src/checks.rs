@@ -314,3 +314,24 @@ pub fn check_oversized(client: &mut Client) {
 fn longest_key() -> String {
     "k".repeat(gridkv_core::KEY_BYTES_MAX)
 }
+
+/// Makes a client a monitor.
+#[must_use]
+pub fn monitor_of(mut client: Client) -> Client {
+    client.cmd_ok("MONITOR");
+    client
+}
+
+/// Returns the lines of a monitor before that of `ECHO last`, without their times and addresses.
+pub fn monitored_until(monitor: &mut Client, last: &str) -> Vec<String> {
+    let lines = std::iter::repeat_with(|| {
+        let line = monitor.reply_text();
+        let (time, rest) = line.split_once(" [").expect("a line starts with its time");
+        assert!(time.len() == 17 && time.parse::<f64>().is_ok(), "{line}");
+        let (origin, request) = rest.split_once("] ").expect("the origin ends");
+        let (database, source) = origin.split_once(' ').expect("the origin has two parts");
+        let is_client = source.parse::<std::net::SocketAddr>().is_ok();
+        format!("{database} {} {request}", if is_client { "client" } else { source })
+    });
+    lines.take_while(|line| !line.ends_with(&format!("\"ECHO\" \"{last}\""))).collect()
+}

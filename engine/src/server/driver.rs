@@ -25,6 +25,7 @@ use super::connection::batch_sizer::BYTES_PER_COMMAND;
 use super::feed::Feed;
 use super::functions::FunctionCache;
 use super::session::ParsedBatch;
+use super::shared::ServerNode;
 use super::state::ServerState;
 use crate::config::Idle;
 use crate::error::OpenError;
@@ -76,8 +77,8 @@ impl Driver for ServerCore {
         };
         let unread = UnreadReplies::default();
         let directory = Arc::clone(&node.pubsub.directory);
+        let shared: Arc<ServerNode> = shared.expect("the server plugin has opened the node");
         let state = ServerState {
-            shared: shared.expect("the server plugin has opened the node"),
             client_memory: ClientMemory::default(),
             unread: unread.clone(),
             cluster,
@@ -85,6 +86,7 @@ impl Driver for ServerCore {
             feed: Feed::new(
                 base.id,
                 directory,
+                Arc::clone(&shared.monitor_inboxes),
                 base.core.budget().clone(),
                 base.settings.keyspace_events,
             ),
@@ -98,6 +100,7 @@ impl Driver for ServerCore {
             batch: ParsedBatch::new(),
             known_token: None,
             checked_delay: None,
+            shared,
             base,
         };
         Ok(Self {
@@ -197,6 +200,7 @@ impl Driver for ServerCore {
             DriverEvent::BeforePost => {
                 server.refresh_users(state);
                 server.notify_subscribers(state);
+                server.notify_monitors(state);
                 server.wake_if_capacity(state);
             }
             DriverEvent::Flush => server.flush(state),

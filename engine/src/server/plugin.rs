@@ -83,6 +83,7 @@ impl Plugin for ServerPlugin {
             handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
             functions: Functions::open(data)?,
+            monitor_inboxes: Arc::default(),
             sentinel_use: Default::default(),
             users: config.load_users()?,
         });

@@ -1,14 +1,15 @@
 //! The state of the RESP server that all cores share.
 
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use gridkv_core::commands::scripts::cache::ScriptRegistry;
 
 use super::commands::Handler;
 use super::connection::tls::TlsListener;
 use super::core_ports::CoreListener;
+use super::feed::monitors::Inboxes;
 use super::functions::Functions;
 use super::slot_view::SlotsCache;
 use super::users::Users;
@@ -36,6 +37,7 @@ pub(crate) struct ServerNode {
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,
     pub(crate) functions: Functions,
+    pub(crate) monitor_inboxes: Arc<Inboxes>,
     /// Whether a client has used Sentinel discovery, without and with TLS.
     pub(crate) sentinel_use: [AtomicBool; 2],
     /// The users with their passwords and permissions, and the log of denied commands. Changes

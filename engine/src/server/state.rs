@@ -11,6 +11,7 @@ use gridkv_cluster::{Token, TokenKey};
 use gridkv_core::account::{ClientAccounts, ClientMemory, UnreadReplies};
 use gridkv_core::commands::acl::User;
 use gridkv_core::commands::acl::denied::Denial;
+use gridkv_core::commands::monitor::attached_lines;
 use gridkv_core::commands::scripts::cache::ScriptCache;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
@@ -284,14 +285,16 @@ impl ServerState {
     pub(crate) fn publish_attached<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
-            self.log_denials(entries);
+            self.report_script_entries(entries);
             self.routing.router.publish_all(&mut Publisher::default(), entries);
         }
         reply
     }
 
-    /// Logs the denials among the entries that were attached to a reply.
-    pub(crate) fn log_denials(&self, entries: &[u8]) {
+    /// Logs the denials among the entries that were attached to a reply, and shows its commands to the
+    /// monitors.
+    pub(crate) fn report_script_entries(&self, entries: &[u8]) {
+        self.show(attached_lines(entries));
         for (user, denial) in Denial::decode_all(entries) {
             let (log, user) = (&self.shared.users.acl_log, User::new(&user));
             log.record(denial, "lua", Some(&user), "(script)".to_owned(), self.now);

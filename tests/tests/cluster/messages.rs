@@ -1,6 +1,7 @@
 //! Pub/sub and client-side caching in a cluster.
 
 use gridkv_tests::checks::check_events;
+use gridkv_tests::checks::{monitor_of, monitored_until};
 use gridkv_tests::client::Client;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::wait_for;
@@ -116,4 +117,24 @@ fn keyspace_events_reach_another_node_once() {
     let mut cluster = Cluster::start_ready(3, &Spec::memory());
     let [mut client, mut subscriber] = [0, 1].map(|node| cluster.members[node].connect());
     check_events(&mut client, &mut subscriber);
+}
+
+/// The keys have different leaders. A monitor sees the clients of its own node.
+#[test]
+#[ignore = "slow"]
+fn monitor_sees_scripts_at_other_leaders() {
+    let mut cluster = Cluster::start_ready(3, &Spec::memory());
+    let mut clients = cluster.connect_all();
+    let mut monitor = monitor_of(cluster.members[0].connect());
+    let mut expected = Vec::new();
+    for (number, ending) in (0..12).zip(["", " error()"].repeat(6)) {
+        let (key, script) = (format!("k{number}"), format!("redis.call('INCR',KEYS[1]){ending}"));
+        for client in clients.iter_mut().rev() {
+            client.call(&["EVAL", &script, "1", &key]);
+        }
+        expected.push(format!(r#"0 client "EVAL" "{script}" "1" "{key}""#));
+        expected.push(format!(r#"0 lua "INCR" "{key}""#));
+    }
+    clients[0].cmd("ECHO end");
+    assert_eq!(monitored_until(&mut monitor, "end"), expected);
 }

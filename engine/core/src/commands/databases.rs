@@ -35,7 +35,7 @@ pub fn parse_database(arg: &[u8]) -> Result<Database> {
 }
 
 /// Returns the position of the request that `GRIDKV ONCE` wraps, or else 0, and its command.
-fn innermost<'c>(command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c Command)> {
+pub fn innermost<'c>(command: &'c Command, args: &[&[u8]]) -> Option<(usize, &'c Command)> {
     if !matches!(command.run, Run::Once) {
         return Some((0, command));
     }
@@ -110,6 +110,19 @@ fn qualify_all<'a>(
         (args[start + at], rest) = rest.split_at(prefix(at).len() + args[start + at].len());
     }
     Ok(())
+}
+
+/// Returns a qualified request as its client has sent it.
+pub fn unqualify<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let mut names = args.to_vec();
+    let Some((start, command)) = innermost(command, args) else { return names };
+    let request = &args[start..];
+    if command.is_script() && request.get(3).is_some_and(|key| is_anchor(key)) {
+        names.splice(start + 2..start + 4, [&b"0"[..]]);
+    } else {
+        command.key_positions(request).for_each(|at| names[start + at] = name_of(request[at]));
+    }
+    names
 }
 
 /// Gives a qualified script without keys the anchor of a database 0 that is placed as one slot.

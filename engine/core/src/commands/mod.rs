@@ -24,6 +24,8 @@ pub(crate) mod keys;
 #[cfg(feature = "commands")]
 pub mod listing;
 #[cfg(feature = "commands")]
+pub mod monitor;
+#[cfg(feature = "commands")]
 pub(crate) mod multi_key;
 #[cfg(feature = "commands")]
 pub mod rdb;

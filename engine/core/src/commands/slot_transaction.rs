@@ -2,7 +2,8 @@
 //! atomically. A standalone node uses it for `GRIDKV ONCE`.
 //!
 //! ```text
-//!   GRIDKV BLOCK|BLOCK_RO key multi|one [once ID SEQUENCE] [watch KEY STATE]... [rights USER RULES]
+//!   GRIDKV BLOCK|BLOCK_RO key multi|one [monitored] [once ID SEQUENCE] [watch KEY STATE]...
+//!       [rights USER RULES]
 //! ```
 //!
 //! Each request follows as its argument count and its arguments, or as 0 and its reply if that is
@@ -14,6 +15,7 @@ use gridkv_cluster::{NodeId, Timestamp, TokenKey, Version, WallTime};
 
 use super::acl::User;
 use super::acl::denied::Denial;
+use super::monitor::attached_lines;
 use super::table::lookup;
 use crate::error::Error;
 use crate::exec::job::Access;
@@ -35,6 +37,9 @@ const PERMISSIONS: &[u8] = b"rights";
 
 /// Precedes the ID and sequence number of an exactly-once transaction.
 const ONCE: &[u8] = b"once";
+
+/// Asks for the commands of the transaction's scripts.
+const MONITORED: &[u8] = b"monitored";
 
 /// Returns the first of `keys` if there is one and all are in its slot.
 pub fn routing_key<'k>(
@@ -80,6 +85,11 @@ pub fn encode<'t>(
     args
 }
 
+/// Adds to the result of [`encode`] that the client's node has a monitor.
+pub fn mark_monitored(args: &mut Vec<Cow<'_, [u8]>>) {
+    args.insert(4, MONITORED.into());
+}
+
 fn format_watch(watch: &Watch) -> String {
     let Some(Version { timestamp, node }) = watch.version else { return "none".to_owned() };
     let expiry = watch.field_expires_at.map(|at| format!(".{}", at.as_millis()));
@@ -121,7 +131,8 @@ pub fn parse_sequence(arg: &[u8]) -> Result<u64> {
 /// `GRIDKV BLOCK` and `GRIDKV BLOCK_RO`
 pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     let [_, _, _, kind, body @ ..] = call.args else { return Err(Failure::Syntax) };
-    let (once, mut args) = match body {
+    let is_monitored = body.first() == Some(&MONITORED);
+    let (once, mut args) = match &body[is_monitored.into()..] {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         args => (None, args),
     };
@@ -146,7 +157,7 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         let (start, reach) = (out.len(), view.leader_slot().map_or(Reach::None, Reach::Slot));
         let permissions = user.as_ref().map(|user| -> &dyn PermissionCheck { user });
         let mut scope = TxnScope::new(view, reach).with_permissions(permissions);
-
+        scope.has_remote_monitor = is_monitored;
         let result = run_requests(&mut scope, requests.iter().copied(), grouping, protocol, out);
         messages = scope.published;
         view.suspend_if_waiting();
@@ -176,10 +187,8 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
         run(call.view, out)
     };
     match result {
-        // A failed script has undone its own writes, and its denials must reach the client's node.
-        Err(failure @ Failure::Text(_))
-            if *kind != b"multi" && Denial::decode_all(&messages).next().is_some() =>
-        {
+        // A failed script has undone its own writes, and its reports must reach the client's node.
+        Err(failure @ Failure::Text(_)) if *kind != b"multi" && has_reports(&messages) => {
             out.truncate(start);
             Reply::new(out, protocol).error(failure);
         }
@@ -187,6 +196,11 @@ pub(super) fn execute(call: &mut KeyCall<'_, '_>) -> Result {
     }
     published::attach(out, &messages);
     Ok(())
+}
+
+/// Returns true if there are denials, or lines for a monitor, among `entries`.
+fn has_reports(entries: &[u8]) -> bool {
+    Denial::decode_all(entries).next().is_some() || attached_lines(entries).next().is_some()
 }
 
 /// Returns the keys that are known in advance.

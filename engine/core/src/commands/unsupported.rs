@@ -43,8 +43,7 @@ const OTHER_COMMANDS: [(&str, &str); 6] = [
     (
         "diagnosis",
         "hotkeys latency|graph pfdebug pfselftest script|debug script|show \
-         memory|doctor memory|malloc-stats memory|purge memory|stats \
-         monitor",
+         memory|doctor memory|malloc-stats memory|purge memory|stats",
     ),
     ("other", "bgrewriteaof lolwut swapdb"),
 ];

@@ -60,6 +60,10 @@ pub struct TxnScope<'s> {
     pub(crate) published: Vec<u8>,
     /// The entries for the denials of the running script. Unlike messages, they survive its failure.
     denials: Vec<u8>,
+    /// The same for the commands of the script, if a monitor wants them.
+    pub(crate) monitor_lines: Vec<u8>,
+    /// True if the request comes from another node, which has a monitor.
+    pub(crate) has_remote_monitor: bool,
 }
 
 impl<'s> TxnScope<'s> {
@@ -74,6 +78,8 @@ impl<'s> TxnScope<'s> {
             known_key: None,
             published: Vec::new(),
             denials: Vec::new(),
+            monitor_lines: Vec::new(),
+            has_remote_monitor: false,
         }
     }
 
@@ -146,6 +152,12 @@ impl<'s> TxnScope<'s> {
     #[cfg(feature = "scripts")]
     pub(crate) fn is_permitted(&self, command: &Command, args: &[&[u8]]) -> bool {
         self.permissions.is_none_or(|permissions| permissions.denial(command, args).is_none())
+    }
+
+    /// Returns true if a monitor wants the commands of scripts.
+    #[cfg(feature = "scripts")]
+    pub(crate) fn is_monitored(&self) -> bool {
+        self.has_remote_monitor || self.changed_keys().directory().has_monitors()
     }
 
     /// Returns an error if the running script may not send this request.
@@ -246,8 +258,10 @@ pub(crate) fn run_request(
             scope.script = outer_script;
             if command.is_script() {
                 let denials = std::mem::take(&mut scope.denials);
+                let lines = std::mem::take(&mut scope.monitor_lines);
                 if result != Err(Failure::Store(Error::Busy)) {
                     scope.published.extend(denials);
+                    scope.published.extend(lines);
                 }
             }
             if let Err(failure) = result {

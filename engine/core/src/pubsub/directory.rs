@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use gridkv_cluster::wire::pubsub::{Position, Topic, TopicKind};
@@ -208,6 +208,8 @@ pub struct Directory {
     /// True if a client of any node uses client-side caching, waits for a key or wants events.
     is_observed: AtomicBool,
     wants_events: AtomicBool,
+    /// The clients of this node that have sent `MONITOR`.
+    monitor_count: AtomicI32,
     watched_keys: KeyFilter,
     /// True if a key for which a client may wait has expired, and its store did not know its name.
     has_unnamed_expiry: AtomicBool,
@@ -329,6 +331,17 @@ impl Directory {
     #[inline]
     pub fn wants_events(&self) -> bool {
         self.wants_events.load(Ordering::Acquire)
+    }
+
+    /// Returns true if a client of this node is a monitor.
+    #[inline]
+    pub fn has_monitors(&self) -> bool {
+        self.monitor_count.load(Ordering::Acquire) > 0
+    }
+
+    /// Changes the number of monitors.
+    pub fn add_monitors(&self, count: i32) {
+        self.monitor_count.fetch_add(count, Ordering::Release);
     }
 
     /// Returns true if a client of any node waits for `key`, which is in `slot`.

@@ -117,6 +117,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("latency|reset", task!(latency::reset)),
     ("lcs", task!(lcs::lcs, Background)),
     ("module|list", Session(session::empty_list)),
+    ("monitor", Session(session::monitor)),
     ("multi", Session(transactions::multi)),
     ("ping", Session(session::ping)),
     ("pubsub|channels", Session(pubsub::channels)),

@@ -77,9 +77,17 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.state.feed.reset(call.client.id);
     call.client.subscription_counts = [0; 3];
     call.client.tracking = None;
+    call.client.is_monitor = false;
     call.client.multi = None;
     call.client.watches.take();
     call.reply.simple("RESET");
+    Ok(())
+}
+
+/// `MONITOR`. The session then registers its connection with the feed.
+pub(super) fn monitor(call: &mut SessionCall<'_, '_>) -> Result {
+    call.client.is_monitor = true;
+    call.reply.ok();
     Ok(())
 }
 
@@ -199,6 +207,7 @@ pub(super) fn describe_client(
         client.local_address.as_ref().map_or_else(String::new, ClientAddress::to_redis_format);
     let [sub, psub, ssub] = client.subscription_counts;
     let mut flags = String::new();
+    flags.extend(client.is_monitor.then_some('O'));
     flags.extend(client.is_blocked.then_some('b'));
     flags.extend(client.no_evict.then_some('e'));
     flags.extend(client.no_touch.then_some('T'));

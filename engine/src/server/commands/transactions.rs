@@ -28,7 +28,8 @@ pub(crate) struct Multi {
     pub(crate) changes_functions: bool,
     /// Accounts for the memory of the queued requests.
     pub(crate) memory: ClientCharge,
-
+    /// The requests that were queued while the node had a monitor.
+    pub(crate) monitor_lines: Vec<Vec<u8>>,
     /// The database after the queued requests.
     pub(crate) database: Database,
 }
@@ -80,7 +81,7 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
         is_aborted: false,
         changes_functions: false,
         memory,
-
+        monitor_lines: Vec::new(),
         database: call.client.database,
     };
     call.client.multi = Some(Box::new(multi));

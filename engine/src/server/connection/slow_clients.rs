@@ -126,6 +126,7 @@ impl Server {
                 && inactive_for > idle_timeout
                 && !session.client.is_blocked
                 && !session.has_background_work()
+                && !session.client.is_monitor
                 && !session.client.is_subscribed();
             let is_stuck = !output_timeout.is_zero()
                 && inactive_for > output_timeout

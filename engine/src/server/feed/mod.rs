@@ -1,8 +1,10 @@
-//! Server pushes: pub/sub [`messages`], keyspace events, and [`invalidations`] for client-side
-//! caching. The logic is in [`gridkv_core::pubsub`]; this module connects it to sessions.
+//! Server pushes: pub/sub [`messages`], keyspace events, [`invalidations`] for client-side caching,
+//! and the lines of [`monitors`]. Most logic is in [`gridkv_core::pubsub`]; this module connects it
+//! to sessions.
 
 pub(crate) mod invalidations;
 mod messages;
+pub(crate) mod monitors;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use gridkv_core::pubsub::tracking::TrackingTable;
 use gridkv_core::resp::failure::Failure;
 use gridkv_net::ring::ConnectionId;
 
+use self::monitors::Inboxes;
 use super::Server;
 use super::session::{Client, ClientProfile, Phase, Session};
 use crate::server::state::ServerState;
@@ -30,6 +33,8 @@ pub(crate) struct Feed {
     pub(crate) trackers: TrackingTable<ConnectionId>,
     /// Clients that are the redirect target of other clients' invalidations.
     redirect_targets: BTreeMap<u64, ConnectionId>,
+    monitors: BTreeMap<u64, ConnectionId>,
+    inboxes: Arc<Inboxes>,
 }
 
 impl Feed {
@@ -40,6 +45,7 @@ impl Feed {
     pub(crate) fn new(
         core: usize,
         directory: Arc<Directory>,
+        inboxes: Arc<Inboxes>,
         budget: WorkBudget,
         events: EventFlags,
     ) -> Self {
@@ -51,6 +57,8 @@ impl Feed {
             directory,
             trackers: TrackingTable::new(fastrand::u64(..)),
             redirect_targets: BTreeMap::new(),
+            monitors: BTreeMap::new(),
+            inboxes,
         }
     }
 
@@ -83,10 +91,11 @@ impl Feed {
         self.fanout.subscriptions.unsubscribe_some(client)
     }
 
-    /// Removes a client's subscriptions and disables its tracking.
+    /// Removes a client's subscriptions, and ends its tracking and monitoring.
     pub(crate) fn reset(&mut self, client: u64) {
         while self.unsubscribe_some(client) {}
         self.disable_tracking(client);
+        self.remove_monitor(client);
     }
 
     /// Removes a disconnected client.

@@ -141,6 +141,9 @@ impl Session {
         {
             self.reject(state, &moved);
         } else {
+            if state.has_monitors() {
+                state.monitor(&mut self.client, command, arguments);
+            }
             state.recorder.requests.begin(command);
             let header = self.header(command, token);
             if self.client.tracking.is_none() {

@@ -82,6 +82,8 @@ pub(crate) struct Client {
     pub(crate) subscription_counts: [usize; 3],
     /// Set while client-side caching is enabled.
     pub(crate) tracking: Option<Box<Tracking>>,
+    /// True once it has sent `MONITOR`.
+    pub(crate) is_monitor: bool,
     /// The requests that it has queued since MULTI.
     pub(crate) multi: Option<Box<Multi>>,
     pub(crate) watches: Watches,
@@ -95,6 +97,7 @@ impl From<ClientProfile> for Client {
 
             subscription_counts: [0; 3],
             tracking: None,
+            is_monitor: false,
             multi: None,
             watches: Watches::default(),
             liveness: Liveness::default(),
@@ -172,7 +175,7 @@ impl Client {
 
     /// Returns the database of the next request, which a queued `SELECT` may have changed.
     #[inline]
-    pub(super) fn next_database(&self) -> Database {
+    pub(crate) fn next_database(&self) -> Database {
         self.multi.as_ref().map_or(self.database, |multi| multi.database)
     }
 
@@ -181,6 +184,7 @@ impl Client {
         self.is_authenticated
             && self.core_port.is_none()
             && !self.is_subscribed()
+            && !self.is_monitor
             && self.tracking.is_none()
             && self.multi.is_none()
             && self.watches.is_empty()

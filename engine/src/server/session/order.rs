@@ -176,7 +176,7 @@ impl Session {
     }
 
     pub(super) fn publish_entries(&mut self, state: &mut ServerState, entries: &[u8]) {
-        state.log_denials(entries);
+        state.report_script_entries(entries);
         // Keyspace events alone stay in order with those of plain requests, which never wait.
         let has_messages = || messages(entries).any(|(kind, ..)| kind != TopicKind::Events);
         if !state.is_replicated() && has_messages() && self.must_hold_messages(state) {

@@ -252,6 +252,9 @@ impl Session {
         if self.is_muted() {
             self.replies.buffer().truncate(start);
         }
+        if self.client.is_monitor {
+            state.feed.add_monitor(self.client.id, self.connection);
+        }
     }
 
     /// Runs a single-key request, or a part of a request that has its own reply.

@@ -134,6 +134,7 @@ impl Session {
             && state.client_pause.is_none()
             && !state.logs_every_request()
             && !state.node.pubsub.directory.wants_events()
+            && !state.has_monitors()
             && !state.is_full()
             && !state.core.budget().is_spent()
     }

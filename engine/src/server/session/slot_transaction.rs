@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::Slot;
 use gridkv_cluster::quorum::Level;
-use gridkv_core::commands::slot_transaction::{encode, routing_key};
+use gridkv_core::commands::slot_transaction::{encode, mark_monitored, routing_key};
 use gridkv_core::commands::table::resolve;
 use gridkv_core::exec::request::RequestHeader;
 use gridkv_core::exec::transaction::{Args, Transaction};
@@ -96,7 +96,10 @@ impl Session {
         key: &'t [u8],
         once: Option<(&'t [u8], u64)>,
     ) -> (RequestHeader, Vec<Cow<'t, [u8]>>) {
-        let args = encode(transaction, key, &self.client.user, once);
+        let mut args = encode(transaction, key, &self.client.user, once);
+        if state.has_monitors() {
+            mark_monitored(&mut args);
+        }
         let command = resolve(&args[0], || Some(&args[1])).expect("the command is in the table");
         let token = state.token_key().token(key);
         (RequestHeader { level: Level::Linearizable, ..self.header(command, token) }, args)

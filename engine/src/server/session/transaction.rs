@@ -143,6 +143,7 @@ impl Session {
                 let text =
                     format!("ERR too many bytes are queued for EXEC for {holder} (request_memory)");
                 multi.transaction = Transaction::multi();
+                multi.monitor_lines = Vec::new();
                 multi.memory = state.accounts_for(&self.client.profile.user).charge();
                 return self.reject(state, &Failure::text(text));
             }

@@ -1,6 +1,7 @@
 //! Redacts passwords, scripts, values and message payloads from requests for logging.
 
-use gridkv_core::commands::table::resolve;
+use gridkv_core::commands::databases::innermost;
+use gridkv_core::commands::table::{lookup, resolve};
 use gridkv_core::exec::{Flag, Run};
 
 /// The placeholder for a redacted argument.
@@ -23,6 +24,18 @@ pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let mut redacted = vec![REDACTED; arguments.len()];
     indexes.into_iter().for_each(|index| redacted[index] = arguments[index]);
     redacted
+}
+
+/// Returns the arguments of a request, of which only those that may contain passwords are redacted.
+pub(crate) fn without_secrets<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    match lookup(arguments).and_then(|command| innermost(command, arguments)) {
+        Some((_, inner)) if !inner.has(Flag::Secret) => arguments.to_vec(),
+        // The protocol version.
+        Some((0, inner)) if inner.name == "hello" && arguments.len() > 1 => {
+            [&arguments[..2], &redacted_arguments(arguments)[2..]].concat()
+        }
+        _ => redacted_arguments(arguments),
+    }
 }
 
 /// Returns only the command name and the keys of a logged request.

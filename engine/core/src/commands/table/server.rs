@@ -245,6 +245,8 @@ pub(super) const ROWS: &[Command] = &[
     help("module|help", "server", "4.0.0"),
     command("module|list", 2, &[Flag::Admin, Flag::NoScript], "server", "4.0.0", Run::Session,
         "Returns an empty list: GridKV has no modules."),
+    command("monitor", 1, ADMIN, "server", "1.0.0", Run::Session,
+        "Streams the requests of the node's clients.").with_flag(Flag::NoMulti),
     command("multi", 1, BEFORE_TRANSACTION, "transactions", "1.2.0", Run::Session,
         "Starts a transaction.").with_flag(Flag::Immediate),
     command("ping", -1, &[Flag::Fast], "connection", "1.0.0", Run::Session,

@@ -8,8 +8,8 @@ use gridkv_cluster::model::token::database::Database;
 use super::context::{Context, MEMORY_EXCEEDED};
 use super::source::ScriptFlags;
 use crate::commands::databases::{parse_database, qualify};
-use crate::commands::listing;
 use crate::commands::table::lookup;
+use crate::commands::{listing, monitor};
 use crate::exec::job::Access;
 use crate::exec::scope::{TxnScope, run_request};
 use crate::exec::transaction::Args;
@@ -92,6 +92,7 @@ impl<'a, 's> CommandRunner<'a, 's> {
             return Err(Failure::text(text));
         }
         let args = &mut Args::from_slice(args);
+        self.show(args);
         qualify(self.database, command, args, &mut self.key_buffer)?;
         let are_declared = match command.run {
             Run::Key(_) => self.keys.contains(args[command.keys.first]),
@@ -149,7 +150,17 @@ impl<'a, 's> CommandRunner<'a, 's> {
             }
             _ => return Err(Failure::Arity(command.name.to_owned())),
         }
+        self.show(args);
         Ok(())
+    }
+
+    /// Records a command for the monitors, if there are any.
+    #[inline]
+    fn show(&mut self, args: &[&[u8]]) {
+        if self.scope.is_monitored() {
+            let TxnScope { monitor_lines, published, .. } = &mut *self.scope;
+            monitor::attach(monitor_lines, published.len(), self.database, args);
+        }
     }
 }
 
