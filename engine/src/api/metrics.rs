@@ -54,11 +54,15 @@ impl Totals {
     /// Returns the memory that the node accounts for, in bytes: the startup footprint, records,
     /// index, store fragmentation, clients, waiting requests, and ring and WAL buffers.
     pub(crate) fn used_bytes(&self) -> u64 {
-        let rings = self.cores.len() as u64 * crate::runtime::node::receive_buffer_bytes();
         let logs = self.all.log.map_or(0, |log| log.buffer_bytes);
         let clients = self.all.client_bytes + self.all.copied_bytes;
         let stores = self.all.store.memory_bytes + self.all.store.fragmentation_bytes;
-        self.startup_bytes + stores + clients + rings + logs
+        self.startup_bytes + stores + clients + self.receive_buffer_bytes() + logs
+    }
+
+    /// Returns the memory of the buffers into which the cores' rings receive.
+    pub(crate) fn receive_buffer_bytes(&self) -> u64 {
+        self.cores.len() as u64 * crate::runtime::node::receive_buffer_bytes()
     }
 }
 

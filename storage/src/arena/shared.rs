@@ -127,6 +127,11 @@ impl ReceivePool {
         self.set_peak(self.peak_bytes / 32 * 31);
     }
 
+    /// Forgets the recorded peak, so that [`ReceivePool::reclaim`] releases the unused memory.
+    pub fn reset_peak(&mut self) {
+        self.set_peak(0);
+    }
+
     fn set_peak(&mut self, bytes: usize) {
         self.peak_bytes = bytes.max(self.filling_bytes());
         self.arena.retained_units =

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, flatten, items, ok, text, variadic};
+use gridkv_tests::client::{bulk, flatten, integer, items, numbered_keys, ok, text, variadic};
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::server::{http_get, run_cli};
 use gridkv_tests::{assert_contains, wait_for, wait_for_some};
@@ -203,4 +203,34 @@ fn zero_threshold_logs_each_request_once() {
     client.pipeline((0..10).map(|it| format!("GET key:{it}")));
     (10..20).for_each(|it| drop(client.cmd(&format!("GET key:{it}"))));
     assert_eq!(client.cmd_text("SLOWLOG GET -1").matches("GET key:").count(), 20);
+}
+
+#[test]
+fn memory_stats_add_up_and_follow_the_data() {
+    let node = Node::start_with(SHAPES[1], &[("max_memory", "64MiB")]);
+    let mut client = node.connect();
+    let stat = |stats: &Value, name: &str| {
+        items(stats).chunks(2).find(|pair| text(&pair[0]) == name).map(|pair| pair[1].clone())
+    };
+    let number = |stats: &Value, name: &str| integer::<u64>(&stat(stats, name).unwrap());
+    let before = client.cmd("MEMORY STATS");
+    client.cmd_ok("SELECT 3");
+    client.set_each(&numbered_keys(40), &"v".repeat(25_000));
+    client.cmd("EXPIRE key:0 1000");
+    let after = client.cmd("MEMORY STATS");
+    let growth = number(&after, "dataset.bytes") - number(&before, "dataset.bytes");
+    assert!((1_000_000..1_500_000).contains(&growth), "{growth}");
+    assert_eq!(
+        stat(&after, "db.3").map(|it| flatten(&it)).unwrap(),
+        "keys.count 40 expires.count 1"
+    );
+    assert_eq!((number(&after, "keys.count"), stat(&after, "db.0")), (40, None));
+    let parts = "startup.allocated clients.normal clients.waiting receive.buffers aof.buffer \
+                 dataset.fragmentation dataset.bytes";
+    let sum: u64 = parts.split(' ').map(|name| number(&after, name)).sum();
+    assert_eq!(sum, number(&after, "total.allocated"));
+
+    assert!(!client.cmd_text("MEMORY DOCTOR").contains("max-memory"));
+    client.cmd_ok("CONFIG SET maxmemory 1mb");
+    assert_contains(&client.cmd_text("MEMORY DOCTOR"), &["max-memory of 1.0 MiB"]);
 }

@@ -7,7 +7,7 @@ use gridkv_core::exec::{Command, Run};
 use super::Handler::{self, Session};
 use super::cluster::{self, sentinel};
 use super::keys::{lcs, scan, sync};
-use super::reports::{info, keys, latency};
+use super::reports::{info, keys, latency, memory};
 use super::{
     acl, client_pause, docs, functions, node, persistence, pubsub, scripts, session, transactions,
 };
@@ -116,6 +116,10 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("latency|latest", task!(latency::latest)),
     ("latency|reset", task!(latency::reset)),
     ("lcs", task!(lcs::lcs, Background)),
+    ("memory|doctor", task!(memory::doctor)),
+    ("memory|malloc-stats", task!(memory::allocator_stats)),
+    ("memory|purge", task!(memory::purge)),
+    ("memory|stats", task!(memory::stats)),
     ("module|list", Session(session::empty_list)),
     ("monitor", Session(session::monitor)),
     ("multi", Session(transactions::multi)),

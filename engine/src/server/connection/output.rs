@@ -79,6 +79,12 @@ impl Server {
         self.is_reclaiming = self.receive_pool.reclaim();
     }
 
+    /// Frees the spare reply buffers, and starts to release the unused memory for large values.
+    pub(crate) fn release_spare_buffers(&mut self) {
+        self.buffer_pool.clear();
+        self.receive_pool.reset_peak();
+    }
+
     /// Returns the bytes to send.
     fn flush_session(&mut self, state: &mut ServerState, session: &mut Session) -> Option<Vec<u8>> {
         let id = session.connection;

@@ -3,3 +3,4 @@
 pub(crate) mod info;
 pub(crate) mod keys;
 pub(crate) mod latency;
+pub(crate) mod memory;
