@@ -87,6 +87,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("config|rewrite", task!(node::config_rewrite)),
     ("config|set", task!(node::config_set)),
     ("dbsize", task!(scan::db_size)),
+    ("debug|error", Session(node::debug_error)),
     ("debug|panic", Session(node::debug_panic)),
     ("debug|sleep", task!(node::debug_sleep)),
     ("discard", Session(transactions::discard)),

@@ -407,6 +407,12 @@ fn check_debug(is_enabled: bool) -> Result {
     ))
 }
 
+/// `DEBUG ERROR text`
+pub(super) fn debug_error(call: &mut SessionCall<'_, '_>) -> Result {
+    check_debug(call.state.settings.debug_commands)?;
+    Err(Failure::text(text(call.arguments[2])))
+}
+
 /// `DEBUG PANIC`: panics the client's core as a bug would, to test how an application reacts.
 pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result {
     check_debug(call.state.settings.debug_commands)?;

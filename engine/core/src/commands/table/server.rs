@@ -138,6 +138,8 @@ pub(super) const ROWS: &[Command] = &[
         .with_categories(categories::KEYSPACE),
     command("debug", -2, ADMIN, "server", "1.0.0", Run::Container,
         "A container for debugging commands."),
+    command("debug|error", 3, ADMIN, "server", "1.0.0", Run::Session,
+        "Replies with an error, to test how a client handles it."),
     command("debug|panic", 2, ADMIN, "server", "1.0.0", Run::Session,
         "Makes the core that serves the connection panic."),
     command("debug|sleep", 3, ADMIN, "server", "1.0.0", Run::Task,
