@@ -10,6 +10,10 @@ use crate::disk::{Disk, FileId, Op, is_out_of_space, run_blocking};
 use crate::file::format::{SegmentHeader, SegmentId, size_u32};
 use crate::file::index::FILE_COUNT_MAX;
 
+/// While the average commit of the active segment is larger, new files are not zero-filled. Such a
+/// commit gains little from that, and the zeros would double the bytes written.
+const BULK_COMMIT_BYTES: u64 = 32 << 10;
+
 /// Pause after removing a free file, and after each step that releases its space.
 const DELETE_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes released per step, unless the store is idle or the disk is out of space.
@@ -227,7 +231,10 @@ impl<D: Disk> Wal<D> {
         // Zeros speed up later syncs, but a large write would have to wait for many of them.
         let is_awaited = self.oversized.requested_bytes.is_some()
             || self.waiting_record_bytes.is_some_and(|it| it > FIRST_FILE_BYTES);
-        let op = Op::Create { file, bytes: bytes as u64, write_zeros: !is_awaited };
+        let average =
+            self.active.as_ref().map(|it| it.end as u64 / (u64::from(it.commit_index) + 1));
+        let is_bulk = average > Some(BULK_COMMIT_BYTES);
+        let op = Op::Create { file, bytes: bytes as u64, write_zeros: !is_awaited && !is_bulk };
         self.submit(Purpose::Create(file), op);
     }
 

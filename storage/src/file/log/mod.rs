@@ -25,7 +25,7 @@
 //! record the new blocks in the file system's journal. Measured on ext4, this gives 8,000 instead
 //! of 5,500 durable 4 KiB writes per second. Zero-filling a first file of 64 MiB would be slow, and
 //! is unnecessary for a small store. Files therefore start small, and each is at most twice the
-//! size of the previous file and of the live data.
+//! size of the previous file and of the live data. A bulk load skips the zeros.
 //!
 //! # The guarantee of `interval` durability
 //!
