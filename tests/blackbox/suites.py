@@ -32,6 +32,8 @@ SUITES = [
           ["--seconds 100 --seed 1", "--seconds 20 --seed 2 --tiny-cache"], [VALKEY, REDIS]),
     Suite("full", "clients", "client libraries of six languages, also while a node is killed", "clients",
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
+    Suite("full", "migration", "the migration guide, from Redis, Valkey and a Redis Cluster", "compatibility/migration.py",
+          needs=[*NODE, VALKEY, "redis-server-8", "openssl"]),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
           ["--check"]),
 

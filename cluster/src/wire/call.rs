@@ -44,6 +44,23 @@ pub enum Call {
     KillScripts,
     /// Like [`Call::Range`], in descending order.
     ReverseRange { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
+    /// Like [`Call::Scan`], with the values of small keys.
+    Export { from: u64, to: u64, budget: u32 },
+}
+
+impl Call {
+    /// Returns true if only a node that serves its replicas can answer.
+    #[must_use]
+    pub const fn reads_stores(&self) -> bool {
+        matches!(
+            self,
+            Self::Scan { .. }
+                | Self::Range { .. }
+                | Self::ReverseRange { .. }
+                | Self::Count
+                | Self::Export { .. }
+        )
+    }
 }
 
 /// A node's health report.
@@ -111,6 +128,21 @@ pub enum CallReply {
     Ports(u64, Box<PortAnnouncement>),
     /// The next step of a reconciliation of the catalog.
     Catalog(Box<Delta>),
+    /// Stored keys and those of open batches, and the token at which to resume (`None` at the end).
+    Exported(Vec<ExportedKey>, Option<u64>),
+}
+
+/// A key as one replica has it.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ExportedKey {
+    /// The token of the key.
+    pub token: u64,
+    /// The stored key.
+    pub key: Vec<u8>,
+    /// The timestamp and the node of its version.
+    pub version: (u64, u16),
+    /// The key, its value and its expiry in the RDB format. Empty if it is large or in an open batch.
+    pub entry: Vec<u8>,
 }
 
 impl CallReply {

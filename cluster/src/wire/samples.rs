@@ -167,6 +167,13 @@ fn comparisons() -> Vec<Vec<u8>> {
     ]
 }
 
+fn exports() -> Vec<Vec<u8>> {
+    let (key, entry) = (b"key".to_vec(), b"entry".to_vec());
+    let key = super::call::ExportedKey { token: 3, key, version: (4, 5), entry };
+    let call = Call::Export { from: 1, to: 2, budget: 3 };
+    vec![call.encode(6), CallReply::Exported(vec![key], Some(7)).encode(6)]
+}
+
 fn calls() -> Vec<Vec<u8>> {
     let calls = [
         Call::Scan { from: 1, to: 2, budget: 3 },
@@ -244,6 +251,7 @@ fn samples() -> String {
         ("catalog", catalog()),
         ("pubsub", super::pubsub::samples().0.iter().map(|it| it.encode()).collect()),
         ("scripts", vec![Call::KillScripts.encode(6)]),
+        ("export", exports()),
     ];
     let mut text = String::new();
     for (name, encodings) in groups {

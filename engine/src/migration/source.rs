@@ -7,10 +7,14 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Take};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use gridkv_core::commands::aof::{TouchedKeys, manifest};
-use gridkv_core::commands::rdb::{Commands, Entries, Entry};
+use gridkv_core::commands::rdb::{
+    Commands, Entries, Entry, Libraries, STREAM_DATABASE, SlotImports,
+};
+use gridkv_core::exec::parse_number;
 
 /// The validated input.
 #[derive(Default)]
@@ -18,7 +22,13 @@ pub struct Source {
     pub parts: Vec<InputFile>,
     pub touched: TouchedKeys,
     /// The function libraries in the dump.
-    pub libraries: Vec<String>,
+    pub libraries: Libraries,
+    /// The unfinished slot migrations in the dump.
+    pub slot_imports: SlotImports,
+    /// The number of keys in the dump.
+    pub key_count: u64,
+    /// The database in which a replication stream continues after the dump.
+    pub stream_database: u64,
     /// True if the last file ends in the middle of a command or transaction, which is then ignored.
     pub is_truncated: bool,
 }
@@ -42,7 +52,8 @@ impl Source {
     /// Opens and validates all files that `path` refers to, reading each once.
     ///
     /// Fails if a file is missing or corrupt, or if `path` is only one part of a multi-part log.
-    pub fn open(path: &Path) -> Result<Self, String> {
+    /// Also fails if one value would take more than `value_memory_bytes` of memory.
+    pub fn open(path: &Path, value_memory_bytes: usize) -> Result<Self, String> {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(InputFile::open).collect::<Result<Vec<_>, _>>()?;
         // An empty file is valid only if a manifest lists it.
@@ -57,15 +68,26 @@ impl Source {
                 let problem = "truncated, but not the last file of the log";
                 return Err(file_error(&previous.path, problem));
             }
-            source.validate(&mut part).map_err(|error| file_error(&part.path, error))?;
+            source
+                .validate(&mut part, value_memory_bytes)
+                .map_err(|error| file_error(&part.path, error))?;
             source.parts.push(part);
         }
         Ok(source)
     }
 
+    /// Returns a text that changes when a file is replaced or modified.
+    pub fn identity(&self) -> String {
+        let stamp = |part: &InputFile| {
+            let stamp = part.file.metadata().ok().map(|it| (it.ino(), it.mtime(), it.mtime_nsec()));
+            format!("{} {stamp:?};", part.len)
+        };
+        self.parts.iter().map(stamp).collect()
+    }
+
     /// Parses a whole file, and records its dump length, its command count and the keys that its
     /// commands name.
-    fn validate(&mut self, part: &mut InputFile) -> io::Result<()> {
+    fn validate(&mut self, part: &mut InputFile, value_memory_bytes: usize) -> io::Result<()> {
         let mut input = part.reader(0)?;
         // A log starts with a command (`*`) or an annotation (`#`).
         let has_dump = !matches!(input.fill_buf()?.first(), None | Some(b'*' | b'#'));
@@ -74,9 +96,12 @@ impl Source {
         }
         let mut dump_len = 0;
         if has_dump {
-            let mut entries = Entries::new(input)?;
-            entries.by_ref().try_for_each(|entry| entry.map(drop))?;
-            self.libraries = entries.libraries().to_vec();
+            let mut entries = Entries::new(input)?.with_memory_limit(value_memory_bytes);
+            entries.by_ref().try_for_each(|entry| entry.map(|_| self.key_count += 1))?;
+            self.libraries = entries.libraries().clone();
+            self.slot_imports = entries.slot_imports().clone();
+            let database = entries.take_field(STREAM_DATABASE);
+            self.stream_database = database.and_then(|it| parse_number(&it)).unwrap_or(0);
             input = entries.into_inner();
             let unread_len = input.get_ref().limit() + input.buffer().len() as u64;
             dump_len = part.len - unread_len;
@@ -110,10 +135,10 @@ impl Source {
     }
 
     /// Calls `visit` for each key of the dump, if there is one.
-    pub fn for_each_entry(
+    pub fn for_each_entry<E: From<String>>(
         &self,
-        mut visit: impl FnMut(Entry) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut visit: impl FnMut(Entry) -> Result<(), E>,
+    ) -> Result<(), E> {
         let Some(part) = self.parts.first().filter(|part| part.dump_len > 0) else { return Ok(()) };
         let read_error = |error| file_error(&part.path, error);
         let mut entries = part.reader(0).and_then(Entries::new).map_err(read_error)?;

@@ -44,7 +44,7 @@ const NO_REPLY: Error = Error::Unknown { why: OpError::TimedOut { answered: 0, n
 /// Maximum number of calls in flight, per direction.
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
-const REPLY_BYTES_MAX: usize = 4 << 20;
+pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of index slots that one local scan step visits.
 const STEP_BUDGET_MAX: usize = 2_048;
 
@@ -231,10 +231,7 @@ fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &C
 /// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallReply {
     let mut pending = Vec::new();
-    if matches!(
-        call,
-        Call::Scan { .. } | Call::Range { .. } | Call::ReverseRange { .. } | Call::Count
-    ) {
+    if call.reads_stores() {
         let call = call.clone();
         let list_pending = move |host: &mut PeerHost| {
             let serving = host.replication().filter(|it| match call {
@@ -265,6 +262,15 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             Ok(CallReply::Ports(received.sequence, Box::new(handle.node().router().announcement())))
         }
         Call::Count => key_count(handle).await,
+        Call::Export { from, to, budget } => {
+            let step = super::export::step_stored(
+                handle,
+                Token(from)..=Token(to),
+                budget as usize,
+                pending,
+            );
+            step.await.map(|(keys, next)| CallReply::Exported(keys, next.map(|it| it.0)))
+        }
         Call::KillScripts => Ok(CallReply::Bool(handle.node().long_scripts.kill())),
         Call::Catalog(delta) => Ok(super::catalog::on_delta(handle, *delta)
             .await

@@ -16,7 +16,7 @@
 //! - [`redis_view`]: the cluster as presented to Redis clients
 //! - [`catalog`]: the users and scripts of the cluster
 //! - [`calls`]: other RPCs between nodes
-//! - [`operations`], [`scan`], [`backup`], [`repair`]: cluster-wide operations
+//! - [`operations`], [`scan`], [`export`], [`backup`], [`repair`]: cluster-wide operations
 //! - [`start`]: builds all of these from the configuration
 //!
 //! # Invariants
@@ -29,6 +29,7 @@ pub(crate) mod backup;
 pub(crate) mod calls;
 pub(crate) mod catalog;
 pub(crate) mod control;
+pub(crate) mod export;
 pub(crate) mod host;
 // Public only for the `gridkv` binary.
 pub(crate) mod link;

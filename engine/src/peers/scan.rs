@@ -1,11 +1,11 @@
 //! Scans and counts of keys that are replicated on several nodes; see [`ReplicatedStep`].
 
-use gridkv_cluster::Token;
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::quorum::OpError;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_cluster::wire::call::{Call, CallReply, ExportedKey};
 use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{NodeId, Token};
 use gridkv_core::error::Error;
 use gridkv_core::scan::ScanStep;
 use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
@@ -56,16 +56,31 @@ async fn run_step(
     new_step: impl Fn(ClusterState) -> ReplicatedStep,
     is_selected: impl Fn(Token) -> bool + Copy,
 ) -> Result<ReplicatedStep, Error> {
+    Ok(run_step_with(handle, new_step, is_selected, |call| call).await?.0)
+}
+
+/// Like [`run_step`], with the call that `convert` returns. Exported keys are returned by node.
+pub(super) async fn run_step_with(
+    handle: &Handle,
+    new_step: impl Fn(ClusterState) -> ReplicatedStep,
+    is_selected: impl Fn(Token) -> bool + Copy,
+    convert: impl Fn(Call) -> Call,
+) -> Result<(ReplicatedStep, Vec<(NodeId, Vec<ExportedKey>)>), Error> {
     for _ in 0..ATTEMPT_COUNT_MAX {
-        let mut step = new_step(handle.caller().cluster_state().await?);
+        let (mut step, mut exported) =
+            (new_step(handle.caller().cluster_state().await?), Vec::new());
         let (nodes, call) = step.take_calls();
-        let on_reply = |node, reply| {
+        let on_reply = |node, mut reply| {
+            if let CallReply::Exported(keys, next) = reply {
+                exported.push((node, keys));
+                reply = CallReply::Keys(Vec::new(), next, Vec::new());
+            }
             step.on_reply(node, reply);
             step.has_quorum(is_selected)
         };
-        gather(handle, nodes, &call, on_reply).await?;
+        gather(handle, nodes, &convert(call), on_reply).await?;
         if !step.is_outdated(&handle.caller().cluster_state().await?) {
-            return Ok(step);
+            return Ok((step, exported));
         }
     }
     Err(Error::NotApplied { why: OpError::Refused(Reason::Epoch) })

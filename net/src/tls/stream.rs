@@ -2,13 +2,15 @@
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, StreamOwned};
 
-use super::Identity;
+use super::{Identity, file_error, load_certificates};
 
 /// A blocking TLS connection. Dropping it sends `close_notify`.
 #[derive(Debug)]
@@ -28,25 +30,44 @@ impl Identity {
     }
 }
 
-/// Starts TLS with the server `host`, whose certificate must be signed by a CA that this system
-/// trusts. Set `SSL_CERT_FILE` to use other CAs.
+/// The PEM files of a client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientFiles {
+    /// The CA certificates for verifying the server, instead of those that the system trusts.
+    pub ca: Option<PathBuf>,
+    /// The client's certificate and private key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+/// Starts TLS with the server `host`. Unless `files` name a CA, its certificate must be signed by one
+/// that this system trusts or that `SSL_CERT_FILE` names.
 ///
 /// # Errors
 ///
 /// Fails if the connection cannot be set up. An invalid server certificate is reported by the first
 /// write or read.
-pub fn connect(host: &str, socket: TcpStream) -> Result<Stream, String> {
+pub fn connect(host: &str, socket: TcpStream, files: &ClientFiles) -> Result<Stream, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots.add_parsable_certificates(match &files.ca {
+        Some(path) => load_certificates(path)?,
+        None => rustls_native_certs::load_native_certs().certs,
+    });
     if roots.is_empty() {
         return Err("no trusted CA certificates found: set SSL_CERT_FILE to a CA file".to_owned());
     }
-    let config =
+    let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+            .with_root_certificates(roots);
+    let config = match &files.identity {
+        Some((certificate, key)) => {
+            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, error))?;
+            let config = builder.with_client_auth_cert(load_certificates(certificate)?, key);
+            config.map_err(|error| file_error(certificate, error))?
+        }
+        None => builder.with_no_client_auth(),
+    };
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let connection =
         ClientConnection::new(Arc::new(config), name).map_err(|error| error.to_string())?;

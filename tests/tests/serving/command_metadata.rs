@@ -48,8 +48,6 @@ fn command_metadata_equals_that_of_valkey() {
     for (name, ours) in described_commands(&mut node.connect()) {
         match theirs.get(&name) {
             Some(theirs) if *theirs == ours => {}
-            // Valkey accepts `REPLCONF` without an option.
-            Some(theirs) if name == "replconf" && *theirs == ours.replace("-3", "-1") => {}
             None if NOT_IN_VALKEY.iter().any(|it| name.split('|').next() == Some(it)) => {}
             theirs => diffs.push(format!("{name}\n    ours {ours}\n  theirs {theirs:?}")),
         }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
+use gridkv_tests::assert_contains;
 use gridkv_tests::client::{Client, bulk, encode_line, ok};
 use gridkv_tests::data::{temp_path, utf8};
 use gridkv_tests::node::{Node, SHAPES};
@@ -73,11 +74,8 @@ fn dump_is_restored_on_another_core() {
 fn file_of_valkey_9_is_imported() {
     let node = Node::on_two_cores();
     let output = import(&node, Path::new(VALKEY_FILE));
-    let expected = "7 keys were written; skipped: function library (1)\n";
-    assert_eq!(output.stdout, expected, "{output:?}");
-    output.assert_code(1);
-    run_cli(&["import", VALKEY_FILE, "--to", &node.address.to_string(), "--partial"])
-        .assert_success();
+    assert_eq!(output.assert_success(), "7 keys were written\n");
+    assert_contains(&node.connect().cmd_text("FUNCTION LIST"), &["library_name"]);
     let mut client = node.connect();
     assert_eq!(client.cmd("GET greeting"), bulk("hello"));
     assert_eq!(client.cmd("PEXPIRETIME later"), Value::Integer(4_102_444_800_000));
@@ -185,7 +183,7 @@ fn commands_after_rdb_preamble_are_imported() {
     for cut in [&b""[..], b"*2\r\n$3\r\nDE"] {
         std::fs::write(&path, [&dump[..], &tail, cut].concat()).unwrap();
         let expected = "6 keys were written after replaying 6 commands; \
-                    skipped: database 16 (1), function library (1), truncated tail (1)\n";
+                    skipped: database 16 (1), truncated tail (1)\n";
         assert_eq!(import(&node, &path).stdout, expected);
         assert_eq!(client.cmd("GET number"), bulk("12346"));
         assert_eq!(client.cmd("EXISTS greeting own"), Value::Integer(1));

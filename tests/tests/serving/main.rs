@@ -18,6 +18,7 @@ mod large_requests;
 mod large_values;
 mod memory;
 mod messages;
+mod migration;
 mod monitor;
 mod moves;
 mod observability;

@@ -3,12 +3,13 @@
 
 use gridkv_cluster::WallTime;
 
-use super::rdb;
+use super::rdb::{self, Index};
 use super::strings::TimeUnit;
-use crate::exec::{KeyCall, integer, is_keyword};
+use crate::exec::{KeyCall, integer, is_keyword, parse_number};
 use crate::resp::failure::{Failure, Result};
-use crate::types::btree::open::update_collection;
+use crate::types::btree::open::{Mode, with_collection};
 use crate::types::btree::pager::PageSource;
+use crate::types::hash::Fields;
 
 /// The approximate time in nanoseconds.
 const DECODING_WORK_PER_BYTE: usize = 16;
@@ -23,12 +24,38 @@ pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency] [APPEND offset]`
+/// `GRIDKV DUMP key rank bytes`: returns about `bytes` of a collection from the element at `rank` on,
+/// for `gridkv export` and `gridkv verify`. The reply is null for an absent key, and otherwise the
+/// payload, the version of the key, its expiry or -1, and the next rank or 0. The payload is null
+/// if the part has only expired fields.
+pub(super) fn dump_part(call: &mut KeyCall<'_, '_>) -> Result {
+    let number = |arg| parse_number::<u64>(arg).ok_or(Failure::NotAnInteger);
+    let (from, bytes) = (number(call.args[3])?, number(call.args[4])?);
+    let bytes_max = (call.view.request_bytes_max() / 2).min(bytes.try_into().unwrap_or(usize::MAX));
+    let now = call.view.now();
+    let Some(part) = rdb::read_part(call.view, call.key, from, bytes_max)? else {
+        call.reply.null();
+        return Ok(());
+    };
+    let is_empty =
+        matches!(&part.value, rdb::Value::Hash(it) if Fields::new(it).live_count(now) == 0);
+    let payload = (!is_empty).then(|| rdb::dump(&part.value, now));
+    call.reply.array(4);
+    call.reply.bulk_or_null(payload.as_deref());
+    call.reply.bulk(format!("{}.{}", part.version.timestamp.0, part.version.node.0).as_bytes());
+    call.reply.integer(part.expires_at.map_or(-1, |at| at.as_millis().cast_signed()));
+    call.reply.count(part.next.unwrap_or(0));
+    Ok(())
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]
+/// [APPEND offset [MEMBERS | SCORES]]`
 ///
-/// `APPEND` lets `gridkv import` send a large collection in parts. It adds the payload to a
-/// collection of exactly `offset` elements. Repeating the last part has no effect.
+/// `APPEND` lets `gridkv import` send a large collection in parts. The part at offset 0 replaces the
+/// key. Any other is added to a collection of exactly `offset` elements. Repeating the last part has
+/// no effect. `MEMBERS` and `SCORES` build the two trees of a sorted set one after the other.
 pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
-    let (mut replaces, mut is_absolute, mut offset) = (false, false, None);
+    let (mut replaces, mut is_absolute, mut offset, mut index) = (false, false, None, None);
     let mut rest = call.args[4..].iter();
     while let Some(arg) = rest.next() {
         if is_keyword(arg, "REPLACE") {
@@ -37,6 +64,10 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
             is_absolute = true;
         } else if is_keyword(arg, "APPEND") {
             offset = Some(integer(rest.next().ok_or(Failure::Syntax)?)?);
+        } else if offset.is_some() && is_keyword(arg, "MEMBERS") {
+            index = Some(Index::Members);
+        } else if offset.is_some() && is_keyword(arg, "SCORES") {
+            index = Some(Index::Scores);
         } else if is_keyword(arg, "IDLETIME") || is_keyword(arg, "FREQ") {
             // Access statistics from the source server are ignored.
             integer(rest.next().ok_or(Failure::Syntax)?)?;
@@ -55,10 +86,20 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     match (offset, value) {
         (None, value) => rdb::store_value(call.view, call.key, &value, expires_at)?,
         (Some(offset), rdb::Value::Collection(part)) => {
-            update_collection(call.view, call.key, part.kind(), |collection| {
-                match collection.len(0).cast_signed().checked_sub(offset) {
-                    Some(0) => part.add_to(collection, expires_at),
-                    Some(added) if added == part.count() as i64 => Ok(()),
+            let mode = match (offset, index) {
+                (0, None | Some(Index::Members)) => Mode::Replace,
+                (_, None) => Mode::Update,
+                (_, Some(_)) => Mode::Build,
+            };
+            with_collection(call.view, call.key, part.kind(), mode, |collection| {
+                let len = collection.len(usize::from(index == Some(Index::Scores)));
+                match (len.cast_signed().checked_sub(offset), index) {
+                    (Some(0), None) => part.add_to(collection, expires_at),
+                    (Some(0), Some(index)) => {
+                        collection.set_expiry(expires_at);
+                        part.add_to_index(collection, index)
+                    }
+                    (Some(added), _) if added == part.count() as i64 => Ok(()),
                     _ => {
                         Err(Failure::text("ERR the collection has changed since its previous part"))
                     }

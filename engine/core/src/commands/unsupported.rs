@@ -26,7 +26,7 @@ pub fn data_type_of(name: &str) -> Option<&'static str> {
 const OTHER_COMMANDS: [(&str, &str); 6] = [
     (
         "replication and failover, which are automatic",
-        "client|capa client|import-source failover psync replicaof slaveof",
+        "client|capa client|import-source failover replicaof slaveof",
     ),
     (
         "administration of Redis Cluster; see `gridkv --help`",

@@ -536,7 +536,7 @@ pub fn integer(arg: &[u8]) -> Result<i64, Failure> {
 }
 
 /// Like [`integer`], but returns `None` if the argument is invalid or out of range for `T`.
-pub(crate) fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+pub fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
     integer(arg).ok()?.try_into().ok()
 }
 

@@ -21,8 +21,9 @@ pub mod scope;
 pub(crate) mod task;
 pub mod transaction;
 
+pub use self::command::parse_number;
 pub use self::command::{
     Command, Flag, KeyCall, KeyOp, KeySearch, KeySpec, REDIS_VERSION, ReplySink, Run, integer,
     is_keyword, text,
 };
-pub(crate) use self::command::{Options, option_positions, parse_number};
+pub(crate) use self::command::{Options, option_positions};

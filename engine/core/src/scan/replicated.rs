@@ -49,7 +49,9 @@ pub fn pending_keys<'r>(
     records: impl Iterator<Item = (Token, Mutation<'r>)>,
 ) -> Vec<Vec<u8>> {
     let is_in_range = |token: Token, key: &[u8]| match call {
-        Call::Scan { from, to, .. } => (*from..=*to).contains(&token.0),
+        Call::Scan { from, to, .. } | Call::Export { from, to, .. } => {
+            (*from..=*to).contains(&token.0)
+        }
         Call::Range { first, end, .. } | Call::ReverseRange { first, end, .. } => {
             *key >= **first && end.as_deref().is_none_or(|end| key < end)
         }
@@ -199,6 +201,11 @@ impl ReplicatedStep {
         }
         let stops = [self.resume_at.take(), next].into_iter().flatten();
         self.resume_at = stops.min_by(|a, b| self.order().compare(a, b));
+    }
+
+    /// Returns the state of the cluster at the start of the step.
+    pub const fn state(&self) -> &ClusterState {
+        &self.state
     }
 
     /// Returns true if a node does not keep its keys in byte order, in which case a step by key has

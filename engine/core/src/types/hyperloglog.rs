@@ -88,7 +88,7 @@ impl HyperLogLog {
         if out.len() > SPARSE_BYTES_MAX { self.to_dense().encode() } else { out }
     }
 
-    fn to_dense(&self) -> Self {
+    pub(crate) fn to_dense(&self) -> Self {
         let mut dense = Self::Dense(vec![0; DENSE_BYTES]);
         dense.merge(self);
         dense

@@ -27,7 +27,7 @@ pub(super) const MEMBERS: usize = 0;
 const VISIT_WORK: usize = 128;
 
 #[inline]
-fn hash(member: &[u8]) -> [u8; 4] {
+pub(super) fn hash(member: &[u8]) -> [u8; 4] {
     ((xxh3_64(member) >> 32) as u32).to_be_bytes()
 }
 

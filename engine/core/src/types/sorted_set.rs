@@ -4,7 +4,8 @@
 //!   key:  | score (8 bytes, ordered like the numbers) | encoded member |       value: empty
 //! ```
 //!
-//! Both trees hold the same members. A stored score is never NaN or negative zero.
+//! Both trees hold the same members, except while an import builds one after the other. No command
+//! can open the sorted set until then. A stored score is never NaN or negative zero.
 
 use std::ops::Range;
 
@@ -29,6 +30,14 @@ fn to_ordered(score: f64) -> u64 {
 
 const fn from_ordered(bits: u64) -> f64 {
     f64::from_bits(if bits & SIGN == 0 { !bits } else { bits ^ SIGN })
+}
+
+#[inline]
+fn encode_score(score: f64) -> ArrayVec<u8, 8> {
+    let bits = (score + 0.0).to_bits();
+    let mut value = ArrayVec::from(bits.to_be_bytes());
+    value.truncate(8 - bits.trailing_zeros() as usize / 8);
+    value
 }
 
 #[inline]
@@ -99,12 +108,7 @@ impl<'s> SortedSet<'_, 's> {
         self.0.update(MEMBERS, &member_key(reference, member), |value| -> Result<_, E> {
             old = value.map(|it| decode_score(Kind::SortedSet, it)).transpose()?;
             new = change(old)?;
-            Ok(new.filter(|_| new != old).map(|score| {
-                let bits = (score + 0.0).to_bits();
-                let mut value = ArrayVec::from(bits.to_be_bytes());
-                value.truncate(8 - bits.trailing_zeros() as usize / 8);
-                value
-            }))
+            Ok(new.filter(|_| new != old).map(encode_score))
         })?;
         if let Some(score) = new.filter(|_| new != old) {
             if let Some(old) = old {
@@ -118,6 +122,47 @@ impl<'s> SortedSet<'_, 's> {
     /// Sets the score of a member, which must not be NaN. Returns true if the member is new.
     pub(crate) fn insert(&mut self, member: &[u8], score: f64) -> Result<bool> {
         self.change(member, |_| Ok(Some(score))).map(|[old, _]| old.is_none())
+    }
+
+    /// Adds members to the member index only. Returns false if one of them exists.
+    #[cfg(feature = "commands")]
+    pub(crate) fn build_members<'m>(
+        &mut self,
+        members: impl Iterator<Item = (&'m [u8], f64)>,
+    ) -> Result<bool> {
+        for (member, score) in members {
+            let reference = &Reference::for_insert(self.0, member)?;
+            if !self.0.insert(MEMBERS, &member_key(reference, member), &encode_score(score))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds members to the score order only. Returns false unless each is new there, and has that
+    /// score in the member index. Trees of equal length therefore hold the same members.
+    #[cfg(feature = "commands")]
+    pub(crate) fn build_order<'m>(
+        &mut self,
+        members: impl Iterator<Item = (&'m [u8], f64)> + Clone,
+    ) -> Result<bool> {
+        let mut by_hash: Vec<_> =
+            paced(members.clone()).map(|it| (super::set::hash(it.0), it.0, it.1)).collect();
+        sort_by(&mut by_hash, |a, b| (a.0, a.1).cmp(&(b.0, b.1)));
+        let mut equal_count = 0;
+        self.members().find_all(by_hash.iter().map(|it| it.1), |index, score| {
+            equal_count += usize::from(score == by_hash[index].2);
+        })?;
+        if equal_count < by_hash.len() {
+            return Ok(false);
+        }
+        let reference = &Reference::of(self.0)?;
+        for (member, score) in members {
+            if !self.0.insert(ORDER, &order_key(reference, member, score), &[])? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns true if the member existed.

@@ -5,6 +5,7 @@
 
 use gridkv_cluster::WallTime;
 
+use crate::commands::rdb::complete_checksum;
 use crate::exec::{integer, is_keyword, parse_number};
 
 /// The name and the arguments of a command.
@@ -12,9 +13,9 @@ pub(super) type Args = Vec<Vec<u8>>;
 
 /// Lowercases the name, moves options in front of `FIELDS`, and makes relative expiries absolute.
 /// Current servers log absolute times only. As in Redis, a relative time counts from `now`, the
-/// time of loading.
-pub(super) fn canonicalize(args: &mut Args, now: WallTime) {
-    let Some(name) = args.first_mut() else { return };
+/// time of loading. Returns true if the result depends on that.
+pub(super) fn canonicalize(args: &mut Args, now: WallTime) -> bool {
+    let Some(name) = args.first_mut() else { return false };
     name.make_ascii_lowercase();
     match (&args[0].clone()[..], args.len()) {
         (b"hsetex", _) => move_fields_last(args, 2),
@@ -27,10 +28,13 @@ pub(super) fn canonicalize(args: &mut Args, now: WallTime) {
             args[0] = b"set".to_vec();
         }
         (b"xadd" | b"xtrim", _) => remove_trim_hints(args),
-        (b"restore-asking", _) => args[0] = b"restore".to_vec(),
+        (b"restore" | b"restore-asking", 4..) => {
+            args[0] = b"restore".to_vec();
+            complete_checksum(&mut args[3]);
+        }
         _ => {}
     }
-    make_expiry_absolute(args, now);
+    make_expiry_absolute(args, now)
 }
 
 /// Removes `LIMIT`, which stays in the log when approximate trimming is logged as exact, and
@@ -72,7 +76,7 @@ fn to_absolute(amount: &[u8], unit_millis: i64, now: WallTime) -> Option<Vec<u8>
     Some(millis.checked_add_unsigned(now.as_millis())?.to_string().into_bytes())
 }
 
-fn make_expiry_absolute(args: &mut Args, now: WallTime) {
+fn make_expiry_absolute(args: &mut Args, now: WallTime) -> bool {
     let is_absolute = |args: &Args| args.iter().skip(4).any(|arg| is_keyword(arg, "ABSTTL"));
     let (name, unit_millis) = match &args[0][..] {
         b"expire" => ("pexpireat", 1_000),
@@ -89,10 +93,12 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
         args[0] = name.into();
         args[2] = time;
     }
+    true
 }
 
 /// Replaces the options `EX` and `PX` with `PXAT`.
-fn make_options_absolute(args: &mut Args, now: WallTime) {
+fn make_options_absolute(args: &mut Args, now: WallTime) -> bool {
+    let mut is_relative = false;
     for at in option_positions(args) {
         let unit_millis = match &args[at] {
             option if is_keyword(option, "EX") => 1_000,
@@ -102,8 +108,10 @@ fn make_options_absolute(args: &mut Args, now: WallTime) {
         if let Some(time) = args.get(at + 1).and_then(|it| to_absolute(it, unit_millis, now)) {
             args[at] = b"PXAT".to_vec();
             args[at + 1] = time;
+            is_relative = true;
         }
     }
+    is_relative
 }
 
 /// Returns true if this `SET` option compares the current value with the next argument.
@@ -113,7 +121,7 @@ fn is_comparison(arg: &[u8]) -> bool {
 
 /// Returns the positions of the options of a command that can set an expiry, skipping operands that
 /// may be any string.
-fn option_positions(args: &Args) -> Vec<usize> {
+pub(super) fn option_positions(args: &Args) -> Vec<usize> {
     let pair_count = || parse_number::<usize>(args.get(1)?);
     let (mut at, end) = match &args[0][..] {
         b"set" => (3, args.len()),

@@ -4,6 +4,9 @@
 //! of each key is returned, so a key that cannot be reproduced is never written, and existing keys
 //! of the node cannot affect the result.
 //!
+//! A replication stream consists of the same commands. [`follow`] decides how to apply it to a
+//! running node.
+//!
 //! # Invariants
 //!
 //! - Every key is either exact or reported as skipped. If a command cannot be executed, all keys
@@ -15,6 +18,7 @@
 //!   known to have held.
 
 mod canonical;
+pub mod follow;
 pub mod manifest;
 mod operation;
 mod replay;

@@ -38,6 +38,8 @@ pub(super) enum Operation {
         possible_keys: Vec<usize>,
     },
     Function,
+    /// A step of an atomic slot migration.
+    SyncSlots,
 }
 
 /// `RENAME`, `RENAMENX`, `COPY` or `MOVE` of the key at position 1.
@@ -76,6 +78,7 @@ impl Operation {
             (b"cluster", [action, slot, ..]) if is_keyword(action, "FLUSHSLOT") => {
                 Self::FlushSlots(vec![parse_number(slot)?..=parse_number(slot)?])
             }
+            (b"cluster", [action, ..]) if is_keyword(action, "SYNCSLOTS") => Self::SyncSlots,
             (b"trimslots", [_, _, bounds @ ..]) => {
                 let range =
                     |[first, last]: &[Vec<u8>; 2]| Some(parse_number(first)?..=parse_number(last)?);
@@ -153,6 +156,11 @@ impl Operation {
             _ => Vec::new(),
         }
     }
+}
+
+/// Returns the name of a command for a message.
+pub(super) fn printable_name(args: &Args) -> String {
+    text(&args[0][..args[0].len().min(64)]).to_uppercase()
 }
 
 /// Returns the type in the payload of a failed `RESTORE`, if it failed because GridKV does not

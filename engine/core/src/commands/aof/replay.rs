@@ -4,7 +4,7 @@
 //! Renaming a key or swapping databases therefore moves no value, and keys longer than GridKV
 //! allows can still be tracked.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
@@ -13,13 +13,13 @@ use gridkv_cluster::{Slot, TokenKey, WallTime};
 use gridkv_storage::Storage;
 
 use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
-use super::operation::{Operation, Transfer, restored_type};
+use super::operation::{Operation, Transfer, printable_name, restored_type};
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
-use crate::commands::rdb::{Entry, Value, library_name, read_value, store_value};
+use crate::commands::rdb::{Entry, Libraries, SlotImports, Value, read_value, store_value};
 use crate::error::Error;
 use crate::exec::scope::{Reach, TxnScope, run_request};
-use crate::exec::{Command, Run, is_keyword, parse_number, text};
+use crate::exec::{Command, Run, parse_number, text};
 use crate::resp::Protocol;
 use crate::resp::failure::Failure;
 use crate::shard::{ShardOptions, View};
@@ -113,20 +113,21 @@ pub struct Replay {
     /// For each slot, whether it was flushed from all databases.
     is_slot_flushed: Vec<bool>,
     last_id: u64,
-    libraries: BTreeSet<String>,
+    libraries: Libraries,
+    slot_imports: SlotImports,
     opaque_commands: BTreeMap<String, u64>,
 }
 
 impl Replay {
     /// Creates a replay. `store` must be an empty in-memory store for all tokens of `token_key`,
     /// without eviction. A key whose value grows beyond `value_bytes_max` is skipped. Relative
-    /// expiries count from `now`. `libraries` are the names of the function libraries in the dump.
+    /// expiries count from `now`. `libraries` and `slot_imports` are those of the dump.
     pub fn new(
         store: Box<dyn Storage>,
         token_key: TokenKey,
         value_bytes_max: usize,
         now: WallTime,
-        libraries: &[String],
+        (libraries, slot_imports): (Libraries, SlotImports),
     ) -> Self {
         let options = ShardOptions::new(token_key, value_bytes_max);
         // The clock stays at the epoch, so nothing expires.
@@ -139,7 +140,8 @@ impl Replay {
             is_dump_flushed: false,
             is_slot_flushed: vec![false; SLOT_COUNT.into()],
             last_id: 0,
-            libraries: libraries.iter().cloned().collect(),
+            libraries,
+            slot_imports,
             opaque_commands: BTreeMap::new(),
         }
     }
@@ -208,15 +210,24 @@ impl Replay {
                 }
             }
             Operation::Opaque { mut keys, possible_keys } => {
-                let name = text(&args[0][..args[0].len().min(64)]).to_uppercase();
+                let name = printable_name(&args);
                 keys.extend(possible_keys.iter().filter(|at| self.state(&args[**at]).is_some()));
                 let reason = format!("may be changed by {name}, which cannot be replayed");
                 keys.iter().for_each(|at| self.skip_inexact(&args[*at], &reason));
-                *self.opaque_commands.entry(name).or_default() += 1;
+                self.count_opaque(&args);
             }
-            Operation::Function => self.track_libraries(&args[1..]),
+            Operation::Function if self.libraries.apply(&args[1..]).is_ok() => {}
+            Operation::Function => self.count_opaque(&args),
+            Operation::SyncSlots => match self.slot_imports.apply(&args[2..]) {
+                Ok(failed) => failed.into_iter().for_each(|slots| self.flush_slots(slots)),
+                Err(_) => self.count_opaque(&args),
+            },
         }
         Ok(())
+    }
+
+    fn count_opaque(&mut self, args: &Args) {
+        *self.opaque_commands.entry(printable_name(args)).or_default() += 1;
     }
 
     /// Ends the replay.
@@ -445,20 +456,6 @@ impl Replay {
             self.skip_inexact(key, &reason);
         }
     }
-
-    fn track_libraries(&mut self, args: &[Vec<u8>]) {
-        match args {
-            [action, .., source] if is_keyword(action, "LOAD") => {
-                self.libraries.insert(library_name(source));
-            }
-            [action, name] if is_keyword(action, "DELETE") => {
-                self.libraries.remove(&text(name));
-            }
-            [action, ..] if is_keyword(action, "FLUSH") => self.libraries.clear(),
-            // The payload of `FUNCTION RESTORE` is not parsed, so the names are unknown.
-            _ => drop(self.libraries.insert("(restored)".to_owned())),
-        }
-    }
 }
 
 /// Returns the expiry that a canonical command of the `generic` group leaves on its key.
@@ -494,9 +491,14 @@ impl ReplayResult {
         (!is_flushed).then_some(RecoveredKey { database, key, value: Ok(value), expires_at })
     }
 
-    /// Returns the names of the function libraries that exist at the end.
-    pub fn libraries(&self) -> impl Iterator<Item = &str> {
-        self.replay.libraries.iter().map(String::as_str)
+    /// Returns the function libraries that exist at the end.
+    pub const fn libraries(&self) -> &Libraries {
+        &self.replay.libraries
+    }
+
+    /// Returns the slot migrations that are unfinished at the end. The keys still include theirs.
+    pub const fn slot_imports(&self) -> &SlotImports {
+        &self.replay.slot_imports
     }
 
     /// Returns the names and counts of scripts and unknown commands. These may have written keys

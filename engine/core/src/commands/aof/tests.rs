@@ -15,7 +15,13 @@ const VALUE_BYTES_MAX: usize = 100;
 
 fn replay(memory_bytes_max: Option<u64>) -> Replay {
     let options = Options { memory_bytes_max, ..store_options(ShardRange::new(0, 1)) };
-    Replay::new(Box::new(MemoryStorage::new(&options)), token_key(), VALUE_BYTES_MAX, NOW, &[])
+    Replay::new(
+        Box::new(MemoryStorage::new(&options)),
+        token_key(),
+        VALUE_BYTES_MAX,
+        NOW,
+        Default::default(),
+    )
 }
 
 fn split_args(line: &str) -> Vec<Vec<u8>> {

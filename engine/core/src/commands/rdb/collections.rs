@@ -13,6 +13,7 @@
 //! | 18 list | `[n s]`: one element if `n` is 1, a listpack if it is 2 |
 
 use std::io::{self, BufRead, ErrorKind};
+use std::ops::Range;
 
 use gridkv_cluster::{ValueType, WallTime};
 
@@ -45,7 +46,7 @@ pub struct Contents {
 ///
 /// # Errors
 ///
-/// Those of [`View::get`]; also fails for a collection of more than 256 MiB.
+/// Those of [`View::get`]; also fails for a collection that exceeds `request_memory`.
 pub fn read_value(view: &mut View, key: Key<'_>) -> Result<Option<(Value, Option<WallTime>)>> {
     let Some(record) = view.peek(key)? else { return Ok(None) };
     let expires_at = record.expires_at;
@@ -58,7 +59,9 @@ pub fn read_value(view: &mut View, key: Key<'_>) -> Result<Option<(Value, Option
         }
         ValueType::Collection => {
             let kind = Kind::of(record.value).ok_or(crate::error::Error::Corrupt)?;
-            Value::Collection(read_collection(view, key, kind, |it| Contents::read(it, kind))?)
+            Value::Collection(read_collection(view, key, kind, |it| {
+                Contents::read(it, kind, 0..u64::MAX)
+            })?)
         }
         _ => Value::String(record.value.to_vec()),
     };
@@ -112,35 +115,8 @@ impl Contents {
         }
     }
 
-    /// Splits the collection into parts for `RESTORE ... APPEND`, each of at most `bytes_max` bytes
-    /// or of one element. The consumer groups of a stream are added to the last part.
-    pub fn into_parts(mut self, bytes_max: usize) -> Vec<Self> {
-        let (mut parts, mut bytes) = (vec![Self::new(self.kind)], 0);
-        let mut index_for = |parts: &mut Vec<Self>, len: usize| {
-            if bytes > 0 && bytes + len > bytes_max {
-                parts.push(Self::new(self.kind));
-                bytes = 0;
-            }
-            bytes += len;
-            parts.len() - 1
-        };
-        for element in self.elements {
-            let index = index_for(&mut parts, element.0.len() + ELEMENT_BYTES);
-            parts[index].elements.push(element);
-        }
-        for entry in std::mem::take(&mut self.stream.entries) {
-            let index =
-                index_for(&mut parts, entry.1.iter().map(|it| it.len() + ELEMENT_BYTES).sum());
-            parts[index].stream.state.last_id = entry.0;
-            parts[index].stream.entries.push(entry);
-        }
-        if let Some(last) = parts.last_mut() {
-            (last.stream.state, last.stream.groups) = (self.stream.state, self.stream.groups);
-        }
-        parts
-    }
-
-    fn read(from: &mut Collection<'_>, kind: Kind) -> Result<Self> {
+    /// Copies the elements with these ranks.
+    pub(super) fn read(from: &mut Collection<'_>, kind: Kind, ranks: Range<u64>) -> Result<Self> {
         let (mut contents, mut quota) = (Self::new(kind), from.quota());
         let mut add = |element: &[u8], score: f64| {
             quota
@@ -149,11 +125,11 @@ impl Contents {
         };
         match kind {
             Kind::List => {
-                List(from).for_each(0..u64::MAX, Direction::Forward, |it| add(it, 0.0))?;
+                List(from).for_each(ranks, Direction::Forward, |it| add(it, 0.0))?;
             }
-            Kind::Set => Set(from).members().for_each(0..u64::MAX, |it, _| add(it, 0.0))?,
-            Kind::SortedSet => SortedSet(from).for_each(0..u64::MAX, Direction::Forward, add)?,
-            Kind::Stream => *contents.stream = StreamContents::read(&mut Stream(from))?,
+            Kind::Set => Set(from).members().for_each(ranks, |it, _| add(it, 0.0))?,
+            Kind::SortedSet => SortedSet(from).for_each(ranks, Direction::Forward, add)?,
+            Kind::Stream => *contents.stream = StreamContents::read(&mut Stream(from), ranks)?,
             Kind::Hash => unreachable!("a hash has its own representation"),
         }
         Ok(contents)

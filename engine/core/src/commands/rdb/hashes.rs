@@ -22,11 +22,14 @@ use crate::types::hash::{Edit, Field, Fields};
 const TYPE_ZIPLIST: u8 = 13;
 const TYPE_LISTPACK: u8 = 16;
 const TYPE_LISTPACK_EX_PRE_GA: u8 = 23;
-const TYPE_METADATA: u8 = 24;
+pub(super) const TYPE_METADATA: u8 = 24;
 const TYPE_LISTPACK_EX: u8 = 25;
 
 /// The type name reported for a hash that is skipped because of its size.
 pub(super) const TOO_LONG: &str = "hash that is too long";
+
+/// The type name reported for a hash with a duplicate field.
+pub(super) const MALFORMED: &str = "malformed hash";
 
 struct OwnedField {
     name: Vec<u8>,
@@ -62,7 +65,7 @@ impl<R: BufRead> Decoder<R> {
         }
         Edit::normalize(&mut edits);
         if edits.len() != fields.len() {
-            return Err(invalid("a hash has a duplicate field"));
+            return Ok(Value::Other(MALFORMED));
         }
         let mut value = Vec::new();
         Fields::default().write(&edits, None, None, &mut value);

@@ -17,13 +17,19 @@
 
 mod collections;
 mod commands;
+mod compare;
 mod hashes;
 mod libraries;
+mod metadata;
 mod packed;
+mod parts;
 mod skip;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod writer;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::io::{self, BufRead, ErrorKind, Read};
@@ -41,8 +47,12 @@ use crate::types::hash::Fields;
 pub(crate) use self::collections::store_value;
 pub use self::collections::{Contents, read_value};
 pub use self::commands::Commands;
+pub use self::compare::{Difference, compare};
 pub use self::libraries::{dump_libraries, restore_libraries};
-pub use self::writer::Writer;
+pub use self::metadata::{Libraries, SlotImports};
+pub(crate) use self::parts::Index;
+pub use self::parts::{Part, Piece, hash_in_index_order, join, read_part};
+pub use self::writer::{Format, Writer, encode_entry};
 
 /// The version that `DUMP` writes. Redis 5.0 and later and all versions of Valkey accept it.
 const DUMP_VERSION: u16 = 9;
@@ -76,6 +86,20 @@ const OPCODE_EOF: u8 = 0xff;
 /// An auxiliary field with the field expiries of the next hash, 8 bytes per field. The RDB version
 /// that all servers can load has no other place for them.
 const FIELD_EXPIRIES: &[u8] = b"gridkv-field-expiries";
+
+/// An auxiliary field with the database that is selected where the replication stream continues.
+pub const STREAM_DATABASE: &str = "repl-stream-db";
+/// An auxiliary field of `GRIDKV EXPORT` with the cursor from which the remaining keys follow.
+pub const EXPORT_CURSOR: &str = "gridkv-cursor";
+/// An auxiliary field of `GRIDKV EXPORT` that marks the next entry as a placeholder for a collection
+/// that must be read in parts.
+pub const EXPORT_PLACEHOLDER: &str = "gridkv-placeholder";
+/// An auxiliary field of `GRIDKV EXPORT` with the error that ends the export.
+pub const EXPORT_ERROR: &str = "gridkv-error";
+/// The auxiliary fields that [`Entries::take_field`] returns.
+const KEPT_FIELDS: [&str; 4] = [STREAM_DATABASE, EXPORT_CURSOR, EXPORT_PLACEHOLDER, EXPORT_ERROR];
+/// An error message contains at most this many bytes of a key.
+const NAMED_KEY_BYTES_MAX: usize = 256;
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
@@ -146,7 +170,11 @@ pub struct Entries<R> {
     input: Decoder<R>,
     version: u16,
     database: u64,
-    libraries: Vec<String>,
+    libraries: Libraries,
+    slot_imports: SlotImports,
+    fields: BTreeMap<&'static str, Vec<u8>>,
+    /// The memory that the elements of one key may take, in bytes.
+    memory_bytes_max: usize,
     is_finished: bool,
 }
 
@@ -167,12 +195,39 @@ impl<R: BufRead> Entries<R> {
             return Err(invalid(format!("{dialect:?} has no dump version {version}")));
         }
         input.dialect = dialect;
-        Ok(Self { input, version, database: 0, libraries: Vec::new(), is_finished: false })
+        Ok(Self {
+            input,
+            version,
+            database: 0,
+            libraries: Libraries::default(),
+            slot_imports: SlotImports::default(),
+            fields: BTreeMap::new(),
+            memory_bytes_max: usize::MAX,
+            is_finished: false,
+        })
     }
 
-    /// Returns the names of the function libraries skipped so far.
-    pub fn libraries(&self) -> &[String] {
+    /// Makes reading fail at a collection whose elements take more than `bytes` of memory. A short
+    /// compressed input can expand to many elements.
+    #[must_use]
+    pub const fn with_memory_limit(mut self, bytes: usize) -> Self {
+        self.memory_bytes_max = bytes;
+        self
+    }
+
+    /// Returns the function libraries read so far.
+    pub const fn libraries(&self) -> &Libraries {
         &self.libraries
+    }
+
+    /// Returns the unfinished slot migrations read so far. Their keys are not filtered out.
+    pub const fn slot_imports(&self) -> &SlotImports {
+        &self.slot_imports
+    }
+
+    /// Removes and returns the latest value of [`STREAM_DATABASE`] or of a field of `GRIDKV EXPORT`.
+    pub fn take_field(&mut self, name: &str) -> Option<Vec<u8>> {
+        self.fields.remove(name)
     }
 
     /// Returns the input that follows the dump. An append-only file may start with a dump and
@@ -194,6 +249,17 @@ impl<R: BufRead> Entries<R> {
         Ok(())
     }
 
+    fn on_field(&mut self, name: &[u8], value: Vec<u8>) -> io::Result<()> {
+        if name == FIELD_EXPIRIES {
+            self.input.field_expiries = value;
+        } else if name == b"cluster-asm-task" {
+            self.slot_imports.on_task(&value)?;
+        } else if let Some(name) = KEPT_FIELDS.into_iter().find(|it| it.as_bytes() == name) {
+            self.fields.insert(name, value);
+        }
+        Ok(())
+    }
+
     /// Reads the next key. Returns `None` at the end of the dump.
     fn read_entry(&mut self) -> io::Result<Option<Entry>> {
         let mut expires_at = None;
@@ -201,11 +267,9 @@ impl<R: BufRead> Entries<R> {
             match self.input.byte()? {
                 OPCODE_AUX => {
                     let (name, value) = (self.input.string()?, self.input.string()?);
-                    if name == FIELD_EXPIRIES {
-                        self.input.field_expiries = value;
-                    }
+                    self.on_field(&name, value)?;
                 }
-                OPCODE_FUNCTION => self.libraries.push(library_name(&self.input.string()?)),
+                OPCODE_FUNCTION => self.libraries.insert(self.input.string()?)?,
                 OPCODE_SELECT_DB => self.database = self.input.len()?,
                 OPCODE_RESIZE_DB => self.input.skip_lens(2)?,
                 OPCODE_SLOT_INFO => self.input.skip_lens(3)?,
@@ -220,6 +284,9 @@ impl<R: BufRead> Entries<R> {
                     self.input.skip_lens(3)?;
                     self.input.skip_module()?;
                 }
+                OPCODE_METADATA if self.input.dialect == Dialect::Valkey => {
+                    self.slot_imports.decode(&mut self.input)?;
+                }
                 OPCODE_METADATA => self.input.skip_metadata()?,
                 OPCODE_EOF => return self.verify_checksum().map(|()| None),
                 // Its length is unknown, so nothing after it can be read.
@@ -231,7 +298,14 @@ impl<R: BufRead> Entries<R> {
                 }
                 kind => {
                     let (database, key) = (self.database, self.input.string()?);
-                    let value = self.input.value(kind)?;
+                    self.input.element_bytes_left = self.memory_bytes_max;
+                    let value = self.input.value(kind).map_err(|error| {
+                        let name = key[..key.len().min(NAMED_KEY_BYTES_MAX)].escape_ascii();
+                        io::Error::new(
+                            error.kind(),
+                            format!("key \"{name}\": {}", describe(&error)),
+                        )
+                    })?;
                     return Ok(Some(Entry { database, key, value, expires_at }));
                 }
             }
@@ -247,24 +321,23 @@ impl<R: BufRead> Iterator for Entries<R> {
             return None;
         }
         let result = self.read_entry().map_err(|error| {
-            let offset = self.input.offset;
-            let message = match error.kind() {
-                ErrorKind::UnexpectedEof => "the file ends within an entry".to_owned(),
-                _ => error.to_string(),
-            };
-            io::Error::new(error.kind(), format!("at byte {offset}: {message}"))
+            io::Error::new(
+                error.kind(),
+                format!("at byte {}: {}", self.input.offset, describe(&error)),
+            )
         });
         self.is_finished = !matches!(result, Ok(Some(_)));
         result.transpose()
     }
 }
 
-/// Returns the name of a function library from the first line of its source: `#!lua name=NAME`.
-pub(crate) fn library_name(source: &[u8]) -> String {
-    let first = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let text = String::from_utf8_lossy(&first[..first.len().min(256)]).into_owned();
-    let name = text.split_whitespace().find_map(|word| word.strip_prefix("name="));
-    name.unwrap_or("?").to_owned()
+fn describe(error: &io::Error) -> String {
+    match error.kind() {
+        _ if error.get_ref().is_some() => error.to_string(),
+        ErrorKind::UnexpectedEof => "the file ends within an entry".to_owned(),
+        ErrorKind::FileTooLarge => "the value does not fit into memory".to_owned(),
+        _ => error.to_string(),
+    }
 }
 
 /// Decodes the primitives of the format, and tracks the offset and checksum of the bytes read.
@@ -438,13 +511,14 @@ fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
 pub fn dump(value: &Value, now: WallTime) -> Vec<u8> {
     let has_expiries =
         matches!(value, Value::Hash(hash) if Fields::new(hash).next_expiry(now).is_some());
+    let format = if has_expiries { Format::Valkey } else { Format::Portable };
     let (kind, version) = match type_byte(value) {
         _ if has_expiries => (TYPE_EXPIRING_HASH, VALKEY_VERSION),
         streams::TYPE_STREAM => (streams::TYPE_STREAM, STREAM_VERSION),
         kind => (kind, DUMP_VERSION),
     };
     let mut out = vec![kind];
-    write_value(&mut out, value, now, has_expiries);
+    write_value(&mut out, value, now, format);
     out.extend(version.to_le_bytes());
     out.extend(payload_checksum(&out).to_le_bytes());
     out
@@ -454,6 +528,14 @@ fn payload_checksum(bytes: &[u8]) -> u64 {
     let mut digest = CHECKSUM.digest();
     paced(bytes.chunks(1_024)).for_each(|chunk| digest.update(chunk));
     digest.finalize()
+}
+
+/// Computes the checksum of a payload that has none. Redis sends such payloads during a slot
+/// migration, and logs them.
+pub(crate) fn complete_checksum(payload: &mut [u8]) {
+    if let Some((body, checksum @ [0, 0, 0, 0, 0, 0, 0, 0])) = payload.split_last_chunk_mut() {
+        *checksum = payload_checksum(body).to_le_bytes();
+    }
 }
 
 /// The reason why a payload cannot be restored.
@@ -479,6 +561,22 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<Value, RestoreError> 
         Ok::<(), Infallible>(())
     });
     result
+}
+
+/// Decodes a `DUMP` payload of any size that Redis allows, using about `memory_bytes_max` bytes at
+/// most. As in a file, a value that GridKV cannot store is [`Value::Other`].
+pub fn decode_dump(payload: &[u8], memory_bytes_max: usize) -> Result<Value, RestoreError> {
+    // A source can have a hash without fields.
+    if let [TYPE_HASH | TYPE_EXPIRING_HASH, 0, ..] = payload {
+        return Ok(Value::Hash(Vec::new()));
+    }
+    let limits = (STRING_BYTES_MAX as usize, memory_bytes_max);
+    match decode_payload(payload, limits, memory_bytes_max) {
+        Ok(Some(value)) => Ok(value),
+        Ok(None) | Err(RestoreError::TooLong) => Ok(Value::Other("value that is too long")),
+        Err(RestoreError::UnsupportedType(name)) => Ok(Value::Other(name)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Like [`restore`], with `total_max` bytes for all elements. A short payload can decompress to a large
@@ -533,165 +631,12 @@ fn decode_payload(
     };
     match result.map_err(to_error)? {
         Value::Other(hashes::TOO_LONG) => Err(RestoreError::TooLong),
+        Value::Other(hashes::MALFORMED | streams::MALFORMED) => Err(RestoreError::Malformed),
         Value::Other(name) => Err(RestoreError::UnsupportedType(name)),
         Value::Hash(hash) if Fields::new(&hash).stored_count() == 0 => Err(RestoreError::Malformed),
         Value::Collection(it) if it.count() == 0 && it.kind != Kind::Stream => {
             Err(RestoreError::Malformed)
         }
         decoded => value.is_empty().then_some(Some(decoded)).ok_or(RestoreError::Malformed),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// The output of Redis 7.0.15 for `DUMP` after `SET key hello`.
-    const HELLO: &[u8] = b"\x00\x05hello\x0a\x00";
-
-    #[test]
-    fn string_is_encoded_as_in_redis() {
-        let mut redis_payload = HELLO.to_vec();
-        redis_payload.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
-        assert_eq!(restore(&redis_payload, 9), Ok(Value::String(b"hello".to_vec())));
-        assert_eq!(restore(&redis_payload, 4), Err(RestoreError::TooLong));
-        assert_eq!(
-            dump(&Value::String(b"hello".to_vec()), WallTime::EPOCH)[..7],
-            redis_payload[..7]
-        );
-        redis_payload[3] ^= 1;
-        assert_eq!(restore(&redis_payload, 9), Err(RestoreError::Corrupt));
-        assert_eq!(restore(b"short", 9), Err(RestoreError::Corrupt));
-    }
-
-    #[test]
-    fn payload_of_any_version_needs_known_type() {
-        let restored = |value: &[u8], version: u16| {
-            let mut payload = [value, &version.to_le_bytes()].concat();
-            payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
-            restore(&payload, 9)
-        };
-        let hello = Ok(Value::String(b"hello".to_vec()));
-        for version in [14, 15, 80, 81] {
-            assert_eq!(restored(b"\x00\x05hello", version), hello);
-            assert_eq!(restored(b"\x40\x05hello", version), Err(RestoreError::Malformed));
-        }
-        assert_eq!(restored(b"\xf3\x01spec\x02\x05\x00\x00\x05hello", 14), hello);
-    }
-
-    #[test]
-    fn decompression_is_charged_and_limited() {
-        // A hash whose names and values are each 100 times the letter `a`.
-        let restored = |count: u8| {
-            let strings = b"\xc3\x05\x40\x64\x00a\xe0\x5a\x00".repeat(2 * usize::from(count));
-            let mut payload = [&[TYPE_HASH, count][..], &strings, &[9, 0]].concat();
-            payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
-            let mut charges = Vec::new();
-            let charge = |bytes| {
-                charges.push(bytes);
-                Ok::<(), ()>(())
-            };
-            (restore_metered(&payload, 250, 4_000, charge).unwrap().map(drop), charges)
-        };
-        assert_eq!(restored(1), (Ok(()), vec![30, 120]));
-        assert_eq!(restored(60), (Err(RestoreError::TooLong), vec![1_092]));
-    }
-
-    #[test]
-    fn newer_file_fails_at_an_unknown_type() {
-        let string = b"\x00\x01k\x01v";
-        for (head, unknown) in [(b"REDIS0015", 29), (b"REDIS0015", 242), (b"VALKEY081", 23)] {
-            assert_eq!(keys(&file(head, string)), Ok(vec!["k true".to_owned()]));
-            let error = keys(&file(head, &[string, &[unknown, 0x3f][..]].concat())).unwrap_err();
-            assert!(error.contains(&format!("unsupported type or opcode {unknown} ")), "{error}");
-        }
-    }
-
-    /// Redis 8.6 writes type 26. The other layouts are in the files of `tests/fixtures/redis`.
-    #[test]
-    fn stream_with_producers_is_skipped() {
-        let empty_stream = [&b"\x1a\x01s"[..], &[0; 9]].concat();
-        let group = b"\x01\x01g\x00\x00\x00\x00\x00";
-        let producers = b"\x09\x09\x01\x01p\x01\x01i\x05\x00\x01\x00";
-        let items = [&empty_stream[..], group, producers, b"\x00\x01k\x01v"].concat();
-        let expected = Ok(vec!["s false".to_owned(), "k true".to_owned()]);
-        assert_eq!(keys(&file(b"REDIS0013", &items)), expected);
-    }
-
-    /// Builds a file from a header such as `VALKEY080` and its items, and appends the checksum.
-    fn file(head: &[u8], items: &[u8]) -> Vec<u8> {
-        let mut file = [head, items, &[0xff]].concat();
-        file.extend(CHECKSUM.checksum(&file).to_le_bytes());
-        file
-    }
-
-    /// Returns each key, followed by whether its value is a string.
-    fn keys(file: &[u8]) -> Result<Vec<String>, String> {
-        let entries: io::Result<Vec<Entry>> = Entries::new(file).and_then(Iterator::collect);
-        let describe = |Entry { key, value, .. }| {
-            format!("{} {}", key.escape_ascii(), matches!(value, Value::String(_)))
-        };
-        Ok(entries.map_err(|error| error.to_string())?.into_iter().map(describe).collect())
-    }
-
-    /// Type 22 and opcode 243 have a different layout in each dialect.
-    #[test]
-    fn each_dialect_has_its_own_types() {
-        let string = b"\x00\x01k\x01v";
-        let valkey = [&b"\xf3\x01j\x01\x05\x06\x16\x01h\x01\x01f\x01v"[..], &[0xff; 8], string];
-        let redis = [&b"\xf3\x01spec\x02\x05\x00"[..], b"\x16\x01h\x01\x07\x01f\x01v", string];
-        let expected = Ok(vec!["h false".to_owned(), "k true".to_owned()]);
-        assert_eq!(keys(&file(b"VALKEY080", &valkey.concat())), expected);
-        assert_eq!(keys(&file(b"REDIS0013", &redis.concat())), expected);
-        for head in [b"VALKEY011", b"REDIS0080", b"REDIS00x1", b"SOMETHING"] {
-            assert!(keys(&file(head, string)).is_err());
-        }
-    }
-
-    #[test]
-    fn wrong_checksum_is_reported_after_last_key() {
-        let mut valid = file(b"REDIS0011", b"\xf5\x0f#!lua name=lib\n\x00\x01k\x05value");
-        let mut entries = Entries::new(&valid[..]).unwrap();
-        assert_eq!(entries.by_ref().filter_map(Result::ok).count(), 1);
-        assert_eq!(entries.libraries(), ["lib"]);
-        assert!(entries.into_inner().is_empty());
-        let short = keys(&valid[..valid.len() - 8]);
-        assert!(short.is_err_and(|it| it.contains("the file ends")));
-        let at = valid.windows(5).position(|it| it == b"value").unwrap();
-        valid[at] ^= 1;
-        assert!(keys(&valid).is_err_and(|it| it.contains("the checksum is wrong")));
-        // `rdbchecksum no`
-        let len = valid.len();
-        valid[len - 8..].fill(0);
-        assert_eq!(keys(&valid), Ok(vec!["k true".to_owned()]));
-    }
-
-    #[test]
-    fn runs_and_copies_are_unpacked() {
-        // One literal byte, then a back-reference that repeats it eight times.
-        assert_eq!(decompress_lzf(&[0, b'a', 0xc0, 0], 9).unwrap(), b"aaaaaaaaa");
-        assert_eq!(decompress_lzf(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).unwrap(), b"abababc");
-        for damaged in [&[5, b'a'][..], &[0x20, 0], &[0, b'a', 0xe0], &[0, b'a', 0xc0, 9]] {
-            assert_eq!(decompress_lzf(damaged, 9), None, "{damaged:?}");
-        }
-        assert_eq!(decompress_lzf(&[0, b'a', 0xe0, 255, 0], 3), None, "longer than it says");
-    }
-
-    proptest! {
-        #[test]
-        #[ignore = "slow"]
-        fn dump_round_trips(value in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            let payload = dump(&Value::String(value.clone()), WallTime::EPOCH);
-            prop_assert_eq!(restore(&payload, 20_000), Ok(Value::String(value)));
-        }
-
-        #[test]
-        fn reader_ends_on_any_input(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
-            let file = [&b"REDIS0011"[..], &bytes].concat();
-            let count = Entries::new(&file[..]).unwrap().count();
-            prop_assert!(count <= bytes.len() + 1);
-        }
     }
 }

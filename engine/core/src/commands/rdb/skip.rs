@@ -11,7 +11,7 @@
 
 use std::io::{self, BufRead};
 
-use super::{Decoder, Dialect, invalid};
+use super::{Decoder, invalid};
 
 const MODULE: u8 = 7;
 const ARRAY: u8 = 28;
@@ -42,12 +42,8 @@ impl<R: BufRead> Decoder<R> {
         }
     }
 
-    /// Skips what follows [`super::OPCODE_METADATA`].
+    /// Skips what follows [`super::OPCODE_METADATA`] in Redis.
     pub(super) fn skip_metadata(&mut self) -> io::Result<()> {
-        if self.dialect == Dialect::Valkey {
-            self.skip_strings(1)?;
-            return self.list(|input| input.skip_lens(2)).map(drop);
-        }
         self.list(|input| {
             input.skip::<4>()?;
             input.skip_module()

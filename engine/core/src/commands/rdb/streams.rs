@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
+use std::ops::Range;
 
 use super::collections::{Contents, parse, require};
 use super::packed::{Listpack, PackedFormat};
@@ -33,6 +34,8 @@ const FLAG_SHARED_NAMES: i64 = 2;
 /// The number of entries written to one listpack.
 const NODE_ENTRY_COUNT: usize = 100;
 const UNKNOWN: u64 = u64::MAX;
+/// The type name reported for a stream whose stored length does not match its entries.
+pub(super) const MALFORMED: &str = "malformed stream";
 
 /// An ID with names and values in turn.
 type StreamEntry = (StreamId, Vec<Vec<u8>>);
@@ -46,30 +49,32 @@ pub(super) struct StreamContents {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GroupContents {
-    name: Vec<u8>,
-    last_id: StreamId,
-    read_count: Option<u64>,
+    pub(super) name: Vec<u8>,
+    pub(super) last_id: StreamId,
+    pub(super) read_count: Option<u64>,
     /// The delivery time and count of each pending entry.
-    deliveries: BTreeMap<StreamId, (u64, u64)>,
+    pub(super) deliveries: BTreeMap<StreamId, (u64, u64)>,
     pub(super) consumers: Vec<ConsumerContents>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConsumerContents {
-    name: Vec<u8>,
+    pub(super) name: Vec<u8>,
     pub(super) seen_at: u64,
     pub(super) active_at: Option<u64>,
-    pending: Vec<StreamId>,
+    pub(super) pending: Vec<StreamId>,
 }
 
 impl StreamContents {
-    pub(super) fn read(stream: &mut Stream<'_, '_>) -> Result<Self> {
+    /// Copies the entries with these ranks. The groups come with the last entry.
+    pub(super) fn read(stream: &mut Stream<'_, '_>, ranks: Range<u64>) -> Result<Self> {
         let (mut entries, mut groups, mut quota) = (Vec::new(), Vec::new(), stream.0.quota());
-        stream.for_each(0..u64::MAX, Direction::Forward, |id, mut fields| {
+        let all_groups = if ranks.end >= stream.len() { stream.groups()? } else { Vec::new() };
+        stream.for_each(ranks, Direction::Forward, |id, mut fields| {
             entries.push((id, fields.clone().map(<[u8]>::to_vec).collect()));
             fields.try_for_each(|item| quota.charge(item))
         })?;
-        for (name, group) in stream.groups()? {
+        for (name, group) in all_groups {
             quota.charge_count(stream.pending_count(group.serial)?)?;
             let (mut deliveries, mut consumers) = (BTreeMap::new(), Vec::new());
             for (name, Consumer { serial, seen_at, active_at }) in stream.consumers(group)? {
@@ -183,9 +188,7 @@ impl<R: BufRead> Decoder<R> {
         let StreamContents { entries, state, groups } = &mut *contents.stream;
         self.list(|input| input.stream_node(entries))?;
         (state.added_count, state.last_id) = (self.len()?, self.id()?);
-        if state.added_count != entries.len() as u64 {
-            return Err(invalid("the length of a stream does not match its entries"));
-        }
+        let is_malformed = state.added_count != entries.len() as u64;
         if type_byte >= WITH_COUNTERS {
             (_, state.deleted_id_max, state.added_count) = (self.id()?, self.id()?, self.len()?);
         }
@@ -204,7 +207,9 @@ impl<R: BufRead> Decoder<R> {
             is_supported &= producers.is_empty();
             self.skip_lens(2)?;
         }
-        Ok(if is_supported {
+        Ok(if is_malformed {
+            Value::Other(MALFORMED)
+        } else if is_supported {
             Value::Collection(contents)
         } else {
             Value::Other("stream with IDMP or XNACK")

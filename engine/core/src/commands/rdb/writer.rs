@@ -6,17 +6,28 @@ use gridkv_cluster::model::token::database::{Database, name_of};
 use gridkv_cluster::WallTime;
 
 use super::{
-    CHECKSUM, FIELD_EXPIRIES, OPCODE_AUX, OPCODE_EOF, OPCODE_EXPIRY_MS, OPCODE_SELECT_DB,
-    TYPE_HASH, TYPE_STRING, Value,
+    CHECKSUM, FIELD_EXPIRIES, OPCODE_AUX, OPCODE_EOF, OPCODE_EXPIRY_MS, OPCODE_FUNCTION,
+    OPCODE_SELECT_DB, TYPE_EXPIRING_HASH, TYPE_HASH, TYPE_STRING, Value,
 };
 use crate::types::hash::{Field, Fields};
 
-/// The file signature, with the version that all supported servers can load.
-const MAGIC: &[u8] = b"REDIS0009";
+/// The servers that can load a file. They differ in how they store the expiries of hash fields.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
+    /// All of them. Field expiries are in an auxiliary field that only GridKV reads.
+    #[default]
+    Portable,
+    /// Redis 7.4 and later.
+    Redis,
+    /// Valkey 9 and later.
+    Valkey,
+}
 
 /// Writes a file incrementally: call [`Writer::begin`], then [`Writer::entry`] for each key, then
-/// [`Writer::finish`].
+/// [`Writer::finish`]. A clone continues from the same position.
+#[derive(Clone)]
 pub struct Writer {
+    format: Format,
     checksum: Digest<'static, u64, Table<16>>,
     database: Database,
 }
@@ -29,23 +40,46 @@ impl std::fmt::Debug for Writer {
 
 impl Default for Writer {
     fn default() -> Self {
-        Self { checksum: CHECKSUM.digest(), database: Database::ZERO }
+        Self::new(Format::Portable)
     }
 }
 
 impl Writer {
+    /// Creates a writer at the start of a file.
+    pub fn new(format: Format) -> Self {
+        Self { format, checksum: CHECKSUM.digest(), database: Database::ZERO }
+    }
+
     /// Appends the file header to `out`.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
+        let signature = match self.format {
+            Format::Portable => b"REDIS0009",
+            Format::Redis => b"REDIS0012",
+            Format::Valkey => b"VALKEY080",
+        };
+        self.write(out, |out| out.extend_from_slice(signature));
+        self.field(out, "gridkv-version", env!("CARGO_PKG_VERSION").as_bytes());
+        self.write(out, |out| out.extend([OPCODE_SELECT_DB, 0]));
+    }
+
+    /// Appends an auxiliary field.
+    pub fn field(&mut self, out: &mut Vec<u8>, name: &str, value: &[u8]) {
+        self.write(out, |out| write_field(out, name.as_bytes(), value));
+    }
+
+    /// Appends a function library, which needs Redis 7.0.
+    pub fn library(&mut self, out: &mut Vec<u8>, source: &[u8]) {
         self.write(out, |out| {
-            out.extend_from_slice(MAGIC);
-            out.push(OPCODE_AUX);
-            write_string(out, b"gridkv-version");
-            write_string(out, env!("CARGO_PKG_VERSION").as_bytes());
-            out.extend([OPCODE_SELECT_DB, 0]);
+            out.push(OPCODE_FUNCTION);
+            write_string(out, source);
         });
     }
 
-    /// Appends a stored key. Field expiries go into an auxiliary field that only GridKV reads.
+    /// Appends a stored key, unless it is a hash whose fields have all expired.
+    ///
+    /// # Panics
+    ///
+    /// Panics for [`Value::Other`].
     pub fn entry(
         &mut self,
         out: &mut Vec<u8>,
@@ -54,31 +88,15 @@ impl Writer {
         expires_at: Option<WallTime>,
         now: WallTime,
     ) {
-        let fields = Fields::new(if let Value::Hash(hash) = value { hash } else { &[] });
-        if fields.has_expiries() && fields.live_count(now) == 0 {
-            return;
-        }
-        let database = Database::of(key);
-        if std::mem::replace(&mut self.database, database) != database {
-            self.write(out, |out| {
-                out.push(OPCODE_SELECT_DB);
-                write_len(out, database.index());
-            });
-        }
-        self.write(out, |out| {
-            if fields.next_expiry(now).is_some() {
-                out.push(OPCODE_AUX);
-                write_string(out, FIELD_EXPIRIES);
-                write_string(out, &fields.live(now).flat_map(encode_expiry).collect::<Vec<_>>());
-            }
-            if let Some(at) = expires_at {
-                out.push(OPCODE_EXPIRY_MS);
-                out.extend(at.as_millis().to_le_bytes());
-            }
-            out.push(type_byte(value));
-            write_string(out, name_of(key));
-            write_value(out, value, now, false);
-        });
+        let format = self.format;
+        self.select(out, Database::of(key));
+        self.write(out, |out| write_entry(out, key, (value, expires_at), now, format));
+    }
+
+    /// Appends the result of [`encode_entry`] for a stored key.
+    pub fn encoded_entry(&mut self, out: &mut Vec<u8>, key: &[u8], entry: &[u8]) {
+        self.select(out, Database::of(key));
+        self.write(out, |out| out.extend_from_slice(entry));
     }
 
     /// Appends the end of the file.
@@ -87,11 +105,70 @@ impl Writer {
         out.extend(self.checksum.finalize().to_le_bytes());
     }
 
+    fn select(&mut self, out: &mut Vec<u8>, database: Database) {
+        if std::mem::replace(&mut self.database, database) != database {
+            self.write(out, |out| {
+                out.push(OPCODE_SELECT_DB);
+                write_len(out, database.index());
+            });
+        }
+    }
+
     fn write(&mut self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let start_len = out.len();
         write(out);
-        self.checksum.update(&out[start_len..]);
+        crate::coroutine::paced(out[start_len..].chunks(1_024))
+            .for_each(|it| self.checksum.update(it));
     }
+}
+
+/// Encodes a stored key for [`Writer::encoded_entry`], in the portable format. Panics like
+/// [`Writer::entry`].
+pub fn encode_entry(
+    key: &[u8],
+    value: &Value,
+    expires_at: Option<WallTime>,
+    now: WallTime,
+) -> Vec<u8> {
+    let mut out = Vec::with_capacity(128);
+    write_entry(&mut out, key, (value, expires_at), now, Format::Portable);
+    out
+}
+
+fn write_entry(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    (value, expires_at): (&Value, Option<WallTime>),
+    now: WallTime,
+    format: Format,
+) {
+    let fields = Fields::new(if let Value::Hash(hash) = value { hash } else { &[] });
+    if matches!(value, Value::Hash(_)) && fields.live_count(now) == 0 {
+        return;
+    }
+    let (kind, format) = match (format, fields.next_expiry(now)) {
+        (_, None) => (type_byte(value), Format::Portable),
+        (Format::Redis, _) => (super::hashes::TYPE_METADATA, format),
+        (Format::Valkey, _) => (TYPE_EXPIRING_HASH, format),
+        (Format::Portable, _) => {
+            let expiries: Vec<_> = fields.live(now).flat_map(encode_expiry).collect();
+            write_field(out, FIELD_EXPIRIES, &expiries);
+            (TYPE_HASH, format)
+        }
+    };
+    if let Some(at) = expires_at {
+        out.push(OPCODE_EXPIRY_MS);
+        out.extend(at.as_millis().to_le_bytes());
+    }
+    out.push(kind);
+    write_string(out, name_of(key));
+    write_value(out, value, now, format);
+}
+
+fn write_field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+    out.push(OPCODE_AUX);
+    write_string(out, name);
+    write_string(out, value);
 }
 
 pub(super) const fn type_byte(value: &Value) -> u8 {
@@ -106,20 +183,27 @@ fn encode_expiry(field: Field<'_>) -> [u8; 8] {
     field.expires_at.map_or(u64::MAX, WallTime::as_millis).to_le_bytes()
 }
 
-/// Appends a value without its expired fields. If `has_expiries` is set, each field is followed
-/// by its expiry in Valkey's format.
-pub(super) fn write_value(out: &mut Vec<u8>, value: &Value, now: WallTime, has_expiries: bool) {
+/// Appends a value without its expired fields, and with the expiries of the others unless the
+/// format is the portable one.
+pub(super) fn write_value(out: &mut Vec<u8>, value: &Value, now: WallTime, format: Format) {
     let fields = match value {
         Value::String(value) => return write_string(out, value),
         Value::Hash(hash) => Fields::new(hash),
         Value::Collection(contents) => return contents.encode(out),
         Value::Other(name) => unreachable!("a {name} is never stored"),
     };
+    let first_expiry = fields.next_expiry(now).map_or(0, WallTime::as_millis);
+    if format == Format::Redis {
+        out.extend(first_expiry.to_le_bytes());
+    }
     write_len(out, fields.live_count(now));
     for field in crate::coroutine::paced(fields.live(now)) {
+        if format == Format::Redis {
+            write_number(out, field.expires_at.map_or(0, |at| at.as_millis() - first_expiry + 1));
+        }
         write_string(out, field.name);
         write_string(out, field.value);
-        if has_expiries {
+        if format == Format::Valkey {
             out.extend(encode_expiry(field));
         }
     }

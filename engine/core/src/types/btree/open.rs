@@ -36,7 +36,18 @@ pub(crate) enum Mode {
     /// A read that does not count as an access.
     Peek,
     Update,
+    /// An update that also opens a sorted set whose import is incomplete.
+    Build,
     Replace,
+}
+
+/// Fails for a sorted set whose trees an import is still building.
+#[inline]
+fn check_complete(kind: Kind, pager: &Pager) -> Result<()> {
+    if kind == Kind::SortedSet && pager.sizes[0] != pager.sizes[1] {
+        return Err(Error::InvalidArgument("the import of this sorted set is incomplete"));
+    }
+    Ok(())
 }
 
 impl PageSource for View {
@@ -140,6 +151,7 @@ pub(crate) fn read_root<T>(
     let mut buffers = SPARE.try_with(|it| it.borrow_mut().pop()).ok().flatten().unwrap_or_default();
     let (source, pager, exists) = (&mut NoPages, &mut buffers.pager, root.is_some());
     pager.open(root)?;
+    check_complete(kind, pager)?;
     let (now, expires_at, value_bytes_max) = (WallTime::EPOCH, None, 0);
     let result =
         work(&mut Collection { source, pager, kind, exists, now, expires_at, value_bytes_max });
@@ -166,8 +178,8 @@ pub(crate) fn with_collection<T, E: From<Error>>(
         let mut collection = open_collection(view, key, kind, mode, &mut buffers.pager)?;
         let result = work(&mut collection)?;
         let expires_at = collection.expires_at;
-        let must_write =
-            mode == Mode::Replace || (mode == Mode::Update && buffers.pager.is_changed);
+        let must_write = mode == Mode::Replace
+            || (matches!(mode, Mode::Update | Mode::Build) && buffers.pager.is_changed);
         if must_write {
             write_collection(view, key, kind, expires_at, &mut buffers)?;
             view.on_final_write();
@@ -194,7 +206,7 @@ fn open_collection<'a>(
 ) -> Result<Collection<'a>> {
     let root = match mode {
         Mode::Read => view.read_any(key)?,
-        Mode::Peek | Mode::Update => view.peek(key)?,
+        Mode::Peek | Mode::Update | Mode::Build => view.peek(key)?,
         // The read also keeps this from becoming a plain write in a cluster.
         Mode::Replace => view.contains(key).map(|_| None)?,
     };
@@ -206,6 +218,9 @@ fn open_collection<'a>(
         return Err(Error::WrongType);
     }
     pager.open(root.map(|root| root.value))?;
+    if mode != Mode::Build {
+        check_complete(kind, pager)?;
+    }
     let (exists, expires_at) = (root.is_some(), root.and_then(|root| root.expires_at));
     if pager.stored_page_count > 0 && Token(pager.paging.id.token).slot() != key.token.slot() {
         return Err(Error::Corrupt);

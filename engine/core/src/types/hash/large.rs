@@ -42,6 +42,12 @@ pub(crate) enum Selection<'a> {
         from: u64,
         count: usize,
     },
+    /// The live fields among those with the ranks `from..end`.
+    #[cfg(feature = "commands")]
+    Ranks {
+        from: u64,
+        end: u64,
+    },
     /// At least `count` random fields, or all.
     Sample {
         seed: u64,
@@ -191,6 +197,8 @@ pub(crate) fn read(
             let end = rank(hash, page_end)?;
             copies.push_range(hash, FIELDS, first..end)?;
         }
+        #[cfg(feature = "commands")]
+        Selection::Ranks { from, end } => copies.push_range(hash, FIELDS, from..end)?,
         Selection::Sample { seed, count } if count < live_count / 16 => {
             sample(hash, fastrand::Rng::with_seed(seed), count.max(1), &mut copies)?;
         }

@@ -2,15 +2,15 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches};
-use gridkv_net::tls;
+use gridkv_net::tls::ClientFiles;
 
+use super::connection::{NodeStream, open_stream, server_info};
 use super::{flag, required};
 
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -28,11 +28,6 @@ const GET: Method =
 const POST: Method =
     Method { name: "POST", timeout: Duration::from_secs(3_600), failure: "refused the request" };
 
-/// A connection to a node, with or without TLS.
-pub(super) trait NodeStream: Read + Write {}
-
-impl<T: Read + Write> NodeStream for T {}
-
 /// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `tls_scheme`, or to
 /// `[USER@]unix:PATH`. Returns the user and the connection.
 pub(super) fn connect<'a>(
@@ -43,23 +38,8 @@ pub(super) fn connect<'a>(
     let tls_address = address.strip_prefix(tls_scheme);
     let without_scheme = tls_address.unwrap_or(address);
     let (user, address) = without_scheme.rsplit_once('@').unwrap_or(("default", without_scheme));
-    let remedy = "check that the node is running at that address";
-    let connect_error =
-        |error: std::io::Error| format!("cannot connect to {address}: {error}; {remedy}");
-    if let Some(path) = address.strip_prefix("unix:") {
-        let stream = UnixStream::connect(path).map_err(connect_error)?;
-        stream.set_read_timeout(timeout).map_err(connect_error)?;
-        stream.set_write_timeout(timeout).map_err(connect_error)?;
-        return Ok((user, Box::new(stream)));
-    }
-    let stream = TcpStream::connect(address).map_err(connect_error)?;
-    stream.set_read_timeout(timeout).map_err(connect_error)?;
-    stream.set_write_timeout(timeout).map_err(connect_error)?;
-    if tls_address.is_none() {
-        return Ok((user, Box::new(stream)));
-    }
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']));
-    Ok((user, Box::new(tls::connect(host, stream)?)))
+    let tls = tls_address.map(|_| ClientFiles::default());
+    Ok((user, open_stream(address, tls.as_ref(), timeout)?))
 }
 
 /// Returns the flag that selects the node of a subcommand.
@@ -82,7 +62,7 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
         return Ok(required(matches, "admin").to_owned());
     }
     let node = required(matches, "node");
-    let info = super::target::server_info(node)?;
+    let info = server_info(node)?;
     let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
     let bound = field("admin_address:").and_then(|it| it.parse::<SocketAddr>().ok());
     let bound = bound.ok_or_else(|| format!("{node} has no admin port: start it with --admin"))?;

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
-use gridkv_core::resp::{Arguments, Limits, Parser, ProtocolError, Step, Value, encode_command};
+use gridkv_core::resp::{
+    Arguments, Limits, Parser, ProtocolError, Step, Value, encode_command, parse_reply,
+};
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -16,8 +18,8 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
-use super::admin::{NodeStream, connect, node_flag};
-use super::target::next_reply;
+use super::admin::{connect, node_flag};
+use super::connection::NodeStream;
 use super::{flag, optional, print_line, required};
 
 /// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.
@@ -90,7 +92,20 @@ impl Connection {
     }
 
     fn read_reply(&mut self) -> Result<Value, String> {
-        next_reply(&mut self.stream, &mut self.input_buffer)
+        let mut chunk = [0; 16 << 10];
+        loop {
+            if let Some((reply, len)) =
+                parse_reply(&self.input_buffer).map_err(|error| error.to_string())?
+            {
+                self.input_buffer.drain(..len);
+                return Ok(reply);
+            }
+            match self.stream.read(&mut chunk) {
+                Ok(0) => return Err("the node closed the connection".to_owned()),
+                Ok(len) => self.input_buffer.extend_from_slice(&chunk[..len]),
+                Err(error) => return Err(format!("connection failed: {error}")),
+            }
+        }
     }
 
     /// Runs the command given on the command line. An error reply results in a failure exit status.

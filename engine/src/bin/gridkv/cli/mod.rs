@@ -9,15 +9,14 @@ pub(crate) mod backup;
 mod check;
 mod client;
 pub(crate) mod config;
+mod connection;
 pub(crate) mod doctor;
-mod export;
 mod generated;
-mod import;
 mod keygen;
 mod members;
+mod migration;
 pub(crate) mod redis_options;
 mod status;
-mod target;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -29,7 +28,8 @@ use gridkv_core::error::error_chain;
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
     let data = [check::command(), backup::snapshot::command(), backup::snapshots::command()];
     let restores = [backup::plan::command(), backup::restore::command()];
-    let redis = [import::command(), export::command()];
+    let redis =
+        [migration::import::command(), migration::verify::command(), migration::export::command()];
     let cluster = [client::command(), status::command(), keygen::command()];
     let others = members::commands().into_iter().chain(generated::commands());
     data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
@@ -50,8 +50,9 @@ pub(crate) fn run(
         "snapshots" => backup::snapshots::run(matches),
         "plan" => backup::plan::run(matches),
         "restore" => backup::restore::run(matches),
-        "import" => import::run(matches),
-        "export" => export::run(matches),
+        "import" => migration::import::run(matches),
+        "verify" => migration::verify::run(matches),
+        "export" => migration::export::run(matches),
         "keygen" => keygen::run(matches),
         "completions" | "man" => generated::run(name, matches, root_command()),
         "drain" | "leave" | "remove" | "revoke" | "cancel" | "replicas" | "repair" | "recover" => {

@@ -1,4 +1,4 @@
-//! `SYNC`: streams all keys as an RDB file, for `gridkv export` and `redis-cli --rdb`.
+//! `SYNC` and `GRIDKV EXPORT`: stream all keys as an RDB file.
 //!
 //! ```text
 //!   $EOF:MARK CRLF  the file, in chunks  MARK          MARK: 40 random characters
@@ -8,22 +8,27 @@
 //! the file, with a value that it had at some point during the scan. No replication stream follows
 //! the file, because this node cannot be the master of a Redis replica; the connection is closed. A
 //! client that reads slowly applies backpressure to the scan.
+//!
+//! `SYNC` is for `redis-cli --rdb`. `GRIDKV EXPORT` is for `gridkv export`, and adds auxiliary
+//! fields: cursors from which any node can continue, placeholders for large collections, and errors.
 
 use std::time::Duration;
 
+use gridkv_cluster::Token;
 use gridkv_cluster::model::token::database::name_of;
-use gridkv_cluster::{Token, WallTime};
-use gridkv_core::commands::rdb::{Value, Writer, read_value};
-use gridkv_core::error::{Error, try_map_all};
+use gridkv_cluster::wire::call::ExportedKey;
+use gridkv_core::commands::rdb::{
+    EXPORT_CURSOR, EXPORT_ERROR, EXPORT_PLACEHOLDER, Value, Writer, encode_entry, read_part,
+};
+use gridkv_core::error::Error;
 use gridkv_core::exec::job::Access;
 use gridkv_core::exec::{is_keyword, text};
 use gridkv_core::resp::failure::Failure;
-use gridkv_core::scan::Cursor;
-use gridkv_core::shard::{Key, Shards, View};
+use gridkv_core::shard::View;
 
 use super::reads::join_all;
-use crate::api::handle::Handle;
 use crate::clock::wall_time;
+use crate::peers::export;
 use crate::runtime::executor::sleep;
 use crate::server::commands::{Result, SessionCall, TaskCall};
 use crate::server::driver::ServerCore;
@@ -32,90 +37,125 @@ use crate::server::driver::ServerCore;
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 /// Interval at which a paused scan checks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of keys read from other nodes concurrently.
+/// Number of large keys that are read concurrently.
 const READ_CONCURRENCY: usize = 8;
+/// A larger collection is read alone, or left to the client.
+const COLLECTION_BYTES_MAX: usize = 1 << 20;
 /// Length of the end-of-file marker, fixed by the Redis replication protocol.
 const MARK_LEN: usize = 40;
 
 /// `SYNC`
 pub(crate) async fn sync(call: TaskCall) -> Result {
-    let result = send_file(&call).await;
-    // Within the file, a client can recognize a failure only by the end of the connection.
+    export(&call, None).await
+}
+
+/// `GRIDKV EXPORT cursor`
+pub(crate) async fn export_from(call: TaskCall) -> Result {
+    let cursor =
+        text(&call.arguments[2]).parse().map_err(|_| Failure::text("ERR invalid cursor"))?;
+    export(&call, Some(Token(cursor))).await
+}
+
+/// `PSYNC id offset`. After any other error code, a Redis replica would fall back to `SYNC`, and load
+/// one export after the other.
+pub(crate) fn psync(_: &mut SessionCall<'_, '_>) -> Result {
+    Err(Failure::text("NOMASTERLINK GridKV sends no replication stream; use `gridkv export`"))
+}
+
+/// The state of one export.
+struct Export<'a> {
+    call: &'a TaskCall,
+    writer: Writer,
+    out: Vec<u8>,
+    /// True for `GRIDKV EXPORT`.
+    has_fields: bool,
+}
+
+async fn export(call: &TaskCall, cursor: Option<Token>) -> Result {
+    let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(MARK_LEN).collect();
+    let out = format!("$EOF:{mark}\r\n").into_bytes();
+    let mut export = Export { call, writer: Writer::default(), out, has_fields: cursor.is_some() };
+    export.writer.begin(&mut export.out);
+    let mut result = export.send_keys(cursor.unwrap_or(Token::MIN)).await;
+    let Export { mut writer, mut out, has_fields, .. } = export;
+    if let Err(error) = &result {
+        tracing::warn!(%error, "an export has failed");
+        writer.field(&mut out, EXPORT_ERROR, error.to_string().as_bytes());
+    }
+    if result.is_ok() || has_fields {
+        writer.finish(&mut out);
+        out.extend_from_slice(mark.as_bytes());
+        result = send_chunk(call, out).await;
+    }
+    // Within the file, `redis-cli` can recognize a failure only by the end of the connection.
     let client_id = call.client_id;
     let close = move |host: &mut ServerCore| host.server.close_after_replies(client_id);
     call.handle.caller().on_core(call.core, close).await?;
-    result.inspect_err(|error| tracing::warn!(%error, "an export has failed"))
+    result
 }
 
-async fn send_file(call: &TaskCall) -> Result {
-    let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(MARK_LEN).collect();
-    let mut out = format!("$EOF:{mark}\r\n").into_bytes();
-    let mut writer = Writer::default();
-    writer.begin(&mut out);
-    let mut next = Some(Cursor::START);
-    while let Some(from) = next {
-        let page = call.handle.scan(from, "").await?;
-        let mut keys = page.keys;
-        while !keys.is_empty() {
-            for (key, record) in read_batch(&call.handle, &mut keys).await? {
-                if let Some((value, expires_at)) = record? {
-                    writer.entry(&mut out, &key, &value, expires_at, wall_time());
+impl Export<'_> {
+    async fn send_keys(&mut self, from: Token) -> Result {
+        let (handle, mut next) = (&self.call.handle, Some(from));
+        for library in handle.node().server().functions.current().all() {
+            self.writer.library(&mut self.out, &library.code);
+        }
+        while let Some(from) = next {
+            if self.has_fields {
+                self.writer.field(&mut self.out, EXPORT_CURSOR, from.0.to_string().as_bytes());
+            }
+            let (keys, mut others);
+            ((keys, next), others) = (export::step(handle, from).await?, Vec::new());
+            for ExportedKey { key, entry, .. } in &keys {
+                if entry.is_empty() {
+                    others.push(&key[..]);
+                } else {
+                    self.writer.encoded_entry(&mut self.out, key, entry);
                 }
             }
-            send_chunk(call, std::mem::take(&mut out)).await?;
+            for keys in others.chunks(READ_CONCURRENCY) {
+                self.send_large(keys).await?;
+            }
+            send_chunk(self.call, std::mem::take(&mut self.out)).await?;
         }
-        next = page.next;
+        Ok(())
     }
-    writer.finish(&mut out);
-    out.extend_from_slice(mark.as_bytes());
-    send_chunk(call, out).await
+
+    async fn send_large(&mut self, keys: &[&[u8]]) -> Result {
+        let reads = keys.iter().map(|key| read(self.call, key, COLLECTION_BYTES_MAX));
+        for (key, entry) in keys.iter().zip(join_all(reads.collect()).await) {
+            let entry = match entry? {
+                Some(entry) => entry,
+                None if self.has_fields => {
+                    self.writer.field(&mut self.out, EXPORT_PLACEHOLDER, &[]);
+                    encode_entry(key, &Value::String(Vec::new()), None, wall_time())
+                }
+                None => read(self.call, key, usize::MAX).await?.unwrap_or_default(),
+            };
+            self.writer.encoded_entry(&mut self.out, key, &entry);
+            send_chunk(self.call, std::mem::take(&mut self.out)).await?;
+        }
+        Ok(())
+    }
 }
 
-/// The value and expiry of a key, or the reason why it is too large to export.
-type Exported = Result<Option<(Value, Option<WallTime>)>>;
-
-fn export(view: &mut View, key: &[u8]) -> Result<Exported, Error> {
-    match read_value(view, view.key(key)) {
-        Err(Failure::Store(error)) => Err(error),
-        result => Ok(result.map_err(|_| {
-            Failure::Text(format!("ERR the collection '{}' exceeds 256 MiB", text(name_of(key))))
-        })),
-    }
-}
-
-/// Removes at least one key from the end of `keys`, which must not be empty, and reads them.
-async fn read_batch(
-    handle: &Handle,
-    keys: &mut Vec<Vec<u8>>,
-) -> Result<Vec<(Vec<u8>, Exported)>, Error> {
-    if handle.is_replicated() {
-        let keys = keys.split_off(keys.len().saturating_sub(READ_CONCURRENCY));
-        let records = join_all(
-            keys.iter().map(|key| handle.on_owner(Access::Read, key.clone(), export)).collect(),
-        )
-        .await;
-        let records: Result<Vec<_>, Error> = records.into_iter().collect();
-        return Ok(keys.into_iter().zip(records?).collect());
-    }
-    let core_of = |token: Token| handle.node().layout.core_of(token);
-    let core = core_of(handle.token_of(keys.last().expect("the step has keys")));
-    // The keys of a page are ordered by core.
-    let count = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
-    let mut local_keys = keys.split_off(keys.len() - count);
-    // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
-    let read = move |shards: &mut Shards| {
-        let budget = shards.budget().clone();
-        let numbered = local_keys.iter().enumerate();
-        let within_budget = numbered.take_while(|(index, _)| *index == 0 || !budget.is_spent());
-        let records = try_map_all(within_budget, |(_, key)| {
-            let key = Key::new(shards.token_key(), key);
-            export(shards.by_token(key.token), key.bytes)
-        })?;
-        Ok((std::mem::take(&mut local_keys), records))
-    };
-    let (mut local_keys, records) = handle.caller().run_retryable(core, read).await?;
-    keys.extend(local_keys.split_off(records.len()));
-    Ok(local_keys.into_iter().zip(records).collect())
+/// Returns the RDB entry of a key, which is empty if the key is absent, or `None` for a collection of
+/// more than `bytes_max` bytes.
+async fn read(call: &TaskCall, key: &[u8], bytes_max: usize) -> Result<Option<Vec<u8>>> {
+    let encode =
+        move |view: &mut View, key: &[u8]| match read_part(view, view.key(key), 0, bytes_max) {
+            Ok(None) => Ok(Ok(Some(Vec::new()))),
+            Ok(Some(part)) if part.next.is_some() => Ok(Ok(None)),
+            Ok(Some(part)) => {
+                Ok(Ok(Some(encode_entry(key, &part.value, part.expires_at, view.now()))))
+            }
+            Err(Failure::Store(error)) => Err(error),
+            Err(failure) => Ok(Err(failure)),
+        };
+    let result: Result<_, Error> = call.handle.on_owner(Access::Read, key.to_vec(), encode).await;
+    let describe =
+        |failure| Failure::Text(format!("{failure} (key \"{}\")", name_of(key).escape_ascii()));
+    result.map_err(Failure::from).flatten().map_err(describe)
 }
 
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
@@ -134,10 +174,11 @@ async fn send_chunk(call: &TaskCall, mut chunk: Vec<u8>) -> Result {
     }
 }
 
-/// `REPLCONF option value`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
+/// `REPLCONF [option value]...`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
 pub(crate) fn replconf(call: &mut SessionCall<'_, '_>) -> Result {
-    let arg = call.arguments[1];
-    if !["capa", "rdb-only"].iter().any(|option| is_keyword(arg, option)) {
+    let (pairs, []) = call.arguments[1..].as_chunks::<2>() else { return Err(Failure::Syntax) };
+    let is_known = |arg| ["capa", "rdb-only"].iter().any(|option| is_keyword(arg, option));
+    if let Some([arg, _]) = pairs.iter().find(|pair| !is_known(pair[0])) {
         let text = format!("ERR '{}' is for Redis replication, which is not supported", text(arg));
         return Err(Failure::text(text));
     }

@@ -5,7 +5,8 @@ use std::io::Write as _;
 use clap::{Arg, ArgMatches, Command};
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
-use crate::cli::admin::{self, NodeStream, admin_address, admin_flags, connect};
+use crate::cli::admin::{self, admin_address, admin_flags, connect};
+use crate::cli::connection::NodeStream;
 use crate::cli::{flag, print_line, required, switch};
 
 const REPLY_BYTES_MAX: usize = 64 << 10;

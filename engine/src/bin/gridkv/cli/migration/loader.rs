@@ -1,0 +1,374 @@
+//! Writes whole keys to a node, and reports those that it cannot.
+//!
+//! A key is written exactly or not at all. Every write replaces its key, or adds a part at a given
+//! offset, so it can be repeated after an unknown outcome.
+
+use std::collections::BTreeMap;
+
+use gridkv::{KEY_BYTES_MAX, WallTime};
+use gridkv_cluster::model::token::database::{Database, is_reserved};
+use gridkv_core::commands::aof::RecoveredKey;
+use gridkv_core::commands::aof::follow::{Key, Mapping};
+use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
+use gridkv_core::types::hash::Fields;
+
+use super::client::Client;
+use super::{Result, Stop, describe_key, log, now};
+use crate::cli::connection::{Address, info_field, request};
+
+/// Maximum number of requests and of bytes sent before their replies are read.
+pub(super) const BATCH_REQUESTS_MAX: usize = 1_024;
+pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
+/// A larger collection is sent in parts, so that no request occupies a core for long.
+const PART_BYTES_MAX: usize = 1 << 20;
+/// The maximum value size of Redis, in bytes.
+const VALUE_BYTES_MAX: usize = 512 << 20;
+/// The reason for skipping a value that exceeds the node's limit.
+const TOO_LARGE: &str = "larger than the node's --max-value";
+
+/// What an import has done.
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) written_count: u64,
+    pub(super) replayed_count: u64,
+    pub(super) expired_count: u64,
+    /// The number of keys in slots that the source was still importing.
+    pub(super) hidden_count: u64,
+    /// Counts by category.
+    pub(super) skipped: BTreeMap<String, u64>,
+}
+
+impl Report {
+    pub(super) fn summary(&self) -> String {
+        let mut text = format!("{} keys were written", self.written_count);
+        if self.replayed_count > 0 {
+            text.push_str(&format!(" after replaying {} commands", self.replayed_count));
+        }
+        if self.expired_count > 0 {
+            text.push_str(&format!("; {} had expired", self.expired_count));
+        }
+        if self.hidden_count > 0 {
+            text.push_str(&format!(
+                "; {} belonged to an unfinished slot migration",
+                self.hidden_count
+            ));
+        }
+        let skipped = self.skipped.iter().map(|(category, count)| format!("{category} ({count})"));
+        if !self.skipped.is_empty() {
+            text.push_str(&format!("; skipped: {}", skipped.collect::<Vec<_>>().join(", ")));
+        }
+        text
+    }
+
+    pub(super) fn skipped_count(&self) -> u64 {
+        self.skipped.values().sum()
+    }
+
+    pub(super) fn skip(&mut self, category: &str, description: &str) {
+        *self.skipped.entry(category.to_owned()).or_default() += 1;
+        log(&format!("skipped {description}"));
+    }
+}
+
+/// Why a collection was not written completely.
+enum Incomplete {
+    Refused(String),
+    TooLarge,
+    Stopped(Stop),
+}
+
+/// Writes keys in batches. Call [`Loader::flush`] at the end.
+pub(super) struct Loader {
+    pub(super) client: Client,
+    pub(super) report: Report,
+    /// The keys that were skipped since the caller last cleared this.
+    pub(super) skipped_keys: Vec<Key>,
+    /// The node's maximum value size, or that of Redis if it is unknown.
+    pub(super) value_bytes_max: usize,
+    mapping: Mapping,
+    /// Requests for keys of one database.
+    batch: Vec<(Key, Vec<u8>)>,
+    batch_bytes: usize,
+    /// The [`Client::break_count`], and the number of keys that the node had evicted then.
+    evictions: (u64, u64),
+}
+
+impl Loader {
+    pub(super) fn connect(addresses: &[Address], name: &str, mapping: &Mapping) -> Result<Self> {
+        let mut client = Client::connect_writer(addresses, name)?;
+        let limit = client.setting("proto-max-bulk-len")?.and_then(|it| it.parse().ok());
+        let mut loader = Self {
+            client,
+            report: Report::default(),
+            skipped_keys: Vec::new(),
+            value_bytes_max: limit.unwrap_or(usize::MAX).min(VALUE_BYTES_MAX),
+            mapping: mapping.clone(),
+            batch: Vec::new(),
+            batch_bytes: 0,
+            evictions: (u64::MAX, 0),
+        };
+        loader.check_evictions().map(|()| loader)
+    }
+
+    /// Counts the keys that the node has evicted since the previous call as skipped.
+    pub(super) fn check_evictions(&mut self) -> Result {
+        let info = self.client.info("stats")?;
+        let count = info_field(&info, "evicted_keys").and_then(|it| it.parse().ok()).unwrap_or(0);
+        let (break_count, before) =
+            std::mem::replace(&mut self.evictions, (self.client.break_count, count));
+        if break_count == self.client.break_count && count > before {
+            *self.report.skipped.entry("evicted by the node".to_owned()).or_default() +=
+                count - before;
+        }
+        Ok(())
+    }
+
+    /// Returns the database of the target for one of the source.
+    pub(super) fn target(&self, database: u64) -> Option<u64> {
+        self.mapping.target(database).map(|it| it.index() as u64)
+    }
+
+    /// Writes a key of the source, unless it has expired or its database is excluded.
+    pub(super) fn write(&mut self, recovered: RecoveredKey) -> Result {
+        let RecoveredKey { database, key: name, value, expires_at } = recovered;
+        let (key, now) = (Key { database, name }, now());
+        if !self.mapping.selects(database) {
+            return Ok(());
+        }
+        let expires_at = expires_at.map(|at| WallTime::from_millis(at).as_millis());
+        if expires_at.is_some_and(|at| at <= now.as_millis())
+            || matches!(&value, Ok(Value::Hash(hash)) if Fields::new(hash).live_count(now) == 0)
+        {
+            self.report.expired_count += 1;
+            return Ok(());
+        }
+        let target = self.mapping.target(database);
+        let key_bytes_max = KEY_BYTES_MAX - target.unwrap_or(Database::ZERO).prefix().len();
+        let (category, reason) = match value {
+            _ if target.is_none() => {
+                (format!("database {database}"), "no such database; see --database".to_owned())
+            }
+            Err(reason) => ("not reproducible".to_owned(), reason),
+            Ok(Value::Other(kind)) => (kind.to_owned(), format!("unsupported type: {kind}")),
+            Ok(_) if is_reserved(&key.name) => ("reserved".into(), "the name is reserved".into()),
+            Ok(_) if key.name.len() > key_bytes_max => {
+                ("too large".to_owned(), format!("the key exceeds {key_bytes_max} bytes"))
+            }
+            Ok(value) => return self.write_value(key, value, expires_at.map(|at| at.to_string())),
+        };
+        self.skip_key(key, &category, &reason);
+        Ok(())
+    }
+
+    /// Deletes keys of a database of the source from the target.
+    pub(super) fn delete<'k>(
+        &mut self,
+        database: u64,
+        names: impl Iterator<Item = &'k [u8]>,
+    ) -> Result {
+        let Some(target) = self.mapping.target(database) else { return Ok(()) };
+        let is_valid =
+            |it: &&[u8]| !is_reserved(it) && target.prefix().len() + it.len() <= KEY_BYTES_MAX;
+        let requests: Vec<_> =
+            names.filter(is_valid).map(|name| request(&[b"DEL", name])).collect();
+        let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
+        let error =
+            self.client.repeat(target.index() as u64, &requests)?.into_iter().find_map(Result::err);
+        error.map_or(Ok(()), |it| {
+            Err(format!("{} refused DEL: {it}", self.client.address().endpoint).into())
+        })
+    }
+
+    /// Loads a function library.
+    pub(super) fn write_library(&mut self, name: &str, source: &[u8]) -> Result {
+        if let Err(error) = self.client.call(0, &[b"FUNCTION", b"LOAD", b"REPLACE", source])? {
+            self.report.skip("function library", &format!("function library {name:?}: {error}"));
+        }
+        Ok(())
+    }
+
+    fn write_value(&mut self, key: Key, value: Value, expires_at: Option<String>) -> Result {
+        // `RESTORE` also limits the number of fields, to one per 16 bytes of the maximum.
+        let part_bytes = PART_BYTES_MAX.min(self.value_bytes_max / 8);
+        let result = match value {
+            Value::String(value) if value.len() > self.value_bytes_max => {
+                self.skip_key(key, "too large", TOO_LARGE);
+                return Ok(());
+            }
+            Value::String(value) => {
+                let mut args = vec![b"SET", &key.name[..], &value];
+                args.extend(expires_at.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
+                let request = request(&args);
+                return self.enqueue(key, request);
+            }
+            Value::Hash(hash) if hash.len() > part_bytes => {
+                self.write_fields(&key, &hash, part_bytes)
+            }
+            Value::Collection(contents) if contents.bytes() > part_bytes => {
+                self.write_pieces(&key, contents, part_bytes)
+            }
+            value => {
+                let (payload, time) = (dump(&value, now()), expires_at.as_deref().unwrap_or("0"));
+                let request = request(&[
+                    b"RESTORE",
+                    &key.name,
+                    time.as_bytes(),
+                    &payload,
+                    b"REPLACE",
+                    b"ABSTTL",
+                ]);
+                return self.enqueue(key, request);
+            }
+        };
+        // The key must not expire between two parts.
+        let expire =
+            |time: String| self.send_part(&key, &[b"PEXPIREAT", &key.name, time.as_bytes()]);
+        let error = match result.and_then(|()| expires_at.map_or(Ok(()), expire)) {
+            Ok(()) => {
+                self.on_written(key.database);
+                return Ok(());
+            }
+            Err(Incomplete::Stopped(Stop::Failed(problem))) => {
+                return Err(format!(
+                    "{problem}; {} is incomplete",
+                    describe_key(key.database, &key.name)
+                )
+                .into());
+            }
+            Err(Incomplete::Stopped(stop)) => return Err(stop),
+            Err(Incomplete::TooLarge) => "max_value".to_owned(),
+            Err(Incomplete::Refused(error)) => error,
+        };
+        let _ = self.client.call(self.target(key.database).unwrap_or(0), &[b"DEL", &key.name])?;
+        self.on_refused(key, &error)
+    }
+
+    fn write_pieces(
+        &mut self,
+        key: &Key,
+        contents: Contents,
+        part_bytes: usize,
+    ) -> Result<(), Incomplete> {
+        contents.for_each_piece(part_bytes, |Piece { value, offset, index }| {
+            let (payload, offset) = (dump(&value, WallTime::EPOCH), offset.to_string());
+            let mut args = vec![b"RESTORE", &key.name[..], b"0", &payload, b"REPLACE", b"APPEND"];
+            args.extend([offset.as_str()].into_iter().chain(index).map(str::as_bytes));
+            self.send_part(key, &args)
+        })
+    }
+
+    fn write_fields(
+        &mut self,
+        key: &Key,
+        hash: &[u8],
+        part_bytes: usize,
+    ) -> Result<(), Incomplete> {
+        self.send_part(key, &[b"DEL", &key.name])?;
+        let fields = hash_in_index_order(hash, now());
+        let mut rest = &fields[..];
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let is_full = rest.iter().position(|it| {
+                bytes += it.name.len() + it.value.len() + 32;
+                bytes > part_bytes
+            });
+            let mut part =
+                rest.split_off(..is_full.unwrap_or(rest.len()).max(1)).unwrap_or_default().to_vec();
+            if part.iter().any(|it| it.name.len().max(it.value.len()) > self.value_bytes_max) {
+                return Err(Incomplete::TooLarge);
+            }
+            part.sort_by_key(|it| it.expires_at);
+            let encode = |run: &[gridkv_core::types::hash::Field<'_>]| {
+                let (time, count) =
+                    (run[0].expires_at.map(|at| at.as_millis().to_string()), run.len().to_string());
+                let mut args: Vec<&[u8]> = match &time {
+                    Some(at) => vec![
+                        b"HSETEX",
+                        &key.name,
+                        b"PXAT",
+                        at.as_bytes(),
+                        b"FIELDS",
+                        count.as_bytes(),
+                    ],
+                    None => vec![b"HSET", &key.name],
+                };
+                args.extend(run.iter().flat_map(|it| [it.name, it.value]));
+                request(&args)
+            };
+            let requests: Vec<_> =
+                part.chunk_by(|a, b| a.expires_at == b.expires_at).map(encode).collect();
+            self.send_parts(key, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
+        }
+        Ok(())
+    }
+
+    fn send_part(&mut self, key: &Key, args: &[&[u8]]) -> Result<(), Incomplete> {
+        if args[2..].iter().any(|arg| arg.len() > self.value_bytes_max) {
+            return Err(Incomplete::TooLarge);
+        }
+        self.send_parts(key, &[&request(args)])
+    }
+
+    fn send_parts(&mut self, key: &Key, requests: &[&[u8]]) -> Result<(), Incomplete> {
+        let database = self.target(key.database).unwrap_or(0);
+        let replies = self.client.repeat(database, requests).map_err(Incomplete::Stopped)?;
+        replies.into_iter().try_for_each(|reply| reply.map(drop).map_err(Incomplete::Refused))
+    }
+
+    /// Queues the write of a key, and sends the batch if it is full.
+    fn enqueue(&mut self, key: Key, request: Vec<u8>) -> Result {
+        if self.batch.first().is_some_and(|it| it.0.database != key.database) {
+            self.flush()?;
+        }
+        self.batch_bytes += request.len();
+        self.batch.push((key, request));
+        let is_full = self.batch.len() >= BATCH_REQUESTS_MAX || self.batch_bytes >= BATCH_BYTES_MAX;
+        if is_full { self.flush() } else { Ok(()) }
+    }
+
+    /// Sends the queued writes and waits for their replies.
+    pub(super) fn flush(&mut self) -> Result {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_bytes = 0;
+        let Some(database) = batch.first().and_then(|it| self.target(it.0.database)) else {
+            return Ok(());
+        };
+        let requests: Vec<&[u8]> = batch.iter().map(|it| &it.1[..]).collect();
+        let replies = self.client.repeat(database, &requests)?;
+        for ((key, _), reply) in batch.into_iter().zip(replies) {
+            match reply {
+                Ok(_) => self.on_written(key.database),
+                Err(error) => self.on_refused(key, &error)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn on_written(&mut self, database: u64) {
+        self.report.written_count += 1;
+        let target = self.target(database).filter(|it| !self.client.filled_databases.contains(it));
+        self.client.filled_databases.extend(target);
+    }
+
+    /// Skips a key if the error is about its value, and fails otherwise.
+    fn on_refused(&mut self, key: Key, error: &str) -> Result {
+        if ["invalid bulk length", "max_value", "too big request"]
+            .iter()
+            .any(|it| error.contains(it))
+        {
+            self.skip_key(key, "too large", TOO_LARGE);
+        } else if error.contains("Bad data format") {
+            self.skip_key(key, "malformed", "the value is malformed");
+        } else {
+            let (endpoint, key) =
+                (&self.client.address().endpoint, describe_key(key.database, &key.name));
+            return Err(format!("{endpoint} rejected {key}: {error}").into());
+        }
+        Ok(())
+    }
+
+    fn skip_key(&mut self, key: Key, category: &str, reason: &str) {
+        self.report.skip(category, &format!("{}: {reason}", describe_key(key.database, &key.name)));
+        self.skipped_keys.push(key);
+    }
+}

@@ -1,0 +1,158 @@
+//! The subcommands that move data between GridKV and Redis or Valkey.
+//!
+//! - [`import`]: from a file, or from a [`live`] server, through the [`loader`]
+//! - [`verify`]: compares two servers
+//! - [`export`]: to a file
+//! - [`client`]: requests that survive a failover
+//! - [`topology`]: the primaries of a Redis Cluster
+//! - [`values`]: reads whole values from a server
+
+mod client;
+pub(super) mod export;
+pub(super) mod import;
+mod live;
+mod loader;
+mod topology;
+mod values;
+pub(super) mod verify;
+
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use clap::{Arg, ArgAction, ArgMatches};
+use gridkv::WallTime;
+use gridkv_core::commands::aof::follow::Mapping;
+
+use super::connection::{Address, Failure};
+use super::doctor::available_memory_bytes;
+use super::{flag, optional};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of bytes printed of a key.
+const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
+
+/// Why a copy cannot continue.
+#[derive(Debug)]
+enum Stop {
+    Failed(String),
+    /// It can start over.
+    CopyAgain(String),
+}
+
+type Result<T = (), E = Stop> = std::result::Result<T, E>;
+
+impl From<String> for Stop {
+    fn from(problem: String) -> Self {
+        Self::Failed(problem)
+    }
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure.into())
+    }
+}
+
+impl From<Stop> for String {
+    fn from(stop: Stop) -> Self {
+        let (Stop::Failed(problem) | Stop::CopyAgain(problem)) = stop;
+        problem
+    }
+}
+
+fn database_flag() -> Arg {
+    let help = "only this database of the source, as FROM:TO, or FROM for FROM:0; can be repeated \
+                [default: all, with their numbers]";
+    flag("database", "FROM[:TO]", help).action(ArgAction::Append)
+}
+
+fn mapping(matches: &ArgMatches) -> Result<Mapping, String> {
+    let items = matches.get_many::<String>("database").into_iter().flatten();
+    Mapping::parse(items.map(String::as_str)).map_err(|problem| format!("--database: {problem}"))
+}
+
+fn source_tls_flags() -> [Arg; 3] {
+    [
+        flag(
+            "source-ca",
+            "FILE",
+            "the CA certificates of a rediss:// source [default: the system's]",
+        ),
+        flag("source-cert", "FILE", "the client certificate for the source").requires("source-key"),
+        flag("source-key", "FILE", "the key of that certificate").requires("source-cert"),
+    ]
+}
+
+/// Parses the address of a source. Its password may be in the variable that `redis-cli` reads.
+fn source_address(text: &str, matches: &ArgMatches) -> Result<Address, String> {
+    let mut address = Address::parse(text, "REDISCLI_AUTH")?;
+    let path = |name| optional(matches, name).map(Into::into);
+    let (ca, identity) = (path("source-ca"), path("source-cert").zip(path("source-key")));
+    match &mut address.tls {
+        Some(files) => (files.ca, files.identity) = (ca, identity),
+        None if ca.is_some() || identity.is_some() => {
+            return Err("a source with TLS needs an address that starts with rediss://".to_owned());
+        }
+        None => {}
+    }
+    Ok(address)
+}
+
+/// Parses the comma-separated addresses of members of one cluster.
+fn node_addresses(text: &str) -> Result<Vec<Address>, String> {
+    text.split(',').map(|it| Address::parse(it, "GRIDKV_PASSWORD")).collect()
+}
+
+fn now() -> WallTime {
+    SystemTime::now().into()
+}
+
+/// Returns the memory that one value may take in this process, in bytes.
+fn value_memory_bytes() -> usize {
+    static BYTES: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
+    let quarter = || available_memory_bytes().and_then(|it| (it / 4).try_into().ok());
+    *BYTES.get_or_init(|| quarter().unwrap_or(usize::MAX))
+}
+
+fn file_error(path: &Path, error: impl std::fmt::Display) -> String {
+    format!("{}: {error}", path.display())
+}
+
+/// Names a key in a message.
+fn describe_key(database: u64, key: &[u8]) -> String {
+    let escaped = key[..key.len().min(PRINTED_KEY_BYTES_MAX)].escape_ascii();
+    let ellipsis = if key.len() > PRINTED_KEY_BYTES_MAX { "..." } else { "" };
+    let place = if database > 0 { format!(" in database {database}") } else { String::new() };
+    format!("key \"{escaped}\"{ellipsis}{place}")
+}
+
+/// Prints a line to standard error. The exit status reports any loss even if that is closed.
+fn log(line: &str) {
+    let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
+}
+
+/// Prints how far a long operation is, at intervals.
+struct Progress {
+    printed_at: Instant,
+    line: String,
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self { printed_at: Instant::now(), line: String::new() }
+    }
+
+    /// Prints a line if one is due and differs from the last. Returns true if one was due.
+    fn show(&mut self, line: impl FnOnce() -> String) -> bool {
+        let is_due = self.printed_at.elapsed() >= PROGRESS_INTERVAL;
+        if is_due {
+            let previous = std::mem::replace(&mut self.line, line());
+            self.printed_at = Instant::now();
+            if self.line != previous {
+                log(&self.line);
+            }
+        }
+        is_due
+    }
+}
