@@ -47,6 +47,7 @@ RUNS = dict(
     calibrate=lambda: script("calibrate", generator, "accuracy"),
     cluster_hit_rate=lambda: script("cluster_hit_rate", binary),
     fan_out=lambda: script("fan_out", binary, "valkey-server"),
+    migration=lambda: script("migration", directory, binary, "valkey-server", 10),
     pipelines=lambda: script("pipelines", directory, binary),
     resident=lambda: script("resident", binary, LIMIT_MIB="16"),
     slots=slots,
