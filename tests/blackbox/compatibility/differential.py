@@ -15,6 +15,7 @@ some cases send each command from a script, with either protocol of redis.setres
 
 import argparse
 import collections
+import itertools
 import math
 import random
 import re
@@ -23,7 +24,7 @@ import sys
 import time
 
 import collection_cases
-from harness import REPOSITORY, UNTUNED, Cluster, Error, expect, failed, until
+from harness import REPOSITORY, UNTUNED, Client, Cluster, Error, expect, failed, until
 
 SCRIPT_CASES = REPOSITORY / "engine/core/src/commands/scripts/lua/cases.txt"
 TAG = "{tag}"
@@ -489,6 +490,37 @@ def compare_fixed_scripts(servers, records, counts):
         sys.exit("\n".join(differences) + f"\n{len(differences)} of {counts['fixed scripts compared']} scripts differ")
 
 
+def monitored(server, case):
+    """Runs a case, and returns the lines of MONITOR without their times and addresses."""
+    monitor, lines = Client(server.client.node), []
+    monitor.must("MONITOR")
+    server.run([*case, ["ECHO", "last"]], "2")
+    while not lines or not lines[-1].endswith('"ECHO" "last"'):
+        lines.append(re.sub(r"^\S+ \[(\d+) (lua)?\S*\]", r"\1 \2", monitor.read()))
+    monitor.close()
+    return lines
+
+
+def compare_diagnostics(servers, seed, counts):
+    """Compares MONITOR, and the key count and the types of the common fields of MEMORY STATS."""
+    rng = random.Random(seed)
+    for _ in range(30):
+        # GridKV cuts longer requests.
+        case = [words for words in collection_cases.draw_case(rng, "") if len(" ".join(words)) < 16_000]
+        if collection_cases.needs_redis(case):
+            continue
+        ours, theirs = (monitored(server, case) for server in servers)
+        difference = next((it for it in itertools.zip_longest(ours, theirs) if it[0] != it[1]), None)
+        expect(not difference, f"the lines of MONITOR differ: {difference!r:.2000}")
+        counts["lines of MONITOR compared"] += len(ours)
+    for protocol in "23":
+        replies = (server.run([["MSET", "a", "1", "b", "2"], ["MEMORY", "STATS"]], protocol)[-1] for server in servers)
+        ours, theirs = (it if type(it) is dict else dict(zip(it[::2], it[1::2])) for it in replies)
+        common = [name for name in ours if name in theirs]
+        is_alike = all(type(ours[name]) is type(theirs[name]) for name in common)
+        expect(is_alike and len(common) > 10 and ours[b"keys.count"] == theirs[b"keys.count"], f"{ours}\n{theirs}")
+
+
 def start(cluster, options):
     flags = UNTUNED | (dict(cores=1, pinned="false") if options.cluster else {})
     node = cluster.start(**flags | (TINY_CACHE if options.tiny_cache else {}))[-1]
@@ -521,6 +553,7 @@ def main():
         gridkv, valkey, redis = start(cluster, options)
         if not (options.cluster or options.tiny_cache):
             compare_fixed_scripts([gridkv, valkey], options.record, counts)
+            compare_diagnostics([gridkv, valkey], options.seed, counts)
         end = time.monotonic() + options.seconds
         cases = draw_cases(options.seed, options.cluster and not options.database)
         while time.monotonic() < end:
