@@ -97,9 +97,11 @@ class Store:
             kind, value = self.call("TYPE", key)[1:], None
             if kind == "string":
                 value = self.call("GET", key)
-                # The bytes of equal HyperLogLogs can differ.
-                if value.startswith(b"HYLL") and type(count := self.call("PFCOUNT", key)) is int:
-                    value = count
+                # The bytes of equal HyperLogLogs can differ. Random writes can change the cached count, so it is marked as stale.
+                if value.startswith(b"HYLL") and len(value) > 16:
+                    self.call("SET", "sketch:copy", value[:15] + b"\x80" + value[16:])
+                    value = count if type(count := self.call("PFCOUNT", "sketch:copy")) is int else value
+                    self.call("DEL", "sketch:copy")
             elif kind == "hash":
                 pairs = self.call("HGETALL", key)
                 if not pairs:
