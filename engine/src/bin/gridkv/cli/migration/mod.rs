@@ -36,7 +36,7 @@ const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
 #[derive(Debug)]
 enum Stop {
     Failed(String),
-    /// It can start over.
+    /// The copy cannot be resumed. `--follow` flushes the target and starts from a new dump.
     CopyAgain(String),
 }
 
