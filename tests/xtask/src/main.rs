@@ -13,8 +13,9 @@ if [ "${1:-}" = --full ]; then
 fi
 # A first build is faster without it. Set it to 1 while editing.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
-cargo test --workspace --exclude gridkv-bench --exclude gridkv-benches --exclude gridkv-model --exclude gridkv-sim --tests "$@"
-echo "Not built in this tier: the simulator, the model, gridkv-bench, examples and doc tests."
+cargo test --workspace --exclude gridkv-bench --exclude gridkv-benches --exclude gridkv-model --exclude gridkv-sim \
+    --no-default-features --tests "$@"
+echo "Not built in this tier: S3, the simulator, the model, gridkv-bench, examples and doc tests."
 echo "'cargo xtask test --full' runs those and the ignored tests."
 "#;
 
