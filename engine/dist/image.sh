@@ -21,6 +21,7 @@ ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
 done
 install -d -m 700 "$place/data"
 install -d -m 1777 "$root/tmp"
-"${BUILDER:-podman}" build --tag "${TAG:-gridkv}" \
+# The default format of Podman and Buildah has no health check.
+BUILDAH_FORMAT=docker "${BUILDER:-podman}" build --tag "${TAG:-gridkv}" \
     --label "org.opencontainers.image.version=$("$program" --version | cut -d' ' -f2)" \
     --label "org.opencontainers.image.revision=${COMMIT:-unknown}" --file "$dist/Containerfile" "$place"

@@ -58,9 +58,8 @@ guarantees() {
 files() {
     cargo build --locked --profile dist --package gridkv
     engine/dist/package.sh "$target/dist/gridkv" "$out"
-    # Use the Docker image format, because the OCI format has no health check.
     rm -f "$out/gridkv-$version.image.tar"
-    BUILDAH_FORMAT=docker BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/dist/gridkv"
+    BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/dist/gridkv"
     buildah push "gridkv:$version" "docker-archive:$out/gridkv-$version.image.tar:gridkv:$version"
     # cargo-cyclonedx writes a file next to the manifest of each package.
     cargo cyclonedx --format json --spec-version 1.5 --override-filename sbom.cdx --manifest-path engine/Cargo.toml

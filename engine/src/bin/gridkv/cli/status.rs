@@ -27,11 +27,13 @@ pub(super) fn command() -> Command {
     let about = "shows the node's health, members, shards and replication lag (exit status 1 if \
                  degraded, 2 if down)";
     let watch = switch("watch", "refreshes every two seconds until interrupted");
+    let ready = switch("ready", "only checks /readyz (exit status 1 if not ready)");
     Command::new("status")
         .about(about)
         .args(admin_flags())
         .arg(switch("json", "prints one JSON object instead of tables"))
         .arg(watch.conflicts_with("json"))
+        .arg(ready.conflicts_with_all(["json", "watch"]))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -43,9 +45,10 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 
 fn show(matches: &ArgMatches) -> Result<ExitCode, String> {
     let address = &admin_address(matches)?;
-    if matches.get_flag("json") {
+    if matches.get_flag("json") || matches.get_flag("ready") {
         // The JSON contains the verdict, so the exit status does not reflect it.
-        let result = admin::get(address, "/status").map(|it| print_line(it.trim_end()));
+        let path = if matches.get_flag("ready") { "/readyz" } else { "/status" };
+        let result = admin::get(address, path).map(|it| print_line(it.trim_end()));
         return Ok(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS));
     }
     while matches.get_flag("watch") {
