@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the current commit for release and builds the artifacts. It publishes nothing; see engine/docs/operate/releases.md.
+# Checks the current commit for release and builds the artifacts. It publishes nothing; see .github/CONTRIBUTING.md.
 #
 #   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages guarantees files
 #

@@ -3,20 +3,11 @@
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
-#[doc = include_str!("../docs/operate/backends.md")]
-struct Backends;
-
-#[doc = include_str!("../docs/internals/clocks.md")]
-struct Clocks;
-
 #[doc = include_str!("../docs/use/consistency.md")]
 struct Consistency;
 
 #[doc = include_str!("../docs/use/embedding.md")]
 struct Embedding;
 
-#[doc = include_str!("../docs/internals/placement.md")]
-struct Placement;
-
-#[doc = include_str!("../docs/operate/transports.md")]
-struct Transports;
+#[doc = include_str!("../docs/internals/extending.md")]
+struct Extending;

@@ -159,7 +159,7 @@ def draw_writes(rng, tag):
 
 def guide_commands(**places):
     """Returns the arguments of the guide's commands by subcommand, with real addresses."""
-    text = (REPOSITORY / "engine/docs/use/guides.md").read_text().split("## Migrating from Redis")[1]
+    text = (REPOSITORY / "engine/docs/use/migration.md").read_text().split("## Migrating from Redis")[1]
     lines = re.findall(r"^ +((?:gridkv|redis-cli) .*)", text, re.M)
     fill = lambda word: re.sub(r"OLD|NEW\d:7379", lambda it: places[it[0].split(":")[0]], word)
     return {words[0] if words[0] != "gridkv" else words[1]: list(map(fill, words[1:])) for words in map(shlex.split, lines)}

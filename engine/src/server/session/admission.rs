@@ -241,7 +241,7 @@ fn unknown_command(arguments: &[&[u8]]) -> Failure {
     let name = text(&arguments[0][..arguments[0].len().min(PREVIEW_BYTES_MAX)]);
     if let Some(family) = data_type_of(&name) {
         return Failure::text(format!(
-            "ERR unknown command '{name}': GridKV has no {family} (see engine/docs/use/clients.md)"
+            "ERR unknown command '{name}': GridKV has no {family} (see docs/use/differences.md)"
         ));
     }
     let mut preview = String::new();

@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in
-//!   `clients.md`.
+//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is listed in
+//!   `differences.md`.
 //! - Nothing that a script does is visible to the next one, although interpreters are reused.
 //! - An interpreter runs one script at a time, so a paused script has one to itself.
 //! - A script that exceeds a limit fails, even if it catches the error.
