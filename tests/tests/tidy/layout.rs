@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::{code_lines, none, root, sources, tracked_files};
+use super::{code_lines, files, none, root, sources, tracked_files};
 
 const ENGINE: &str = "engine/src/";
 const FOLDER_FILES_MAX: usize = 17;
 /// Each property of the simulator has a file.
 const LARGE_FOLDERS: [&str; 1] = ["tests/sim/src/properties"];
 const FEATURE_LINES_MAX: usize = 40;
+/// Word budgets, as counted by `wc -w`. The generated reference does not count.
+const MANUAL_WORDS_MAX: usize = 28_000;
+const RESULTS_WORDS_MAX: usize = 4_000;
 
 /// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.
 const BANNED: [&str; 12] = [
@@ -72,6 +75,22 @@ fn modules_with_children_are_named_mod() {
     };
     let found: Vec<String> = sources().into_keys().filter(is_wrong).collect();
     none("files next to a folder of their name, or in a folder called target", &found);
+}
+
+#[test]
+fn manual_stays_within_its_word_budget() {
+    let mut pages = BTreeMap::new();
+    files(&root().join("engine/docs"), "md", &mut pages);
+    assert!(pages.remove("engine/docs/reference.md").is_some());
+    let count: usize = pages.values().map(|text| text.split_whitespace().count()).sum();
+    assert!(count <= MANUAL_WORDS_MAX, "the manual has {count} words");
+}
+
+#[test]
+fn results_stay_within_their_word_budget() {
+    let text = std::fs::read_to_string(root().join("bench/RESULTS.md")).expect("a text");
+    let count = text.split_whitespace().count();
+    assert!(count <= RESULTS_WORDS_MAX, "bench/RESULTS.md has {count} words");
 }
 
 /// Converts text to lowercase words between single spaces. Splits `snake_case` and `CamelCase`.
