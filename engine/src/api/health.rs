@@ -185,7 +185,7 @@ impl Handle {
         }
         health.degraded.extend(cluster.members.into_iter().chain(cluster.redundancy));
         health.degraded.extend(cores.into_iter().filter_map(|core| core.disk_stall));
-        health.degraded.extend(Snapshots::of(self.node()).upload_problem());
+        health.degraded.extend(Snapshots::of(self.node()).problems());
         health.degraded.extend(fullness_reason);
         if is_disk_full {
             health.degraded.extend(Snapshots::of(self.node()).space_problem());

@@ -13,6 +13,7 @@ use gridkv_storage::LogStats;
 use crate::api::handle::Handle;
 use crate::backup::remote::UploadMetrics;
 use crate::backup::snapshot::Snapshots;
+use crate::runtime::node::Node;
 use crate::runtime::state::CoreMetrics;
 use crate::telemetry::process::resident_bytes;
 
@@ -111,7 +112,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
     if let Some(log) = &totals.all.log {
         write_wal(&mut out, log);
     }
-    write_uploads(&mut out, &Snapshots::of(handle.node()).upload_metrics().unwrap_or_default());
+    write_backups(&mut out, handle.node());
     write_loop_timings(&mut out, &totals.all);
     if per_core {
         write_per_core(&mut out, totals);
@@ -155,6 +156,19 @@ fn write_counters(out: &mut String, totals: &Totals) {
     counter("sleeps_total", "Times a core went to sleep.", counters.sleeps);
 }
 
+fn write_backups(out: &mut String, node: &Node) {
+    let (history, uploads) = (Snapshots::of(node).history(), Snapshots::of(node).upload_metrics());
+    let help = "1 if the last scheduled or requested snapshot failed.";
+    metric(out, "snapshot_failing", "gauge", help, u8::from(history.is_failing()));
+    let interval = node.config.snapshot_every.unwrap_or_default().as_secs_f64();
+    let help = "Interval between scheduled snapshots; 0 without a schedule.";
+    metric(out, "snapshot_interval_seconds", "gauge", help, interval);
+    let newest_ms = uploads.as_ref().map_or(history.newest_ms, |it| it.newest_ms);
+    let help = "Time of the newest complete snapshot, uploaded if that is configured; 0 if none.";
+    metric(out, "backup_timestamp_seconds", "gauge", help, newest_ms / 1_000);
+    write_uploads(out, &uploads.unwrap_or_default());
+}
+
 /// Writes the snapshot upload metrics, which are all 0 if uploads are disabled.
 fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
     let UploadMetrics { sent_count, sent_bytes, failed_count, pending_count, .. } = *metrics;
@@ -162,7 +176,7 @@ fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
     let newest = metrics.newest_ms / 1_000;
     for (name, kind, help, value) in [
         ("uploads_total", "counter", "Snapshots uploaded and verified.", sent_count),
-        ("upload_bytes_total", "counter", "Bytes of uploaded snapshots.", sent_bytes),
+        ("upload_bytes_total", "counter", "Bytes sent for uploaded snapshots.", sent_bytes),
         ("upload_failures_total", "counter", "Failed uploads and removals.", failed_count),
         ("uploads_waiting", "gauge", "Snapshots waiting for upload.", pending_count),
         (

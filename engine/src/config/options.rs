@@ -143,7 +143,7 @@ pub const OPTIONS: &[OptionInfo] = options! {
         "number of automatic snapshots to retain";
     Storage "snapshot_to": "command:PROGRAM|s3://BUCKET/PREFIX|off" = "off",
         uploads.target: Or("off", TARGET),
-        "where snapshots are uploaded and verified (s3 requires a build with that feature)";
+        "where snapshots are uploaded and verified";
     Storage "snapshot_to_keep": "N" = "7", uploads.keep: Number(1, 100_000),
         "number of complete automatic uploads to retain";
     Storage "snapshot_to_timeout": "TIME" = "15m", uploads.timeout: POSITIVE_TIME,

@@ -24,7 +24,7 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::user_lease::{self, Contact};
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_storage::atomic_file::replace_with_spare;
-use gridkv_storage::directory::TOPOLOGY;
+use gridkv_storage::directory::{MEMBER_CATALOG, TOPOLOGY};
 
 use super::calls::call;
 use super::host::PeerHost;
@@ -34,7 +34,6 @@ use crate::error::OpenError;
 use crate::runtime::executor::{Priority, sleep};
 use crate::runtime::node::{CONTROL_CORE, Node};
 
-const USERS_FILE: &str = "users";
 /// Minimum interval between exchanges with one member in the background.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a change waits for reachable members that it does not need.
@@ -81,7 +80,7 @@ pub(crate) struct SharedCatalog {
 impl SharedCatalog {
     /// Loads and installs the users that are stored in a data directory.
     pub(crate) fn open(cluster: &ClusterNode, install: Installer) -> Result<Self, OpenError> {
-        let file = cluster.directory().join(USERS_FILE);
+        let file = cluster.directory().join(MEMBER_CATALOG);
         let damaged = || io::Error::other("the file is damaged; copy it from another member");
         let was_member = !matches!(cluster.directory().join(TOPOLOGY).try_exists(), Ok(false));
         let users = match std::fs::read(&file) {
@@ -118,7 +117,7 @@ impl SharedCatalog {
     }
 
     /// Runs `read` while the catalog is locked.
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         read(&self.lock().catalog)
     }
 

@@ -12,7 +12,7 @@ use super::driver::ServerCore;
 use super::shared::ServerNode;
 use crate::clock::wall_time;
 use crate::peers::host::PeerHost;
-use crate::runtime::node::CONTROL_CORE;
+use crate::runtime::node::{CONTROL_CORE, Node};
 
 /// Longer scripts do not compile with any `request_memory`.
 const SOURCE_BYTES_MAX: usize = 2 << 20;
@@ -48,17 +48,38 @@ fn install_libraries(server: &ServerNode, entries: &[Entry]) {
     }
 }
 
-/// Returns entries for the libraries that a node had before it became a member. Any change within
-/// the cluster supersedes them.
-pub(super) fn standalone_libraries(server: &ServerNode) -> Vec<Entry> {
-    let entry = |library: &Arc<Library>| Entry {
-        kind: Kind::Library,
-        name: library.name.clone(),
+/// Returns entries for the node's libraries, and for the users that `includes` accepts. Any change
+/// within a cluster supersedes them.
+fn initial_entries(server: &ServerNode, includes: impl Fn(&str) -> bool) -> Vec<Entry> {
+    let entry = |kind, name: &str, value| Entry {
+        kind,
+        name: name.to_owned(),
         generation: 0,
         version: 0,
-        value: Some(library.encode()),
+        value: Some(value),
     };
-    server.functions.current().all().map(entry).collect()
+    let (libraries, users) = (server.functions.current(), server.users.defined());
+    let libraries = libraries.all().map(|it| entry(Kind::Library, &it.name, it.encode()));
+    let users = users.iter().filter(|it| includes(&it.name));
+    libraries.chain(users.map(|it| entry(Kind::User, &it.name, it.describe().into()))).collect()
+}
+
+/// Returns entries for the libraries and restored users that a node had before it became a member.
+pub(super) fn adopted_entries(server: &ServerNode) -> Vec<Entry> {
+    initial_entries(server, |name| server.users.is_restored(name))
+}
+
+/// Encodes the users and libraries for a snapshot. A member's keep their versions and tombstones, so
+/// that a restore can merge them with those of members that were lagging.
+pub(super) fn encode_for_snapshot(node: &Node) -> Option<Vec<u8>> {
+    let mut entries = initial_entries(node.server(), |_| true);
+    if node.is_replicated() {
+        node.catalog().read(|it| {
+            entries.extend(it.all(Kind::User).chain(it.all(Kind::Library)).cloned());
+        });
+    }
+    let mut catalog = Catalog::default();
+    (!catalog.merge(entries).is_empty()).then(|| catalog.encode_users())
 }
 
 /// Returns the entry for a script, unless the catalog has it.

@@ -1,13 +1,19 @@
 //! Validation of the files that options refer to.
 
+use gridkv_storage::directory::RESTORED_USERS;
+
 use crate::config::Config;
 use crate::error::OpenError;
+use crate::runtime::data::DataDir;
 use crate::runtime::sockets::tls::load_identity;
-use crate::server::users::Users;
+use crate::server::users::{AclFiles, Users};
 
 impl Config {
-    pub(crate) fn load_users(&self) -> Result<Users, OpenError> {
-        let users = Users::new(&self.password, self.acl_file.as_deref());
+    /// Loads the configured users, and those that were restored into the data directory.
+    pub(crate) fn load_users(&self, data: Option<&DataDir>) -> Result<Users, OpenError> {
+        let restored = data.map(|it| it.directory().path().join(RESTORED_USERS));
+        let files = AclFiles { configured: self.acl_file.clone(), restored };
+        let users = Users::new(&self.password, files);
         users.map_err(|problem| OpenError::Option { option: "acl_file", problem })
     }
 
@@ -17,7 +23,7 @@ impl Config {
     ///
     /// Returns an [`OpenError`] that names the option and the problem with its file.
     pub fn check_files(&self) -> Result<(), OpenError> {
-        self.load_users()?;
+        self.load_users(None)?;
         if self.tls.address.is_some() || self.admin_tls {
             let option = if self.admin_tls { "admin_tls" } else { "tls_listen" };
             load_identity(&self.tls).map_err(|problem| OpenError::Option { option, problem })?;

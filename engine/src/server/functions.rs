@@ -16,11 +16,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gridkv_core::commands::rdb::{dump_libraries, restore_libraries};
 use gridkv_core::commands::scripts::functions::{Change, Libraries, Library};
 use gridkv_storage::atomic_file::replace_with_spare;
+use gridkv_storage::directory::FUNCTIONS;
 
 use crate::error::OpenError;
 use crate::runtime::data::DataDir;
-
-const FILE: &str = "functions";
 
 #[derive(Default)]
 pub(crate) struct Functions {
@@ -35,7 +34,7 @@ pub(crate) struct Functions {
 impl Functions {
     /// Loads the file of a data directory, if there is one.
     pub(crate) fn open(data: Option<&DataDir>) -> Result<Self, OpenError> {
-        let Some(file) = data.map(|it| it.directory().path().join(FILE)) else {
+        let Some(file) = data.map(|it| it.directory().path().join(FUNCTIONS)) else {
             return Ok(Self::default());
         };
         let damaged =

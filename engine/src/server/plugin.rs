@@ -27,6 +27,7 @@ use super::shared::{CoreLoad, ServerNode};
 use super::slot_view::SlotsCache;
 use crate::api::handle::Handle;
 use crate::api::plugin::{BoxFuture, Cluster, Plugin};
+use crate::backup::snapshot::CatalogSource;
 use crate::config::Config;
 use crate::error::OpenError;
 use crate::peers::auth::trust::reload_trust;
@@ -85,11 +86,12 @@ impl Plugin for ServerPlugin {
             functions: Functions::open(data)?,
             monitor_inboxes: Arc::default(),
             sentinel_use: Default::default(),
-            users: config.load_users()?,
+            users: config.load_users(data)?,
         });
         let state: Vec<Arc<dyn Any + Send + Sync>> = vec![
             Arc::<ServerNode>::clone(&server),
             Arc::new(core_ports.router),
+            Arc::new(CatalogSource(super::catalog::encode_for_snapshot)),
             Arc::<EventLog>::default(),
             Arc::<Reports>::default(),
             Arc::<Mutex<GapDetector>>::default(),
@@ -100,7 +102,7 @@ impl Plugin for ServerPlugin {
         if let Some(cluster) = cluster {
             resources.token_secret = cluster.persisted_token_secret();
             resources.cluster = Some(&ClusterOps);
-            let adopted = super::catalog::standalone_libraries(&server);
+            let adopted = super::catalog::adopted_entries(&server);
             let install =
                 Box::new(move |all: &_, new: &_| super::catalog::install(&server, all, new));
             let catalog = SharedCatalog::open(&cluster, install)?;

@@ -9,6 +9,7 @@
 //! DIR/snapshots/      one directory per snapshot: see `snapshot.rs`
 //! DIR/identity.*      the node's identity, which may predate the rest; managed by the engine
 //! DIR/topology        the node's view of its cluster; managed by the engine
+//! DIR/functions, DIR/users, DIR/users.acl    function libraries and users; managed by the engine
 //! ```
 //!
 //! # Invariants
@@ -68,6 +69,12 @@ pub(crate) const LSM_DIRECTORY: &str = "lsm";
 
 /// Name of the file that stores a node's view of its cluster.
 pub const TOPOLOGY: &str = "topology";
+/// Name of the file that stores a member's copy of the users, settings and function libraries.
+pub const MEMBER_CATALOG: &str = "users";
+/// Name of the file that stores the function libraries of a standalone node.
+pub const FUNCTIONS: &str = "functions";
+/// Name of the ACL file with the users of a restored snapshot.
+pub const RESTORED_USERS: &str = "users.acl";
 
 const LOCK: &str = "LOCK";
 const MANIFEST: &str = "MANIFEST";

@@ -4,17 +4,20 @@
 //! DIR/snapshots/NAME.partial/     a snapshot that is in progress or was interrupted
 //! DIR/snapshots/NAME/MANIFEST     the directory's manifest, with the cluster's token secret
 //! DIR/snapshots/NAME/SNAPSHOT     the cut timestamp, and each shard's files with their sizes
+//! DIR/snapshots/NAME/CATALOG      the users and function libraries, if there are any
 //! DIR/snapshots/NAME/SENT         present once the snapshot is uploaded: see `snapshot_files.rs`
 //! DIR/snapshots/NAME/shard-0000/  a hard link to each WAL segment, or a copy if linking fails
 //!
-//! format = 2                         1 without a quorum
+//! format = 2                         1 without a quorum and a catalog
 //! cut = "019a1b2c3d4effff"
 //! created_ms = 1795305600000
+//! has_catalog = true
 //! [part]                             only in a cluster
 //! member = "n1"
 //! members = ["n1", "n2", "n3"]
 //! slots = [[0, 16383]]
 //! quorum = 2
+//! is_cluster_wide = true
 //! cleared = ["019a1b2c3d000001", 2]  the last FLUSHALL
 //! [[shards]]
 //! files = [{ name = "0000000001.log", bytes = 67108864 }]
@@ -50,11 +53,14 @@ use super::{
 /// The file that marks a directory as a snapshot.
 pub(super) const SNAPSHOT: &str = "SNAPSHOT";
 
+/// The file with [`SnapshotSpec::catalog`].
+pub(super) const CATALOG: &str = "CATALOG";
+
 /// Suffix of a snapshot's name until it is complete.
 const PARTIAL_SUFFIX: &str = ".partial";
 
 const FORMAT: u64 = 2;
-/// The format of a snapshot without [`ClusterPart::quorum`].
+/// The format of a snapshot without [`ClusterPart::quorum`] and without a catalog.
 const FIRST_FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
 
@@ -107,6 +113,8 @@ pub struct SnapshotSpec<'a> {
     pub token_key: &'a TokenKey,
     /// The subset of a cluster's keys that the node stores.
     pub part: Option<ClusterPart>,
+    /// The encoded users and function libraries of the node, if it has any.
+    pub catalog: Option<&'a [u8]>,
 }
 
 /// The subset of a cluster's keys contained in one member's snapshot.
@@ -123,6 +131,9 @@ pub struct ClusterPart {
     /// quorum. Releases up to 0.3.0 did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<usize>,
+    /// True if the members took their snapshots together, with a common cut.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cluster_wide: bool,
     /// Version of the last flush before the cut that was known to the member.
     #[serde(default, with = "version")]
     pub cleared: Version,
@@ -185,6 +196,8 @@ pub struct SnapshotInfo {
     /// The subset of a cluster's keys in the snapshot; `None` for a standalone node, whose snapshot
     /// has all keys.
     pub part: Option<ClusterPart>,
+    /// True if the snapshot has the file [`CATALOG`](super::SnapshotFiles::CATALOG).
+    pub has_catalog: bool,
 }
 
 /// The contents of the `SNAPSHOT` file.
@@ -194,6 +207,8 @@ pub(super) struct FileList {
     format: u64,
     cut: Hex,
     created_ms: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_catalog: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     part: Option<ClusterPart>,
     shards: Vec<ListedShard>,
@@ -255,12 +270,11 @@ impl Directory {
         spec: &SnapshotSpec<'_>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<SnapshotInfo, DirectoryError> {
+        let has_catalog = spec.catalog.is_some();
+        let has_quorum = spec.part.as_ref().is_some_and(|it| it.quorum.is_some());
         let mut list = FileList {
-            format: if spec.part.as_ref().is_some_and(|it| it.quorum.is_some()) {
-                FORMAT
-            } else {
-                FIRST_FORMAT
-            },
+            format: if has_catalog || has_quorum { FORMAT } else { FIRST_FORMAT },
+            has_catalog,
             cut: Hex(spec.cut.0),
             // TOML integers are signed.
             created_ms: spec.created_ms.min(i64::MAX.unsigned_abs()),
@@ -283,6 +297,7 @@ impl Directory {
         }
         let manifest = self.manifest.with_token_secret(spec.token_key.secret());
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
+        spec.catalog.map_or(Ok(()), |it| write_durably(&partial.join(CATALOG), it))?;
         write_durably(&partial.join(SNAPSHOT), to_sealed_toml(&list).as_bytes())?;
         sync_directory(partial)?;
         Ok(list.info())
@@ -301,7 +316,7 @@ impl Directory {
         Ok((Self::from_manifest(path, manifest, None)?, list.info()))
     }
 
-    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::METADATA) are
+    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::metadata) are
     /// present. The caller must put all files of a shard in place before reading that shard.
     pub fn open_snapshot_metadata(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
@@ -406,6 +421,7 @@ impl FileList {
             file_count: files().count(),
             bytes: files().map(|file| file.bytes).sum(),
             part: self.part.clone(),
+            has_catalog: self.has_catalog,
         }
     }
 }

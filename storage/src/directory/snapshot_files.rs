@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::snapshot::{FileList, SNAPSHOT, SnapshotInfo, SnapshotName};
+use super::snapshot::{CATALOG, FileList, SNAPSHOT, SnapshotInfo, SnapshotName};
 use super::{DirectoryError, MANIFEST, entry_names, io, shard_name, write_durably};
 
 const SENT: &str = "SENT";
@@ -26,8 +26,10 @@ pub struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// The metadata files that a snapshot contains in addition to its segments.
-    pub const METADATA: [&str; 2] = [MANIFEST, SNAPSHOT];
+    /// The file that lists the others.
+    pub const FILE_LIST: &str = SNAPSHOT;
+    /// The file with the users and function libraries.
+    pub const CATALOG: &str = CATALOG;
 
     /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots_path) that are
     /// not [marked as uploaded](Self::mark_uploaded), newest first.
@@ -51,6 +53,11 @@ impl SnapshotFiles {
         let (manifest, list) = FileList::read(path)?;
         let (path, directory_id) = (path.to_owned(), manifest.id);
         Ok(Self { path, directory_id, info: list.info(), segments: list.files() })
+    }
+
+    /// Returns the files that the snapshot contains in addition to its segments.
+    pub fn metadata(&self) -> impl Iterator<Item = &'static str> {
+        [MANIFEST, SNAPSHOT].into_iter().chain(self.info.has_catalog.then_some(CATALOG))
     }
 
     /// Returns the path prefix of a shard's files.

@@ -284,7 +284,9 @@ fn spec<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> SnapshotSpec<'a
             members: vec!["n1".to_owned(), "n2".to_owned()],
             slots: vec![(0, 99), (200, 16_383)],
             quorum: Some(2),
+            is_cluster_wide: true,
         }),
+        catalog: None,
     }
 }
 

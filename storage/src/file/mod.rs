@@ -87,6 +87,7 @@ pub use self::offline::slot_restore;
 pub use self::offline::{
     CollectionCheck, OfflineError, RestoreStats, RestoreWindow, ShardCopy, ShardReport,
     check_shard, cuts_of_copies, has_damaged_records, is_file_backend, read_copies, restore,
+    unused_range,
 };
 use self::purge::PurgeMap;
 use self::reads::Reads;

@@ -34,6 +34,7 @@ mod redis_cluster;
 mod reference;
 mod refusals;
 mod releases;
+mod restored_state;
 mod restores;
 mod returns;
 mod revocation;

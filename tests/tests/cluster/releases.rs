@@ -237,3 +237,18 @@ fn data_of_all_releases_is_readable() {
 fn bytes_of(sample: &str) -> &str {
     sample.rsplit(' ').next().expect("there is one part at least")
 }
+
+/// Release 0.3.0 stored the segments of each snapshot whole, in the snapshot's own folder.
+#[test]
+#[ignore = "slow"]
+fn upload_of_the_first_format_is_restored() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let archive = releases().join("../uploads/0.3.0.tar.gz");
+    run_tool("tar", &["-xzf", utf8(&archive), "-C", utf8(dir.path())]);
+    let script = releases().join("../../../engine/dist/to-directory.sh");
+    let target = format!("command:{} {}", utf8(&script), utf8(dir.path()));
+    let data = dir.path().join("restored");
+    run_cli(&["restore", "--at", &target, "--from", "latest", "--data", utf8(&data)])
+        .assert_success();
+    read(&mut start("file", &data).connect(), utf8(&archive));
+}

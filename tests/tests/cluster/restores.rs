@@ -46,7 +46,7 @@ pub(crate) fn restore(member: &Member, plan: &str, options: &[&str]) -> Finished
     run_cli(&[&words, options].concat())
 }
 
-fn from_args(paths: &[String]) -> Vec<&str> {
+pub(crate) fn from_args(paths: &[String]) -> Vec<&str> {
     paths.iter().flat_map(|path| ["--from", path]).collect()
 }
 

@@ -4,8 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, text};
+use gridkv_tests::client::{bulk, numbered_keys, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::data::temp_path;
 use gridkv_tests::server::{Finished, ServerProcess, run_cli};
 use gridkv_tests::wait_for;
 
@@ -16,13 +17,13 @@ const SECRET: &str = "open-sesame";
 
 /// A remote store: a directory behind the script that ships in the packages. If the file `fault`
 /// exists, it is executed before each call.
-struct Remote {
+pub(crate) struct Remote {
     dir: tempfile::TempDir,
-    target: String,
+    pub(crate) target: String,
 }
 
 impl Remote {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/dist/to-directory.sh");
         let (home, shipped) = (dir.path().display(), shipped.display());
@@ -44,7 +45,7 @@ impl Remote {
     }
 
     /// Returns the output lines of `gridkv snapshots`.
-    fn list(&self) -> Vec<String> {
+    pub(crate) fn list(&self) -> Vec<String> {
         let listed = run_cli(&["snapshots", "--at", &self.target]);
         listed.assert_success().lines().map(str::to_owned).collect()
     }
@@ -132,6 +133,86 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     assert!(corrupted.stderr.contains("has changed since the upload"), "{corrupted:?}");
     let names = ["rotten", "rotten.restoring", "rotten.fetching", "kept.fetching"];
     assert!(names.iter().all(|name| !remote.path(name).exists()));
+}
+
+const SENT_BYTES: &str = "gridkv_snapshot_upload_bytes_total";
+const BACKUP_TIME: &str = "gridkv_backup_timestamp_seconds";
+
+/// Takes a snapshot, and returns the number of bytes that its upload has sent.
+fn upload(node: &ServerProcess, name: &str) -> u64 {
+    let [count, bytes] = ["gridkv_snapshot_uploads_total", SENT_BYTES].map(|it| node.metric(it));
+    node.connect().cmd(&format!("GRIDKV SNAPSHOT {name}"));
+    wait_for("the upload", || has_metric(node, &format!("uploads_total {}", count + 1)));
+    node.metric(SENT_BYTES) - bytes
+}
+
+#[test]
+#[ignore = "slow"]
+fn upload_sends_only_what_the_store_lacks() {
+    let (remote, keys, value) = (Remote::new(), numbered_keys(300), "v".repeat(10_000));
+    let node = remote.start_node();
+    node.connect().set_each(&keys, &value);
+    let first = upload(&node, "auto-1");
+    node.connect().set_each(&keys[..3], "changed");
+    let second = upload(&node, "auto-2");
+    assert!((3_000_000..4_500_000).contains(&first) && second < first / 2, "{first} {second}");
+    wait_for("retention", || remote.names() == ["auto-2"]);
+
+    // The node is killed before it writes the manifest, and the store loses a shared segment.
+    remote.set_fault("case $2$3 in putcomplete*) touch reached; exit 1; esac");
+    node.connect().set_each(&keys[100..], &"w".repeat(10_000));
+    node.connect().cmd("GRIDKV SNAPSHOT auto-3");
+    wait_for("the segments are sent", || remote.path("reached").exists());
+    let backup_time = node.metric(BACKUP_TIME);
+    drop(node);
+    assert!(remote.restore("latest", "second", &[]).assert_success().contains("restored 300 keys"));
+    let node = remote.start_node();
+    wait_for("the store is read", || node.metric(BACKUP_TIME) == backup_time && backup_time > 0);
+    drop(node);
+    let owner = std::fs::read_dir(remote.path("store")).unwrap().map(|it| it.unwrap().path());
+    let segments = owner.map(|it| it.join("segments")).find(|it| it.exists()).unwrap();
+    let holds_change =
+        |path: &PathBuf| std::fs::read(path).unwrap().windows(7).any(|bytes| bytes == b"changed");
+    let segments = std::fs::read_dir(segments).unwrap().map(|it| it.unwrap().path());
+    segments.filter(holds_change).for_each(|it| std::fs::remove_file(it).unwrap());
+
+    remote.set_fault("");
+    let node = remote.start_node();
+    wait_for("retention", || remote.names() == ["auto-3"]);
+    assert!(node.metric(SENT_BYTES) < first / 2);
+    remote.restore("latest", "third", &[]).assert_success();
+    let restored = ServerProcess::on_disk(remote.path("third"), "--cores 1");
+    let mut client = restored.connect();
+    for (index, key) in keys.iter().enumerate() {
+        let expected =
+            ["changed", "vvvvvvv", "wwwwwww"][usize::from(index >= 3) + usize::from(index >= 100)];
+        assert_eq!(client.cmd_text(&format!("GETRANGE {key} -7 -1")), expected);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn failing_schedule_is_reported() {
+    let (_dir, data) = temp_path("data");
+    let start = |options| ServerProcess::on_disk(&data, options);
+    let mut node = start("--cores 1 --segment 1MiB");
+    assert!(node.metric(BACKUP_TIME) == 0 && has_metric(&node, "interval_seconds 0"));
+    node.connect().cmd("GRIDKV SNAPSHOT first");
+    node.connect().assert_error("GRIDKV SNAPSHOT first", "ERR");
+    let backup_time = node.metric(BACKUP_TIME);
+    assert!(backup_time > 0 && has_metric(&node, "failing 0"));
+    node.terminate();
+    assert_eq!(start("--cores 1").metric(BACKUP_TIME), backup_time);
+
+    std::fs::remove_dir_all(data.join("snapshots")).unwrap();
+    std::fs::write(data.join("snapshots"), "").unwrap();
+    let node = start("--cores 1 --snapshot-every 1s");
+    wait_for("the failure", || has_metric(&node, "failing 1"));
+    assert!(health(&node).starts_with("DEGRADED: the last scheduled snapshot failed"));
+    assert!(node.metric(BACKUP_TIME) == 0 && has_metric(&node, "interval_seconds 1"));
+    std::fs::remove_file(data.join("snapshots")).unwrap();
+    wait_for("a success", || has_metric(&node, "failing 0"));
+    assert!(health(&node).starts_with("OK") && node.metric(BACKUP_TIME) >= backup_time);
 }
 
 /// A faithful copy of the node's files is of little use if those files are corrupted.

@@ -1,25 +1,34 @@
 //! The names of snapshots in a remote store, and the manifests that mark them as complete.
 //!
 //! ```text
-//! format = 1
+//! format = 2                      1 without shared segments
 //! members = ["a", "b", "c"]       every member of the cluster
 //! [[files]]
 //! path = "shard-0000/0000000001.log"
 //! bytes = 67108864
-//! xxh3 = "0123456789abcdef0123456789abcdef"
+//! xxh3 = "0123456789abcdef0123456789abcdef"      of the bytes in the store
+//! gap = [1048576, 67104768]       only for a shared segment: the range that is left out
 //! # xxh3 = 0123456789abcdef
 //! ```
 
 use std::fmt;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 
 use gridkv_storage::directory::{ClusterPart, SnapshotFiles, from_sealed_toml, to_sealed_toml};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::target::Store;
+use super::target::{RESPONSE_BYTES_MAX, Store};
 use crate::config::snapshot_target::is_safe_component;
 
-const FORMAT_VERSION: u64 = 1;
+const FORMAT_VERSION: u64 = 2;
+const FIRST_FORMAT_VERSION: u64 = 1;
+
+/// The folder of an owner's shared segments. It is not a valid [`SnapshotId`].
+pub(super) const SEGMENTS_FOLDER: &str = "segments";
 
 const COMPLETE_FOLDER: &str = "complete";
 const DAMAGED_FOLDER: &str = "damaged";
@@ -87,8 +96,19 @@ impl UploadedPart {
         self.owner.rsplit_once('-').map_or(&self.owner, |(member, _)| member)
     }
 
+    /// Returns true if the data directory with this ID has uploaded the part.
+    pub(super) fn is_from(&self, directory_id: &str) -> bool {
+        self.owner.ends_with(&format!("-{directory_id:.ID_DIGITS$}"))
+    }
+
+    /// Returns the key of a file that belongs to this part alone.
     pub(super) fn file_key(&self, path: &str) -> String {
         format!("{}/{}/{path}", self.owner, self.id)
+    }
+
+    /// Returns the key of a shared segment of the owner.
+    pub(super) fn segment_key(&self, name: &str) -> String {
+        format!("{}/{SEGMENTS_FOLDER}/{name}", self.owner)
     }
 
     pub(super) fn manifest_key(&self) -> String {
@@ -103,11 +123,13 @@ impl UploadedPart {
             .map_err(|reason| format!("{key} is damaged: {reason}"))
     }
 
-    /// Downloads one of the part's files and verifies its checksum.
+    /// Downloads one of the part's files without its gap, and verifies its checksum.
     pub fn fetch(&self, store: &dyn Store, file: &UploadedFile) -> Result<Vec<u8>, String> {
-        let key = self.file_key(&file.path);
+        let key = file
+            .segment_name()
+            .map_or_else(|| self.file_key(&file.path), |it| self.segment_key(&it));
         let bytes = store.get(&key)?;
-        if UploadedFile::new(&file.path, &bytes) != *file {
+        if bytes.len() as u64 != file.stored_bytes() || checksum(&bytes) != file.xxh3 {
             return Err(format!("{key} is damaged: it has changed since the upload"));
         }
         Ok(bytes)
@@ -140,7 +162,7 @@ pub fn is_complete(
     id: &SnapshotId,
     parts: &[UploadedPart],
 ) -> Result<bool, String> {
-    let [_, file_list] = SnapshotFiles::METADATA;
+    let file_list = SnapshotFiles::FILE_LIST;
     let mut claims = Vec::new();
     for part in parts.iter().filter(|it| it.id == *id && !it.is_damaged) {
         let Ok(manifest) = UploadManifest::parse(&store.get(&part.manifest_key())?) else {
@@ -176,12 +198,51 @@ pub struct UploadedFile {
     /// The size in bytes.
     pub bytes: u64,
     xxh3: String,
+    /// The start and the end of the unused range of a shared segment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gap: Option<(u64, u64)>,
+}
+
+fn checksum(bytes: &[u8]) -> String {
+    format!("{:032x}", xxh3_128(bytes))
 }
 
 impl UploadedFile {
     pub(super) fn new(path: &str, bytes: &[u8]) -> Self {
-        let xxh3 = format!("{:032x}", xxh3_128(bytes));
-        Self { path: path.to_owned(), bytes: bytes.len() as u64, xxh3 }
+        Self { path: path.to_owned(), bytes: bytes.len() as u64, xxh3: checksum(bytes), gap: None }
+    }
+
+    /// Describes a shared segment. `stored` is its contents without the range `gap`.
+    pub(super) fn segment(path: &str, stored: &[u8], gap: Range<usize>) -> Self {
+        let bytes = (stored.len() + gap.len()) as u64;
+        Self { bytes, gap: Some((gap.start as u64, gap.end as u64)), ..Self::new(path, stored) }
+    }
+
+    /// Returns the name of a shared segment in its folder, or `None` for any other file.
+    pub(super) fn segment_name(&self) -> Option<String> {
+        self.gap.map(|_| format!("{}.log", self.xxh3))
+    }
+
+    /// Returns the size of the file in the store, in bytes.
+    pub fn stored_bytes(&self) -> u64 {
+        self.bytes - self.gap.map_or(0, |(start, end)| end - start)
+    }
+
+    /// Writes the result of [`UploadedPart::fetch`] to an empty file. The gap becomes a hole.
+    pub fn write_to(&self, file: &File, stored: &[u8]) -> io::Result<()> {
+        let (start, end) = self.gap.unwrap_or_default();
+        let parts = usize::try_from(start).ok().and_then(|it| stored.split_at_checked(it));
+        let (head, tail) = parts.ok_or(io::ErrorKind::InvalidInput)?;
+        file.set_len(self.bytes)?;
+        file.write_all_at(head, 0)?;
+        file.write_all_at(tail, end)
+    }
+
+    /// A restore writes to the path, so it must not escape its directory.
+    fn is_valid(&self) -> bool {
+        self.path.split('/').chain([self.xxh3.as_str()]).all(is_safe_component)
+            && self.bytes <= RESPONSE_BYTES_MAX as u64
+            && self.gap.is_none_or(|(start, end)| start <= end && end <= self.bytes)
     }
 }
 
@@ -195,13 +256,18 @@ impl UploadManifest {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let manifest: Self = from_sealed_toml(bytes, FORMAT_VERSION)?;
-        // A restore writes to these paths, so they must not escape its directory.
-        if manifest.files.iter().all(|file| file.path.split('/').all(is_safe_component)) {
+        let manifest: Self = from_sealed_toml(bytes, FIRST_FORMAT_VERSION)
+            .or_else(|_| from_sealed_toml(bytes, FORMAT_VERSION))?;
+        if manifest.files.iter().all(UploadedFile::is_valid) {
             Ok(manifest)
         } else {
             Err("it lists a file outside of the snapshot".to_owned())
         }
+    }
+
+    /// Returns the names of the shared segments.
+    pub(super) fn segment_names(&self) -> impl Iterator<Item = String> {
+        self.files.iter().filter_map(UploadedFile::segment_name)
     }
 
     /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.

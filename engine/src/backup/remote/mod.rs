@@ -6,15 +6,20 @@
 //! restored cluster that runs alongside the original never touches the original's files.
 //!
 //! ```text
-//! OWNER/ID/...        the snapshot's files, unchanged: MANIFEST, SNAPSHOT, shard-0000/...
-//! complete/ID/OWNER   its manifest: the files with their sizes and checksums
-//! damaged/ID/OWNER    the same, for a snapshot whose records were damaged on the node
+//! OWNER/ID/...              the snapshot's metadata: MANIFEST, SNAPSHOT and CATALOG
+//! OWNER/segments/HASH.log   a WAL segment without its unused space, named by its checksum
+//! complete/ID/OWNER         the snapshot's manifest: the files with their sizes and checksums
+//! damaged/ID/OWNER          the same, for a snapshot whose records were damaged on the node
 //! ```
+//!
+//! A segment is immutable, so an owner's snapshots share most of theirs. Owners share nothing, and
+//! one thread both uploads and deletes an owner's files, so the store needs no locks. Releases up
+//! to 0.3.0 stored whole segments in `OWNER/ID/`.
 //!
 //! # Invariants
 //!
-//! - A manifest is written only after every file has been read back and verified, and is deleted
-//!   before any of the files.
+//! - A manifest is written only when the store lists all its files, and each has been read back and
+//!   verified. It is deleted before any of the files.
 //! - A snapshot is deleted only when enough newer ones are complete. See `retention.rs`.
 //! - No core waits for the store. See `uploader.rs`.
 //! - Error messages never contain a secret from the environment or an argument of the command.

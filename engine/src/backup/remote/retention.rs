@@ -9,18 +9,28 @@
 //! - A node deletes only its own files.
 //! - A snapshot with a manifest is deleted only if it was scheduled and `keep` newer scheduled
 //!   snapshots are complete.
+//! - A shared segment is deleted only if all remaining manifests of its owner have been read, and
+//!   none lists it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::manifest::{self, SnapshotId, UploadManifest, UploadedPart, list_parts};
+use super::manifest::{
+    self, SEGMENTS_FOLDER, SnapshotId, UploadManifest, UploadedPart, list_parts,
+};
 use super::target::Store;
 use crate::config::snapshot_target::is_safe_component;
 
 /// Prefix of the names of scheduled snapshots.
 pub(crate) const SCHEDULED_PREFIX: &str = "auto-";
 
-/// The paths of one owner's files, by snapshot.
-type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
+/// The files of one owner.
+#[derive(Default)]
+struct Files {
+    /// The paths of the files that belong to one snapshot.
+    by_snapshot: BTreeMap<SnapshotId, BTreeSet<String>>,
+    /// The names of the shared segments.
+    segments: BTreeSet<String>,
+}
 
 /// Deletes this node's expired snapshots and the remains of its failed uploads. `uploaded` is the
 /// part that it has just uploaded, and no other upload may be in progress.
@@ -34,10 +44,12 @@ pub(super) fn prune(
     assert!(keep > 0, "at least one snapshot is retained");
     let parts = list_parts(store)?;
     let mut files = list_files(store, &uploaded.owner)?;
-    let local_parts: Vec<&UploadedPart> =
-        parts.iter().filter(|it| it.owner == uploaded.owner).collect();
+    let mut local_parts: Vec<UploadedPart> =
+        parts.iter().filter(|it| it.owner == uploaded.owner).cloned().collect();
     // If the listing omitted manifests, every snapshot would look like a failed upload.
-    if !local_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
+    if !local_parts.iter().any(|it| it.id == uploaded.id)
+        || !files.by_snapshot.contains_key(&uploaded.id)
+    {
         return Err(format!("the store does not list {}, which was just uploaded", uploaded.id));
     }
     let (mut complete_count, mut removed) = (0, Vec::new());
@@ -49,20 +61,48 @@ pub(super) fn prune(
             continue;
         }
         store.delete(&part.manifest_key())?;
-        remove_files(store, part, &files.remove(&part.id).unwrap_or_default())?;
+        remove_files(store, part, &files.by_snapshot.remove(&part.id).unwrap_or_default())?;
         removed.push(part.id.clone());
     }
+    local_parts.retain(|part| !removed.contains(&part.id));
     // Files without a manifest are the remains of failed uploads.
-    files.retain(|id, _| local_parts.iter().all(|part| part.id != *id));
-    for (id, paths) in files {
+    files.by_snapshot.retain(|id, _| local_parts.iter().all(|part| part.id != *id));
+    for (id, paths) in files.by_snapshot {
         let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
         let damaged = UploadedPart { is_damaged: true, ..part.clone() };
         // The listing of all manifests may be truncated, so look for this one individually.
-        if !has_manifest(store, &part)? && !has_manifest(store, &damaged)? {
+        if has_manifest(store, &part)? {
+            local_parts.push(part);
+        } else if has_manifest(store, &damaged)? {
+            local_parts.push(damaged);
+        } else {
             remove_files(store, &part, &paths)?;
         }
     }
+    for name in unneeded_segments(store, files.segments, &local_parts)? {
+        store.delete(&uploaded.segment_key(&name))?;
+    }
     Ok(removed)
+}
+
+/// Returns the segments that none of the `kept` parts needs.
+fn unneeded_segments(
+    store: &dyn Store,
+    mut segments: BTreeSet<String>,
+    kept: &[UploadedPart],
+) -> Result<BTreeSet<String>, String> {
+    for part in kept.iter().rev() {
+        if segments.is_empty() {
+            break;
+        }
+        let manifest = part.manifest(store).map_err(|reason| {
+            format!("{reason}; no segment can be removed until that manifest is read or deleted")
+        })?;
+        for name in manifest.segment_names() {
+            segments.remove(&name);
+        }
+    }
+    Ok(segments)
 }
 
 /// Returns true if the store has the manifest of `part`. A store reports a missing file like any
@@ -74,12 +114,13 @@ fn has_manifest(store: &dyn Store, part: &UploadedPart) -> Result<bool, String> 
 }
 
 fn list_files(store: &dyn Store, owner: &str) -> Result<Files, String> {
-    let mut files = Files::new();
+    let mut files = Files::default();
     for path in store.list(owner)?.iter().filter(|path| path.split('/').all(is_safe_component)) {
-        if let Some((id, path)) = path.split_once('/')
-            && let Some(id) = SnapshotId::parse(id)
-        {
-            files.entry(id).or_default().insert(path.to_owned());
+        let Some((folder, path)) = path.split_once('/') else { continue };
+        if folder == SEGMENTS_FOLDER {
+            files.segments.insert(path.to_owned());
+        } else if let Some(id) = SnapshotId::parse(folder) {
+            files.by_snapshot.entry(id).or_default().insert(path.to_owned());
         }
     }
     Ok(files)
@@ -96,11 +137,14 @@ fn is_complete(
     if part.is_damaged {
         return Ok(false);
     }
-    let Some(listed) = files.get(&part.id) else { return Ok(false) };
+    let Some(listed) = files.by_snapshot.get(&part.id) else { return Ok(false) };
     let Ok(manifest) = UploadManifest::parse(&store.get(&part.manifest_key())?) else {
         return Ok(false);
     };
-    let has_files = manifest.files.iter().all(|file| listed.contains(&file.path));
+    let has_files = manifest.files.iter().all(|file| {
+        file.segment_name()
+            .map_or_else(|| listed.contains(&file.path), |name| files.segments.contains(&name))
+    });
     Ok(has_files && manifest::is_complete(store, &part.id, parts)?)
 }
 

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::retention::prune;
+use super::upload::Segments;
 use super::*;
 use crate::config::snapshot_target::is_safe_component;
 
@@ -12,6 +13,8 @@ struct MemoryStore {
     hidden: Option<&'static str>,
     /// Keys that contain this string cannot be read.
     unreadable: Option<&'static str>,
+    /// The number of deletions after which all others fail.
+    deletions_left: Mutex<Option<usize>>,
 }
 
 impl Store for MemoryStore {
@@ -35,6 +38,9 @@ impl Store for MemoryStore {
     }
 
     fn delete(&self, key: &str) -> Result<(), String> {
+        if let Some(count) = &mut *self.deletions_left.lock().unwrap() {
+            *count = count.checked_sub(1).ok_or("interrupted")?;
+        }
         self.files.lock().unwrap().remove(key);
         Ok(())
     }
@@ -126,6 +132,101 @@ fn retention_keeps_a_snapshot_with_unreadable_manifest() {
         prune(&store, &part("a", "auto-x", 2), 1).unwrap();
         assert_eq!(store.cuts_of("a"), [1, 2]);
     }
+}
+
+impl MemoryStore {
+    /// Stores a part whose shared segments each contain one of these letters.
+    fn upload_shared(&self, part: &UploadedPart, letters: &str) {
+        let file = |letter: u8| UploadedFile::segment("shard-0000/1.log", &[letter], 1..9);
+        for letter in letters.bytes() {
+            self.put(&part.segment_key(&file(letter).segment_name().unwrap()), &[letter]).unwrap();
+        }
+        self.put(&part.file_key("MANIFEST"), b"x").unwrap();
+        let files = letters.bytes().map(file).chain([UploadedFile::new("MANIFEST", b"x")]);
+        let manifest = UploadManifest::new(vec!["a".into(), "b".into()], files.collect());
+        self.put(&part.manifest_key(), manifest.to_text().as_bytes()).unwrap();
+    }
+
+    /// Creates a store in which both members have a named and three scheduled snapshots, and the
+    /// remains of an upload.
+    fn with_shared_segments(self) -> Self {
+        for member in ["a", "b"] {
+            self.upload_shared(&part(member, "named", 1), "no");
+            for (cut_ms, letters) in [(2, "opq"), (3, "qr"), (4, "rs"), (5, "st")] {
+                self.upload_shared(&part(member, "auto-x", cut_ms), letters);
+            }
+            self.files.lock().unwrap().remove(&part(member, "auto-x", 5).manifest_key());
+        }
+        self
+    }
+
+    /// Returns the contents of a member's shared segments.
+    fn letters_of(&self, member: &str) -> String {
+        let (files, prefix) = (self.files.lock().unwrap(), part(member, "", 0).segment_key(""));
+        let segments = files.iter().filter(|(key, _)| key.starts_with(&prefix));
+        let mut letters: Vec<u8> = segments.map(|(_, bytes)| bytes[0]).collect();
+        letters.sort_unstable();
+        String::from_utf8(letters).unwrap()
+    }
+}
+
+#[test]
+fn interrupted_retention_leaves_listed_snapshots_whole() {
+    for deletion_count in 0.. {
+        let store = MemoryStore::default().with_shared_segments();
+        *store.deletions_left.lock().unwrap() = Some(deletion_count);
+        let result = prune(&store, &part("a", "auto-x", 4), 1);
+        for part in list_parts(&store).unwrap() {
+            for file in part.manifest(&store).unwrap().files {
+                part.fetch(&store, &file).unwrap();
+            }
+        }
+        *store.deletions_left.lock().unwrap() = None;
+        prune(&store, &part("a", "auto-x", 4), 1).unwrap();
+        assert_eq!([store.letters_of("a"), store.letters_of("b")], ["nors", "nopqrst"]);
+        if result.is_ok() {
+            return assert_eq!(deletion_count, 8);
+        }
+    }
+}
+
+#[test]
+fn segments_of_unlisted_or_unreadable_manifests_stay() {
+    let named = Some("complete/named");
+    for (hidden, unreadable) in [(named, None), (None, named), (named, named)] {
+        let store =
+            MemoryStore { hidden, unreadable, ..MemoryStore::default() }.with_shared_segments();
+        assert_eq!(prune(&store, &part("a", "auto-x", 4), 1).is_ok(), unreadable.is_none());
+        assert_eq!(store.letters_of("a"), if unreadable.is_none() { "nors" } else { "nopqrst" });
+    }
+}
+
+#[test]
+fn snapshot_without_a_shared_segment_replaces_nothing() {
+    let (store, newest) = (MemoryStore::default().with_shared_segments(), part("a", "auto-x", 4));
+    let lost = newest.manifest(&store).unwrap().files[1].segment_name().unwrap();
+    store.delete(&newest.segment_key(&lost)).unwrap();
+    prune(&store, &newest, 1).unwrap();
+    assert_eq!(store.letters_of("a"), "noqr");
+}
+
+/// Any 16 shared segments include one that is read back. `t` is left over from a failed upload.
+#[test]
+fn upload_replaces_only_missing_and_damaged_segments() {
+    let (store, next) = (MemoryStore::default().with_shared_segments(), part("a", "auto-x", 7));
+    store.upload_shared(&part("a", "auto-x", 6), "ABCDEFGHIJKLMNOP");
+    let sent_bytes = |letters: &str| {
+        let mut segments = Segments::list(&store, next.clone()).unwrap();
+        letters.bytes().for_each(|it| drop(segments.store("log", vec![it]).unwrap()));
+        segments.sent_bytes
+    };
+    assert_eq!(sent_bytes("ABCDEFGHIJKLMNOPtu"), 1);
+    let mut files = store.files.lock().unwrap();
+    files.values_mut().filter(|it| it.len() == 1).for_each(|it| it[0] = b'?');
+    drop(files);
+    assert_eq!([sent_bytes("t"), sent_bytes("ABCDEFGHIJKLMNOP")], [1, 1]);
+    store.files.lock().unwrap().retain(|_, bytes| bytes != b"?");
+    assert_eq!(sent_bytes("ABCDEFGHIJKLMNOP"), 15);
 }
 
 #[test]

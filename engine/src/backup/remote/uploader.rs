@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
+use gridkv_storage::directory::{Directory, SnapshotFiles, SnapshotName};
 
 use super::manifest::{SnapshotId, UploadedPart, is_complete, list_parts};
 use super::retention::{SCHEDULED_PREFIX, prune};
@@ -99,14 +99,16 @@ impl Uploader {
     pub(crate) fn start(
         store: Box<dyn Store>,
         quit: Arc<AtomicBool>,
-        snapshot_dir: PathBuf,
+        directory: &Directory,
         keep: usize,
     ) -> std::io::Result<Self> {
         let shared = Arc::<Shared>::default();
         let (parker, unparker) = parking::pair();
         let mut worker = UploadWorker {
             store,
-            snapshot_dir,
+            snapshot_dir: directory.snapshots_path(),
+            directory_id: directory.id().to_owned(),
+            has_resumed: false,
             keep,
             shared: Arc::clone(&shared),
             quit: Arc::clone(&quit),
@@ -158,6 +160,9 @@ impl Drop for Uploader {
 struct UploadWorker {
     store: Box<dyn Store>,
     snapshot_dir: PathBuf,
+    directory_id: String,
+    /// True once the uploads of earlier runs have been looked up in the store.
+    has_resumed: bool,
     keep: usize,
     shared: Arc<Shared>,
     quit: Arc<AtomicBool>,
@@ -205,7 +210,7 @@ impl UploadWorker {
                     return self.record_failure("cannot list snapshots", &error.to_string());
                 }
             };
-            let prune_failure = match self.check_incomplete() {
+            let prune_failure = match self.resume().and_then(|()| self.check_incomplete()) {
                 Ok(()) => self.prune(),
                 Err(reason) => self.record_failure("cannot check uploaded snapshots", &reason),
             };
@@ -246,6 +251,26 @@ impl UploadWorker {
             metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }
         self.last_upload = Some(uploaded);
+        Ok(())
+    }
+
+    /// Looks for the newest complete snapshot that an earlier run has contributed to, so that a
+    /// restart does not make the backups appear to be missing.
+    fn resume(&mut self) -> Result<(), String> {
+        if self.has_resumed {
+            return Ok(());
+        }
+        let parts = list_parts(&*self.store)?;
+        for part in parts.iter().rev().filter(|it| it.is_from(&self.directory_id) && !it.is_damaged)
+        {
+            if is_complete(&*self.store, &part.id, &parts)? {
+                let mut metrics = self.shared.metrics();
+                metrics.newest_ms = metrics.newest_ms.max(part.id.cut_ms);
+                break;
+            }
+            self.incomplete.insert(part.clone(), Instant::now());
+        }
+        self.has_resumed = true;
         Ok(())
     }
 

@@ -12,6 +12,8 @@
 //! removed from its old location, so the member cannot restore a second time after the cluster has
 //! accepted new writes.
 
+mod catalog;
+mod filter;
 mod plan;
 mod plan_file;
 mod sources;
@@ -20,9 +22,10 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
-use gridkv_cluster::Slot;
+use gridkv_cluster::catalog::{Catalog, Kind};
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::encode_durable_state;
+use gridkv_cluster::{Slot, WallTime};
 use gridkv_core::error::error_chain;
 use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::probe;
@@ -30,6 +33,7 @@ use gridkv_storage::file::slot_restore::{SlotSource, restore_slots};
 use gridkv_storage::file::{RestoreStats, RestoreWindow};
 use rustix::rand::{GetRandomFlags, getrandom};
 
+pub use self::filter::KeyFilter;
 pub use self::plan::{PlanOptions, write_plan};
 use self::plan_file::directory_id;
 pub use self::plan_file::{Plan, PlannedSource};
@@ -61,6 +65,12 @@ pub struct Restored {
     pub stats: RestoreStats,
     /// The size of the files fetched from a remote store; `None` for local snapshots.
     pub fetched_bytes: Option<u64>,
+    /// The number of users.
+    pub user_count: usize,
+    /// The number of function libraries.
+    pub library_count: usize,
+    /// The time of the snapshots.
+    pub taken_at: WallTime,
 }
 
 fn check_unused(destination: &Path) -> Result<(), String> {
@@ -72,7 +82,7 @@ fn check_unused(destination: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Restores all slots of the snapshots into one directory.
+/// Restores all slots of the snapshots, their users and their function libraries into one directory.
 ///
 /// # Errors
 ///
@@ -88,6 +98,37 @@ pub fn restore_all(options: &RestoreOptions<'_>) -> Result<Restored, String> {
         window: sources.window(),
         settings: directory_settings(options, &sources)?,
         id: u128::from_le_bytes(random_bytes()?),
+        catalog: catalog::merge(&sources.snapshots, &options.selection)?,
+        filter: None,
+        extra_files: Vec::new(),
+    };
+    job.run(options)
+}
+
+/// Restores only the selected keys into one directory. Of a cluster, it reads only the shards that
+/// may contain them.
+///
+/// # Errors
+///
+/// As [`restore_all`].
+pub fn restore_keys(
+    options: &RestoreOptions<'_>,
+    filter: &KeyFilter<'_>,
+) -> Result<Restored, String> {
+    check_unused(options.destination)?;
+    let sources = Sources::open(&options.selection, options.destination)?;
+    sources.check_coverage(&options.selection)?;
+    // The recovery point of a standalone node depends on all of its shards.
+    let slots =
+        |it: &Source| if it.info.part.is_some() { filter.slots() } else { Slot::all().collect() };
+    let job = Restore {
+        sources: &sources,
+        portions: sources.snapshots.iter().map(|source| (source, slots(source))).collect(),
+        window: sources.window(),
+        settings: directory_settings(options, &sources)?,
+        id: u128::from_le_bytes(random_bytes()?),
+        catalog: Catalog::default(),
+        filter: Some(filter),
         extra_files: Vec::new(),
     };
     job.run(options)
@@ -121,7 +162,9 @@ pub fn restore_member<'a>(
         _ => Sources::open(selection, destination)?,
     };
     let portions = select_portions(plan, planned_sources, &sources)?;
-    let mut extra_files = vec![(TOPOLOGY.into(), encode_durable_state(&plan.topology))];
+    let catalog = catalog::merge(&sources.snapshots, selection)?;
+    let topology_file = (TOPOLOGY.into(), encode_durable_state(&plan.topology));
+    let mut extra_files = vec![topology_file, catalog::member_file(&catalog)];
     let mut identity_files = vec![key_path(identity), certificate_path(identity)];
     identity_files.retain(|path| path.exists());
     for path in &identity_files {
@@ -132,8 +175,9 @@ pub fn restore_member<'a>(
     let settings =
         DirectorySettings { shard_count, token_secret, ..directory_settings(options, &sources)? };
     let id = directory_id(plan.topology.cluster, member);
+    let (sources, window) = (&sources, plan.window);
     let restored =
-        Restore { sources: &sources, portions, window: plan.window, settings, id, extra_files }
+        Restore { sources, portions, window, settings, id, catalog, filter: None, extra_files }
             .run(options)?;
     for path in &identity_files {
         std::fs::remove_file(path).map_err(write_error(path))?;
@@ -216,8 +260,10 @@ struct Restore<'a> {
     window: RestoreWindow,
     settings: DirectorySettings,
     id: u128,
-    /// Additional files to write, by name.
-    extra_files: Vec<(std::ffi::OsString, Vec<u8>)>,
+    /// The users and function libraries.
+    catalog: Catalog,
+    filter: Option<&'a KeyFilter<'a>>,
+    extra_files: Vec<catalog::NewFile>,
 }
 
 impl Restore<'_> {
@@ -254,9 +300,12 @@ impl Restore<'_> {
         });
         let portions: Vec<SlotSource<'_>> = portions.collect();
         let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
-        let restored = restore_slots(&portions, &fetch, self.window, &directory, method);
+        let filter = self.filter.map(|it| (it, it.slots()));
+        let includes =
+            |key: &[u8]| filter.as_ref().is_none_or(|(it, slots)| it.includes(slots, key));
+        let restored = restore_slots(&portions, &fetch, &includes, self.window, &directory, method);
         let restored = restored.map_err(|error| error_chain(&error))?;
-        for (name, bytes) in &self.extra_files {
+        for (name, bytes) in self.extra_files.iter().chain(&catalog::node_files(&self.catalog)) {
             sources::write_new(&temp_dir.join(name), bytes)?;
         }
         File::open(temp_dir).and_then(|it| it.sync_all()).map_err(write_error(temp_dir))?;
@@ -269,7 +318,7 @@ impl Restore<'_> {
         let fetched_bytes = self.sources.fetched_bytes();
         let check = match (self.sources.snapshots.first(), fetched_bytes) {
             (Some(local), None) => format!("`gridkv check --data {}`", local.label),
-            _ => "`gridkv check` on a local copy of its files".to_owned(),
+            _ => "`gridkv check` on the node's own copy of the snapshot".to_owned(),
         };
         if damaged_count > 0 {
             return Err(format!(
@@ -283,7 +332,10 @@ impl Restore<'_> {
                  {check} may show why"
             ));
         }
-        Ok(Restored { stats, fetched_bytes })
+        let [user_count, library_count] =
+            [Kind::User, Kind::Library].map(|it| catalog::definitions(&self.catalog, it).count());
+        let taken_at = self.window.cut.wall();
+        Ok(Restored { stats, fetched_bytes, user_count, library_count, taken_at })
     }
 }
 

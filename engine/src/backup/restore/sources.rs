@@ -151,7 +151,7 @@ impl Sources {
         let mut bytes = 0;
         for file in manifest.files.iter().filter(|file| file.path.starts_with(&folder)) {
             scratch.fetch(part, file)?;
-            bytes += file.bytes;
+            bytes += file.stored_bytes();
         }
         match scratch.budget_bytes.get().checked_sub(bytes) {
             Some(remaining) => scratch.budget_bytes.set(remaining),
@@ -232,7 +232,7 @@ impl Scratch {
         let manifest = part.manifest(&*self.store)?;
         let path = self.path.join(&part.owner);
         std::fs::create_dir(&path).map_err(write_error(&path))?;
-        let is_metadata = |file: &&UploadedFile| SnapshotFiles::METADATA.contains(&&*file.path);
+        let is_metadata = |file: &&UploadedFile| !file.path.contains('/');
         manifest.files.iter().filter(is_metadata).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
@@ -249,9 +249,11 @@ impl Scratch {
 
     fn fetch(&self, part: &UploadedPart, file: &UploadedFile) -> Result<(), String> {
         let bytes = part.fetch(&*self.store, file)?;
-        self.fetched_bytes.set(self.fetched_bytes.get() + file.bytes);
+        self.fetched_bytes.set(self.fetched_bytes.get() + file.stored_bytes());
         let path = self.path.join(&part.owner).join(&file.path);
-        std::fs::write(&path, bytes).map_err(write_error(&path))
+        std::fs::File::create(&path)
+            .and_then(|it| file.write_to(&it, &bytes))
+            .map_err(write_error(&path))
     }
 }
 

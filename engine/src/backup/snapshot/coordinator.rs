@@ -11,10 +11,10 @@ use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
 use gridkv_core::error::Error;
 use gridkv_core::replication::readiness::UnreadyReason;
 use gridkv_core::shard::{Shard, Shards, Store, roll_logs};
-use gridkv_storage::directory::{ClusterPart, SnapshotName, SnapshotSpec};
+use gridkv_storage::directory::{self, ClusterPart, DirectoryError, SnapshotName, SnapshotSpec};
 
 use super::settle::{ClusterCut, SettleCheck, is_node_settled, wait_until_settled};
-use super::{SnapshotError, SnapshotInfo, Snapshots, not_on_disk};
+use super::{CatalogSource, SnapshotError, SnapshotInfo, Snapshots, not_on_disk};
 use crate::backup::remote::SCHEDULED_PREFIX;
 use crate::clock::wall_time;
 use crate::runtime::caller::Caller;
@@ -30,6 +30,17 @@ const WALL_CLOCK_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum wait for a cut that is in the future.
 const CUT_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The delay after which a scheduled snapshot of this node alone is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// A snapshot that has been taken.
+struct Taken {
+    info: SnapshotInfo,
+    metadata: directory::SnapshotInfo,
+    /// The number of records that the shards have written.
+    record_count: u64,
+}
 
 /// Coordinates a snapshot on a dedicated thread.
 pub(super) struct Coordinator {
@@ -49,7 +60,7 @@ impl Coordinator {
         let took = self.started_at.elapsed();
         let name = self.name.as_str();
         match &result {
-            Ok((info, _)) => {
+            Ok(Taken { info, .. }) => {
                 tracing::info!(
                     name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
                     ?took, "snapshot taken"
@@ -64,7 +75,7 @@ impl Coordinator {
             Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
         self.record(&result, took);
-        result.map(|(info, _)| SnapshotInfo { took, ..info })
+        result.map(|it| SnapshotInfo { took, ..it.info })
     }
 
     fn is_scheduled(&self) -> bool {
@@ -72,21 +83,28 @@ impl Coordinator {
     }
 
     /// Records the result of [`Self::take`], which allows the next snapshot to start.
-    fn record(&self, result: &Result<(SnapshotInfo, u64), SnapshotError>, took: Duration) {
+    fn record(&self, result: &Result<Taken, SnapshotError>, took: Duration) {
         let mut state = Snapshots::of(self.caller.node()).state();
-        if self.cluster_cut.is_some() {
-            state.needs_local_snapshot |= result.is_err() && self.is_scheduled();
-            if let Some(part) = &mut state.latest_part {
-                debug_assert!(part.name == self.name.as_str() && part.result.is_none());
-                let path = result.as_ref().map(|(info, _)| info.path.display().to_string());
-                part.result = Some(path.map_err(ToString::to_string));
-            }
+        if let Some(part) = state.latest_part.as_mut().filter(|_| self.cluster_cut.is_some()) {
+            debug_assert!(part.name == self.name.as_str() && part.result.is_none());
+            let path = result.as_ref().map(|it| it.info.path.display().to_string());
+            part.result = Some(path.map_err(ToString::to_string));
+        }
+        match result {
+            Ok(taken) => state.history.on_success(&taken.metadata, self.is_scheduled()),
+            // The request is at fault, and a snapshot of that name exists.
+            Err(SnapshotError::Directory(DirectoryError::SnapshotPresent { .. })) => {}
+            Err(_) => state.history.on_failure(self.is_scheduled()),
+        }
+        if self.is_scheduled() {
+            let delay = if self.cluster_cut.is_some() { Duration::ZERO } else { RETRY_DELAY };
+            state.retry_at = result.is_err().then(|| Instant::now() + delay);
         }
         let metrics = &mut state.metrics;
         metrics.started_at = None;
         metrics.duration = Some(took);
         metrics.succeeded = result.is_ok();
-        if let Ok((_, record_count)) = result {
+        if let Ok(Taken { record_count, .. }) = result {
             metrics.saved_at = self.created_at;
             metrics.record_count = *record_count;
             metrics.count += 1;
@@ -165,7 +183,8 @@ impl Coordinator {
             initial.flush_version
         };
         let Ownership { member, members, quorum, .. } = current;
-        Ok(Some(ClusterPart { member, members, slots, quorum, cleared }))
+        let is_cluster_wide = self.cluster_cut.is_some();
+        Ok(Some(ClusterPart { member, members, slots, quorum, is_cluster_wide, cleared }))
     }
 
     /// Waits, for a bounded time, until the wall clock has passed the cut.
@@ -182,9 +201,8 @@ impl Coordinator {
         }
     }
 
-    /// Performs the steps in the module documentation. Returns the snapshot and the number of
-    /// records that the shards have written.
-    fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
+    /// Performs the steps in the module documentation.
+    fn take(&self) -> Result<Taken, SnapshotError> {
         let mut pins = PinGuard { caller: &self.caller, cores: Vec::new() };
         let announce = |cut| {
             let announce = move |state: &mut CoreState| {
@@ -223,8 +241,11 @@ impl Coordinator {
         let created_ms = self.created_at.as_millis();
         let part = self.part(ownership, cut)?;
         let token_key = self.caller.node().token_keys.current();
+        let node = self.caller.node();
+        let catalog = node.extension::<CatalogSource>().and_then(|source| source.0(node));
+        let (name, catalog) = (&self.name, catalog.as_deref());
         let contents =
-            SnapshotSpec { name: &self.name, cut, created_ms, files: &files, token_key, part };
+            SnapshotSpec { name, cut, created_ms, files: &files, token_key, part, catalog };
         let is_cancelled = || self.caller.node().quit.load(Ordering::Acquire);
         let (path, metadata) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
         let info = SnapshotInfo {
@@ -236,7 +257,7 @@ impl Coordinator {
             bytes: metadata.bytes,
             took: self.started_at.elapsed(),
         };
-        Ok((info, record_count))
+        Ok(Taken { info, metadata, record_count })
     }
 }
 

@@ -33,6 +33,7 @@
 //! - Pinned files are always unpinned, whether or not the snapshot succeeds.
 
 mod coordinator;
+mod history;
 pub(crate) mod settle;
 
 use std::path::PathBuf;
@@ -43,9 +44,10 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Timestamp, WallTime};
 use gridkv_core::error::Error;
-use gridkv_storage::directory::{DirectoryError, NameError, SnapshotName};
+use gridkv_storage::directory::{DirectoryError, NameError, SnapshotFiles, SnapshotName};
 
 use self::coordinator::Coordinator;
+use self::history::History;
 use self::settle::ClusterCut;
 use crate::backup::remote::{SCHEDULED_PREFIX, UploadMetrics, Uploader, open_store};
 use crate::clock::wall_time;
@@ -58,6 +60,10 @@ use crate::runtime::plugin::{BackgroundWork, MemberLifecycle};
 
 /// Maximum delay before retrying a scheduled snapshot that could not be started.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The node's source of users and function libraries, which are not records. It returns them as a
+/// [catalog file](gridkv_cluster::catalog::Catalog::encode_users), or `None` if there are none.
+pub(crate) struct CatalogSource(pub(crate) fn(&Node) -> Option<Vec<u8>>);
 
 /// A completed snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,23 +167,27 @@ struct Part {
 
 struct SnapshotState {
     metrics: SnapshotMetrics,
+    history: History,
     latest_part: Option<Part>,
     thread: Option<JoinHandle<()>>,
     /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
     /// The number of scheduled cluster-wide snapshots for which this node has started its part.
     cluster_wide_count: u64,
-    /// Set when this node's part of a scheduled cluster-wide snapshot has failed, for example
-    /// during rebalancing. The node then takes a local snapshot instead.
-    needs_local_snapshot: bool,
+    /// The time at which a local snapshot replaces a scheduled one that has failed. A cluster-wide
+    /// attempt would make the other members discard older snapshots sooner.
+    retry_at: Option<Instant>,
     /// The thread that requests the scheduled snapshot from all members.
     requester: Option<JoinHandle<()>>,
 }
 
 impl SnapshotState {
     /// Schedules a retry of a scheduled snapshot that could not be started.
-    fn postpone(&mut self, interval: Duration, error: &dyn std::error::Error) {
+    fn postpone(&mut self, interval: Duration, error: &SnapshotError) {
         tracing::warn!(%error, "scheduled snapshot postponed");
+        if !matches!(error, SnapshotError::InProgress) {
+            self.history.on_failure(true);
+        }
         self.due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
     }
 }
@@ -205,13 +215,22 @@ impl Snapshots {
             count: 0,
             record_count: 0,
         };
+        let mut history = History::default();
+        if let Some(directory) = data.map(|it| it.directory()) {
+            for (name, _) in directory.list_snapshots("") {
+                // A snapshot whose metadata cannot be read cannot be restored.
+                let files = SnapshotFiles::open(&directory.snapshots_path().join(name.as_str()));
+                files.iter().for_each(|it| history.on_success(&it.info, false));
+            }
+        }
         let state = Mutex::new(SnapshotState {
             metrics,
+            history,
             latest_part: None,
             thread: None,
             due_at,
             cluster_wide_count: 0,
-            needs_local_snapshot: false,
+            retry_at: None,
             requester: None,
         });
         let uploader = start_uploader(data, config)?;
@@ -225,7 +244,7 @@ impl Snapshots {
     /// Starts a scheduled snapshot if one is due.
     fn start_if_due(&self, node: &Arc<Node>) {
         let Some(interval) = node.config.snapshot_every else { return };
-        if std::mem::take(&mut self.state().needs_local_snapshot) {
+        if self.state().retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             return self.take_local(&Caller::surviving_shutdown(node), interval);
         }
         if self.state().due_at.is_none_or(|due_at| Instant::now() < due_at) {
@@ -278,7 +297,7 @@ impl Snapshots {
         let thread = std::thread::Builder::new().name("gridkv-schedule".to_owned());
         match thread.spawn(request_snapshot) {
             Ok(requester) => state.requester = Some(requester),
-            Err(error) => state.postpone(interval, &error),
+            Err(error) => state.postpone(interval, &SnapshotError::Thread(error)),
         }
     }
 
@@ -287,8 +306,14 @@ impl Snapshots {
         self.uploader.as_ref().map(Uploader::metrics)
     }
 
-    pub(crate) fn upload_problem(&self) -> Option<String> {
-        self.upload_metrics()?.describe_problem()
+    pub(crate) fn history(&self) -> History {
+        self.state().history
+    }
+
+    /// Describes why scheduled snapshots or uploads need an operator's attention.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> + use<> {
+        let upload_problem = self.upload_metrics().and_then(|it| it.describe_problem());
+        self.history().describe_problem().map(str::to_owned).into_iter().chain(upload_problem)
     }
 
     /// Tells the operator of a full disk that snapshots keep deletions from freeing it, if there are
@@ -362,8 +387,7 @@ fn start_uploader(
     let store = open_store(target, config.uploads.timeout, Arc::clone(&quit))
         .map_err(|it| option_error(&it))?;
     tracing::info!(%target, "snapshot uploads enabled");
-    let started =
-        Uploader::start(store, quit, data.directory().snapshots_path(), config.uploads.keep);
+    let started = Uploader::start(store, quit, data.directory(), config.uploads.keep);
     started.map(Some).map_err(|error| option_error(&SnapshotError::Thread(error).to_string()))
 }
 

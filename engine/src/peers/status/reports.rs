@@ -170,7 +170,7 @@ pub(crate) async fn local_report(handle: &Handle) -> Result<Report, Error> {
         problems.extend(problem.filter(|it| !problems.contains(it)));
     }
     problems.extend(node.draining.load(Ordering::Acquire).then(|| Report::DRAINING.to_owned()));
-    problems.extend(Snapshots::of(handle.node()).upload_problem());
+    problems.extend(Snapshots::of(handle.node()).problems());
     let totals = Totals::collect(handle).await?;
     let free_bytes = Snapshots::of(handle.node()).free_bytes();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]

@@ -108,7 +108,7 @@ impl Users {
             self.get(name).map(|it| it.describe())
                 != layers.configured.get(*name).map(|it| it.describe())
         };
-        let is_relevant = |name: &&String| self.file.is_some() || *name == DEFAULT_USER;
+        let is_relevant = |name: &&String| self.files.configured.is_some() || *name == DEFAULT_USER;
         let names: Vec<_> =
             layers.shared.keys().filter(is_relevant).filter(differs).take(20).collect();
         if !names.is_empty() {
@@ -144,7 +144,7 @@ impl Users {
 
     /// Reads the ACL file, and returns the changes that leave only its users.
     pub(crate) fn plan_load(&self) -> Result<Vec<Change>, String> {
-        let loaded = read_acl_file(self.file()?)?;
+        let loaded = read_acl_file(self.files.main()?)?;
         let mut changes: BTreeMap<_, _> =
             self.all().iter().map(|it| (it.name.clone(), None)).collect();
         changes.extend(loaded.iter().map(|(name, user)| (name.clone(), Some(Arc::clone(user)))));

@@ -11,7 +11,8 @@ fn fuzz_files_of_users_are_refused_or_kept() {
     let file = temp_dir.path().join("users.acl");
     gridkv_fuzz::run!(Corpus::None, 100, 300, |bytes: &[u8]| {
         std::fs::write(&file, [b"user ", bytes].concat()).unwrap();
-        let Ok(users) = Users::new("", Some(&file)) else { return };
+        let files = super::AclFiles { configured: Some(file.clone()), restored: None };
+        let Ok(users) = Users::new("", files) else { return };
         let snapshot =
             || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
         let before = snapshot();

@@ -37,8 +37,40 @@ pub(crate) struct Users {
     /// Locked after `password` and before `users`.
     layers: Mutex<Layers>,
     pub(crate) acl_log: AclLog,
-    /// The ACL file, if one is configured.
-    file: Option<PathBuf>,
+    files: AclFiles,
+    /// The users that only the restored file defined at startup.
+    restored_names: BTreeSet<String>,
+}
+
+/// The files that define users.
+#[derive(Debug)]
+pub(crate) struct AclFiles {
+    /// The option `acl_file`. Its users replace restored ones of the same name.
+    pub(crate) configured: Option<PathBuf>,
+    /// The file that `gridkv restore` writes, which need not exist.
+    pub(crate) restored: Option<PathBuf>,
+}
+
+impl AclFiles {
+    fn existing_restored(&self) -> Option<&Path> {
+        self.restored.as_deref().filter(|it| !matches!(it.try_exists(), Ok(false)))
+    }
+
+    /// Returns the file of `ACL LOAD` and `ACL SAVE`.
+    fn main(&self) -> Result<&Path, String> {
+        let message = "This node is not configured to use an ACL file (option acl_file)";
+        let main = self.configured.as_deref().or_else(|| self.existing_restored());
+        main.ok_or_else(|| message.to_owned())
+    }
+
+    /// Returns all users, and the names of those that come from the restored file.
+    fn read(&self) -> Result<(Table, BTreeSet<String>), String> {
+        let read = |file: Option<&Path>| file.map_or_else(|| Ok(Table::new()), read_acl_file);
+        let (mut users, own) = (read(self.existing_restored())?, read(self.configured.as_deref())?);
+        let restored_names = users.keys().filter(|it| !own.contains_key(*it)).cloned().collect();
+        users.extend(own);
+        Ok((users, restored_names))
+    }
 }
 
 /// Returns the digest of the configured password, or `None` if no password is required.
@@ -57,20 +89,19 @@ fn warn_unsupported_rules<'u>(users: impl Iterator<Item = &'u User>) {
 }
 
 impl Users {
-    /// Loads the users from `file`, if given, and sets up the default user with `password`.
-    pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
+    /// Loads the users from the files, and sets up the default user with `password`.
+    pub(crate) fn new(password: &str, files: AclFiles) -> Result<Self, String> {
         let password = configured_digest(password);
-        let users = match file {
-            Some(file) => with_default(read_acl_file(file)?, password),
-            None => with_default(Table::new(), password),
-        };
+        let (users, restored_names) = files.read()?;
+        let users = with_default(users, password);
         Ok(Self {
             layers: Mutex::new(Layers::new(users.clone())),
             users: RwLock::new(users),
             version: AtomicU64::new(1),
             password: Mutex::new(password),
             acl_log: AclLog::default(),
-            file: file.map(Path::to_path_buf),
+            files,
+            restored_names,
         })
     }
 
@@ -100,6 +131,19 @@ impl Users {
 
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
         self.users.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    /// Returns all users, except a default user that only the `password` option defines.
+    pub(crate) fn defined(&self) -> Vec<Arc<User>> {
+        let password = *self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        let (plain, mut users) = (User::default_user(password).describe(), self.all());
+        users.retain(|it| it.name != DEFAULT_USER || it.describe() != plain);
+        users
+    }
+
+    /// Returns true if the user came from a restored snapshot when the node started.
+    pub(crate) fn is_restored(&self, name: &str) -> bool {
+        self.restored_names.contains(name)
     }
 
     /// Returns whether connections may send commands without authenticating.
@@ -156,24 +200,25 @@ impl Users {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        self.configure(with_default(read_acl_file(self.file()?)?, *password));
+        self.files.main()?;
+        self.configure(with_default(self.files.read()?.0, *password));
         Ok(())
     }
 
     /// Writes all users to the ACL file.
     pub(crate) fn save(&self) -> Result<(), String> {
-        let file = self.file()?;
+        let file = self.files.main()?;
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
         let text: String = lines.collect();
         // Keep the permissions of the old file, because it contains password digests.
         replace(file, ".new", Access::Inherited, text.as_bytes())
-            .map_err(|error| format!("cannot write {}: {}", file.display(), error.source))
-    }
-
-    fn file(&self) -> Result<&Path, String> {
-        let message = "This node is not configured to use an ACL file (option acl_file)";
-        self.file.as_deref().ok_or_else(|| message.to_owned())
+            .map_err(|error| format!("cannot write {}: {}", file.display(), error.source))?;
+        // Otherwise a restored user that has been deleted would return at the next start.
+        let is_other = |it: &&Path| it.canonicalize().ok() != file.canonicalize().ok();
+        let Some(restored) = self.files.existing_restored().filter(is_other) else { return Ok(()) };
+        std::fs::remove_file(restored)
+            .map_err(|error| format!("cannot remove {}: {error}", restored.display()))
     }
 }
 
@@ -268,7 +313,7 @@ mod tests {
             let temp_dir = tempfile::tempdir().unwrap();
             let file = temp_dir.path().join("users.acl");
             std::fs::write(&file, "").unwrap();
-            let users = Users::new("", Some(&file)).unwrap();
+            let users = Users::new("", AclFiles { configured: Some(file), restored: None }).unwrap();
             for (name, rules) in &all {
                 for rule in rules {
                     let _ = users.set(name, &[rule]);

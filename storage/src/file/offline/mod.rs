@@ -1,6 +1,7 @@
 //! Offline operations on a data directory that no node is using: verification and restore.
 
 mod cuts;
+mod segment_image;
 pub mod slot_restore;
 
 use std::collections::BTreeMap;
@@ -10,11 +11,12 @@ use std::time::Duration;
 use gridkv_cluster::model::mutation;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_lane};
 use gridkv_cluster::{
-    Instant, Mutation, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
+    Instant, Mutation, ShardRange, Timestamp, Token, ValueType, Version, WallTime,
 };
 
 use self::cuts::consistent_cuts;
 pub use self::cuts::cuts_of_copies;
+pub use self::segment_image::{has_damaged_records, unused_range};
 use super::damage::{Damage, DamagedPart};
 use super::error::RecoveryError;
 use super::format::{
@@ -223,24 +225,6 @@ pub fn check_shard(
         }
     }
     Ok(report)
-}
-
-/// Returns true if the segment in `bytes` has lost records. Unlike [`check_shard`], this builds no
-/// index, so it is cheap enough to run on a serving node.
-#[must_use]
-pub fn has_damaged_records(bytes: &[u8]) -> bool {
-    let Some(headers) = bytes.get(..DATA_START) else { return true };
-    let segment = headers.chunks(BLOCK_BYTES).find_map(|block| match parse_header(block) {
-        HeaderBlock::Valid(header) => header.segment,
-        _ => None,
-    });
-    let Some(id) = segment else { return true };
-    let data_end = read_trailer(id, bytes).map(|trailer| trailer.data_end as usize);
-    let Some(data) = bytes.get(..data_end.unwrap_or(bytes.len())) else { return true };
-    // The tokens are unused, so any token key will do.
-    let scanned = scan(id, data, &TokenKey::new([0; TokenKey::BYTES]));
-    let is_truncated = data_end.map_or(scanned.has_damaged_tail, |end| scanned.end < end);
-    is_truncated || !scanned.holes.is_empty()
 }
 
 impl<D: Disk> FileStorage<D> {

@@ -38,7 +38,7 @@ impl SlotSource<'_> {
 /// Fills a new directory with the merged records of the sources, restricted to a window.
 ///
 /// `fetch` is called with the source's index and the shard's index before each read of a shard. No
-/// other shard is open during the call.
+/// other shard is open during the call. Records whose key `includes` rejects are skipped.
 ///
 /// # Errors
 ///
@@ -46,6 +46,7 @@ impl SlotSource<'_> {
 pub fn restore_slots(
     from: &[SlotSource<'_>],
     fetch: &dyn Fn(usize, u16) -> Result<(), String>,
+    includes: &dyn Fn(&[u8]) -> bool,
     window: RestoreWindow,
     to: &Directory,
     method: SyncMethod,
@@ -69,7 +70,9 @@ pub fn restore_slots(
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
         open: &|number| open(number, cuts[number]),
-        includes: &|number, key| from[shards[number].0].slots.contains(&token_key.slot(key)),
+        includes: &|number, key| {
+            from[shards[number].0].slots.contains(&token_key.slot(key)) && includes(key)
+        },
     };
     source.restore_into(window, to, method)
 }

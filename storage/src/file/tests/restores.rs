@@ -57,7 +57,8 @@ fn slot_restore_merges_only_selected_slots() {
         from.each_ref().map(|snapshot| SlotSource { snapshot, slots, is_standalone: false });
     let fetch = |_, shard| if shard == 0 { Ok(()) } else { Err("not wanted".to_owned()) };
     let window = RestoreWindow::up_to(contract::version(2).timestamp);
-    let restored = restore_slots(&sources, &fetch, window, &make("new", 1), SyncMethod::Dsync);
+    let restored =
+        restore_slots(&sources, &fetch, &|_| true, window, &make("new", 1), SyncMethod::Dsync);
     let RestoreStats { key_count, missing_count, read_shard_count, .. } = restored.unwrap();
     assert_eq!((key_count, missing_count, read_shard_count), (1, 0, 2));
 }

@@ -11,10 +11,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
+use gridkv_cluster::catalog::Catalog;
 use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_cluster::{Mutation, WallTime};
 use gridkv_core::types::btree;
-use gridkv_storage::directory::{Directory, TOPOLOGY};
+use gridkv_storage::directory::{Directory, SnapshotFiles, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, is_file_backend};
 use serde_json::{Value, json};
 
@@ -66,6 +67,11 @@ fn open(path: &Path) -> Result<(Directory, Role), String> {
     if Directory::is_snapshot(path) {
         let (directory, info) =
             Directory::open_snapshot(path).map_err(|error| error_chain(&error))?;
+        let catalog = path.join(SnapshotFiles::CATALOG);
+        let is_intact = |bytes: Vec<u8>| Catalog::decode_users(&bytes).is_some();
+        if info.has_catalog && !std::fs::read(&catalog).is_ok_and(is_intact) {
+            return Err(format!("{} is missing or damaged", catalog.display()));
+        }
         return Ok((directory, info.part.map_or(Role::Standalone, |_| Role::Member)));
     }
     let directory = Directory::open(path).map_err(|error| error_chain(&error))?;

@@ -106,6 +106,11 @@ impl Address {
         Ok(Self { endpoint, user: decode(user), password, tls })
     }
 
+    /// Returns the address of a server without a password or TLS.
+    pub(super) const fn without_login(endpoint: String) -> Self {
+        Self { endpoint, user: None, password: None, tls: None }
+    }
+
     /// Returns the address of another node of the same cluster.
     pub(super) fn at(&self, endpoint: &str) -> Self {
         Self { endpoint: endpoint.to_owned(), ..self.clone() }

@@ -1,15 +1,18 @@
-//! `gridkv restore`: creates a data directory from a snapshot. See [`gridkv::backup::restore`].
+//! `gridkv restore`: creates a data directory from a snapshot, or writes its keys to a running node.
+//! See [`gridkv::backup::restore`].
 
 use std::path::Path;
 
 use bytesize::ByteSize;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use gridkv::Config;
 use gridkv::backup::restore::{
     Plan, RestoreOptions, Restored, Selection, restore_all, restore_member,
 };
 use gridkv_cluster::topology::Member;
+use gridkv_storage::directory::RESTORED_USERS;
 
+use crate::cli::migration::restore_live;
 use crate::cli::{flag, format_bytes, optional, print_line, required, switch};
 
 pub(crate) fn command() -> Command {
@@ -21,9 +24,14 @@ pub(crate) fn command() -> Command {
                    twice [default: a quarter of the free disk]";
     let plan = flag("plan", "FILE", plan).requires("identity");
     Command::new("restore")
-        .about("creates a data directory from a snapshot")
+        .about("creates a data directory from a snapshot, or writes its keys to a running node")
         .args(selection_flags())
-        .arg(flag("data", "DIR", data).required(true))
+        .arg(flag("data", "DIR", data))
+        .args(
+            restore_live::flags()
+                .map(|it| it.conflicts_with_all(["data", "shards", "segment", "plan"])),
+        )
+        .group(ArgGroup::new("destination").args(["data", "node"]).required(true))
         .arg(flag("shards", "N", "the number of shards [default: same as the snapshot]"))
         .arg(flag("segment", "SIZE", segment))
         .arg(plan.conflicts_with_all(["shards", "partial"]))
@@ -71,16 +79,19 @@ pub(super) fn config_from(matches: &ArgMatches, flags: &[&str]) -> Result<Config
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
-    let destination = Path::new(required(matches, "data"));
     let config = config_from(matches, &["shards", "segment"])?;
     let scratch = optional(matches, "scratch").map(str::parse::<ByteSize>).transpose();
     let scratch = scratch.map_err(|_| "--scratch: expected a size such as 100GiB")?;
+    let scratch_bytes = scratch.map(|size| size.as_u64());
+    let Some(destination) = optional(matches, "data").map(Path::new) else {
+        return restore_live::run(matches, selection(matches)?, scratch_bytes);
+    };
     let options = RestoreOptions {
         selection: selection(matches)?,
         destination,
         shard_count: config.shards,
         segment_bytes: matches.contains_id("segment").then_some(config.segment),
-        scratch_bytes: scratch.map(|size| size.as_u64()),
+        scratch_bytes,
     };
     let Some(plan) = optional(matches, "plan") else {
         print_summary(&restore_all(&options)?, destination);
@@ -101,7 +112,8 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), String> {
     Ok(())
 }
 
-fn print_summary(Restored { stats, fetched_bytes }: &Restored, destination: &Path) {
+fn print_summary(restored: &Restored, destination: &Path) {
+    let Restored { stats, fetched_bytes, user_count, library_count, .. } = restored;
     let (records, shards) = (stats.read_record_count, stats.read_shard_count);
     let fetched = fetched_bytes.map(|it| format!(", fetched {}", format_bytes(it)));
     print_line(&format!(
@@ -111,4 +123,11 @@ fn print_summary(Restored { stats, fetched_bytes }: &Restored, destination: &Pat
         destination.display(),
         fetched.unwrap_or_default()
     ));
+    if *user_count > 0 {
+        let file = destination.join(RESTORED_USERS);
+        print_line(&format!("restored {user_count} users into {}", file.display()));
+    }
+    if *library_count > 0 {
+        print_line(&format!("restored {library_count} function libraries"));
+    }
 }

@@ -1,7 +1,8 @@
 //! Writes whole keys to a node, and reports those that it cannot.
 //!
 //! A key is written exactly or not at all. Every write replaces its key, or adds a part at a given
-//! offset, so it can be repeated after an unknown outcome.
+//! offset, so it can be repeated after an unknown outcome. If existing keys are kept, such a repeated
+//! write may count its own key as one of them.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use gridkv_cluster::model::token::database::{Database, is_reserved};
 use gridkv_core::commands::aof::RecoveredKey;
 use gridkv_core::commands::aof::follow::{Key, Mapping};
 use gridkv_core::commands::rdb::{Contents, Piece, Value, dump, hash_in_index_order};
+use gridkv_core::resp;
 use gridkv_core::types::hash::Fields;
 
 use super::client::Client;
@@ -32,6 +34,8 @@ pub(super) struct Report {
     pub(super) written_count: u64,
     pub(super) replayed_count: u64,
     pub(super) expired_count: u64,
+    /// The number of keys that were not written because they exist.
+    pub(super) kept_count: u64,
     /// The number of keys in slots that the source was still importing.
     pub(super) hidden_count: u64,
     /// Counts by category.
@@ -46,6 +50,9 @@ impl Report {
         }
         if self.expired_count > 0 {
             text.push_str(&format!("; {} had expired", self.expired_count));
+        }
+        if self.kept_count > 0 {
+            text.push_str(&format!("; {} existing keys were kept", self.kept_count));
         }
         if self.hidden_count > 0 {
             text.push_str(&format!(
@@ -85,6 +92,9 @@ pub(super) struct Loader {
     pub(super) skipped_keys: Vec<Key>,
     /// The node's maximum value size, or that of Redis if it is unknown.
     pub(super) value_bytes_max: usize,
+    /// True to leave a key unchanged if it exists. For a collection that is sent in parts, this is
+    /// checked only before the first.
+    pub(super) keeps_existing: bool,
     mapping: Mapping,
     /// Requests for keys of one database.
     batch: Vec<(Key, Vec<u8>)>,
@@ -102,6 +112,7 @@ impl Loader {
             report: Report::default(),
             skipped_keys: Vec::new(),
             value_bytes_max: limit.unwrap_or(usize::MAX).min(VALUE_BYTES_MAX),
+            keeps_existing: false,
             mapping: mapping.clone(),
             batch: Vec::new(),
             batch_bytes: 0,
@@ -179,6 +190,18 @@ impl Loader {
         })
     }
 
+    /// Returns how many of these keys of a database of the source exist on the target.
+    pub(super) fn count_existing(&mut self, database: u64, names: &[&[u8]]) -> Result<u64> {
+        let Some(target) = self.target(database) else { return Ok(0) };
+        let requests: Vec<_> = names.iter().map(|name| request(&[b"EXISTS", name])).collect();
+        let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
+        let replies: Result<Vec<_>, _> =
+            self.client.repeat(target, &requests)?.into_iter().collect();
+        let endpoint = &self.client.address().endpoint;
+        let replies = replies.map_err(|error| format!("{endpoint} refused EXISTS: {error}"))?;
+        Ok(replies.iter().map(|it| u64::from(*it == resp::Value::Integer(1))).sum())
+    }
+
     /// Loads a function library.
     pub(super) fn write_library(&mut self, name: &str, source: &[u8]) -> Result {
         if let Err(error) = self.client.call(0, &[b"FUNCTION", b"LOAD", b"REPLACE", source])? {
@@ -190,6 +213,16 @@ impl Loader {
     fn write_value(&mut self, key: Key, value: Value, expires_at: Option<String>) -> Result {
         // `RESTORE` also limits the number of fields, to one per 16 bytes of the maximum.
         let part_bytes = PART_BYTES_MAX.min(self.value_bytes_max / 8);
+        let has_parts = match &value {
+            Value::Hash(hash) => hash.len() > part_bytes,
+            Value::Collection(contents) => contents.bytes() > part_bytes,
+            _ => false,
+        };
+        if has_parts && self.keeps_existing && self.count_existing(key.database, &[&key.name])? > 0
+        {
+            self.report.kept_count += 1;
+            return Ok(());
+        }
         let result = match value {
             Value::String(value) if value.len() > self.value_bytes_max => {
                 self.skip_key(key, "too large", TOO_LARGE);
@@ -198,25 +231,20 @@ impl Loader {
             Value::String(value) => {
                 let mut args = vec![b"SET", &key.name[..], &value];
                 args.extend(expires_at.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
+                args.extend(self.keeps_existing.then_some(&b"NX"[..]));
                 let request = request(&args);
                 return self.enqueue(key, request);
             }
-            Value::Hash(hash) if hash.len() > part_bytes => {
-                self.write_fields(&key, &hash, part_bytes)
-            }
-            Value::Collection(contents) if contents.bytes() > part_bytes => {
+            Value::Hash(hash) if has_parts => self.write_fields(&key, &hash, part_bytes),
+            Value::Collection(contents) if has_parts => {
                 self.write_pieces(&key, contents, part_bytes)
             }
             value => {
                 let (payload, time) = (dump(&value, now()), expires_at.as_deref().unwrap_or("0"));
-                let request = request(&[
-                    b"RESTORE",
-                    &key.name,
-                    time.as_bytes(),
-                    &payload,
-                    b"REPLACE",
-                    b"ABSTTL",
-                ]);
+                let mut args =
+                    vec![b"RESTORE", &key.name[..], time.as_bytes(), &payload, b"ABSTTL"];
+                args.extend((!self.keeps_existing).then_some(&b"REPLACE"[..]));
+                let request = request(&args);
                 return self.enqueue(key, request);
             }
         };
@@ -337,6 +365,8 @@ impl Loader {
         let replies = self.client.repeat(database, &requests)?;
         for ((key, _), reply) in batch.into_iter().zip(replies) {
             match reply {
+                Ok(resp::Value::Null) => self.report.kept_count += 1,
+                Err(error) if error.starts_with("BUSYKEY") => self.report.kept_count += 1,
                 Ok(_) => self.on_written(key.database),
                 Err(error) => self.on_refused(key, &error)?,
             }

@@ -3,6 +3,7 @@
 //! - [`import`]: from a file, or from a [`live`] server, through the [`loader`]
 //! - [`verify`]: compares two servers
 //! - [`export`]: to a file
+//! - [`restore_live`]: from a snapshot, through the loader
 //! - [`client`]: requests that survive a failover
 //! - [`topology`]: the primaries of a Redis Cluster
 //! - [`values`]: reads whole values from a server
@@ -12,6 +13,7 @@ pub(super) mod export;
 pub(super) mod import;
 mod live;
 mod loader;
+pub(super) mod restore_live;
 mod topology;
 mod values;
 pub(super) mod verify;

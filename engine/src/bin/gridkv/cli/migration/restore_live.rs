@@ -1,0 +1,234 @@
+//! `gridkv restore --node`: writes selected keys of a snapshot to a running node or cluster.
+//!
+//! 1. Restore the keys into a temporary directory, which merges the parts of a cluster's snapshot.
+//! 2. Open that directory with an engine in this process, on a socket that only this user can reach.
+//! 3. Copy its keys as an import does. They are new writes, so they supersede any deletion.
+//!
+//! Keys that the snapshot lacks are never deleted.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{Arg, ArgAction, ArgMatches};
+use gridkv::backup::restore::{KeyFilter, RestoreOptions, Selection, random_bytes, restore_keys};
+use gridkv::{Config, Engine};
+use gridkv_cluster::model::token::database::Database;
+use gridkv_core::commands::aof::RecoveredKey;
+use gridkv_core::commands::aof::follow::Mapping;
+use gridkv_core::error::error_chain;
+use gridkv_core::resp::Value;
+use gridkv_storage::directory::Directory;
+
+use super::client::Client;
+use super::loader::Loader;
+use super::values::read_gridkv;
+use super::{Progress, Result, file_error, log, node_addresses};
+use crate::cli::connection::Address;
+use crate::cli::{flag, print_line, required, switch};
+
+/// The number of keys that are read at once. Each is held in memory.
+const KEYS_PER_READ: usize = 32;
+/// The last second of the year 9999. Later times cannot be formatted.
+const SECONDS_MAX: u64 = 253_402_300_799;
+
+/// Returns the flags of a restore into a running node.
+pub(in crate::cli) fn flags() -> [Arg; 5] {
+    let node = "writes the keys to this running node or its cluster, through a directory in TMPDIR; \
+                the address is as for `gridkv import`";
+    let database = "with --node: only this database, or FROM:TO to restore it as another; can be \
+                    repeated [default: all]";
+    let pattern = "with --node: only the keys that match this pattern; can be repeated";
+    [
+        flag("node", "ADDR", node),
+        flag("database", "N|FROM:TO", database).action(ArgAction::Append),
+        flag("match", "PATTERN", pattern).action(ArgAction::Append),
+        switch("replace", "with --node: overwrites keys that exist"),
+        switch("keep-existing", "with --node: leaves keys that exist unchanged")
+            .conflicts_with("replace"),
+    ]
+}
+
+pub(in crate::cli) fn run(
+    matches: &ArgMatches,
+    selection: Selection<'_>,
+    scratch_bytes: Option<u64>,
+) -> Result<(), String> {
+    let mapping = mapping(matches)?;
+    let databases = mapping.pairs().map(|(from, _)| Database::new(from)).collect::<Option<_>>();
+    let patterns = matches.get_many::<String>("match").into_iter().flatten();
+    let filter = KeyFilter {
+        databases: databases.ok_or("--database: a snapshot has the databases 0 to 15")?,
+        patterns: patterns.map(String::as_bytes).collect(),
+    };
+    // A wrong address or password shows before anything is fetched.
+    let nodes = node_addresses(required(matches, "node"))?;
+    Client::connect(&nodes)?;
+
+    let (work_dir, is_partial) = (WorkDir::create()?, selection.allows_partial);
+    let destination = &work_dir.0.join("data");
+    let options = RestoreOptions {
+        selection,
+        destination,
+        shard_count: Some(1),
+        segment_bytes: None,
+        scratch_bytes,
+    };
+    let key_count = extract(&options, &filter)?;
+    let (_engine, mut source) = serve(destination, &work_dir.0.join("socket"))?;
+
+    let mut loader = Loader::connect(&nodes, "gridkv-restore", &mapping)?;
+    loader.keeps_existing = !matches.get_flag("replace");
+    if loader.keeps_existing && !matches.get_flag("keep-existing") {
+        check_absent(&mut source, &filter.databases, &mut loader)?;
+    }
+    let copied = copy(&mut source, &filter.databases, &mut loader).map_err(String::from);
+    let report = &mut loader.report;
+    let copied_count = copied.map_err(|problem| {
+        format!("{problem}; {} keys were written before that", report.written_count)
+    })?;
+    // The engine does not list expired keys.
+    report.expired_count += key_count.saturating_sub(copied_count);
+    print_line(&report.summary());
+    if report.skipped.is_empty() || is_partial {
+        return Ok(());
+    }
+    Err("the restore is incomplete; use --partial to accept the skipped data".to_owned())
+}
+
+/// Parses `--database`. Unlike in an import, a single number keeps its database.
+fn mapping(matches: &ArgMatches) -> Result<Mapping, String> {
+    let pair = |it: &String| if it.contains(':') { it.clone() } else { format!("{it}:{it}") };
+    let pairs: Vec<_> = matches.get_many("database").into_iter().flatten().map(pair).collect();
+    Mapping::parse(pairs.iter().map(String::as_str))
+        .map_err(|problem| format!("--database: {problem}"))
+}
+
+/// A private temporary directory, removed on drop.
+struct WorkDir(PathBuf);
+
+impl WorkDir {
+    fn create() -> Result<Self, String> {
+        let name = format!("gridkv-restore-{:08x}", u32::from_le_bytes(random_bytes()?));
+        let path = std::env::temp_dir().join(name);
+        let created = DirBuilder::new().mode(0o700).create(&path);
+        created.map_err(|error| format!("{}; set TMPDIR", file_error(&path, error)))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for WorkDir {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            log(&format!("cannot remove {}", file_error(&self.0, error)));
+        }
+    }
+}
+
+/// Restores the selected keys into the directory. Returns their number, or 0 if it is unknown.
+fn extract(options: &RestoreOptions<'_>, filter: &KeyFilter<'_>) -> Result<u64, String> {
+    let restored = match restore_keys(options, filter) {
+        Ok(restored) => restored,
+        // The directory exists only if the snapshot is damaged.
+        Err(problem) if !options.destination.exists() => return Err(problem),
+        Err(problem) if options.selection.allows_partial => {
+            log(&problem);
+            return Ok(0);
+        }
+        Err(problem) => {
+            return Err(format!("{problem}; add --partial to restore the readable keys"));
+        }
+    };
+    let seconds = (restored.taken_at.as_millis() / 1_000).min(SECONDS_MAX);
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
+    let key_count = restored.stats.key_count;
+    if key_count == 0 {
+        return Err(format!("the snapshot of {time} has no such keys; try an older one"));
+    }
+    log(&format!("the snapshot of {time} has {key_count} such keys"));
+    Ok(key_count)
+}
+
+/// Opens a data directory in this process, and connects to it.
+fn serve(data: &Path, socket: &Path) -> Result<(Engine, Client), String> {
+    let directory = Directory::open(data).map_err(|error| error_chain(&error))?;
+    let database_zero = directory.token_key().database_zero().name();
+    drop(directory);
+    let endpoint = format!("unix:{}", socket.display());
+    let mut config = Config::default();
+    for (name, value) in [
+        ("storage", "file"),
+        ("database_0", database_zero),
+        ("listen", &endpoint),
+        ("admin", "off"),
+        ("core_ports", "off"),
+    ] {
+        config.set_from(name, value, "TMPDIR").map_err(|error| error.to_string())?;
+    }
+    let builder = Engine::builder().config(config).data(data).cores(1).pinned(false);
+    let engine = builder.open().map_err(|error| error_chain(&error))?;
+    Ok((engine, Client::connect(&[Address::without_login(endpoint)])?))
+}
+
+/// Calls `visit` with the names of all keys of the databases, some at a time.
+fn scan(
+    source: &mut Client,
+    databases: &[Database],
+    mut visit: impl FnMut(&mut Client, u64, &[&[u8]]) -> Result,
+) -> Result {
+    for database in databases.iter().map(|it| it.index() as u64) {
+        let mut cursor = Some(b"0".to_vec());
+        while let Some(from) = cursor {
+            let reply = source.require(database, &[b"SCAN", &from, b"COUNT", b"1000"])?;
+            let malformed = || "the reply to SCAN is malformed".to_owned();
+            let Value::Array(page) = reply else { return Err(malformed().into()) };
+            let [Value::Bulk(next), Value::Array(keys)] = &page[..] else {
+                return Err(malformed().into());
+            };
+            let names = keys.iter().filter_map(|it| match it {
+                Value::Bulk(name) => Some(&name[..]),
+                _ => None,
+            });
+            visit(source, database, &names.collect::<Vec<_>>())?;
+            cursor = (next != b"0").then(|| next.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Fails if any key exists on the target, because only the operator knows which value is right.
+fn check_absent(source: &mut Client, databases: &[Database], loader: &mut Loader) -> Result {
+    let mut count = 0;
+    scan(source, databases, |_, database, names| {
+        loader.count_existing(database, names).map(|it| count += it)
+    })?;
+    if count > 0 {
+        let remedy = "add --replace to overwrite them, or --keep-existing";
+        return Err(format!("{count} of the keys exist, so nothing was written; {remedy}").into());
+    }
+    Ok(())
+}
+
+/// Writes all keys, and returns their number.
+fn copy(source: &mut Client, databases: &[Database], loader: &mut Loader) -> Result<u64> {
+    let (mut progress, mut count) = (Progress::new(), 0);
+    scan(source, databases, |source, database, names| {
+        for names in names.chunks(KEYS_PER_READ) {
+            for (name, state) in names.iter().zip(read_gridkv(source, database, names)?) {
+                let (value, expires_at) = match state {
+                    Ok(Some(state)) => (Ok(state.value), state.expires_at),
+                    Ok(None) => continue,
+                    Err(problem) => (Err(problem), None),
+                };
+                loader.write(RecoveredKey { database, key: name.to_vec(), value, expires_at })?;
+                count += 1;
+            }
+        }
+        loader.skipped_keys.clear();
+        progress.show(|| format!("restored {count} keys"));
+        Ok(())
+    })?;
+    loader.flush()?;
+    loader.check_evictions().map(|()| count)
+}
