@@ -7,10 +7,12 @@
 # For cluster-aware clients, add `--env GRIDKV_ANNOUNCE=HOST:7379 -p 14500-14531:14500-14531` (two ports per core).
 #
 # Container runtimes block io_uring by default. seccomp.json allows the same system calls as the systemd unit.
-# Set BUILDER to podman, buildah or docker.
+# Set BUILDER to podman, buildah or docker. CA_BUNDLE names the root certificates, with which the node verifies S3.
 set -euo pipefail
 program=$(realpath "${1:?path of the gridkv binary}")
 dist=$(cd "$(dirname "$0")" && pwd)
+# This fails if the binary was built without S3.
+"$program" config --snapshot-to s3://bucket >/dev/null
 place=$(mktemp -d)
 trap 'rm -rf "$place"' EXIT
 root=$place/root
@@ -19,6 +21,8 @@ strip "$root/usr/bin/gridkv"
 ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
     install -D -m 755 "$library" "$root$library"
 done
+bundle=/etc/ssl/certs/ca-certificates.crt
+install -D -m 644 "${CA_BUNDLE:-$bundle}" "$root$bundle"
 install -d -m 700 "$place/data"
 install -d -m 1777 "$root/tmp"
 # The default format of Podman and Buildah has no health check.

@@ -10,6 +10,8 @@ out=$(realpath "${2:?where the package goes}")
 dist=$(cd "$(dirname "$0")" && pwd)
 version=${VERSION:-$("$program" --version | cut -d' ' -f2)}
 architecture=$(dpkg --print-architecture)
+# This fails if the binary was built without S3.
+"$program" config --snapshot-to s3://bucket >/dev/null
 
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
@@ -49,7 +51,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: GridKV <gridkv@localhost>
 Installed-Size: $(du -sk "$root" | cut -f1)
-Depends: libc6 (>= 2.36), libgcc-s1, libstdc++6, procps
+Depends: ca-certificates, libc6 (>= 2.36), libgcc-s1, libstdc++6, procps
 Recommends: systemd
 Section: database
 Priority: optional

@@ -17,7 +17,7 @@ trap end EXIT
 say() { echo "--- $*"; }
 
 say "a fresh Debian"
-debootstrap --variant=minbase stable "$place/debian" >"$place/log" 2>&1 || { tail "$place/log"; exit 1; }
+debootstrap --variant=minbase --include=ca-certificates,procps stable "$place/debian" >"$place/log" 2>&1 || { tail "$place/log"; exit 1; }
 mount --bind /proc "$place/debian/proc"
 mount --bind /dev "$place/debian/dev"
 mount --bind /sys "$place/debian/sys"
