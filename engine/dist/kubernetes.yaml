@@ -4,6 +4,10 @@
 # /var/lib/kubelet/seccomp/gridkv.json on each machine, because most runtimes block io_uring otherwise. Then run:
 #   kubectl create secret generic gridkv --from-literal=password=... --from-literal=cluster-secret=$(openssl rand -hex 32)
 #
+# Each pod keeps snapshots on its own volume. To upload them to S3, create this secret before the pods start:
+#   kubectl create secret generic gridkv-s3 --from-literal=GRIDKV_SNAPSHOT_TO=s3://BUCKET/PREFIX \
+#     --from-literal=AWS_REGION=... --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
+#
 # To scale up, raise `replicas` in the StatefulSet and add a line to the ConfigMap for each new pod. To scale down, first
 # run `gridkv leave` in the last pod, which transfers its data to the others. To upgrade, change `image`. Kubernetes
 # then replaces the pods one at a time, and waits until each is ready.
@@ -88,6 +92,14 @@ spec:
             # Just after a restart, the pod's name may still resolve to its old address. For IPv6, use "[$(POD_IP)]:7383".
             - {name: GRIDKV_CLUSTER_ANNOUNCE, value: "$(POD_IP):7383"}
             - {name: GRIDKV_JOIN, value: "gridkv-0.gridkv:7383,gridkv-1.gridkv:7383,gridkv-2.gridkv:7383"}
+            # Below the container's limit, so that the node rejects writes before it would be killed.
+            - {name: GRIDKV_MAX_MEMORY, value: 3GiB}
+            # One day of snapshots on the volume, and one week in S3.
+            - {name: GRIDKV_SNAPSHOT_EVERY, value: 6h}
+            - {name: GRIDKV_SNAPSHOT_KEEP, value: "4"}
+            - {name: GRIDKV_SNAPSHOT_TO_KEEP, value: "28"}
+          envFrom:
+            - {secretRef: {name: gridkv-s3, optional: true}}
           ports:
             - {name: resp, containerPort: 7379}
             # Two core ports for each CPU.
@@ -102,8 +114,10 @@ spec:
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {cpu: "2", memory: 4Gi}
+          # The admin port opens once the write-ahead logs are recovered, for which this allows an hour.
+          startupProbe: {httpGet: {path: /healthz, port: admin}, periodSeconds: 2, failureThreshold: 1800}
           readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 2}
-          livenessProbe: {httpGet: {path: /healthz, port: admin}, initialDelaySeconds: 60, failureThreshold: 6}
+          livenessProbe: {httpGet: {path: /healthz, port: admin}, failureThreshold: 6}
           lifecycle:
             preStop: {exec: {command: [/usr/bin/gridkv, drain, --force, --wait, 20s]}}
           volumeMounts:
