@@ -18,13 +18,16 @@ debian=(golang-github-gomodule-redigo-dev golang-go php-cli php-redis python3-ve
 debian+=(haproxy php-illuminate-queue php-illuminate-redis redis-server redis-tools)
 # Fault injection.
 debian+=(e2fsprogs iproute2 libfaketime mount util-linux)
-conda=(actionlint=1.7.12 typos=1.47.0 valkey-server=9.1)
+# The files in engine/dist.
+debian+=(binutils buildah openssl procps systemd)
+conda=(actionlint=1.7.12 docker-compose=5.5.1 rclone=1.73.3 typos=1.47.0 valkey-server=9.1)
 # Hosted CI images have their own builds of these, and Ubuntu's chromium is a snap.
 command -v chromium >/dev/null || debian+=(chromium)
+command -v runc >/dev/null || debian+=(runc)
 command -v npm >/dev/null || conda+=(nodejs=22)
 if [ "$1" = nightly ]; then
-    debian+=(buildah curl debian-archive-keyring debootstrap git jq procps prometheus systemd tcl)
-    conda+=(cargo-deny=0.19.0 rclone=1.73.3 seaweedfs=4.18)
+    debian+=(curl debian-archive-keyring debootstrap git jq tcl)
+    conda+=(cargo-deny=0.19.0 seaweedfs=4.18)
 fi
 
 export DEBIAN_FRONTEND=noninteractive
@@ -36,3 +39,12 @@ micromamba "$action" --yes --quiet --prefix "$(realpath -m "$2")" --override-cha
 # Debian's Redis is too old for one test. Redis and Valkey cannot share an environment.
 micromamba create --yes --quiet --prefix "$(realpath -m "$2")/redis-8" --override-channels --channel conda-forge redis-server=8.8 </dev/null
 ln -sf ../redis-8/bin/redis-server "$2/bin/redis-server-8"
+
+# Installing Prometheus would also start it as a service, so only its programs are unpacked. Newer distributions have a
+# separate package for promtool.
+mkdir -p "$2/prometheus"
+cd "$2/prometheus"
+rm -f ./*.deb
+apt-get download -qq -o APT::Sandbox::User=root prometheus $(apt-cache pkgnames promtool | grep -x promtool) </dev/null
+for package in ./*.deb; do dpkg-deb --extract "$package" .; done
+ln -sf ../prometheus/usr/bin/{prometheus,promtool} ../bin/

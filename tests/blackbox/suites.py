@@ -34,6 +34,9 @@ SUITES = [
           needs=[*NODE, "phpredis", "redis-rb", "go", "redigo", "redis-cli", "redis-benchmark"]),
     Suite("full", "migration", "the migration guide, from Redis, Valkey and a Redis Cluster", "compatibility/migration.py",
           needs=[*NODE, VALKEY, "redis-server-8", "openssl"]),
+    Suite("full", "deployments", "the image, Compose, Kubernetes and systemd files of engine/dist", "operations/deployments",
+          needs=["buildah", "runc", "docker-compose", "dpkg-deb", "strip", "systemd-analyze", "haproxy", "rclone", MOUNT],
+          isolated=True),
     Suite("full", "failover-report", "the published tables and chart match the recorded results", "apps/summarize.py",
           ["--check"]),
 

@@ -21,7 +21,6 @@ mod forming;
 mod full;
 mod handshakes;
 mod hashes;
-mod kubernetes;
 mod leases;
 mod messages;
 mod once;
