@@ -146,7 +146,10 @@ const EVENTS: &str = "SET k 1 EX 99 => k:set k:expire; SET k 1 NX =>; DECR k => 
     ZADD z 1 INCR => z:zadd; ZADD z INCR 1 m => z:zincr; ZUNIONSTORE z 1 {z}none => z:del;
     SET e v => e:set; EXPIRE e -1 => e:expired;
     HSET h f 1 => h:hset; HINCRBY h f 1 => h:hincrby; HDEL h f => h:hdel h:del;
-    XGROUP CREATE x g 0 MKSTREAM => x:xgroup-create; EVAL redis.call('del','s')error() 1 s =>;
+    XGROUP CREATE x g 0 MKSTREAM => x:xgroup-create; XADD x 1 f v => x:xadd;
+    XREADGROUP GROUP g c STREAMS x > => x:xgroup-createconsumer; XREADGROUP GROUP g c STREAMS x 0 =>;
+    XCLAIM x g d 0 1 => x:xgroup-createconsumer; XGROUP CREATECONSUMER x g e => x:xgroup-createconsumer;
+    EVAL redis.call('del','s')error() 1 s =>;
     EVAL redis.call('spop','s') 1 s => s:spop s:del; MULTI =>; APPEND k a =>; EXEC => k:append;
     GRIDKV ONCE id DEL k => k:del; GRIDKV ONCE id DEL k =>; PSETEX k 200 v => k:set k:expire k:expired";
 

@@ -6,6 +6,8 @@
 //! - An event is sent only if its write was applied. If the command runs on a write set or as a dry
 //!   run, its events therefore travel with its reply, like [`published`] messages.
 
+use gridkv_cluster::model::token::hidden::is_hidden;
+
 use super::{Command, Flag, Options, is_keyword};
 use crate::pubsub::changed::{ChangedKeys, Write};
 use crate::pubsub::events::Event;
@@ -54,7 +56,8 @@ pub(crate) fn finish(
     args: &[&[u8]],
     reply: Option<&[u8]>,
 ) -> Vec<u8> {
-    let writes = changed.writes.take().unwrap_or_default();
+    let mut writes = changed.writes.take().unwrap_or_default();
+    writes.retain(|it| !is_hidden(&it.key));
     reply.map(|reply| encode(command, args, reply, &writes)).unwrap_or_default()
 }
 
@@ -149,6 +152,11 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
         ("xdel", [b'*', ..]) => memchr::memmem::find(reply, b":1\r").is_none(),
         _ => false,
     };
+    if name.is_empty() {
+        // Reads and claims have no event of their own, but may create their consumer.
+        let streams = writes.iter().filter(|it| it.adds_consumer);
+        streams.for_each(|it| emit(class, "xgroup-createconsumer", &it.key));
+    }
     if name.is_empty() || is_unchanged || writes.is_empty() {
         return entries;
     }
@@ -175,7 +183,7 @@ fn encode(command: &Command, args: &[&[u8]], reply: &[u8], writes: &[Write]) -> 
                 name.ends_with("set") && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(has);
             // Only the removal of the last element has an event before that of the deletion.
             let removes_elements = !matches!(class, b'g' | b'$') && !name.ends_with("store");
-            for Write { key, is_deletion } in writes {
+            for Write { key, is_deletion, .. } in writes {
                 match name {
                     "smove" => emit(class, if key == args[1] { "srem" } else { "sadd" }, key),
                     _ if *is_deletion && !removes_elements => {}

@@ -58,6 +58,8 @@ impl Timers {
 pub(crate) struct Write {
     pub(crate) key: Vec<u8>,
     pub(crate) is_deletion: bool,
+    /// True if it has added a consumer to a group of the stream.
+    pub(crate) adds_consumer: bool,
 }
 
 /// The pending invalidations of a core, shared by its shards and its router.
@@ -110,9 +112,21 @@ impl ChangedKeys {
         if let Some(writes) = &mut *self.writes.borrow_mut()
             && !is_hidden(mutation.key)
         {
-            writes.pop_if(|last| last.key == mutation.key);
-            writes
-                .push(Write { key: mutation.key.to_vec(), is_deletion: mutation.value.is_none() });
+            let mut adds_consumer = false;
+            while let Some(last) = writes.pop_if(|it| it.key == mutation.key || is_hidden(&it.key))
+            {
+                adds_consumer |= last.adds_consumer;
+            }
+            let (key, is_deletion) = (mutation.key.to_vec(), mutation.value.is_none());
+            writes.push(Write { key, is_deletion, adds_consumer });
+        }
+    }
+
+    /// Reports that the next write adds a consumer. A hidden key stands in until its key is known.
+    pub(crate) fn on_new_consumer(&self) {
+        if let Some(writes) = &mut *self.writes.borrow_mut() {
+            let key = gridkv_cluster::model::token::hidden::PREFIX.to_vec();
+            writes.push(Write { key, is_deletion: false, adds_consumer: true });
         }
     }
 

@@ -203,6 +203,7 @@ impl Stream<'_, '_> {
         }
         let consumer =
             Consumer { serial: self.next_serial()?, seen_at: self.now(), active_at: None };
+        self.0.source.on_new_consumer();
         self.0.insert(NAMES, &consumer.serial.0, name)?;
         self.set_consumer(group, name, consumer).map(|()| consumer)
     }

@@ -56,6 +56,10 @@ impl PageSource for View {
         Ok(self.peek(self.page_key(key))?.map(|record| record.value))
     }
 
+    fn on_new_consumer(&self) {
+        self.changed_keys().on_new_consumer();
+    }
+
     fn kept_pages(&mut self) -> Option<&mut KeptPages> {
         (!self.is_task()).then_some(&mut self.kept_pages)
     }

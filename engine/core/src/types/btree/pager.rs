@@ -58,6 +58,9 @@ pub(crate) trait PageSource {
         Err(Error::Corrupt)
     }
 
+    /// Reports that the open stream gains a consumer, for its keyspace event.
+    fn on_new_consumer(&self) {}
+
     /// Returns an unused memory budget of the command.
     fn quota(&self) -> Quota {
         Quota::new(usize::MAX)
