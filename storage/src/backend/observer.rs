@@ -22,6 +22,8 @@ pub enum StoreEvent<'a> {
         key: Option<&'a [u8]>,
         /// The expiry of its record.
         expires_at: Option<WallTime>,
+        /// As [`Entry::payload_bytes`](super::Entry::payload_bytes).
+        payload_bytes: u64,
         /// Reason for the removal.
         cause: RemovalCause,
     },

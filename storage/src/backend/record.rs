@@ -49,6 +49,8 @@ pub struct Entry<'a> {
     pub version: Version,
     /// Time at which the record expires.
     pub expires_at: Option<WallTime>,
+    /// Bytes of the key and the value. May lag behind changes that have yet to be logged in full.
+    pub payload_bytes: u64,
 }
 
 /// An in-place update of a value. See [`Records::patch`](super::Records::patch).

@@ -8,8 +8,8 @@ use super::*;
 use crate::backend::{Durability, Reporting, Stats};
 use crate::replica::ReplicaStore;
 
-/// The numbers of keys and of expiries, and the sum of those.
-type Counts = (u64, u64, u128);
+/// The numbers of keys and of expiries, the sum of those, and the payload bytes.
+type Counts = (u64, u64, u128, u64);
 
 fn step<T>(replica: &mut ReplicaStore<()>, attempt: impl Fn(&mut ReplicaStore<()>) -> Step<T>) {
     let mut tickets = Vec::new();
@@ -23,7 +23,9 @@ fn step<T>(replica: &mut ReplicaStore<()>, attempt: impl Fn(&mut ReplicaStore<()
 fn count(replica: &mut ReplicaStore<()>, now: WallTime) -> Vec<Counts> {
     loop {
         if let Some(all) = replica.databases().divide(ShardRange::WHOLE, &replica.store().stats()) {
-            let counts = |it: Stats| (it.key_count, it.expiring_key_count, it.expiry_sum_ms);
+            let counts = |it: Stats| {
+                (it.key_count, it.expiring_key_count, it.expiry_sum_ms, it.payload_bytes)
+            };
             return all.map(counts).into();
         }
         step(replica, |it| it.count_databases(ShardRange::WHOLE, now));
@@ -73,7 +75,13 @@ pub(super) fn counts_follow_all_changes(open: Open<'_>) {
                     let (counts, at) =
                         (&mut expected[Database::of(key).index()], expires_at.flatten());
                     let millis = at.map_or(0, |it| u128::from(it.as_millis()));
-                    *counts = (counts.0 + 1, counts.1 + u64::from(at.is_some()), counts.2 + millis);
+                    let bytes = counts.3 + key.len() as u64 + 1;
+                    *counts = (
+                        counts.0 + 1,
+                        counts.1 + u64::from(at.is_some()),
+                        counts.2 + millis,
+                        bytes,
+                    );
                 }
                 assert_eq!(count(&mut replica, now), expected);
             }

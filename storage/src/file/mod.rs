@@ -453,7 +453,8 @@ impl<D: Disk> FileStorage<D> {
             && let Some(token) = token
         {
             let (expires_at, cause) = (meta.expires_at, RemovalCause::Expired);
-            observer(StoreEvent::Removed { token, key: None, expires_at, cause });
+            let payload_bytes = meta.payload_bytes.into();
+            observer(StoreEvent::Removed { token, key: None, expires_at, payload_bytes, cause });
         }
         match self.tombstones {
             _ if dirty_key.is_some() => {}

@@ -619,5 +619,6 @@ fn limit_step(items: &mut Vec<ScanItem>, count_max: usize) -> Option<u64> {
 }
 
 fn scan_entry<'a>(token: Token, key: &'a [u8], meta: &RecordMeta) -> Entry<'a> {
-    Entry { token, key, version: meta.version, expires_at: meta.expires_at }
+    let payload_bytes = meta.payload_bytes.into();
+    Entry { token, key, version: meta.version, expires_at: meta.expires_at, payload_bytes }
 }

@@ -364,8 +364,9 @@ impl LsmStorage {
             && !is_hidden(key)
             && let Some(observer) = &self.observer
         {
-            let cause = RemovalCause::Expired;
-            observer(StoreEvent::Removed { token, key: Some(key), expires_at, cause });
+            let (key, cause) = (Some(key), RemovalCause::Expired);
+            let payload_bytes = meta.payload_bytes();
+            observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
         }
         // A cleared record needs no tombstone, because the floor covers it.
         if self.tombstones == Tombstones::Keep && !is_cleared {

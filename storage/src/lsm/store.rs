@@ -691,6 +691,7 @@ fn is_listed(record: &ScannedRecord, now: WallTime) -> bool {
 }
 
 fn scan_entry(record: &ScannedRecord) -> Entry<'_> {
-    let RecordMeta { version, expires_at, .. } = record.meta();
-    Entry { token: record.token, key: record.key(), version, expires_at }
+    let meta @ RecordMeta { version, expires_at, .. } = record.meta();
+    let payload_bytes = meta.payload_bytes();
+    Entry { token: record.token, key: record.key(), version, expires_at, payload_bytes }
 }

@@ -156,8 +156,9 @@ impl MemoryStorage {
             RemovalCause::Evicted => self.counters.evicted_count += 1,
         }
         if let Some(observer) = &self.observer {
-            let Entry { token, key, expires_at, .. } = self.entry(slot);
-            observer(StoreEvent::Removed { token, key: Some(key), expires_at, cause });
+            let Entry { token, key, expires_at, payload_bytes, .. } = self.entry(slot);
+            let key = Some(key);
+            observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
         }
     }
 
@@ -684,7 +685,9 @@ fn is_listed(item: Item<'_>, now: WallTime) -> bool {
 }
 
 fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
-    Entry { token, key: item.key(), version: item.version(), expires_at: item.expires_at() }
+    let key = item.key();
+    let payload_bytes = (key.len() + item.value().map_or(0, <[u8]>::len)) as u64;
+    Entry { token, key, version: item.version(), expires_at: item.expires_at(), payload_bytes }
 }
 
 #[inline(always)]

@@ -1,4 +1,4 @@
-//! Counts the keys of each [numbered database](Database). A store keeps only their total.
+//! Counts the keys and bytes of each [numbered database](Database). A store keeps only their total.
 //!
 //! Each write to the slot of such a database is counted by a lookup before and after it. The keys
 //! that a store has when it is opened are added by a scan, on first use.
@@ -18,17 +18,36 @@ use gridkv_cluster::model::token::hidden::is_hidden;
 use gridkv_cluster::model::token::slot_set::SlotSet;
 use gridkv_cluster::{ShardRange, Slot, Token, WallTime};
 
-use crate::backend::{Lookup, Stats, Step, Storage, StoreEvent};
+use crate::backend::{Entry, Lookup, Stats, Step, Storage, StoreEvent};
 
 /// The number of index slots that one step of a scan examines.
 const STEP_INDEX_SLOTS: usize = 1_024;
 
 type Expiry = Option<WallTime>;
 
+/// What is counted of one key.
+#[derive(Clone, Copy)]
+struct Stored {
+    expires_at: Expiry,
+    payload_bytes: u64,
+}
+
+impl Stored {
+    fn stats(self) -> Stats {
+        Stats {
+            key_count: 1,
+            expiring_key_count: self.expires_at.is_some().into(),
+            expiry_sum_ms: self.expires_at.map_or(0, WallTime::as_millis).into(),
+            payload_bytes: self.payload_bytes,
+            ..Stats::default()
+        }
+    }
+}
+
 struct Counter {
     database: Database,
     slot: Slot,
-    /// Only the counts of keys and expiries are used.
+    /// Only the counts of keys, expiries and payload bytes are used.
     stats: Stats,
     foreign: BTreeSet<Token>,
     /// The first token that remains to be scanned.
@@ -55,24 +74,17 @@ impl Counter {
             && expires_at.is_none_or(|at| scanned_at().is_none_or(|it| at > it.1))
     }
 
-    fn add(&mut self, token: Token, key: &[u8], expires_at: Expiry) {
+    fn add(&mut self, token: Token, key: &[u8], stored: Stored) {
         if Database::of(key) == self.database {
-            self.stats.key_count += 1;
-            self.stats.expiring_key_count += u64::from(expires_at.is_some());
-            self.stats.expiry_sum_ms += u128::from(expires_at.map_or(0, WallTime::as_millis));
+            self.stats.add(&stored.stats());
         } else {
             self.foreign.insert(token);
         }
     }
 
-    fn remove(&mut self, token: Token, expires_at: Expiry) {
-        if self.covers(token, expires_at) && !self.foreign.remove(&token) {
-            let expiry_sum_ms = expires_at.map_or(0, WallTime::as_millis).into();
-            let expiring_key_count = expires_at.is_some().into();
-            subtract(
-                &mut self.stats,
-                &Stats { key_count: 1, expiring_key_count, expiry_sum_ms, ..Stats::default() },
-            );
+    fn remove(&mut self, token: Token, stored: Stored) {
+        if self.covers(token, stored.expires_at) && !self.foreign.remove(&token) {
+            subtract(&mut self.stats, &stored.stats());
         }
     }
 }
@@ -82,6 +94,11 @@ fn subtract(total: &mut Stats, part: &Stats) {
     total.key_count = total.key_count.saturating_sub(part.key_count);
     total.expiring_key_count = total.expiring_key_count.saturating_sub(part.expiring_key_count);
     total.expiry_sum_ms = total.expiry_sum_ms.saturating_sub(part.expiry_sum_ms);
+    // A reported size can lag behind the value, and the error must not outlast the keys.
+    total.payload_bytes = match total.key_count {
+        0 => 0,
+        _ => total.payload_bytes.saturating_sub(part.payload_bytes),
+    };
 }
 
 /// The numbered databases of one store.
@@ -89,7 +106,7 @@ pub struct Databases {
     slots: SlotSet,
     counters: RefCell<Vec<Counter>>,
     /// During a write: the values that the store has removed meanwhile.
-    removed: RefCell<Option<BTreeMap<Token, Expiry>>>,
+    removed: RefCell<Option<BTreeMap<Token, Stored>>>,
 }
 
 impl Databases {
@@ -119,12 +136,13 @@ impl Databases {
     }
 
     pub(super) fn on_event(&self, event: &StoreEvent<'_>) {
-        if let StoreEvent::Removed { token, expires_at, .. } = *event
+        if let StoreEvent::Removed { token, expires_at, payload_bytes, .. } = *event
             && self.slots.contains(token)
         {
+            let stored = Stored { expires_at, payload_bytes };
             match &mut *self.removed.borrow_mut() {
-                Some(removed) => _ = removed.entry(token).or_insert(expires_at),
-                None => _ = self.with_counter(token, |it| it.remove(token, expires_at)),
+                Some(removed) => _ = removed.entry(token).or_insert(stored),
+                None => _ = self.with_counter(token, |it| it.remove(token, stored)),
             }
         }
     }
@@ -155,7 +173,7 @@ impl Databases {
         self.removed.replace(Some(BTreeMap::new()));
         keys.fold(true, |is_known, (token, key)| {
             let stored = stored(store, token, key);
-            stored.flatten().and_then(|at| self.with_counter(token, |it| it.remove(token, at)));
+            stored.flatten().and_then(|old| self.with_counter(token, |it| it.remove(token, old)));
             is_known && stored.is_some()
         })
     }
@@ -171,14 +189,16 @@ impl Databases {
         for (token, key) in keys {
             removed.remove(&token);
             self.with_counter(token, |counter| match (stored(store, token, key), was_known) {
-                (Some(Some(at)), true) if counter.covers(token, at) => counter.add(token, key, at),
+                (Some(Some(new)), true) if counter.covers(token, new.expires_at) => {
+                    counter.add(token, key, new);
+                }
                 (Some(_), true) => {}
                 (None, false) if !is_applied => {}
                 _ => counter.reset(),
             });
         }
-        for (token, expires_at) in removed {
-            self.with_counter(token, |it| it.remove(token, expires_at));
+        for (token, stored) in removed {
+            self.with_counter(token, |it| it.remove(token, stored));
         }
     }
 
@@ -189,7 +209,8 @@ impl Databases {
     }
 
     /// Divides the `total` of a store among the databases, or returns `None` until the scan is
-    /// complete. The result has only the counts of keys and expiries. Takes constant time.
+    /// complete. The result has only the counts of keys, expiries and payload bytes. The bytes of
+    /// hidden records count for database 0. Takes constant time.
     pub fn divide(&self, range: ShardRange, total: &Stats) -> Option<[Stats; Database::COUNT]> {
         let mut all = [Stats::default(); Database::COUNT];
         all[0] = *total;
@@ -219,7 +240,9 @@ impl Databases {
         };
         let step = store.scan(from, STEP_INDEX_SLOTS, now, &mut |entry| {
             if entry.token.slot() == from.slot() {
-                self.with_counter(from, |it| it.add(entry.token, entry.key, entry.expires_at));
+                let Entry { token, key, expires_at, payload_bytes, .. } = entry;
+                let stored = Stored { expires_at, payload_bytes };
+                self.with_counter(from, |it| it.add(token, key, stored));
             }
         });
         match step {
@@ -244,13 +267,14 @@ impl Databases {
     }
 }
 
-/// Returns the expiry of a key's value, even if that has passed. The outer `None` stands for unknown.
+/// Looks up the value of a key, even if it has expired. The outer `None` stands for unknown.
 #[expect(clippy::option_option, reason = "unknown, absent or present")]
-fn stored(store: &dyn Storage, token: Token, key: &[u8]) -> Option<Option<Expiry>> {
-    match store.peek(token, key, WallTime::EPOCH) {
-        Lookup::Found(record) => Some(Some(record.expires_at)),
-        Lookup::Absent => Some(None),
-        Lookup::OnDisk => store.expiry_on_disk(token, key).map(Some),
-        Lookup::Unknown => None,
-    }
+fn stored(store: &dyn Storage, token: Token, key: &[u8]) -> Option<Option<Stored>> {
+    let (expires_at, bytes) = match store.peek(token, key, WallTime::EPOCH) {
+        Lookup::Found(record) => (record.expires_at, key.len() + record.value.len()),
+        Lookup::Absent => return Some(None),
+        Lookup::OnDisk => (store.expiry_on_disk(token, key)?, store.bytes_on_disk(token, key)),
+        Lookup::Unknown => return None,
+    };
+    Some(Some(Stored { expires_at, payload_bytes: bytes as u64 }))
 }

@@ -10,7 +10,8 @@ use crate::error::Result;
 /// The bits of a token that the cursor of a client cannot represent.
 pub(crate) const CURSOR_OMITTED_BITS: u32 = 18;
 
-/// The counts of keys and expiries, by database. They include expired keys that are still stored.
+/// The counts of keys, expiries and payload bytes, by database. They include expired keys that are
+/// still stored. The bytes include the pages of collections.
 pub type DatabaseCounts = [Stats; Database::COUNT];
 
 impl Shard {
@@ -21,7 +22,12 @@ impl Shard {
 
     /// Returns the counts in constant time, or `None` until [`Store::count_databases`] has done so.
     pub fn database_counts(&self) -> Option<DatabaseCounts> {
-        let counts = self.replica.databases().divide(self.range, &self.replica.store().stats())?;
+        let mut counts =
+            self.replica.databases().divide(self.range, &self.replica.store().stats())?;
+        for (index, bytes) in self.owners.page_bytes().into_iter().enumerate().skip(1) {
+            counts[0].payload_bytes = counts[0].payload_bytes.saturating_sub(bytes);
+            counts[index].payload_bytes = counts[index].payload_bytes.saturating_add(bytes);
+        }
         if self.reporting == Reporting::Nothing {
             self.replica.databases().forget_expiring();
         }

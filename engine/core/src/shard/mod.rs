@@ -45,6 +45,7 @@ pub use self::databases::DatabaseCounts;
 pub use self::disk_watch::HANG_THRESHOLD;
 pub use self::eviction::KEYSPACES_KEY;
 use self::indexes::Indexes;
+use self::indexes::large_keys::LargeKeys;
 pub use self::key::Key;
 use self::owners::Owners;
 pub use self::shards::{Layout, RolledLogs, Shards, roll_logs};
@@ -91,6 +92,7 @@ pub struct Shard {
     /// Counts the bytes of values that calls read and write.
     budget: WorkBudget,
     pub(crate) owners: Rc<Owners>,
+    large_keys: Rc<RefCell<LargeKeys>>,
     pauses: durability::Pauses,
     head_bytes: Vec<u8>,
     markers: markers::Markers,
@@ -185,6 +187,7 @@ impl Shard {
             longest_value,
             budget,
             owners: Rc::default(),
+            large_keys: Rc::default(),
             flushed_at: Timestamp::ZERO,
             pauses: durability::Pauses::default(),
             head_bytes: Vec::new(),

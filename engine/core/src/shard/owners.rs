@@ -4,9 +4,10 @@
 //! the records again before it deletes anything.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeBounds;
 
+use gridkv_cluster::model::token::database::Database;
 use gridkv_cluster::model::token::hidden::{is_hidden, is_owner};
 use gridkv_cluster::{Token, ValueType};
 use gridkv_storage::{Record, StoreEvent};
@@ -21,11 +22,51 @@ struct Entry {
     has_deleted_page: bool,
 }
 
+/// A collection that is known to be in use.
+#[derive(Clone, Copy)]
+struct Live {
+    id: Id,
+    database: Database,
+    /// The size of its pages. That in a damaged root may be arbitrary.
+    bytes: u64,
+}
+
+/// Rounds a size down to its leading six bits, so that most writes leave it unchanged.
+const fn size_class(bytes: u64) -> u64 {
+    bytes & !(u64::MAX >> 6).unbounded_shr(bytes.leading_zeros())
+}
+
+/// The sizes of the live collections.
+#[derive(Default)]
+struct Sizes {
+    by_class: BTreeSet<(u64, Token)>,
+    by_database: [u64; Database::COUNT],
+}
+
+impl Sizes {
+    fn replace(&mut self, token: Token, old: Option<Live>, new: Option<Live>) {
+        let [old_class, new_class] = [old, new].map(|it| Some((size_class(it?.bytes), token)));
+        if old_class != new_class {
+            old_class.inspect(|it| _ = self.by_class.remove(it));
+            self.by_class.extend(new_class);
+        }
+        if let Some(Live { database, bytes, .. }) = old {
+            let sum = &mut self.by_database[database.index()];
+            *sum = sum.wrapping_sub(bytes);
+        }
+        if let Some(Live { database, bytes, .. }) = new {
+            let sum = &mut self.by_database[database.index()];
+            *sum = sum.wrapping_add(bytes);
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
     entries: BTreeMap<Id, Entry>,
-    /// The IDs that are known to be in use, by the token of their root, with the bytes of their pages.
-    live: BTreeMap<Token, (Id, u64)>,
+    /// By the token of the root.
+    live: BTreeMap<Token, Live>,
+    sizes: Sizes,
     /// The bytes of the collections that have lost their roots but not yet all pages, and their sum.
     orphans: BTreeMap<Id, u64>,
     orphan_bytes: u64,
@@ -42,14 +83,16 @@ impl State {
 
     fn on_root(&mut self, token: Token, root: Option<Record<'_>>) {
         let Some(live) = self.live.get_mut(&token) else { return };
-        let (id, bytes) = *live;
+        let old @ Live { id, bytes, .. } = *live;
         if let Some(paging) = root.and_then(Paging::of).filter(|it| it.id == id) {
-            live.1 = paging.bytes;
+            live.bytes = paging.bytes;
+            self.sizes.replace(token, Some(old), Some(*live));
             if root.is_some_and(|it| has_detached(it.value)) {
                 self.suspect(id);
             }
         } else {
             self.live.remove(&token);
+            self.sizes.replace(token, Some(old), None);
             self.suspect(id);
             self.forget_orphan(id);
             if !self.entries.contains_key(&id) {
@@ -118,7 +161,31 @@ impl Owners {
     pub(crate) fn on_cleared(&self, range: impl RangeBounds<Token>) {
         let state = &mut *self.state.borrow_mut();
         let cleared: Vec<_> = state.live.extract_if(range, |_, _| true).collect();
-        cleared.into_iter().for_each(|(_, (id, _))| state.suspect(id));
+        for (token, live) in cleared {
+            state.sizes.replace(token, Some(live), None);
+            state.suspect(live.id);
+        }
+    }
+
+    /// Returns the bytes in the pages of the live collections, by database.
+    pub(super) fn page_bytes(&self) -> [u64; Database::COUNT] {
+        self.state.borrow().sizes.by_database
+    }
+
+    /// Returns the bytes in the pages of the root with this token, or 0 if it has none.
+    pub(super) fn page_bytes_of(&self, token: Token) -> u64 {
+        self.state.borrow().live.get(&token).map_or(0, |it| it.bytes)
+    }
+
+    /// Returns the keys and page bytes of the `count` largest collections. Sizes within about 3 %
+    /// count as equal. O(count log n).
+    pub(super) fn largest(&self, count: usize) -> Vec<(Vec<u8>, u64)> {
+        let State { entries, live, sizes, .. } = &*self.state.borrow();
+        let describe = |(_, token): &(u64, Token)| {
+            let Live { id, bytes, .. } = live.get(token)?;
+            Some((entries.get(id)?.root_key.clone(), *bytes))
+        };
+        sizes.by_class.iter().rev().take(count).filter_map(describe).collect()
     }
 
     #[inline]
@@ -153,7 +220,9 @@ impl Owners {
         state.forget_orphan(id);
         if let Some((token, bytes)) = root {
             state.entries.entry(id).and_modify(|it| it.is_suspect = false);
-            state.live.insert(token, (id, bytes));
+            let key = state.entries.get(&id).map_or(&[][..], |it| &it.root_key);
+            let new = Live { id, database: Database::of(key), bytes };
+            state.sizes.replace(token, state.live.insert(token, new), Some(new));
         } else {
             state.entries.remove(&id);
             self.has_entries.set(!state.entries.is_empty());

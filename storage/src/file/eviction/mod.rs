@@ -216,7 +216,9 @@ impl<D: Disk> FileStorage<D> {
     fn delete_victims(&mut self) {
         while let Some((key_id, Victim { token, version, key, .. })) = self.next_victim() {
             let tombstone = Mutation::new(&key, None, version);
-            let expires_at = self.index.find(key_id).and_then(|it| it.expires_at);
+            let meta = self.index.find(key_id);
+            let (expires_at, payload_bytes) =
+                meta.map_or((None, 0), |it| (it.expires_at, it.payload_bytes.into()));
             if let Err(error) =
                 self.apply_newer(key_id, &tombstone, token, self.now, Priority::Deletion)
             {
@@ -229,8 +231,8 @@ impl<D: Disk> FileStorage<D> {
             }
             self.counters.evicted_count += 1;
             if let Some(observer) = &self.observer {
-                let cause = RemovalCause::Evicted;
-                observer(StoreEvent::Removed { token, key: Some(&key), expires_at, cause });
+                let (key, cause) = (Some(&key[..]), RemovalCause::Evicted);
+                observer(StoreEvent::Removed { token, key, expires_at, payload_bytes, cause });
             }
         }
         // A tombstone keeps its index entry until it is durable.

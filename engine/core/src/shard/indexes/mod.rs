@@ -9,6 +9,8 @@
 //!   a flush reports no keys. Their users check with the store, and an incremental sweep removes
 //!   the stale keys.
 
+pub mod large_keys;
+
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -59,12 +61,14 @@ impl Indexes {
                 Some(_) => self.insert(token, mutation.key, mutation.expires_at),
                 None => self.remove(token, mutation.key),
             },
-            StoreEvent::Removed { token, key, expires_at, cause } => {
+            StoreEvent::Removed { token, key, expires_at, payload_bytes, cause } => {
                 let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
                 let Some(key) = key.or(expiring_key.as_deref()) else { return };
                 if let (Some(changed), Some(_)) = (&self.changed_keys, &expiring_key) {
                     let key = Some(key);
-                    changed.on_event(&StoreEvent::Removed { token, key, expires_at, cause });
+                    let event =
+                        StoreEvent::Removed { token, key, expires_at, payload_bytes, cause };
+                    changed.on_event(&event);
                 }
                 self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
@@ -150,9 +154,10 @@ const LOAD_STEP_SLOTS: usize = 4_096;
 impl Shard {
     /// Passes the events of the store to the shard's own indexes, and then to `observer`.
     pub(super) fn observe(&mut self, observer: impl Fn(StoreEvent<'_>) + 'static) -> Reporting {
-        let owners = Rc::clone(&self.owners);
+        let (owners, large_keys) = (Rc::clone(&self.owners), Rc::clone(&self.large_keys));
         self.replica.set_observer(Rc::new(move |event| {
             owners.on_event(&event);
+            large_keys.borrow_mut().on_event(&event);
             observer(event);
         }))
     }
